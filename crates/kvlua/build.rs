@@ -1,6 +1,8 @@
-//! Replaces the string table of mlua's Lua with one that hashes whole strings. See `src/string_hash.h` for the reason.
+//! Replaces the string table of mlua's Lua with one that hashes whole strings. See
+//! `src/string_hash.h` for the reason.
 //!
-//! This compiles Lua's `lstring.c` with one line changed. The object defines every symbol of the original, so the linker does not take the original from mlua's archive.
+//! This compiles Lua's `lstring.c` with one line changed. The object defines every symbol of the
+//! original, so the linker does not take the original from mlua's archive.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -31,7 +33,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Returns the path of `lstring.c`. `lua-src` does not expose its sources, so this builds them in `directory`, and reads the path from the dependency file that the compiler writes.
+/// Returns the path of `lstring.c`. `lua-src` does not expose its sources, so this builds them in
+/// `directory`, and reads the path from the dependency file that the compiler writes.
 #[expect(unsafe_code, reason = "lua-src takes compiler flags only from the environment")]
 fn locate_source(directory: &Path) -> Result<PathBuf, Box<dyn Error>> {
     let flags = env::var("CFLAGS").unwrap_or_default();

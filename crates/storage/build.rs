@@ -1,4 +1,5 @@
-//! Compiles the C++ extensions to RocksDB's C API against the headers of the linked RocksDB version.
+//! Compiles the C++ extensions to RocksDB's C API against the headers of the linked RocksDB
+//! version.
 
 fn main() {
     const SOURCES: [&str; 4] =

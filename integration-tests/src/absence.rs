@@ -1,4 +1,5 @@
-//! A node is down until the log that it needs has been truncated. It must then catch up from a snapshot, in bounded memory, even if it is killed during the transfer.
+//! A node is down until the log that it needs has been truncated. It must then catch up from a
+//! snapshot, in bounded memory, even if it is killed during the transfer.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -116,7 +117,8 @@ pub async fn run(options: AbsenceOptions) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// Starts the node, injects the fault, and waits until the node has applied as much as the other nodes. Returns the size of its data directory at the fault, and the catch-up time.
+/// Starts the node, injects the fault, and waits until the node has applied as much as the other
+/// nodes. Returns the size of its data directory at the fault, and the catch-up time.
 async fn restart_and_catch_up(
     cluster: &Cluster,
     options: AbsenceOptions,
@@ -153,7 +155,8 @@ async fn restart_and_catch_up(
     .await?;
     let caught_up = started.elapsed();
     if options.fault == TransferFault::KillSender {
-        // The receiver must detect the dead sender without waiting for a timeout, however slow the machine is.
+        // The receiver must detect the dead sender without waiting for a timeout, however slow the
+        // machine is.
         ensure!(!node.log().contains("no chunk received"), "the transfer waited for a dead sender");
         cluster.restart(leader).await?;
     }
@@ -161,7 +164,8 @@ async fn restart_and_catch_up(
     Ok((killed_at, caught_up))
 }
 
-/// Checks every value twice: with stale reads of the node's own replica, and with the node as part of the only majority.
+/// Checks every value twice: with stale reads of the node's own replica, and with the node as part
+/// of the only majority.
 async fn check_values(cluster: &Cluster, options: AbsenceOptions) -> anyhow::Result<()> {
     read_all(cluster, ABSENT, options, "?consistency=stale").await?;
     cluster.node(PRESENT).kill()?;

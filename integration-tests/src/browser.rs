@@ -1,4 +1,5 @@
-//! A headless browser, controlled through `chromedriver` with the WebDriver protocol (JSON over HTTP).
+//! A headless browser, controlled through `chromedriver` with the WebDriver protocol (JSON over
+//! HTTP).
 
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
@@ -81,7 +82,8 @@ impl Browser {
         self.send_command("execute/sync", json!({ "script": script, "args": [] })).await
     }
 
-    /// Waits until the element that matches `selector` contains `text`, and returns the element's whole text.
+    /// Waits until the element that matches `selector` contains `text`, and returns the element's
+    /// whole text.
     pub async fn wait_for_text(&self, selector: &str, text: &str) -> anyhow::Result<String> {
         let selected = serde_json::to_string(selector)?;
         let script = format!("return document.querySelector({selected})?.textContent");
@@ -116,7 +118,8 @@ impl Browser {
         self.send_command("goog/cdp/execute", command).await.map(drop)
     }
 
-    /// Returns the browser's log messages since the last call: script errors, content policy violations and failed requests.
+    /// Returns the browser's log messages since the last call: script errors, content policy
+    /// violations and failed requests.
     pub async fn take_log(&self) -> anyhow::Result<Vec<String>> {
         let log = self.send_command("se/log", json!({ "type": "browser" })).await?;
         let lines = log.as_array().context("the browser has no log")?.iter();

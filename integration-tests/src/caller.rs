@@ -58,7 +58,8 @@ impl Caller {
         }
     }
 
-    /// Retries a write on each node in turn until it is acknowledged, and returns its version. Meant for test setup.
+    /// Retries a write on each node in turn until it is acknowledged, and returns its version.
+    /// Meant for test setup.
     pub async fn put_with_retries(&mut self, key: &[u8], value: u64) -> anyhow::Result<u64> {
         let mut last = String::new();
         for attempt in 0..60 {

@@ -1,10 +1,11 @@
 //! Clusters with far more data than memory, in two cases. The module `outage` has the second.
 //!
-//! In the first case, the cluster is loaded, a node joins, a node is killed and restarted, and every key is read back.
-//! The clients of [hot keys](crate::hot_keys) run under the linearizability checker meanwhile.
+//! In the first case, the cluster is loaded, a node joins, a node is killed and restarted, and
+//! every key is read back. The clients of [hot keys](crate::hot_keys) run under the linearizability
+//! checker meanwhile.
 //!
-//! Nodes run with default settings, each in its own memory cgroup. No rate or latency makes the run fail; a wrong or
-//! missing value, a history that is not linearizable, or a node that exits does.
+//! Nodes run with default settings, each in its own memory cgroup. No rate or latency makes the run
+//! fail; a wrong or missing value, a history that is not linearizable, or a node that exits does.
 
 mod cgroup;
 mod clients;
@@ -59,13 +60,15 @@ const CHECKED_PACE: Duration = Duration::from_millis(100);
 
 /// Runs three nodes with more data than memory through a join, a crash and an outage.
 ///
-/// Data is stored in TMPDIR. Set KVNODE and KVCTL to use other binaries than those in this binary's directory.
+/// Data is stored in TMPDIR. Set KVNODE and KVCTL to use other binaries than those in this binary's
+/// directory.
 #[derive(Clone, Debug, clap::Parser)]
 pub struct Options {
     /// Run only this case.
     #[arg(long, value_enum)]
     pub case: Option<Case>,
-    /// GiB of values on each of the three initial nodes, such as 0.25 (default: 10 for join, 4 for outage).
+    /// GiB of values on each of the three initial nodes, such as 0.25 (default: 10 for join, 4 for
+    /// outage).
     #[arg(long)]
     pub gibibytes: Option<f64>,
     /// Memory limit of each node, page cache included.
@@ -74,7 +77,8 @@ pub struct Options {
     /// Number of partitions.
     #[arg(long, default_value_t = 256)]
     pub partitions: u32,
-    /// For join: keys with values of 32 to 512 bytes. The rest of the data is in values of 4 to 256 KiB.
+    /// For join: keys with values of 32 to 512 bytes. The rest of the data is in values of 4 to 256
+    /// KiB.
     #[arg(long, default_value_t = 1_000_000)]
     pub small_keys: u64,
     /// For join: length in seconds of each timed phase.
@@ -96,7 +100,8 @@ pub struct Options {
 pub enum Case {
     /// A fourth node joins, a node is killed and restarted, and every key is read back.
     Join,
-    /// On disks of the recommended size, a node is down while all data is overwritten. Later its disk is replaced.
+    /// On disks of the recommended size, a node is down while all data is overwritten. Later its
+    /// disk is replaced.
     Outage,
 }
 
@@ -227,7 +232,8 @@ async fn join(cluster: &Cluster, options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts the killed node, and waits until it has applied every entry that was committed before its start.
+/// Starts the killed node, and waits until it has applied every entry that was committed before its
+/// start.
 async fn restart(cluster: &Cluster) -> anyhow::Result<()> {
     let commits = Commits::read(cluster).await?;
     let started = Instant::now();

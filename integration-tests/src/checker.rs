@@ -1,8 +1,12 @@
 //! Checks that a history is linearizable, key by key.
 //!
-//! In the model, a key is absent or has a value and a version. Versions never repeat or decrease, even across deletions. Cheap checks with readable error messages run first. Then `porcupine_rs` searches for a linearization of each key's operations (the Wing and Gong algorithm).
+//! In the model, a key is absent or has a value and a version. Versions never repeat or decrease,
+//! even across deletions. Cheap checks with readable error messages run first. Then `porcupine_rs`
+//! searches for a linearization of each key's operations (the Wing and Gong algorithm).
 //!
-//! A write with an unknown outcome may take effect at any time after its call. Never taking effect is equivalent to taking effect after the end of the history. If a client observed the write's value, the write took effect, with the observed version.
+//! A write with an unknown outcome may take effect at any time after its call. Never taking effect
+//! is equivalent to taking effect after the end of the history. If a client observed the write's
+//! value, the write took effect, with the observed version.
 
 pub mod journal;
 mod model;
@@ -22,7 +26,8 @@ use model::KeyModel;
 pub const OPERATIONS_PER_KEY_MAX: usize = 300;
 /// Timeout of the search for one key. A timeout fails the check.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// How many unobserved writes with an unknown outcome each preliminary search includes, and the timeout of each such search.
+/// How many unobserved writes with an unknown outcome each preliminary search includes, and the
+/// timeout of each such search.
 const UNSEEN_PER_TRY: usize = 6;
 const TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -49,7 +54,8 @@ pub struct Verdict {
     pub operations_per_key_max: usize,
 }
 
-/// Checks a whole history. On a violation, writes the operations of the affected key to `directory`.
+/// Checks a whole history. On a violation, writes the operations of the affected key to
+/// `directory`.
 ///
 /// # Errors
 /// Fails if the history is not linearizable, or if the search times out.
@@ -90,7 +96,8 @@ fn check_key(operations: &[&Operation], verdict: &mut Verdict) -> anyhow::Result
         return Ok(());
     }
     let steps = model::operations(operations, &observed);
-    // Merging reads only adds constraints, so a linearization of the merged history is valid for the original.
+    // Merging reads only adds constraints, so a linearization of the merged history is valid for
+    // the original.
     let merged = model::merge_reads(&steps);
     if check_operations_timeout(&merged, SEARCH_TIMEOUT) == CheckResult::Ok {
         return Ok(());
@@ -102,7 +109,9 @@ fn check_key(operations: &[&Operation], verdict: &mut Verdict) -> anyhow::Result
     }
 }
 
-/// Searches for a linearization that includes only a few of the unobserved writes with an unknown outcome. Each such write doubles the search space. Any of them may never have taken effect, so a linearization that omits some is valid for the whole history.
+/// Searches for a linearization that includes only a few of the unobserved writes with an unknown
+/// outcome. Each such write doubles the search space. Any of them may never have taken effect, so a
+/// linearization that omits some is valid for the whole history.
 fn is_linearizable_with_few_unseen(operations: &[&Operation], observed: &Observed) -> bool {
     let (mut unseen, others): (Vec<&Operation>, Vec<&Operation>) =
         operations.iter().partition(|it| {
@@ -141,7 +150,9 @@ struct Observed {
 }
 
 impl Observed {
-    /// Collects the observed values. Fails on anomalies that no order can explain: a value that was never written or whose write was rejected, a value with two versions, or a version with two values.
+    /// Collects the observed values. Fails on anomalies that no order can explain: a value that was
+    /// never written or whose write was rejected, a value with two versions, or a version with two
+    /// values.
     fn of(operations: &[&Operation]) -> anyhow::Result<Self> {
         let mut writers: HashMap<u64, &Operation> = HashMap::new();
         for operation in operations {
@@ -181,7 +192,8 @@ impl Observed {
     }
 }
 
-/// Checks that no operation returns a version older than one that was observed before its call. The search detects this too, but this check gives a readable error.
+/// Checks that no operation returns a version older than one that was observed before its call. The
+/// search detects this too, but this check gives a readable error.
 fn check_order_of_versions(operations: &[&Operation]) -> anyhow::Result<()> {
     let version = |operation: &Operation| match operation.outcome {
         Outcome::Found { value: _, version } | Outcome::Written(version) => Some(version),

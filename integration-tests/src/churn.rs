@@ -1,4 +1,5 @@
-//! Runs a series of membership changes concurrently with clients and faults. Nodes join; then they are drained, the join is rolled back, or the cluster evicts a node automatically.
+//! Runs a series of membership changes concurrently with clients and faults. Nodes join; then they
+//! are drained, the join is rolled back, or the cluster evicts a node automatically.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +28,8 @@ enum Change {
     Rollback,
     /// A node is killed, stays down, and is evicted.
     Loss,
-    /// A node is cut off from all other nodes and evicted, while it is running and clients can reach it.
+    /// A node is cut off from all other nodes and evicted, while it is running and clients can
+    /// reach it.
     Isolation,
 }
 
@@ -72,7 +74,8 @@ impl Churn {
         &self.summaries
     }
 
-    /// Finishes the current plan and starts the next. Before a rollback, waits only until the current plan serves.
+    /// Finishes the current plan and starts the next. Before a rollback, waits only until the
+    /// current plan serves.
     pub async fn start_next(
         &mut self,
         cluster: &Cluster,
@@ -146,7 +149,8 @@ impl Churn {
         }
     }
 
-    /// Shortens `repair-after` until a repair has started. Then raises it again, so that other faults do not trigger more repairs.
+    /// Shortens `repair-after` until a repair has started. Then raises it again, so that other
+    /// faults do not trigger more repairs.
     async fn trigger_repair(&self, cluster: &Cluster) -> anyhow::Result<PlanRecord> {
         kvctl_with_retries(cluster, &["settings", "--repair-after", "3s"]).await?;
         let plan = wait_plan(cluster, "a repair", self.last, PLAN_DEADLINE, |_| true).await?;
@@ -154,7 +158,8 @@ impl Churn {
         Ok(plan)
     }
 
-    /// Records a fault that is about to be injected, with the current stages of the moves. Returns whether any move is not serving yet.
+    /// Records a fault that is about to be injected, with the current stages of the moves. Returns
+    /// whether any move is not serving yet.
     pub async fn record_fault(&mut self, cluster: &Cluster, what: &str) -> bool {
         let Some(active) = &mut self.active else { return false };
         // The query fails if no node responds.
@@ -164,7 +169,8 @@ impl Churn {
         plan.is_some_and(|plan| !has_moved(&plan))
     }
 
-    /// Finishes the current plan. Nodes that left restart as spares; an evicted node is wiped first.
+    /// Finishes the current plan. Nodes that left restart as spares; an evicted node is wiped
+    /// first.
     pub async fn finish_plan(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
         let Some(ActivePlan { change, nodes, .. }) = self.wait_serving(cluster).await? else {
             return Ok(());
@@ -226,7 +232,8 @@ fn has_moved(plan: &PlanRecord) -> bool {
     plan.is_serving() || is_finished(plan)
 }
 
-/// Runs the commands that start a plan, and retries until a plan newer than `after` exists. A command can be lost with the leader that accepted it.
+/// Runs the commands that start a plan, and retries until a plan newer than `after` exists. A
+/// command can be lost with the leader that accepted it.
 pub(crate) async fn start_plan(
     cluster: &Cluster,
     commands: &[Vec<&str>],

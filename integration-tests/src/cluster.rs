@@ -1,9 +1,11 @@
-//! A cluster of real processes with its own directory. Nodes run on loopback, on hosts of a [network](crate::network), or in containers.
+//! A cluster of real processes with its own directory. Nodes run on loopback, on hosts of a
+//! [network](crate::network), or in containers.
 //!
 //! Invariants:
 //! - Ports stay reserved for the cluster's lifetime, even while a node is down.
 //! - No process outlives its cluster.
-//! - A cluster that is dropped without [`finish`](Cluster::finish) keeps its logs and prints their location.
+//! - A cluster that is dropped without [`finish`](Cluster::finish) keeps its logs and prints their
+//!   location.
 
 mod compose;
 pub mod credentials;
@@ -48,7 +50,8 @@ pub struct ClusterOptions {
     pub arguments: Vec<String>,
     /// The disk shim to preload into every node.
     pub preload: Option<crate::shim::Shim>,
-    /// Whether nodes and clients use credentials. `RINGKV_SECURE=1` makes this the default for all tests.
+    /// Whether nodes and clients use credentials. `RINGKV_SECURE=1` makes this the default for all
+    /// tests.
     pub is_secure: bool,
 }
 
@@ -185,7 +188,8 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Adds a node with a clone of the data directory of node `of`, in the same zone and with all nodes as seeds. Returns its index without starting it.
+    /// Adds a node with a clone of the data directory of node `of`, in the same zone and with all
+    /// nodes as seeds. Returns its index without starting it.
     pub fn add_clone(&mut self, of: usize, name: &str) -> anyhow::Result<usize> {
         let (index, original) = (self.nodes.len(), self.node(of));
         let root = self.directory().join(format!("machine{index}"));
@@ -224,7 +228,8 @@ impl Cluster {
         [&["--seeds".to_owned(), seeds.join(",")], &self.arguments[..]].concat()
     }
 
-    /// Assigns a node a new peer port, which takes effect at its next start. Returns the old reservation.
+    /// Assigns a node a new peer port, which takes effect at its next start. Returns the old
+    /// reservation.
     pub fn change_peer_port(&mut self, index: usize) -> anyhow::Result<ports::Reservation> {
         Ok(std::mem::replace(&mut self.nodes[index].peer, ports::reserve()?))
     }
@@ -346,7 +351,8 @@ impl Cluster {
         serde_json::from_slice(&reply).context("cannot parse the locate response")
     }
 
-    /// Returns the leader of a key's partition according to node `index`. Waits until that node knows a leader.
+    /// Returns the leader of a key's partition according to node `index`. Waits until that node
+    /// knows a leader.
     pub async fn leader_of(&self, index: usize, key: &[u8]) -> anyhow::Result<usize> {
         let what = format!("a leader for {:?}", String::from_utf8_lossy(key));
         let name = wait_for(&what, READY_DEADLINE, async || {
@@ -402,7 +408,8 @@ impl Cluster {
         .await
     }
 
-    /// Shuts down the cluster after a successful test and removes its directory. Fails if a node has exited unexpectedly or panicked.
+    /// Shuts down the cluster after a successful test and removes its directory. Fails if a node
+    /// has exited unexpectedly or panicked.
     pub fn finish(mut self) -> anyhow::Result<()> {
         for node in &self.nodes {
             node.check_running()?;
@@ -454,7 +461,8 @@ impl Drop for Cluster {
     }
 }
 
-/// Locates a binary of this workspace: at the path in the environment variable `variable`, or else next to the current executable.
+/// Locates a binary of this workspace: at the path in the environment variable `variable`, or else
+/// next to the current executable.
 pub fn find_binary(name: &str, variable: &str) -> anyhow::Result<PathBuf> {
     if let Some(path) = std::env::var_os(variable) {
         let path = PathBuf::from(path);
@@ -462,7 +470,8 @@ pub fn find_binary(name: &str, variable: &str) -> anyhow::Result<PathBuf> {
         return Ok(path);
     }
     let own = std::env::current_exe().context("cannot find the path of the current executable")?;
-    // The long runs are in the same directory as the binaries. For tests, `scripts/test` sets the variable.
+    // The long runs are in the same directory as the binaries. For tests, `scripts/test` sets the
+    // variable.
     let candidates = own.ancestors().skip(1).take(2).map(|directory| directory.join(name));
     let found = candidates.into_iter().find(|path| path.is_file());
     found.with_context(|| {

@@ -1,4 +1,5 @@
-//! Many clients increment a counter while its leaders are killed or paused. Clients retry increments with an unknown outcome. The final value must equal the number of increments.
+//! Many clients increment a counter while its leaders are killed or paused. Clients retry
+//! increments with an unknown outcome. The final value must equal the number of increments.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,6 +1,9 @@
-//! Runs a cluster of the largest supported size as processes on one machine. A node joins, then a zone is killed and restarted. The clients of [hot keys](crate::hot_keys) run under the linearizability checker meanwhile.
+//! Runs a cluster of the largest supported size as processes on one machine. A node joins, then a
+//! zone is killed and restarted. The clients of [hot keys](crate::hot_keys) run under the
+//! linearizability checker meanwhile.
 //!
-//! Durations are only reported. The run fails on a lost write, a history that is not linearizable, or a node that exits.
+//! Durations are only reported. The run fails on a lost write, a history that is not linearizable,
+//! or a node that exits.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -36,7 +39,8 @@ const IDLE: Duration = Duration::from_secs(15);
 
 /// Starts many nodes in three zones, joins one more, and then kills and restarts a zone.
 ///
-/// Data is stored in TMPDIR. Set KVNODE and KVCTL to use other binaries than those in this binary's directory.
+/// Data is stored in TMPDIR. Set KVNODE and KVCTL to use other binaries than those in this binary's
+/// directory.
 #[derive(Clone, Debug, clap::Parser)]
 pub struct Options {
     /// Number of nodes before the join.

@@ -1,4 +1,5 @@
-//! Clients that contend for a few keys. They send every kind of call to random nodes, with short timeouts.
+//! Clients that contend for a few keys. They send every kind of call to random nodes, with short
+//! timeouts.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,9 +18,11 @@ use crate::redis::RedisCaller;
 pub const KEY_PREFIX: &str = "hot-";
 /// Number of keys in use at a time.
 const HOT_KEYS: usize = 6;
-/// Reads that a client sends concurrently. This exercises follower reads that arrive while the follower is already querying its leader for another read.
+/// Reads that a client sends concurrently. This exercises follower reads that arrive while the
+/// follower is already querying its leader for another read.
 const CONCURRENT_READS: usize = 3;
-/// Number of draws after which a key is replaced. In the worst case, every draw is a set of concurrent reads.
+/// Number of draws after which a key is replaced. In the worst case, every draw is a set of
+/// concurrent reads.
 const DRAWS_PER_KEY: usize = OPERATIONS_PER_KEY_MAX / CONCURRENT_READS;
 /// Operations that a client sends without a pause.
 const BURST: usize = 3;
@@ -29,7 +32,8 @@ const TTL_MS: std::ops::Range<u32> = 50..800;
 /// The keys in use. A key is replaced before its history grows too long to check.
 #[derive(Debug, Default)]
 pub struct HotKeys {
-    /// For each slot: how many times its key was replaced, and how many times the current key was drawn.
+    /// For each slot: how many times its key was replaced, and how many times the current key was
+    /// drawn.
     slots: Mutex<[(usize, usize); HOT_KEYS]>,
 }
 

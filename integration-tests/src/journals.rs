@@ -1,4 +1,5 @@
-//! Clients that write [journals](crate::checker::journal) over HTTP. They retry a batch with an unknown outcome on random nodes, with the same idempotency key.
+//! Clients that write [journals](crate::checker::journal) over HTTP. They retry a batch with an
+//! unknown outcome on random nodes, with the same idempotency key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use crate::wire::{Exchange, Reply, Request, Wire};
 
 /// Number of journals in use at a time.
 const JOURNALS: usize = 4;
-/// Time after which the journals are replaced, because the cost of each read and write grows with a journal's length.
+/// Time after which the journals are replaced, because the cost of each read and write grows with a
+/// journal's length.
 const ROTATION_INTERVAL: Duration = Duration::from_secs(20);
 /// Maximum number of attempts per entry.
 const ATTEMPTS_MAX: u32 = 6;

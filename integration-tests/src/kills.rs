@@ -1,6 +1,8 @@
 //! Measures how long partitions are unavailable for writes after their leader is killed.
 //!
-//! Every partition that the victim leads has a writer on each of the two surviving nodes, with one write in flight. The outage lasts from the signal to the first acknowledgement of a write that was sent after the signal.
+//! Every partition that the victim leads has a writer on each of the two surviving nodes, with one
+//! write in flight. The outage lasts from the signal to the first acknowledgement of a write that
+//! was sent after the signal.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +22,8 @@ use crate::ledger::{Ledger, Totals};
 use crate::measure::{Times, key_in};
 use crate::wait::{hold, wait_for};
 
-/// Timeout of one write. It is short, so that a writer abandons a write that was forwarded to the dead leader.
+/// Timeout of one write. It is short, so that a writer abandons a write that was forwarded to the
+/// dead leader.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Minimum interval between the writes of one writer.
 const PACE: Duration = Duration::from_millis(20);
@@ -47,7 +50,8 @@ pub struct Report {
 /// Kills leaders and measures the outages.
 ///
 /// # Errors
-/// Fails if an acknowledged write is lost, a partition does not recover, or a node exits unexpectedly.
+/// Fails if an acknowledged write is lost, a partition does not recover, or a node exits
+/// unexpectedly.
 pub async fn run(options: KillOptions) -> anyhow::Result<Report> {
     let cluster_options =
         ClusterOptions { partitions: options.partitions, ..ClusterOptions::default() };
@@ -77,7 +81,8 @@ pub async fn run(options: KillOptions) -> anyhow::Result<Report> {
     Ok(Report { outages: Times::of(outages), slowest: Times::of(slowest), totals })
 }
 
-/// Waits until a node leads at least half of its share of the partitions, and returns those that it leads. A restarted node takes a while to regain its leaderships.
+/// Waits until a node leads at least half of its share of the partitions, and returns those that it
+/// leads. A restarted node takes a while to regain its leaderships.
 async fn wait_for_leaderships(cluster: &Cluster, node: usize) -> anyhow::Result<Vec<PartitionId>> {
     let queried = (node + 1) % cluster.nodes().len();
     let name = cluster.node(node).name.as_str();
@@ -181,7 +186,8 @@ impl Writer {
             let call = Call::Put(number);
             let result = self.caller.call(self.node, key.as_bytes(), call, WRITE_TIMEOUT).await?;
             if let Outcome::Written(_) = result.outcome {
-                // The send may fail, because the results are not needed after every partition has recovered.
+                // The send may fail, because the results are not needed after every partition has
+                // recovered.
                 let _ = self.report.send((self.partition, sent, Instant::now()));
             }
             self.ledger.record(key, number, result.outcome)?;

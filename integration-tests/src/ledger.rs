@@ -1,4 +1,5 @@
-//! Records writes, to verify their durability after faults. Every key is written once, so an acknowledged write must stay readable forever.
+//! Records writes, to verify their durability after faults. Every key is written once, so an
+//! acknowledged write must stay readable forever.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -97,7 +98,8 @@ impl Ledger {
         self.check(addresses, node, is_consistent).await
     }
 
-    /// Like [`Ledger::check_through`], but for another cluster to which the data was copied. Versions must be higher there.
+    /// Like [`Ledger::check_through`], but for another cluster to which the data was copied.
+    /// Versions must be higher there.
     pub async fn check_copy(&self, addresses: &[String], node: usize) -> anyhow::Result<()> {
         let is_copied = |value, status, outcome| match (status, outcome) {
             (WriteStatus::Acknowledged(before), Outcome::Found { version, .. }) => {

@@ -1,10 +1,15 @@
-//! The integration test harness: clusters of real processes, clients that record their histories, fault injection, and a linearizability checker.
+//! The integration test harness: clusters of real processes, clients that record their histories,
+//! fault injection, and a linearizability checker.
 //!
-//! The tests are in `tests/process`. The long runs are binaries of this crate: `linearizability`, `kills`, `absence` and others. The server does not use this crate.
+//! The tests are in `tests/process`. The long runs are binaries of this crate: `linearizability`,
+//! `kills`, `absence` and others. The server does not use this crate.
 //!
-//! The simulator in `simulation` (feature `faults`) starts no processes: it runs only the core, in one thread.
+//! The simulator in `simulation` (feature `faults`) starts no processes: it runs only the core, in
+//! one thread.
 //!
-//! Reading order: [`wait`], [`cluster`], [`shim`], [`wire`], [`caller`], [`ledger`], [`load`], [`browser`]; then [`history`], [`checker`], [`hot_keys`], [`journals`], [`set`], [`registers`], [`churn`], [`network`] and [`nemesis`], which [`linearizability`] combines.
+//! Reading order: [`wait`], [`cluster`], [`shim`], [`wire`], [`caller`], [`ledger`], [`load`],
+//! [`browser`]; then [`history`], [`checker`], [`hot_keys`], [`journals`], [`set`], [`registers`],
+//! [`churn`], [`network`] and [`nemesis`], which [`linearizability`] combines.
 
 pub mod absence;
 pub mod background;

@@ -1,6 +1,9 @@
-//! A linearizability run under faults. Clients of [hot keys](crate::hot_keys), [journals], [a set](crate::set) and [registers] run while nodes are killed, paused, cut off, added and removed. Their histories are checked at the end.
+//! A linearizability run under faults. Clients of [hot keys](crate::hot_keys), [journals], [a
+//! set](crate::set) and [registers] run while nodes are killed, paused, cut off, added and removed.
+//! Their histories are checked at the end.
 //!
-//! All random choices derive from one seed. The processes are real, so the seed reproduces the choices of a run, but not its interleaving.
+//! All random choices derive from one seed. The processes are real, so the seed reproduces the
+//! choices of a run, but not its interleaving.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -66,7 +69,8 @@ pub struct RunOptions {
     pub binary: Option<PathBuf>,
     /// Extra arguments for every node.
     pub arguments: Vec<String>,
-    /// Whether clients use only the features of the first release, so that older binaries can take part.
+    /// Whether clients use only the features of the first release, so that older binaries can take
+    /// part.
     pub is_legacy: bool,
     /// Whether every second hot-key client uses the Redis protocol.
     pub uses_redis: bool,
@@ -123,7 +127,8 @@ impl RunOptions {
         }
     }
 
-    /// Returns the options of one soak run: every fault that this machine supports, with a load light enough for several runs to share a small machine.
+    /// Returns the options of one soak run: every fault that this machine supports, with a load
+    /// light enough for several runs to share a small machine.
     pub fn soak(seed: u64, duration_min: Duration) -> Self {
         let cuts = NetworkFault::ALL
             .into_iter()
@@ -185,7 +190,8 @@ impl Report {
     }
 }
 
-/// Returns the seed in `RINGKV_SEED`, or else a random seed. Prints the seed, so that the run can be repeated.
+/// Returns the seed in `RINGKV_SEED`, or else a random seed. Prints the seed, so that the run can
+/// be repeated.
 pub fn seed_from_environment() -> anyhow::Result<u64> {
     let seed = match std::env::var("RINGKV_SEED") {
         Ok(seed) => seed.parse().context("RINGKV_SEED is not a number")?,
@@ -198,7 +204,8 @@ pub fn seed_from_environment() -> anyhow::Result<u64> {
 /// Starts a cluster, runs clients and faults, and checks the clients' histories.
 ///
 /// # Errors
-/// Fails if a history is not linearizable, a response violates the API contract, a node exits unexpectedly, or the cluster does not recover from a fault.
+/// Fails if a history is not linearizable, a response violates the API contract, a node exits
+/// unexpectedly, or the cluster does not recover from a fault.
 pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
     let redis = options.uses_redis.then(ports::reserve).transpose()?;
     let cluster = start_cluster(options, redis.as_ref()).await?;
@@ -237,7 +244,8 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
         Err(violation) => return Err(violation),
     };
     let registers = registers::check(accesses)?;
-    // Reported after the checks above, because a safety violation matters more than a loss of availability.
+    // Reported after the checks above, because a safety violation matters more than a loss of
+    // availability.
     injected?;
     ensure!(options.batch_clients == 0 || registers.writes > 0, "no batch has written anything");
     let set = clients.set.join_next().await.transpose()?.transpose()?.unwrap_or_default();

@@ -64,7 +64,8 @@ impl Load {
         Self { stop, writers }
     }
 
-    /// Stops the writers, and returns the longest time that any writer went without an acknowledgement.
+    /// Stops the writers, and returns the longest time that any writer went without an
+    /// acknowledgement.
     ///
     /// # Errors
     /// Fails if a response violated the API contract.

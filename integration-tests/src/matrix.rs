@@ -1,6 +1,8 @@
-//! The kill matrix: kills each kind of victim in each stage of a join and a drain, and verifies the data afterwards.
+//! The kill matrix: kills each kind of victim in each stage of a join and a drain, and verifies the
+//! data afterwards.
 //!
-//! Stages are hit deterministically: nodes hold their plans in the step that a hold file names. A cell passes only if a move was recorded in that step when the victim was killed.
+//! Stages are hit deterministically: nodes hold their plans in the step that a hold file names. A
+//! cell passes only if a move was recorded in that step when the victim was killed.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -34,7 +36,8 @@ const DELETED_KEYS: usize = 40;
 pub struct OldRelease {
     /// `kvnode-faults` of an earlier release.
     pub binary: PathBuf,
-    /// Node numbers, counting from 1. The fourth node joins and leaves, and shares its zone with the first.
+    /// Node numbers, counting from 1. The fourth node joins and leaves, and shares its zone with
+    /// the first.
     pub nodes: Vec<usize>,
 }
 
@@ -160,7 +163,8 @@ pub fn cells() -> Vec<Cell> {
         .collect()
 }
 
-/// Returns one of `parts` parts of the matrix. A join stays together with the following drain, so that no extra plan is needed between cells.
+/// Returns one of `parts` parts of the matrix. A join stays together with the following drain, so
+/// that no extra plan is needed between cells.
 pub fn part_of(cells: &[Cell], part: usize, parts: usize) -> Vec<Cell> {
     let parts = parts.max(1);
     let pairs = cells.chunks(2).enumerate().filter(|(number, _)| number % parts == part % parts);
@@ -265,7 +269,8 @@ impl Runner {
         let plan =
             wait_plan(&self.cluster, "a plan that serves", self.plan, PLAN_DEADLINE, serving)
                 .await?;
-        // Without a grace period the plan may finish at any time, and a finished plan rejects the command.
+        // Without a grace period the plan may finish at any time, and a finished plan rejects the
+        // command.
         if plan.grace_ends_at.is_some() {
             kvctl_ok(&self.cluster, &["migrate", "finish", "--yes"]).await?;
         }
@@ -397,7 +402,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Checks that `kvctl check` passes, that every acknowledged write is readable through every node, and that no deleted key has reappeared.
+    /// Checks that `kvctl check` passes, that every acknowledged write is readable through every
+    /// node, and that no deleted key has reappeared.
     async fn check(&self, ledger: &Ledger) -> anyhow::Result<()> {
         self.cluster.wait_ready().await?;
         wait_check(&self.cluster, PLAN_DEADLINE).await?;

@@ -1,4 +1,5 @@
-//! Injects faults that are chosen from a seed: kills, pauses, shutdowns, power loss, disk stalls and network faults. Some faults target the leader of a hot key.
+//! Injects faults that are chosen from a seed: kills, pauses, shutdowns, power loss, disk stalls
+//! and network faults. Some faults target the leader of a hot key.
 //!
 //! After each fault, the cluster must recover and serve again. Otherwise the run fails.
 
@@ -59,7 +60,8 @@ pub enum Fault {
     StallDisk,
     /// One or two leadership transfers for the partition of every hot key.
     Transfer,
-    /// SIGTERM of a random node, which restarts with the other of the current and the previous release.
+    /// SIGTERM of a random node, which restarts with the other of the current and the previous
+    /// release.
     ChangeVersion,
     /// A network fault around the zone of a leader.
     Network(NetworkFault),
@@ -109,7 +111,8 @@ impl NetworkFault {
 }
 
 impl Fault {
-    /// All kinds except network faults and version changes, which need a specially configured cluster.
+    /// All kinds except network faults and version changes, which need a specially configured
+    /// cluster.
     pub const ALL: [Self; 9] = [
         Self::Kill,
         Self::KillLeader,
@@ -189,7 +192,8 @@ impl<'a> Nemesis<'a> {
         self.late_reads
     }
 
-    /// Injects one fault and waits until the cluster has recovered. No kind repeats until all kinds have been injected equally often.
+    /// Injects one fault and waits until the cluster has recovered. No kind repeats until all kinds
+    /// have been injected equally often.
     pub async fn inject_next(&mut self, keys: &HotKeys, clock: RunClock) -> anyhow::Result<()> {
         let count = |kind: &Fault| self.fault_counts.get(kind).copied().unwrap_or(0);
         let fewest = self.kinds.iter().map(count).min().unwrap_or(0);
@@ -287,7 +291,8 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Injects a network fault for a while. The other two zones stay connected, and must accept writes during the fault if all their nodes are running.
+    /// Injects a network fault for a while. The other two zones stay connected, and must accept
+    /// writes during the fault if all their nodes are running.
     async fn inject_network_fault(
         &mut self,
         kind: NetworkFault,
@@ -352,7 +357,8 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Waits until a partially connected node serves through a relay, and `status` reports the broken link on every node.
+    /// Waits until a partially connected node serves through a relay, and `status` reports the
+    /// broken link on every node.
     async fn wait_relayed(&self, keys: &HotKeys, node: usize) -> anyhow::Result<()> {
         self.wait_recovered(keys, node).await?;
         for queried in self.cluster.running() {
@@ -367,7 +373,8 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Requests leadership transfers to random nodes. A request may be rejected, for example after a leader change. Errors are ignored, because only the clients' histories matter.
+    /// Requests leadership transfers to random nodes. A request may be rejected, for example after
+    /// a leader change. Errors are ignored, because only the clients' histories matter.
     async fn transfer(&mut self, keys: &HotKeys) -> anyhow::Result<()> {
         for key in keys.current() {
             let partition = self.cluster.locate(0, key.as_bytes()).await?.partition;
@@ -385,7 +392,8 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Pauses a leader until its successors have accepted writes. Queues reads in its sockets before resuming it, so that the stale leader handles them first.
+    /// Pauses a leader until its successors have accepted writes. Queues reads in its sockets
+    /// before resuming it, so that the stale leader handles them first.
     async fn pause_leader(&mut self, keys: &HotKeys, clock: RunClock) -> anyhow::Result<()> {
         let leader = self.leader(keys).await?;
         let node = self.cluster.node(leader);
@@ -442,7 +450,8 @@ impl<'a> Nemesis<'a> {
         .await
     }
 
-    /// Waits until the partition of every hot key has accepted a write through `node`. The writes use separate probe keys.
+    /// Waits until the partition of every hot key has accepted a write through `node`. The writes
+    /// use separate probe keys.
     async fn wait_recovered(&self, keys: &HotKeys, node: usize) -> anyhow::Result<()> {
         let mut caller = crate::caller::Caller::new(&self.cluster.addresses());
         for key in keys.current() {

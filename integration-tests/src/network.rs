@@ -1,6 +1,8 @@
 //! Silently drops and delays packets between real nodes.
 //!
-//! Each node has a network namespace, a [`Host`]. Its nftables rules act on incoming packets, because dropping outgoing packets would return an error to the sender. Clients can always reach all nodes.
+//! Each node has a network namespace, a [`Host`]. Its nftables rules act on incoming packets,
+//! because dropping outgoing packets would return an error to the sender. Clients can always reach
+//! all nodes.
 
 mod delay_link;
 mod host;
@@ -12,7 +14,8 @@ use std::time::Duration;
 use delay_link::{DelayLink, ENTRANCE};
 pub use host::Host;
 
-/// Returns whether this process runs under `scripts/own-network`, where each node gets its own host.
+/// Returns whether this process runs under `scripts/own-network`, where each node gets its own
+/// host.
 pub fn has_own_network() -> bool {
     std::env::var_os("RINGKV_OWN_NETWORK").is_some()
 }

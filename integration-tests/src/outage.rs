@@ -1,4 +1,5 @@
-//! Tools for tests in which a node is down while data is overwritten: [disks of a given size](volume), a [bulk load](bulk), and measurements of the catch-up.
+//! Tools for tests in which a node is down while data is overwritten: [disks of a given
+//! size](volume), a [bulk load](bulk), and measurements of the catch-up.
 
 pub mod bulk;
 pub mod volume;
@@ -37,7 +38,8 @@ impl Commits {
         self.0.values().sum()
     }
 
-    /// Waits until a node that holds every partition has applied all but `missing_max` of the entries.
+    /// Waits until a node that holds every partition has applied all but `missing_max` of the
+    /// entries.
     pub async fn wait_applied(
         &self,
         cluster: &Cluster,

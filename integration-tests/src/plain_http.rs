@@ -2,7 +2,8 @@
 
 /// Returns a client builder for local servers without TLS.
 pub fn client() -> reqwest::ClientBuilder {
-    // reqwest needs a crypto provider even without TLS. The call fails only if a provider is already installed.
+    // reqwest needs a crypto provider even without TLS. The call fails only if a provider is
+    // already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     reqwest::Client::builder().no_proxy()
 }

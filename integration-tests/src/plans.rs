@@ -94,7 +94,8 @@ impl HoldFile {
         })
     }
 
-    /// Changes the step. The file is replaced atomically, so a held plan cannot advance past the new step.
+    /// Changes the step. The file is replaced atomically, so a held plan cannot advance past the
+    /// new step.
     pub fn set(&self, step: &str) -> anyhow::Result<()> {
         let next = self.directory.path().join("next");
         fs::write(&next, step)?;
@@ -152,7 +153,8 @@ pub async fn wait_plan(
     .await
 }
 
-/// Waits until `kvctl check` passes and no plan is in progress. The check alone also passes during a grace period.
+/// Waits until `kvctl check` passes and no plan is in progress. The check alone also passes during
+/// a grace period.
 pub async fn wait_check(cluster: &Cluster, deadline: Duration) -> anyhow::Result<()> {
     wait_for("kvctl check to pass", deadline, async || {
         let output = kvctl(cluster, &["check"]).await.map_err(|error| format!("{error:#}"))?;

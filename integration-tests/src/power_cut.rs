@@ -1,6 +1,10 @@
-//! Simulates a power cut. Unlike SIGKILL, a power cut loses file data and directory entries that were never synced.
+//! Simulates a power cut. Unlike SIGKILL, a power cut loses file data and directory entries that
+//! were never synced.
 //!
-//! The [shim](crate::shim) records each file's length at the start of its last sync. Only appended data is lost. For each directory, the shim records the path of an image: hard links to the files that the directory had at its last sync. Each directory independently stays as it is or reverts to its image.
+//! The [shim](crate::shim) records each file's length at the start of its last sync. Only appended
+//! data is lost. For each directory, the shim records the path of an image: hard links to the files
+//! that the directory had at its last sync. Each directory independently stays as it is or reverts
+//! to its image.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -12,7 +16,8 @@ use rustix::io::Errno;
 
 /// The extended attribute in which the shim records a file's synced length.
 const SYNCED: &str = "user.ringkv.synced";
-/// The extended attribute with the path of a directory's image. It is empty if no image could be created.
+/// The extended attribute with the path of a directory's image. It is empty if no image could be
+/// created.
 const NAMES: &str = "user.ringkv.names";
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: u64 = 512;
@@ -20,13 +25,17 @@ const SECTOR_BYTES: u64 = 512;
 /// How unsynced bytes are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Each file is truncated within its unsynced part, as on a file system that writes the length after the data.
+    /// Each file is truncated within its unsynced part, as on a file system that writes the length
+    /// after the data.
     Tail,
-    /// Each file keeps its length, but random unsynced sectors are zeroed, as after reordered and torn writes.
+    /// Each file keeps its length, but random unsynced sectors are zeroed, as after reordered and
+    /// torn writes.
     Sectors,
 }
 
-/// Applies a power cut to the files and directories below `directory`, whose process must have been killed. Returns the number of bytes lost from the remaining files. New images are stored next to `directory`.
+/// Applies a power cut to the files and directories below `directory`, whose process must have been
+/// killed. Returns the number of bytes lost from the remaining files. New images are stored next to
+/// `directory`.
 pub fn lose_unsynced(directory: &Path, loss: Loss, random: &mut impl Rng) -> anyhow::Result<u64> {
     let images = directory.with_extension("images");
     fs::create_dir_all(&images)?;
@@ -57,7 +66,8 @@ fn lose_entries(directory: &Path, images: &Path, random: &mut impl Rng) -> anyho
     if random.random() { mirror(&image, directory) } else { mirror(directory, &image) }
 }
 
-/// Makes the entries of `to` match the entries of `from`. Subdirectories that exist in both keep their contents.
+/// Makes the entries of `to` match the entries of `from`. Subdirectories that exist in both keep
+/// their contents.
 fn mirror(from: &Path, to: &Path) -> anyhow::Result<()> {
     for path in entries(to)? {
         if !path.is_dir() {
@@ -86,7 +96,8 @@ fn entries(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
 
 fn lose_bytes(file: &File, loss: Loss, random: &mut impl Rng) -> anyhow::Result<u64> {
     let mut attribute = [0_u8; 8];
-    // Without extended attributes nothing is lost, as with a plain kill. A file that lacks the attribute was never synced.
+    // Without extended attributes nothing is lost, as with a plain kill. A file that lacks the
+    // attribute was never synced.
     if fgetxattr(file, SYNCED, &mut attribute[..]) == Err(Errno::NOTSUP) {
         return Ok(0);
     }

@@ -55,7 +55,8 @@ impl Redis {
         Ok(())
     }
 
-    /// Reads the next reply. Returns the content of a bulk string, or else the raw line, such as `$-1` for nil.
+    /// Reads the next reply. Returns the content of a bulk string, or else the raw line, such as
+    /// `$-1` for nil.
     pub async fn reply(&mut self) -> anyhow::Result<String> {
         let mut line = String::new();
         timeout(REPLY_TIMEOUT, self.0.read_line(&mut line)).await.context("no reply")??;
@@ -91,7 +92,8 @@ impl Redis {
         Ok(format!("[{}]", items.join(", ")))
     }
 
-    /// Runs lines such as `GET a -> 1` one by one. An expected reply that ends with `...` is a prefix.
+    /// Runs lines such as `GET a -> 1` one by one. An expected reply that ends with `...` is a
+    /// prefix.
     pub async fn expect(&mut self, lines: &str) -> anyhow::Result<()> {
         for line in lines.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (command, expected) = line.split_once(" -> ").context("a line without ->")?;
@@ -103,7 +105,8 @@ impl Redis {
         Ok(())
     }
 
-    /// Sends inline commands in one write, and returns their whole replies. Arguments must not contain spaces.
+    /// Sends inline commands in one write, and returns their whole replies. Arguments must not
+    /// contain spaces.
     pub async fn pipeline(&mut self, lines: &[&str]) -> anyhow::Result<Vec<String>> {
         self.send_bytes(format!("{}\r\n", lines.join("\r\n")).as_bytes()).await?;
         let mut replies = Vec::new();
@@ -162,7 +165,8 @@ impl RedisCaller {
         let Ok(Ok(reply)) =
             timeout(call_timeout, connection.call_line(&command_of(key, call)?)).await
         else {
-            // Drop the connection, because a late reply would be mistaken for the reply to the next command.
+            // Drop the connection, because a late reply would be mistaken for the reply to the next
+            // command.
             return Ok(Outcome::Unknown);
         };
         self.connection = Some(connection);

@@ -1,6 +1,8 @@
-//! Clients that read, write and compare-and-set many keys per request. Their histories are too long to search, so they are checked [by version](crate::checker::versioned).
+//! Clients that read, write and compare-and-set many keys per request. Their histories are too long
+//! to search, so they are checked [by version](crate::checker::versioned).
 //!
-//! Most requests cover all keys of one tag, and go to its last known leader, which may since have been cut off or deposed. The other requests cover random keys, and go to a random node.
+//! Most requests cover all keys of one tag, and go to its last known leader, which may since have
+//! been cut off or deposed. The other requests cover random keys, and go to a random node.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -43,7 +45,8 @@ pub struct Access {
     returned: u64,
 }
 
-/// Statistics of the checked operations. Operations with no response and no observed effect are not counted.
+/// Statistics of the checked operations. Operations with no response and no observed effect are not
+/// counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
     /// Reads and failed conditions.
@@ -145,7 +148,8 @@ impl RegisterClient {
         Ok(accesses.collect())
     }
 
-    /// Returns the last known leader of a tag. Half of the calls first refresh it from the node `queried`.
+    /// Returns the last known leader of a tag. Half of the calls first refresh it from the node
+    /// `queried`.
     async fn leader(&mut self, tag: usize, queried: usize) -> Option<usize> {
         if self.random.random() {
             let request = Request::get(locate_path(name(tag * KEYS).as_bytes()));
@@ -177,7 +181,8 @@ impl RegisterClient {
         let body = serde_json::to_vec(&BatchRequest { ops, atomic: false })?;
         let request = Request { body: body.into(), ..Request::new("POST", BATCH_PATH) }
             .header("content-type", "application/json")
-            // A short timeout, so that available partitions return their results while others are unavailable.
+            // A short timeout, so that available partitions return their results while others are
+            // unavailable.
             .header("kv-timeout-ms", self.random.random_range(200..1000).to_string());
         let batch_outcome = match self.wires[node].exchange(&request, TIMEOUT).await {
             Exchange::Responded(reply) if reply.status == 200 => {
@@ -248,7 +253,8 @@ pub fn check(mut history: Vec<Access>) -> anyhow::Result<Verdict> {
     Ok(verdict)
 }
 
-/// Converts the accesses of one register into operations with the version that each wrote or observed.
+/// Converts the accesses of one register into operations with the version that each wrote or
+/// observed.
 fn versioned(accesses: &[Access]) -> anyhow::Result<Vec<versioned::Operation>> {
     let possible =
         accesses.iter().filter(|it| matches!(it.outcome, Outcome::Written(_) | Outcome::Unknown));

@@ -1,4 +1,6 @@
-//! A grow-only set that is listed repeatedly under faults. Each listing must contain every element that was acknowledged or listed before the listing began, no element whose write was rejected, and no duplicates.
+//! A grow-only set that is listed repeatedly under faults. Each listing must contain every element
+//! that was acknowledged or listed before the listing began, no element whose write was rejected,
+//! and no duplicates.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,6 +1,9 @@
-//! Makes a node's disk hang, slow down or fail. The shim is a small C library that is compiled at test time and loaded into nodes with `LD_PRELOAD`.
+//! Makes a node's disk hang, slow down or fail. The shim is a small C library that is compiled at
+//! test time and loaded into nodes with `LD_PRELOAD`.
 //!
-//! Killing a process does not reveal a missing sync, because its writes survive in the page cache. Holding a sync does: any write that is acknowledged meanwhile did not wait for the sync. The shim intercepts only libc calls, not raw system calls.
+//! Killing a process does not reveal a missing sync, because its writes survive in the page cache.
+//! Holding a sync does: any write that is acknowledged meanwhile did not wait for the sync. The
+//! shim intercepts only libc calls, not raw system calls.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -88,7 +91,8 @@ impl Shim {
         Ok(Self { directory: Arc::new(directory) })
     }
 
-    /// Returns the environment variables that make a process load the library and find its control file. Creates the file if it does not exist.
+    /// Returns the environment variables that make a process load the library and find its control
+    /// file. Creates the file if it does not exist.
     pub fn environment(&self, name: &str) -> anyhow::Result<Vec<(String, String)>> {
         let path = self.control_path(name);
         let file = File::options().create(true).truncate(false).write(true).open(&path)?;
@@ -115,7 +119,8 @@ impl Shim {
         self.set(name, DELAY_AT, &u32::try_from(delay.as_millis())?.to_ne_bytes())
     }
 
-    /// Arms `fault` for the files in `directory`. The first `after` matching calls succeed, and the count continues across restarts.
+    /// Arms `fault` for the files in `directory`. The first `after` matching calls succeed, and the
+    /// count continues across restarts.
     pub fn arm(
         &self,
         name: &str,

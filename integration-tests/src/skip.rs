@@ -1,7 +1,9 @@
-//! Tests that need something this machine may lack, such as the previous release or the right to mount.
+//! Tests that need something this machine may lack, such as the previous release or the right to
+//! mount.
 //!
-//! The test harness has no "skipped" result, so such a test passes. To keep that from hiding a gap, the skip is
-//! written to the file that `RINGKV_SKIPS` names, which `scripts/test` prints at the end, and it is a failure in CI.
+//! The test harness has no "skipped" result, so such a test passes. To keep that from hiding a gap,
+//! the skip is written to the file that `RINGKV_SKIPS` names, which `scripts/test` prints at the
+//! end, and it is a failure in CI.
 
 use std::fs::File;
 use std::io::Write;

@@ -136,7 +136,8 @@ mod tests {
                 let others = used.filter(|other| *other != module).map(str::to_owned);
                 uses.entry(module.to_owned()).or_default().extend(others);
             });
-            // Repeatedly remove modules that depend on no remaining module. The rest are in a cycle, or depend on one.
+            // Repeatedly remove modules that depend on no remaining module. The rest are in a
+            // cycle, or depend on one.
             while let Some(free) =
                 uses.iter().find(|(_, used)| used.iter().all(|it| !uses.contains_key(it)))
             {
@@ -240,7 +241,8 @@ mod tests {
         }
     }
 
-    /// Calls `visitor` with the path and content of every file below `dir` that has one of `extensions`.
+    /// Calls `visitor` with the path and content of every file below `dir` that has one of
+    /// `extensions`.
     fn visit(dir: &Path, extensions: &[&str], visitor: &mut dyn FnMut(&Path, &str)) {
         let entries =
             std::fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));

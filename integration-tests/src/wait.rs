@@ -1,4 +1,5 @@
-//! Polls for conditions. Tests never sleep in the hope that something has happened by then. They poll until a deadline, and a failure reports the last observed state.
+//! Polls for conditions. Tests never sleep in the hope that something has happened by then. They
+//! poll until a deadline, and a failure reports the last observed state.
 
 use std::time::Duration;
 
@@ -6,7 +7,8 @@ use anyhow::bail;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The initial polling interval. It grows to a twentieth of the elapsed time, because polling takes CPU time from the cluster.
+/// The initial polling interval. It grows to a twentieth of the elapsed time, because polling takes
+/// CPU time from the cluster.
 const POLL_MIN: Duration = Duration::from_millis(20);
 /// The maximum polling interval.
 const POLL_MAX: Duration = Duration::from_millis(200);
@@ -37,12 +39,14 @@ pub async fn wait_for<T>(
     }
 }
 
-/// Sleeps to make a fault last. The delay is the stimulus itself; do not use it to wait for a condition.
+/// Sleeps to make a fault last. The delay is the stimulus itself; do not use it to wait for a
+/// condition.
 pub async fn hold(duration: Duration) {
     sleep(duration).await;
 }
 
-/// Runs `run` until it ends, or until SIGINT or SIGTERM. A signal drops the run, which kills its nodes and removes their data.
+/// Runs `run` until it ends, or until SIGINT or SIGTERM. A signal drops the run, which kills its
+/// nodes and removes their data.
 pub async fn until_interrupted(
     run: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {

@@ -1,4 +1,5 @@
-//! Watches the keys of a run, and checks that each acknowledged change is delivered once, in the version order of its key.
+//! Watches the keys of a run, and checks that each acknowledged change is delivered once, in the
+//! version order of its key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -66,7 +67,8 @@ impl WatchChecker {
     /// Compares the received events with the clients' history, and returns the number of events.
     ///
     /// # Errors
-    /// Fails if the watch missed a value that a client observed, or delivered a value that no client wrote.
+    /// Fails if the watch missed a value that a client observed, or delivered a value that no
+    /// client wrote.
     pub async fn check(self, history: &[Operation]) -> anyhow::Result<usize> {
         let mut seen: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
         let mut unknown: BTreeMap<&str, usize> = BTreeMap::new();

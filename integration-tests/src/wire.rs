@@ -1,4 +1,5 @@
-//! A minimal HTTP/1.1 client over one connection. The test controls when a request is sent and when its response is read, and nothing is retried implicitly.
+//! A minimal HTTP/1.1 client over one connection. The test controls when a request is sent and when
+//! its response is read, and nothing is retried implicitly.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -17,7 +18,8 @@ use tokio::time::{Instant, timeout_at};
 /// Maximum size of a response body.
 const REPLY_BYTES_MAX: usize = 64 << 20;
 
-/// The security settings of nodes that require TLS, by address. Ports are reserved, so an address belongs to only one cluster at a time.
+/// The security settings of nodes that require TLS, by address. Ports are reserved, so an address
+/// belongs to only one cluster at a time.
 static SECURE: LazyLock<Mutex<HashMap<String, Security>>> = LazyLock::new(Mutex::default);
 
 /// Makes all further connections to `address` use `security`.
@@ -150,7 +152,8 @@ impl Connection {
         self.stream.flush().await
     }
 
-    /// Reads one response. The response to a `HEAD` has no body, regardless of its `Content-Length`.
+    /// Reads one response. The response to a `HEAD` has no body, regardless of its
+    /// `Content-Length`.
     pub async fn receive(&mut self, is_head: bool) -> anyhow::Result<Reply> {
         let (head, mut reply) = loop {
             if let Some(end) = find(&self.buffer, b"\r\n\r\n") {
@@ -200,7 +203,8 @@ impl Connection {
     }
 }
 
-/// An HTTP client for one node. It has at most one connection, which is opened on demand and reused.
+/// An HTTP client for one node. It has at most one connection, which is opened on demand and
+/// reused.
 #[derive(Debug)]
 pub struct Wire {
     address: String,

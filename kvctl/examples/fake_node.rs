@@ -1,6 +1,6 @@
-//! A node without Raft or storage, for testing `kvctl`. It accepts a node's flags, records in a file whether the
-//! cluster was bootstrapped, and returns the admin responses that a test provides. It accepts every write and finds
-//! no key.
+//! A node without Raft or storage, for testing `kvctl`. It accepts a node's flags, records in a
+//! file whether the cluster was bootstrapped, and returns the admin responses that a test provides.
+//! It accepts every write and finds no key.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -30,9 +30,11 @@ struct Node {
     bootstrap_marker: PathBuf,
     /// Directory of canned responses, shared by all nodes of a test.
     ///
-    /// - A file named `METHOD path` with `_` for `/`, such as `GET_v1_admin_plan`, is the response to that request. A problem document is sent with its own status.
+    /// - A file named `METHOD path` with `_` for `/`, such as `GET_v1_admin_plan`, is the response
+    ///   to that request. A problem document is sent with its own status.
     /// - The body of a POST is saved as `asked-...`.
-    /// - The files in a subdirectory `after-...` replace the responses once that request has been served.
+    /// - The files in a subdirectory `after-...` replace the responses once that request has been
+    ///   served.
     responses_dir: PathBuf,
     /// Whether to act as an evicted node, which never becomes ready and exits on its own.
     is_evicted: bool,
@@ -45,7 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         at.and_then(|at| arguments.get(at + 1)).cloned().ok_or(format!("{name} is missing"))
     };
     if arguments.iter().any(|argument| argument == "--fail") {
-        return Err("told to fail".into());
+        return Err("configured to fail".into());
     }
     println!("nodes_per_machine={}", std::env::var("KVNODE_NODES_PER_MACHINE").unwrap_or_default());
     // Held until the process ends, so that tests can connect to it.
@@ -56,8 +58,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         zone: flag("--zone")?.parse()?,
         client_address: flag("--client-addr")?,
         peer_address: flag("--peer-addr")?,
-        bootstrap_marker: data_dir.join("../../founded"),
-        responses_dir: data_dir.join("../../answers"),
+        bootstrap_marker: data_dir.join("../../bootstrapped"),
+        responses_dir: data_dir.join("../../responses"),
         is_evicted: data_dir.join("../leaves").exists(),
     });
     let ignores_sigterm = arguments.iter().any(|argument| argument == "--stubborn");

@@ -8,7 +8,8 @@ use crate::output::{bytes, count};
 const PARTITIONS_PER_NODE: u32 = 30;
 /// Recommended size limit, because a replica is moved and repaired as a whole.
 const PARTITION_BYTES_MAX: u64 = 10 << 30;
-/// Up to this many nodes, imbalance does not justify moving to another cluster, as long as each node can lead a partition.
+/// Up to this many nodes, imbalance does not justify moving to another cluster, as long as each
+/// node can lead a partition.
 const SMALL_CLUSTER: u32 = 8;
 /// Even a single partition uses this many nodes.
 const REPLICAS: u32 = 3;
@@ -63,7 +64,8 @@ pub fn describe(partitions: u32) -> String {
     )
 }
 
-/// Returns a warning if a cluster has more nodes or data than its partition count supports. `data_bytes` is the size before replication.
+/// Returns a warning if a cluster has more nodes or data than its partition count supports.
+/// `data_bytes` is the size before replication.
 pub fn outgrown(partitions: u32, nodes: usize, data_bytes: u64) -> Option<String> {
     let (nodes_max, bytes_max) = limits(partitions);
     (nodes > nodes_max as usize || data_bytes > bytes_max).then(|| {

@@ -219,7 +219,8 @@ pub fn parse(mut arguments: Vec<OsString>) -> Result<Cli, ParseError> {
     }
 }
 
-/// Runs a command on a single thread. Only backups, restores and mirrors need more; `bench` starts its own threads.
+/// Runs a command on a single thread. Only backups, restores and mirrors need more; `bench` starts
+/// its own threads.
 fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     block_on_runtime(Builder::new_current_thread(), command)
 }
@@ -239,7 +240,8 @@ fn block_on_runtime(
     runtime.block_on(command)
 }
 
-/// Returns the help text if `error` means that a subcommand is missing. clap counts endpoints from the environment as arguments, and then reports `MissingSubcommand` instead of showing the help.
+/// Returns the help text if `error` means that a subcommand is missing. clap counts endpoints from
+/// the environment as arguments, and then reports `MissingSubcommand` instead of showing the help.
 pub fn help_on_missing_command(error: &clap::Error) -> Option<String> {
     match error.kind() {
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => Some(error.render().to_string()),

@@ -1,6 +1,9 @@
-//! A cluster's credentials directory: the CA, the initial admin token, and a subdirectory for each node.
+//! A cluster's credentials directory: the CA, the initial admin token, and a subdirectory for each
+//! node.
 //!
-//! The file `nodes` lists the nodes as they were specified, so that their certificates can be reissued. Each file is written under a temporary name and then renamed. Secrets are readable only by their owner.
+//! The file `nodes` lists the nodes as they were specified, so that their certificates can be
+//! reissued. Each file is written under a temporary name and then renamed. Secrets are readable
+//! only by their owner.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::Write;
@@ -184,7 +187,8 @@ impl Credentials {
         self.add(node)
     }
 
-    /// Reissues the certificates of these nodes, or of all nodes if `names` is empty. Returns the renewed nodes.
+    /// Reissues the certificates of these nodes, or of all nodes if `names` is empty. Returns the
+    /// renewed nodes.
     pub fn renew(&self, names: &[NodeName]) -> Result<Vec<NodeName>, Failure> {
         let nodes = self.nodes()?;
         if let Some(name) = names.iter().find(|name| nodes.iter().all(|node| node.name != **name)) {
@@ -209,7 +213,8 @@ impl Credentials {
         self.write(CA_KEY, key.serialize_pem().as_bytes(), true)
     }
 
-    /// Stops trusting all CAs except the newest. Fails unless that CA issued every node's certificate.
+    /// Stops trusting all CAs except the newest. Fails unless that CA issued every node's
+    /// certificate.
     pub fn retire_old_cas(&self) -> Result<(), Failure> {
         let ca_certificates = self.read(CA_CERTIFICATES)?;
         let newest = first_certificate(&ca_certificates);
@@ -238,7 +243,8 @@ impl Credentials {
         self.write_ca_certificates(&newest)
     }
 
-    /// Issues a short-lived operator certificate and its key. Returns `None` if the CA key is not present.
+    /// Issues a short-lived operator certificate and its key. Returns `None` if the CA key is not
+    /// present.
     pub fn for_operator(&self) -> Result<Option<(String, String)>, Failure> {
         if !self.root.join(CA_KEY).exists() {
             return Ok(None);
@@ -293,7 +299,9 @@ impl Credentials {
         self.root.join(name)
     }
 
-    /// Returns the nodes whose subdirectory has the fingerprint of a token other than `admin.token`. A cluster bootstrapped from them would accept that token, which may have leaked.
+    /// Returns the nodes whose subdirectory has the fingerprint of a token other than
+    /// `admin.token`. A cluster bootstrapped from them would accept that token, which may have
+    /// leaked.
     pub fn nodes_with_another_token(&self) -> Result<Vec<NodeName>, Failure> {
         let token = self.admin_token()?.and_then(|token| Token::parse(token.trim()));
         let (Some(token), Ok(nodes)) = (token, self.nodes()) else { return Ok(Vec::new()) };
@@ -403,7 +411,8 @@ fn make_directory(path: &Path) -> Result<(), Failure> {
     created.map_err(|error| file_failure("create", path, &error))
 }
 
-/// Generates a P-256 key. It is universally supported, and other algorithms make each handshake many times slower for a node.
+/// Generates a P-256 key. It is universally supported, and other algorithms make each handshake
+/// many times slower for a node.
 fn new_key() -> Result<KeyPair, Failure> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| failed(&error))
 }

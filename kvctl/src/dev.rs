@@ -3,7 +3,8 @@
 //! Invariants:
 //! - A process is signaled only after verifying that it runs one of this directory's nodes.
 //! - No `kvctl` process owns a node: any of them finds it through the pid file.
-//! - At most one `dev up` runs per directory, enforced by a lock that is released when its holder exits.
+//! - At most one `dev up` runs per directory, enforced by a lock that is released when its holder
+//!   exits.
 
 pub mod layout;
 pub mod process;

@@ -177,7 +177,8 @@ impl Globals {
         Ok(())
     }
 
-    /// Returns these options for another cluster, given as node addresses or as a credentials directory.
+    /// Returns these options for another cluster, given as node addresses or as a credentials
+    /// directory.
     pub fn of_cluster(&self, name: &str) -> Result<Self, Failure> {
         let directory = Credentials::at(Path::new(name));
         let (endpoints, security) = match directory.exist() {
@@ -214,7 +215,8 @@ impl Globals {
         Client::new(&self.endpoints, self.options())
     }
 
-    /// Like `client`, but authenticates with an operator certificate instead of a token if the credentials include the CA key.
+    /// Like `client`, but authenticates with an operator certificate instead of a token if the
+    /// credentials include the CA key.
     pub fn operator_client(&self) -> Result<Client, Failure> {
         let directory = self.credentials.as_deref().map(Credentials::at);
         let Some(directory) = directory else { return Ok(self.client()) };

@@ -12,7 +12,8 @@ pub struct Interrupts {
 }
 
 impl Interrupts {
-    /// Installs the signal handlers, replacing the default of terminating the process. Must be called within a Tokio runtime.
+    /// Installs the signal handlers, replacing the default of terminating the process. Must be
+    /// called within a Tokio runtime.
     pub fn listen() -> Result<Self, Failure> {
         let listen = |kind| {
             let listened = signal(kind);
@@ -49,7 +50,8 @@ pub async fn unless_interrupted<T>(
     }
 }
 
-/// Listens for signals from its first poll, and returns the failure from `on_interrupt` at the first signal.
+/// Listens for signals from its first poll, and returns the failure from `on_interrupt` at the
+/// first signal.
 pub async fn interruption(on_interrupt: impl FnOnce() -> Failure) -> Failure {
     match Interrupts::listen() {
         Ok(mut interrupts) => {

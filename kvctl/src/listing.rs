@@ -17,7 +17,8 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// With `partial`, partitions without a leader are left out, and [`Listing::warn_of_missing`] names them.
+    /// With `partial`, partitions without a leader are left out, and [`Listing::warn_of_missing`]
+    /// names them.
     pub async fn begin(client: Client, scan: Scan, partial: bool) -> Self {
         let mut missing = None;
         if partial {

@@ -64,7 +64,8 @@ pub fn item(text: &str) -> String {
     wrap("-", text)
 }
 
-/// Wraps `text` after the prefix `begin`. Lines break between words, but never inside a command in backticks, so that it can be copied.
+/// Wraps `text` after the prefix `begin`. Lines break between words, but never inside a command in
+/// backticks, so that it can be copied.
 fn wrap(begin: &str, text: &str) -> String {
     let width = width().min(WIDTH);
     let indent = begin.chars().count() + 1;
@@ -146,7 +147,8 @@ pub fn rate(per_second: f64) -> String {
     }
 }
 
-/// Prompts before an action that destroys or moves data, or cannot be undone. `consequence` describes the effect in full sentences. Without a terminal, only `--yes` confirms.
+/// Prompts before an action that destroys or moves data, or cannot be undone. `consequence`
+/// describes the effect in full sentences. Without a terminal, only `--yes` confirms.
 pub fn confirm(consequence: &str, is_confirmed: bool) -> Result<(), Failure> {
     require_confirmable(consequence, is_confirmed)?;
     if is_confirmed || prompt_yes_no(consequence) {
@@ -155,7 +157,8 @@ pub fn confirm(consequence: &str, is_confirmed: bool) -> Result<(), Failure> {
     Err(declined())
 }
 
-/// Like `confirm`, for a command that handles interrupts itself. An interrupt during the prompt means no.
+/// Like `confirm`, for a command that handles interrupts itself. An interrupt during the prompt
+/// means no.
 pub async fn confirm_or_interrupt(
     consequence: &str,
     is_confirmed: bool,
@@ -167,7 +170,8 @@ pub async fn confirm_or_interrupt(
     }
     let (sender, answer) = oneshot::channel();
     let prompt = consequence.to_owned();
-    // The thread is detached: after an interrupt, it stays blocked on stdin until the process exits.
+    // The thread is detached: after an interrupt, it stays blocked on stdin until the process
+    // exits.
     std::thread::spawn(move || sender.send(prompt_yes_no(&prompt)));
     let is_yes = tokio::select! {
         answer = answer => answer.unwrap_or(false),
@@ -183,7 +187,8 @@ fn declined() -> Failure {
     Failure::new(Exit::CheckFailed, "not confirmed, nothing was applied")
 }
 
-/// Fails if there is neither `--yes` nor a terminal. For commands that change something before they reach the prompt.
+/// Fails if there is neither `--yes` nor a terminal. For commands that change something before they
+/// reach the prompt.
 pub fn require_confirmable(consequence: &str, is_confirmed: bool) -> Result<(), Failure> {
     if is_confirmed || is_interactive() {
         return Ok(());

@@ -1,4 +1,6 @@
-//! Progress reporting for long operations. A terminal gets one line with a bar, the amount, the rate and the remaining time, which is erased at the end. Other outputs get a plain line periodically.
+//! Progress reporting for long operations. A terminal gets one line with a bar, the amount, the
+//! rate and the remaining time, which is erased at the end. Other outputs get a plain line
+//! periodically.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -96,7 +98,8 @@ impl Progress {
         Self { counts, drawing: drawing.map(|thread| (working, thread)) }
     }
 
-    /// Sets the completed amount. An amount set right at the start was completed earlier, and does not count toward the rate.
+    /// Sets the completed amount. An amount set right at the start was completed earlier, and does
+    /// not count toward the rate.
     pub fn set(&self, done: impl TryInto<u64>) {
         self.counts.done.store(count(done), Ordering::Relaxed);
     }
@@ -164,7 +167,8 @@ pub fn bar(done: u64, total: u64) -> String {
 }
 
 impl Task {
-    /// Formats a line such as `120 of 256 partitions read, 34/s, 4 s left`. The last two parts need a known rate.
+    /// Formats a line such as `120 of 256 partitions read, 34/s, 4 s left`. The last two parts need
+    /// a known rate.
     fn describe(&self, done: u64, per_second: Option<f64>) -> String {
         let amount = match (self.unit, self.total) {
             (Unit::Bytes, Some(total)) => amount(done, total),
@@ -197,7 +201,8 @@ struct Speed {
 }
 
 impl Speed {
-    /// Records the completed amount and returns the rate, or `None` on the first sample. The rate decays while there is no progress.
+    /// Records the completed amount and returns the rate, or `None` on the first sample. The rate
+    /// decays while there is no progress.
     fn update(&mut self, now: Instant, done: u64) -> Option<f64> {
         if self.steps.back().is_none_or(|(_, before)| *before < done) {
             self.steps.push_back((now, done));

@@ -1,4 +1,5 @@
-//! Generates `docs/reference-kvctl.md` from the clap definitions, and checks that the file is current.
+//! Generates `docs/reference-kvctl.md` from the clap definitions, and checks that the file is
+//! current.
 
 use std::fs;
 use std::path::Path;
@@ -90,7 +91,8 @@ fn row(arg: &Arg) -> String {
     format!("| {short}`{arg}` | {} |\n", text.replace('|', "\\|"))
 }
 
-/// Converts help text to Markdown: flags become code, and markup characters outside code are escaped.
+/// Converts help text to Markdown: flags become code, and markup characters outside code are
+/// escaped.
 fn markdown(help: &str) -> String {
     let help = match help.strip_suffix(']').and_then(|it| it.split_once(" [default: ")) {
         Some((text, default)) => format!("{text}. Default: {default}"),

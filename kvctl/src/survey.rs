@@ -20,7 +20,8 @@ async fn query(globals: &Globals, address: &str) -> Result<NodeInfo, String> {
     query_once(globals, &endpoint, NODE_TIMEOUT).await.map_err(|error| error.to_string())
 }
 
-/// Queries one node without retrying. A refused connection is a valid result here, and a retry would only delay it.
+/// Queries one node without retrying. A refused connection is a valid result here, and a retry
+/// would only delay it.
 pub async fn query_once(
     globals: &Globals,
     endpoint: &Endpoint,

@@ -1,6 +1,8 @@
-//! Terminal handling: its size, a status line that is redrawn below all other output, and a full-screen mode.
+//! Terminal handling: its size, a status line that is redrawn below all other output, and a
+//! full-screen mode.
 //!
-//! The status line and all notes go to stderr, so that stdout has only the result. Both pass through this module, so that a note is never printed in the middle of the status line.
+//! The status line and all notes go to stderr, so that stdout has only the result. Both pass
+//! through this module, so that a note is never printed in the middle of the status line.
 
 mod screen;
 
@@ -14,7 +16,8 @@ pub use screen::Screen;
 
 /// The assumed width of a terminal that does not report its size.
 const COLUMNS_DEFAULT: usize = 80;
-/// Columns reserved for the `^C` that an interrupt echoes after the status line. If it wrapped to the next line, it would not be erased.
+/// Columns reserved for the `^C` that an interrupt echoes after the status line. If it wrapped to
+/// the next line, it would not be erased.
 const COLUMNS_RESERVED: usize = 3;
 
 /// The current status line: empty if none is shown, and `None` after `close`.
@@ -27,7 +30,8 @@ pub struct Size {
     pub rows: usize,
 }
 
-/// Returns the size of the terminal behind a stream, or `None` if it is not a terminal or does not report a size.
+/// Returns the size of the terminal behind a stream, or `None` if it is not a terminal or does not
+/// report a size.
 pub fn size(stream: impl AsFd) -> Option<Size> {
     let size = tcgetwinsize(stream).ok()?;
     let (columns, rows) = (usize::from(size.ws_col), usize::from(size.ws_row));
@@ -63,7 +67,8 @@ fn shortened(line: &str, columns: usize) -> String {
     }
 }
 
-/// Returns the whole clauses at the start of a line that fit in `columns`. A clause is cut only if the first one is too long.
+/// Returns the whole clauses at the start of a line that fit in `columns`. A clause is cut only if
+/// the first one is too long.
 fn whole_clauses(line: &str, columns: usize) -> &str {
     let Some((end, next)) = line.char_indices().nth(columns) else { return line };
     let is_break = |it| matches!(it, ',' | ';');
@@ -81,7 +86,8 @@ pub fn print(line: &str) {
     }
 }
 
-/// Erases the status line and disables it, because other threads may still draw while the process exits.
+/// Erases the status line and disables it, because other threads may still draw while the process
+/// exits.
 pub fn close() {
     draw("");
     *STATUS_LINE.lock().unwrap_or_else(PoisonError::into_inner) = None;

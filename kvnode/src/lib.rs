@@ -1,6 +1,9 @@
-//! A ringkv node: connects the core of `kvcore` to the disk, the network, the clock and the client frontends.
+//! A ringkv node: connects the core of `kvcore` to the disk, the network, the clock and the client
+//! frontends.
 //!
-//! The core owns all replication state and runs on the core threads, one per shard. All other modules hold only handles: bounded queues into the core, tables that the core threads publish, and the store.
+//! The core owns all replication state and runs on the core threads, one per shard. All other
+//! modules hold only handles: bounded queues into the core, tables that the core threads publish,
+//! and the store.
 
 pub mod config;
 pub mod control;

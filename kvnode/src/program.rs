@@ -1,4 +1,5 @@
-//! The `kvnode` process: startup, serving until a signal arrives, graceful shutdown, and exit codes.
+//! The `kvnode` process: startup, serving until a signal arrives, graceful shutdown, and exit
+//! codes.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -89,7 +90,8 @@ impl Failure {
     }
 }
 
-/// Returns the exit code for a fence. An evicted node has left its cluster, which is a clean exit. An outdated clone exits with `outdated`, like a store that has lost writes.
+/// Returns the exit code for a fence. An evicted node has left its cluster, which is a clean exit.
+/// An outdated clone exits with `outdated`, like a store that has lost writes.
 fn exit_code_of_fence(fence: &Fence, outdated: u8) -> u8 {
     match fence {
         Fence::Evicted { .. } => 0,
@@ -348,7 +350,8 @@ fn replicas(node: &Node) -> usize {
     node.groups().load().local().filter(is_partition).count()
 }
 
-/// Logs an error if a drained node still has replicas. That happens only if the node learned of the drain from another node's later disk snapshot.
+/// Logs an error if a drained node still has replicas. That happens only if the node learned of the
+/// drain from another node's later disk snapshot.
 fn warn_about_remaining_replicas(node: &Node) {
     let is_drained =
         node.info().registration_state == RegistrationState::Departed { is_lost: false };
@@ -415,7 +418,8 @@ async fn run_metrics_upkeep(metrics: Arc<Metrics>) {
     }
 }
 
-/// Makes a panic in any thread abort the process, because a node that has lost a component would still look alive. The location and message are printed on one line.
+/// Makes a panic in any thread abort the process, because a node that has lost a component would
+/// still look alive. The location and message are printed on one line.
 fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
@@ -426,7 +430,8 @@ fn abort_on_panic() {
     }));
 }
 
-/// Raises the soft limit to the hard limit. Connections and the store's files need more descriptors than many systems allow by default.
+/// Raises the soft limit to the hard limit. Connections and the store's files need more descriptors
+/// than many systems allow by default.
 fn raise_descriptor_limit() -> rustix::io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };

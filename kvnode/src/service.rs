@@ -1,6 +1,9 @@
-//! The traits through which the frontends call the node: one for keys, one for transactions, and one for administration.
+//! The traits through which the frontends call the node: one for keys, one for transactions, and
+//! one for administration.
 //!
-//! A running [`Node`](crate::node::Node) implements all three. A frontend never decides where a request goes or whether a condition holds: it parses the request, calls the service, and formats the result.
+//! A running [`Node`](crate::node::Node) implements all three. A frontend never decides where a
+//! request goes or whether a condition holds: it parses the request, calls the service, and formats
+//! the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -70,7 +73,8 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     /// Returns the cluster's time in Unix milliseconds.
     fn clock_ms(&self) -> u64;
 
-    /// Refreshes the view from group 0's leader and returns it. Falls back to the local view on a timeout.
+    /// Refreshes the view from group 0's leader and returns it. Falls back to the local view on a
+    /// timeout.
     fn newest_view(&self) -> BoxFuture<'_, Option<Arc<View>>>;
 
     /// Returns a key's placement and its partition's leader, or `None` before the bootstrap.
@@ -91,7 +95,8 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>>;
 
-    /// Returns a page of keys with their records, omitting the `skipped` partitions. Waits at most until the deadline.
+    /// Returns a page of keys with their records, omitting the `skipped` partitions. Waits at most
+    /// until the deadline.
     fn list(
         &self,
         range: KeyRange,
@@ -121,7 +126,9 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
 
-    /// Reads keys of one tag atomically, and counts them against the rate limits. Returns one reply for each key, or `None` if the values exceed the size limit of a reply. Needs feature level 14.
+    /// Reads keys of one tag atomically, and counts them against the rate limits. Returns one reply
+    /// for each key, or `None` if the values exceed the size limit of a reply. Needs feature
+    /// level 14.
     fn read_keys(
         &self,
         read: KeysRead,
@@ -143,10 +150,12 @@ pub trait AdminService: KeyService {
     /// Returns the time since the view was last confirmed.
     fn view_age(&self) -> Duration;
 
-    /// Makes one attempt to bring the view up to date with group 0's leader. Returns whether it succeeded before the deadline.
+    /// Makes one attempt to bring the view up to date with group 0's leader. Returns whether it
+    /// succeeded before the deadline.
     fn confirm_view(&self, deadline: Instant) -> BoxFuture<'_, bool>;
 
-    /// Checks whether this node is ready: the cluster is bootstrapped, and every local group knows a leader. The error lists the reasons why the node is not ready.
+    /// Checks whether this node is ready: the cluster is bootstrapped, and every local group knows
+    /// a leader. The error lists the reasons why the node is not ready.
     fn ready(&self) -> Result<(), Vec<String>>;
 
     /// Returns this node's status, with details of each replica if `with_replicas` is set.
@@ -159,14 +168,16 @@ pub trait AdminService: KeyService {
         options: BootstrapOptions,
     ) -> BoxFuture<'_, Result<BootstrapSummary, InitError>>;
 
-    /// Collects reports on disks and replicas from the nodes that respond before the deadline. Queries only this node unless `include_peers` is set.
+    /// Collects reports on disks and replicas from the nodes that respond before the deadline.
+    /// Queries only this node unless `include_peers` is set.
     fn reports(
         &self,
         include_peers: bool,
         deadline: Instant,
     ) -> BoxFuture<'_, BTreeMap<NodeId, NodeReport>>;
 
-    /// Collects the hottest keys of the nodes that respond before the deadline. Queries only this node unless `include_peers` is set.
+    /// Collects the hottest keys of the nodes that respond before the deadline. Queries only this
+    /// node unless `include_peers` is set.
     fn hot_keys(
         &self,
         include_peers: bool,
@@ -194,7 +205,8 @@ pub trait AdminService: KeyService {
         None
     }
 
-    /// Recovers group 0 from a lost majority, using only the replica on `node`. The `lost` nodes are evicted.
+    /// Recovers group 0 from a lost majority, using only the replica on `node`. The `lost` nodes
+    /// are evicted.
     fn recover_group0(
         &self,
         node: NodeId,
@@ -202,7 +214,8 @@ pub trait AdminService: KeyService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
 
-    /// Instructs a node to replace its replicas of these partitions with snapshots from other nodes. Returns once the replacement has started.
+    /// Instructs a node to replace its replicas of these partitions with snapshots from other
+    /// nodes. Returns once the replacement has started.
     fn replace_data(
         &self,
         node: NodeId,
@@ -210,7 +223,8 @@ pub trait AdminService: KeyService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
 
-    /// Starts a compaction on a node, or queries its progress. The error explains why the node sent no report.
+    /// Starts a compaction on a node, or queries its progress. The error explains why the node sent
+    /// no report.
     fn compaction(
         &self,
         node: NodeId,
@@ -225,7 +239,8 @@ pub trait AdminService: KeyService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Contents, RequestError>>;
 
-    /// Stores records from a backup with versions greater than `above`. Without records, raises the version counters of all partitions.
+    /// Stores records from a backup with versions greater than `above`. Without records, raises the
+    /// version counters of all partitions.
     fn restore(
         &self,
         above: Version,
@@ -233,7 +248,8 @@ pub trait AdminService: KeyService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
 
-    /// Makes all partitions reject client writes for `millis` milliseconds, or accept them again if `millis` is 0. Returns the version of each partition at which the change took effect.
+    /// Makes all partitions reject client writes for `millis` milliseconds, or accept them again if
+    /// `millis` is 0. Returns the version of each partition at which the change took effect.
     fn set_read_only(
         &self,
         millis: u64,

@@ -1,6 +1,7 @@
 //! The latest verified view of the cluster, shared with everything outside the core.
 //!
-//! Readers load the view without a lock. Only the core publishes views, and each is newer than the last.
+//! Readers load the view without a lock. Only the core publishes views, and each is newer than the
+//! last.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -127,7 +128,8 @@ impl ViewHandle {
         self.shared.current.load_full()
     }
 
-    /// Calls `use_view` with the current view, without changing its reference count. Use this on hot paths.
+    /// Calls `use_view` with the current view, without changing its reference count. Use this on
+    /// hot paths.
     pub fn with<T>(&self, use_view: impl FnOnce(Option<&View>) -> T) -> T {
         use_view(self.shared.current.load().as_deref())
     }
@@ -160,7 +162,8 @@ impl ViewHandle {
         name.unwrap_or_else(|| node.to_string())
     }
 
-    /// Whether a snapshot transfer to `node` restores the group's redundancy: the node is a lagging voter, or it replaces an evicted node.
+    /// Whether a snapshot transfer to `node` restores the group's redundancy: the node is a lagging
+    /// voter, or it replaces an evicted node.
     #[must_use]
     pub fn restores_redundancy(&self, node: NodeId, group: GroupId) -> bool {
         let is_member = |view: &View| view.state.members(group).iter().any(|it| it.node == node);
@@ -175,7 +178,8 @@ impl ViewHandle {
         self.with(|view| view.is_some_and(|view| is_member(view) || replaces_evicted_node(view)))
     }
 
-    /// Returns the time since the view was last confirmed to be group 0's latest, or `None` without a view.
+    /// Returns the time since the view was last confirmed to be group 0's latest, or `None` without
+    /// a view.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         let verified_at = self.shared.verified_at.load(Ordering::Acquire);

@@ -171,7 +171,8 @@ fn catching_up(subject: &Move, observed: &Observed, context: &AdvanceContext<'_>
     }
 }
 
-/// Returns the replicas whose digests must match before a move is verified: the new replica and every remaining owner.
+/// Returns the replicas whose digests must match before a move is verified: the new replica and
+/// every remaining owner.
 pub(crate) fn must_agree<'a>(
     subject: &'a Move,
     staying: &'a [Member],
@@ -179,7 +180,8 @@ pub(crate) fn must_agree<'a>(
     subject.gain.iter().chain(staying).map(|member| member.replica)
 }
 
-/// Returns whether the partition's leader should compare digests for this move. That requires that the replicas are caught up, and that the last comparison does not already settle the question.
+/// Returns whether the partition's leader should compare digests for this move. That requires that
+/// the replicas are caught up, and that the last comparison does not already settle the question.
 #[must_use]
 pub fn verification_wanted(
     subject: &Move,
@@ -222,7 +224,8 @@ fn verified(subject: &Move, observed: &Observed) -> Advance {
     if needs_new_snapshot(subject, observed) {
         return Advance::to(Transition::Lost);
     }
-    // A replica that is briefly unreachable stays verified. Liveness is checked separately before publication.
+    // A replica that is briefly unreachable stays verified. Liveness is checked separately before
+    // publication.
     let lags = |it: &Follower| {
         it.matched > LogIndex(0) && it.matched.get().saturating_add(LAG_MAX) < observed.last.get()
     };
@@ -386,7 +389,9 @@ fn progress(
         return None;
     }
     let moved = transfer.bytes_done.saturating_sub(known.bytes_done);
-    // The total is an estimate until the transfer ends, and a transfer may restart. A new leader reports a total of 0. The source's estimate omits unflushed writes, so it never lowers the recorded total.
+    // The total is an estimate until the transfer ends, and a transfer may restart. A new leader
+    // reports a total of 0. The source's estimate omits unflushed writes, so it never lowers the
+    // recorded total.
     let is_installed = advance.transition == Some(Transition::Installed);
     let (bytes_done, bytes_total) = match (transfer.bytes_total, is_installed) {
         (0, false) => (known.bytes_done, known.bytes_total),

@@ -1,6 +1,9 @@
 //! Admission of moves: limits the number of concurrent snapshot transfers.
 //!
-//! A move that is catching up does not count against the budget. It already has its snapshot, and waits only for log messages and for the digest comparison, which has its own limit. Otherwise small transfers would spend most of their time waiting for round trips. For the same reason, several small partitions count as one move.
+//! A move that is catching up does not count against the budget. It already has its snapshot, and
+//! waits only for log messages and for the digest comparison, which has its own limit. Otherwise
+//! small transfers would spend most of their time waiting for round trips. For the same reason,
+//! several small partitions count as one move.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +25,8 @@ const SHARED_BYTES_MAX: u64 = 64 << 20;
 const SHARED_MOVES_MAX: u32 = 8;
 
 impl Budget {
-    /// Returns the budget scaled up so that small partitions share a slot. Partitions have similar sizes, so the plan's completed transfers serve as the estimate.
+    /// Returns the budget scaled up so that small partitions share a slot. Partitions have similar
+    /// sizes, so the plan's completed transfers serve as the estimate.
     #[must_use]
     pub fn shared(self, plan: &Plan) -> Self {
         let copied = plan.moves.iter().filter(|moved| moved.watermark.is_some());
@@ -39,9 +43,11 @@ impl Budget {
     }
 }
 
-/// Returns the pending moves that may start now, each with its transition. Partitions with the fewest live replicas go first.
+/// Returns the pending moves that may start now, each with its transition. Partitions with the
+/// fewest live replicas go first.
 ///
-/// `holders` returns the nodes that have a live replica of a move's partition. The first node is the snapshot source.
+/// `holders` returns the nodes that have a live replica of a move's partition. The first node is
+/// the snapshot source.
 pub fn admit(
     plan: &Plan,
     budget: Budget,

@@ -1,6 +1,9 @@
 //! Estimates a plan's rate and remaining time from successive states of its record.
 //!
-//! A plan is a pipeline: each move is transferred, then verified, and each stage has its own rate. The stages share a node's pacer, so verification can fall behind the transfers, and gets their share when they end. After the cut-over, all moves are verified again. The estimates are for display only; no decision depends on them.
+//! A plan is a pipeline: each move is transferred, then verified, and each stage has its own rate.
+//! The stages share a node's pacer, so verification can fall behind the transfers, and gets their
+//! share when they end. After the cut-over, all moves are verified again. The estimates are for
+//! display only; no decision depends on them.
 
 use crate::ids::PlanId;
 use crate::moves::Move;
@@ -11,15 +14,21 @@ use crate::stage::{Stage, Step};
 const MOVE_OVERHEAD_BYTES: f64 = 256.0 * 1024.0;
 /// Bounds on a rate's averaging window, which is a third of the time measured so far.
 const WINDOW_MS: (f64, f64) = (8_000.0, 600_000.0);
-/// The assumed ratio of the verification rate to the rate of paced transfers, after the transfers end. The real ratio is about 1 under heavy load and 3 to 4 under light load. This value is within a factor of two of both.
+/// The assumed ratio of the verification rate to the rate of paced transfers, after the transfers
+/// end. The real ratio is about 1 under heavy load and 3 to 4 under light load. This value is
+/// within a factor of two of both.
 const VERIFY_SPEEDUP: f64 = 1.8;
-/// Transfers below this rate, in bytes per millisecond, count as slowed by the pacer. It is twice the pacer's floor.
+/// Transfers below this rate, in bytes per millisecond, count as slowed by the pacer. It is twice
+/// the pacer's floor.
 const PACED_RATE_MAX: f64 = 64.0 * 1024.0 * 1024.0 / 1000.0;
-/// The verification rate to assume under a throttle until it is measured, in bytes per millisecond. A throttle does not slow verification.
+/// The verification rate to assume under a throttle until it is measured, in bytes per millisecond.
+/// A throttle does not slow verification.
 const THROTTLED_VERIFY_RATE: f64 = 100.0 * 1024.0;
 /// The time that a measured rate needs to settle, because verifications finish in bursts.
 const GUESS_MS: f64 = 4_000.0;
-/// Verification speeds up after it begins: the pacer raises its rate, and nodes read partitions in different orders. Early measurements are therefore raised by this fraction, which decays to zero over `RAMP_MS`.
+/// Verification speeds up after it begins: the pacer raises its rate, and nodes read partitions in
+/// different orders. Early measurements are therefore raised by this fraction, which decays to zero
+/// over `RAMP_MS`.
 const RAMP_SPEEDUP: f64 = 0.7;
 const RAMP_MS: f64 = 30_000.0;
 /// The time from the last verification until the ring is published.
@@ -30,7 +39,8 @@ const PUBLICATION_MS: f64 = 400.0;
 pub struct Estimate {
     /// Bytes transferred per second; 0 while nothing is being transferred.
     pub bytes_per_second: u64,
-    /// Milliseconds until the ring is published or, after that, until the new owners are verified. `None` while the plan is paused or blocked, and until a rate is known.
+    /// Milliseconds until the ring is published or, after that, until the new owners are verified.
+    /// `None` while the plan is paused or blocked, and until a rate is known.
     pub left_ms: Option<u64>,
 }
 
@@ -52,7 +62,8 @@ struct Work {
     is_stopped: bool,
     transfer: Amount,
     verify: Amount,
-    /// The total size of the transfers in progress. At least half of it is verified after the last transfer ends.
+    /// The total size of the transfers in progress. At least half of it is verified after the last
+    /// transfer ends.
     in_flight: f64,
     /// The mean size of a move.
     move_size: f64,
@@ -77,12 +88,14 @@ struct Rate {
     gap_ms: f64,
     /// An initial estimate, which measurements phase out during their first [`GUESS_MS`].
     guess: Option<f64>,
-    /// Whether to discard the next sample. Many verifications run concurrently, so the time until the first one ends does not reflect the rate.
+    /// Whether to discard the next sample. Many verifications run concurrently, so the time until
+    /// the first one ends does not reflect the rate.
     is_filling: bool,
 }
 
 impl Meter {
-    /// Starts measuring a plan. If the plan has already made progress, its average rate is the first sample.
+    /// Starts measuring a plan. If the plan has already made progress, its average rate is the
+    /// first sample.
     #[must_use]
     pub fn new(plan: &Plan, throttle: u64, now_ms: u64) -> Self {
         let (work, mut transfer) = (Work::of(plan, throttle), Rate::default());
@@ -125,7 +138,9 @@ impl Meter {
         let before = std::mem::replace(&mut self.work, work);
         self.at_ms = now_ms;
         if before.is_published != work.is_published {
-            // After publication, verification does not compete with transfers, so its earlier rate is only an initial estimate. A rollback has no sizes, and may not have compared anything yet.
+            // After publication, verification does not compete with transfers, so its earlier rate
+            // is only an initial estimate. A rollback has no sizes, and may not have compared
+            // anything yet.
             let has_sizes = work.move_size > MOVE_OVERHEAD_BYTES;
             self.verify = Rate::guess(self.verify.per_ms().filter(|_| has_sizes));
             return;
@@ -217,7 +232,8 @@ impl Rate {
         }
     }
 
-    /// Returns the time needed for `left` bytes, allowing for the unrecorded work since the last step.
+    /// Returns the time needed for `left` bytes, allowing for the unrecorded work since the last
+    /// step.
     fn time_ms(&self, left: f64, per_ms: f64) -> f64 {
         let whole_ms = left / per_ms;
         (whole_ms - self.pending_ms).max(whole_ms / 4.0).max(self.pending_ms / 2.0)

@@ -29,7 +29,8 @@ pub enum PublishObstacle {
     Unverified(usize),
 }
 
-/// Checks whether a plan's epoch may be published, based only on the plan's record. Partitions without a majority do not delay publication.
+/// Checks whether a plan's epoch may be published, based only on the plan's record. Partitions
+/// without a majority do not delay publication.
 pub fn may_publish(plan: &Plan) -> Result<(), PublishObstacle> {
     match plan.phase {
         Phase::Moving => {}
@@ -64,7 +65,9 @@ pub enum RetireObstacle {
 
 /// Checks whether a move's old replica may be retired.
 ///
-/// The grace period must be over, unless the old replica's node is lost. The owners in the published epoch must be the only voters, must be live and caught up, and must have had matching digests after the swap.
+/// The grace period must be over, unless the old replica's node is lost. The owners in the
+/// published epoch must be the only voters, must be live and caught up, and must have had matching
+/// digests after the swap.
 pub fn may_retire(
     subject: &Move,
     owners: &[Member],

@@ -5,7 +5,8 @@ use std::fmt;
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Defines a newtype for an identifier or counter. `fmt`, `Serialize` and `Deserialize` must be in scope.
+/// Defines a newtype for an identifier or counter. `fmt`, `Serialize` and `Deserialize` must be in
+/// scope.
 #[macro_export]
 macro_rules! counter {
     ($(#[$doc:meta])* $name:ident($raw:ty)) => {
@@ -32,7 +33,8 @@ macro_rules! counter {
 }
 
 counter! {
-    /// A replica's Raft ID. Group 0 allocates these IDs and never reuses them, so a replica that was removed or lost its disk cannot vote again under its old ID.
+    /// A replica's Raft ID. Group 0 allocates these IDs and never reuses them, so a replica that
+    /// was removed or lost its disk cannot vote again under its old ID.
     ReplicaId(u64)
 }
 counter! {

@@ -1,14 +1,19 @@
-//! The protocol that moves replicas between nodes: plans, their moves, the stage transitions, the gates, and the reconciliation of a Raft group's configuration.
+//! The protocol that moves replicas between nodes: plans, their moves, the stage transitions, the
+//! gates, and the reconciliation of a Raft group's configuration.
 //!
 //! The crate is pure: it uses no I/O and no clock. Two leaders drive it:
 //!
-//! - Group 0's leader compares each [`Move`] with the partition leader's report ([`Observed`]), and proposes the resulting [`Advance`] to group 0's log.
-//! - A partition's leader compares its group's configuration with the [`Desired`] configuration, and takes the next step toward it.
+//! - Group 0's leader compares each [`Move`] with the partition leader's report ([`Observed`]), and
+//!   proposes the resulting [`Advance`] to group 0's log.
+//! - A partition's leader compares its group's configuration with the [`Desired`] configuration,
+//!   and takes the next step toward it.
 //!
-//! Neither leader keeps workflow state. Every step is derived from replicated records and configurations, so a plan resumes after any crash.
+//! Neither leader keeps workflow state. Every step is derived from replicated records and
+//! configurations, so a plan resumes after any crash.
 //!
 //! These invariants hold despite lost messages and failed nodes:
-//! - An epoch is published only when every move of its plan is verified, except for partitions without a majority.
+//! - An epoch is published only when every move of its plan is verified, except for partitions
+//!   without a majority.
 //! - Every transition goes through [`Stage::after`], which defines the legal transitions.
 //! - A replica is never retired while it is an owner, or while an unfinished move needs it.
 

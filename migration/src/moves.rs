@@ -26,7 +26,8 @@ pub struct Move {
     pub gain: Option<Member>,
     /// The old replica.
     pub lose: Option<Member>,
-    /// Whether the old replica's node is permanently lost. If so, the move skips the grace period, and does not wait for confirmation that the data is destroyed.
+    /// Whether the old replica's node is permanently lost. If so, the move skips the grace period,
+    /// and does not wait for confirmation that the data is destroyed.
     pub lose_is_dead: bool,
     pub stage: Stage,
     /// When the move entered its stage, in Unix milliseconds.
@@ -74,7 +75,8 @@ impl Move {
         }
     }
 
-    /// Returns a move back to a replica that is still replicating. The move skips `Pending`, because it needs no transfer and the replica must stay in the group throughout.
+    /// Returns a move back to a replica that is still replicating. The move skips `Pending`,
+    /// because it needs no transfer and the replica must stay in the group throughout.
     #[must_use]
     pub fn back_to(
         partition: PartitionId,
@@ -92,7 +94,8 @@ impl Move {
         Some(EarlierGate { gate: self.gate?, generation: self.lose_generation? })
     }
 
-    /// Returns whether the transfer runs after publication, because the partition had no majority before.
+    /// Returns whether the transfer runs after publication, because the partition had no majority
+    /// before.
     #[must_use]
     pub fn is_transferred_late(&self) -> bool {
         self.stage.step() == Some(Step::Swapping) && self.gain.is_some() && self.gate.is_none()
@@ -104,7 +107,8 @@ impl Move {
         self.stage.is_ended() && self.residue.is_none()
     }
 
-    /// Returns whether the move involves a replica on `node`. After the move ends, only its residue counts.
+    /// Returns whether the move involves a replica on `node`. After the move ends, only its residue
+    /// counts.
     #[must_use]
     pub fn is_on(&self, node: NodeId) -> bool {
         let is_on_node = |member: &Option<Member>| member.is_some_and(|it| it.node == node);
@@ -114,7 +118,8 @@ impl Move {
         }
     }
 
-    /// Returns the replicas that must be learners unless they are owners: the new replica from `Copying` until publication, and the old replica until it is retired.
+    /// Returns the replicas that must be learners unless they are owners: the new replica from
+    /// `Copying` until publication, and the old replica until it is retired.
     pub fn followers(&self) -> impl Iterator<Item = Member> + use<> {
         let (gain, lose) = match self.stage.step() {
             Some(Step::Copying | Step::CatchingUp | Step::Verified) => (self.gain, self.lose),
@@ -137,7 +142,8 @@ impl Move {
     /// Applies an update to the move.
     ///
     /// # Errors
-    /// Returns [`OutOfOrder`] and leaves the move unchanged if the stage does not allow the transition.
+    /// Returns [`OutOfOrder`] and leaves the move unchanged if the stage does not allow the
+    /// transition.
     pub fn advance(&mut self, advance: &Advance, now_ms: u64) -> Result<(), OutOfOrder> {
         if let Some(transition) = &advance.transition {
             let previous = self.stage.step();
@@ -155,7 +161,8 @@ impl Move {
         if advance.gate.is_some() {
             (self.gate, self.lose_generation) = (advance.gate, advance.lose_generation);
         }
-        // The leader clears a mismatch once the voters agree, but that does not prove that the old replica is correct.
+        // The leader clears a mismatch once the voters agree, but that does not prove that the old
+        // replica is correct.
         if matches!(advance.transition, Some(Transition::Block(Obstacle::Mismatch { .. }))) {
             self.lose_generation = None;
         }
@@ -166,7 +173,8 @@ impl Move {
         Ok(())
     }
 
-    /// Restarts the move after its partition was recovered from one surviving replica. An unpublished new replica is transferred and verified again.
+    /// Restarts the move after its partition was recovered from one surviving replica. An
+    /// unpublished new replica is transferred and verified again.
     pub fn restart(&mut self, now_ms: u64) {
         let Some(step) = self.stage.step() else { return };
         // The survivor may lack entries that were compared.
@@ -178,7 +186,8 @@ impl Move {
         self.clear_stale_fields(Some(step));
     }
 
-    /// Resets the fields that a stage change invalidates, and records the residue of an aborted move.
+    /// Resets the fields that a stage change invalidates, and records the residue of an aborted
+    /// move.
     fn clear_stale_fields(&mut self, previous: Option<Step>) {
         match (&self.stage, previous) {
             (Stage::Running(Step::Copying), Some(_)) => {

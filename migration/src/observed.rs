@@ -1,4 +1,5 @@
-//! A partition leader's report on its Raft group: the observed state that moves are checked against.
+//! A partition leader's report on its Raft group: the observed state that moves are checked
+//! against.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,8 @@ pub struct Observed {
     pub voters: Vec<ReplicaId>,
     /// The outgoing voters. Empty unless the configuration is joint.
     pub outgoing: Vec<ReplicaId>,
-    /// The learners, including voters that become learners when the group leaves the joint configuration.
+    /// The learners, including voters that become learners when the group leaves the joint
+    /// configuration.
     pub learners: Vec<ReplicaId>,
     /// The index of the last configuration change.
     pub changed_at: LogIndex,
@@ -30,7 +32,8 @@ pub struct Observed {
     /// The state that the returning replicas of a rollback have reported to this leader.
     #[serde(with = "Since::<14>")]
     pub installations: Vec<Installation>,
-    /// Whether a comparison or a scrub, under any leader, has found a mismatch that is not repaired yet.
+    /// Whether a comparison or a scrub, under any leader, has found a mismatch that is not repaired
+    /// yet.
     #[serde(with = "Since::<14>")]
     pub is_mismatch_known: bool,
 }
@@ -76,7 +79,8 @@ pub struct ObservedTransfer {
 pub enum TransferProblem {
     /// The target's disk is full.
     DiskFull,
-    /// The log entries that the target needs next were truncated, and log retention cannot grow any further.
+    /// The log entries that the target needs next were truncated, and log retention cannot grow any
+    /// further.
     LogTruncated,
     /// Any other failure, with its message.
     Other(String),
@@ -120,7 +124,8 @@ pub enum Verification {
 }
 
 impl Verification {
-    /// Returns whether the result depends on this replica's data, so that replacing the data invalidates it.
+    /// Returns whether the result depends on this replica's data, so that replacing the data
+    /// invalidates it.
     #[must_use]
     pub fn depends_on(&self, replica: ReplicaId) -> bool {
         match self {

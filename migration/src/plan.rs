@@ -74,7 +74,8 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// The highest share of misrouted requests that counts as normal, per mille. Ordinary leader changes also make routing hints stale.
+    /// The highest share of misrouted requests that counts as normal, per mille. Ordinary leader
+    /// changes also make routing hints stale.
     pub const MISROUTED_MAX: u32 = 20;
     /// The backlog allowed per partition, to account for entries in flight under write load.
     pub const BACKLOG_PER_PARTITION_MAX: u64 = 64;
@@ -148,14 +149,17 @@ impl Plan {
             && self.moves.iter().all(|moved| swapped(&moved.stage) || moved.stage.lacks_majority())
     }
 
-    /// Returns whether the plan is still installing its new voters: it is unpublished, or has a swap that is not blocked.
+    /// Returns whether the plan is still installing its new voters: it is unpublished, or has a
+    /// swap that is not blocked.
     #[must_use]
     pub fn is_in_progress(&self) -> bool {
         let swaps = |moved: &Move| moved.stage == Stage::Running(Step::Swapping);
         self.is_moving() || self.moves.iter().any(swaps)
     }
 
-    /// Returns whether the plan is published and keeps its old replicas for a rollback, for as long as the cluster's settings allow. A plan that evicts nodes has no grace period, because it cannot be rolled back.
+    /// Returns whether the plan is published and keeps its old replicas for a rollback, for as long
+    /// as the cluster's settings allow. A plan that evicts nodes has no grace period, because it
+    /// cannot be rolled back.
     #[must_use]
     pub fn has_grace(&self) -> bool {
         matches!(self.phase, Phase::Published { .. })

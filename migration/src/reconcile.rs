@@ -1,4 +1,5 @@
-//! Reconciliation: computes the next step from a group's observed configuration toward its desired configuration.
+//! Reconciliation: computes the next step from a group's observed configuration toward its desired
+//! configuration.
 
 use placement::NodeId;
 use thiserror::Error;
@@ -7,7 +8,9 @@ use crate::ids::{Member, ReplicaId};
 use crate::moves::Move;
 use crate::observed::Observed;
 
-/// The maximum lag, in entries, at which a replica counts as caught up: about one heartbeat interval of log under load. It bounds the work between a swap and the new voter's first acknowledgment.
+/// The maximum lag, in entries, at which a replica counts as caught up: about one heartbeat
+/// interval of log under load. It bounds the work between a swap and the new voter's first
+/// acknowledgment.
 pub const LAG_MAX: u64 = 256;
 
 /// The configuration that a group should have.
@@ -30,7 +33,9 @@ impl Desired {
         Self { voters: owners.to_vec(), learners }
     }
 
-    /// Drops the learners that must wait because their node still holds another member of the group. For example, a recovered partition may be led by a replica that is due for removal, while a repair places a new replica on the same node.
+    /// Drops the learners that must wait because their node still holds another member of the
+    /// group. For example, a recovered partition may be led by a replica that is due for removal,
+    /// while a repair places a new replica on the same node.
     #[must_use]
     pub fn without_conflicts(mut self, members: &[Member]) -> Self {
         self.learners.retain(|learner| {
@@ -90,7 +95,8 @@ pub enum Next {
 
 /// Returns the next step toward the desired configuration.
 ///
-/// Applying the returned steps one at a time reaches [`Next::Steady`] from any configuration, as long as the desired voters are live.
+/// Applying the returned steps one at a time reaches [`Next::Steady`] from any configuration, as
+/// long as the desired voters are live.
 #[must_use]
 pub fn reconcile(desired: &Desired, observed: &Observed) -> Next {
     if observed.is_joint() {
@@ -111,7 +117,8 @@ pub fn reconcile(desired: &Desired, observed: &Observed) -> Next {
     if promote.is_empty() && demote.is_empty() {
         return Next::Steady;
     }
-    // All moves of a partition swap together. A voter that is not ready would make the new quorum weaker than the old quorum.
+    // All moves of a partition swap together. A voter that is not ready would make the new quorum
+    // weaker than the old quorum.
     if let Some(behind) =
         desired.voters.iter().find(|it| !observed.is_caught_up(it.replica, LAG_MAX))
     {
@@ -121,7 +128,8 @@ pub fn reconcile(desired: &Desired, observed: &Observed) -> Next {
     Next::Step(GroupStep::Swap { promote, demote })
 }
 
-/// Returns the next step out of a joint configuration. A leader that is being demoted transfers leadership first, so that the group is never leaderless.
+/// Returns the next step out of a joint configuration. A leader that is being demoted transfers
+/// leadership first, so that the group is never leaderless.
 fn leave_joint(desired: &Desired, observed: &Observed) -> Next {
     if observed.voters.contains(&observed.leader) {
         return Next::Step(GroupStep::LeaveJoint);

@@ -1,6 +1,8 @@
 //! Decides when a rollback may reuse the checksum gate of the plan that it undoes.
 //!
-//! An old replica that passed that gate has since applied the same log as the remaining voters, so its data still matches. Installing a snapshot voids that argument, so the record includes the replica's generation. The owners are still verified after the swap, before anything is deleted.
+//! An old replica that passed that gate has since applied the same log as the remaining voters, so
+//! its data still matches. Installing a snapshot voids that argument, so the record includes the
+//! replica's generation. The owners are still verified after the swap, before anything is deleted.
 
 use serde::{Deserialize, Serialize};
 

@@ -164,7 +164,8 @@ pub enum Transition {
     Retire,
     /// The old replica is destroyed.
     Retired,
-    /// Nothing is left to retire: a later plan has taken over the old replica, or the move has no old replica.
+    /// Nothing is left to retire: a later plan has taken over the old replica, or the move has no
+    /// old replica.
     Ended,
     Block(Obstacle),
     Unblock,
@@ -194,7 +195,8 @@ impl Stage {
         self.step().is_none()
     }
 
-    /// Returns whether the move is blocked because its partition has no majority. Such a move does not delay other moves.
+    /// Returns whether the move is blocked because its partition has no majority. Such a move does
+    /// not delay other moves.
     #[must_use]
     pub fn lacks_majority(&self) -> bool {
         matches!(self, Self::Blocked { reason: Obstacle::NoMajority, at: _ })
@@ -211,7 +213,8 @@ impl Stage {
         }
     }
 
-    /// Returns the stage after a transition. This is the complete transition relation. A blocked move continues from its step.
+    /// Returns the stage after a transition. This is the complete transition relation. A blocked
+    /// move continues from its step.
     ///
     /// # Errors
     /// Returns [`OutOfOrder`] if the transition is not legal in this stage.

@@ -38,7 +38,8 @@ pub enum Remedy {
 
 /// Explains what a move is waiting for.
 ///
-/// `bytes_per_second` is the current transfer rate limit, and `name` returns a node's display name. A remedy is suggested only if `is_allowed` accepts it.
+/// `bytes_per_second` is the current transfer rate limit, and `name` returns a node's display name.
+/// A remedy is suggested only if `is_allowed` accepts it.
 pub fn why(
     plan: &Plan,
     subject: &Move,

@@ -1,6 +1,8 @@
-//! Benchmarks lookups at the largest planned size (120 nodes in three zones, 4096 partitions), with the ring and with other schemes.
+//! Benchmarks lookups at the largest planned size (120 nodes in three zones, 4096 partitions), with
+//! the ring and with other schemes.
 //!
-//! `owners` is the work that a router does per request; `locate` also builds the human-readable result. Keys are visited in hash-random order, so the table is not read sequentially.
+//! `owners` is the work that a router does per request; `locate` also builds the human-readable
+//! result. Keys are visited in hash-random order, so the table is not read sequentially.
 
 use std::hint::black_box;
 use std::sync::Arc;

@@ -16,13 +16,15 @@ use crate::ids::NodeId;
 use crate::tokens::quota::{Claim, divide};
 use crate::topology::Weight;
 
-/// Returns the hash modulo the number of buckets. Growing from n to n + 1 buckets moves n / (n + 1) of the keys.
+/// Returns the hash modulo the number of buckets. Growing from n to n + 1 buckets moves n / (n + 1)
+/// of the keys.
 pub fn modulo(hash: u64, buckets: NonZeroU32) -> u32 {
     let bucket = hash % u64::from(buckets.get());
     u32::try_from(bucket).expect("less than the number of buckets")
 }
 
-/// Jump consistent hash (Lamping and Veach, arXiv 1406.2294). When growing from n to n + 1 buckets, a key either stays or moves to the new bucket.
+/// Jump consistent hash (Lamping and Veach, arXiv 1406.2294). When growing from n to n + 1 buckets,
+/// a key either stays or moves to the new bucket.
 pub fn jump(hash: u64, buckets: NonZeroU32) -> u32 {
     let mut state = hash;
     let mut bucket = 0_u64;
@@ -30,19 +32,23 @@ pub fn jump(hash: u64, buckets: NonZeroU32) -> u32 {
     while next < u64::from(buckets.get()) {
         bucket = next;
         state = state.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);
-        // Deterministic: both operands are exact integers, and IEEE 754 defines every bit of the quotient.
+        // Deterministic: both operands are exact integers, and IEEE 754 defines every bit of the
+        // quotient.
         let stretch = (1_u64 << 31) as f64 / ((state >> 33) + 1) as f64;
         next = ((bucket + 1) as f64 * stretch) as u64;
     }
     u32::try_from(bucket).expect("less than the number of buckets")
 }
 
-/// Rendezvous hashing (Thaler and Ravishankar): returns the index of the node with the highest hash of key and node. When a node leaves, only its keys move. A new node takes keys evenly from all other nodes.
+/// Rendezvous hashing (Thaler and Ravishankar): returns the index of the node with the highest hash
+/// of key and node. When a node leaves, only its keys move. A new node takes keys evenly from all
+/// other nodes.
 pub fn rendezvous(hash: u64, nodes: &[NodeId]) -> Option<usize> {
     (0..nodes.len()).max_by_key(|&index| (pair_hash(hash, nodes[index]), nodes[index]))
 }
 
-/// Weighted rendezvous hashing with the score `-w / ln(u)`, where `u` is the hash of key and node as a number between 0 and 1. Raising a node's weight only moves keys to that node.
+/// Weighted rendezvous hashing with the score `-w / ln(u)`, where `u` is the hash of key and node
+/// as a number between 0 and 1. Raising a node's weight only moves keys to that node.
 pub fn weighted_rendezvous(hash: u64, nodes: &[(NodeId, Weight)]) -> Option<usize> {
     let score = |index: usize| {
         let (node, weight) = nodes[index];
@@ -59,12 +65,15 @@ fn pair_hash(hash: u64, node: NodeId) -> u64 {
     xxh3_64(&bytes)
 }
 
-/// Maps the upper 53 bits of a hash to the midpoint of their interval within (0, 1), to avoid 0 and 1.
+/// Maps the upper 53 bits of a hash to the midpoint of their interval within (0, 1), to avoid 0
+/// and 1.
 fn unit_interval(hash: u64) -> f64 {
     ((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64
 }
 
-/// A fixed number of partitions with a table that maps each partition to a bucket (Dynamo's third strategy, or the slots of Redis Cluster). It is balanced to within one partition and moves the minimum.
+/// A fixed number of partitions with a table that maps each partition to a bucket (Dynamo's third
+/// strategy, or the slots of Redis Cluster). It is balanced to within one partition and moves the
+/// minimum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FixedTable {
     bits: PartitionBits,
@@ -92,7 +101,8 @@ impl FixedTable {
         &self.bucket_of
     }
 
-    /// Returns the table for buckets with these weights, moving only the partitions that the new shares require.
+    /// Returns the table for buckets with these weights, moving only the partitions that the new
+    /// shares require.
     #[must_use]
     pub fn rebalanced(&self, weights: &[Weight]) -> Self {
         let mut held = vec![0; weights.len()];
@@ -122,7 +132,8 @@ impl FixedTable {
         Self { bits: self.bits, bucket_of }
     }
 
-    /// Returns the table with `bucket` removed. Its partitions move to the remaining buckets, whose weights are given in order. Later buckets are renumbered down by one.
+    /// Returns the table with `bucket` removed. Its partitions move to the remaining buckets, whose
+    /// weights are given in order. Later buckets are renumbered down by one.
     #[must_use]
     pub fn without(&self, bucket: u32, weights: &[Weight]) -> Self {
         let number = |old: &u32| match old.cmp(&bucket) {

@@ -1,6 +1,8 @@
-//! Computes which Raft groups the live nodes can serve, and which groups the loss of one more node or zone would stop.
+//! Computes which Raft groups the live nodes can serve, and which groups the loss of one more node
+//! or zone would stop.
 //!
-//! This module counts voter majorities and does not use the ring. The caller supplies the voters, from the groups' configurations if they are known, and otherwise from the ring's owners.
+//! This module counts voter majorities and does not use the ring. The caller supplies the voters,
+//! from the groups' configurations if they are known, and otherwise from the ring's owners.
 
 use std::collections::BTreeMap;
 
@@ -63,7 +65,8 @@ impl Group {
         !self.is_majority(|voter| !matches!(voter.state, VoterState::Down | VoterState::Full))
     }
 
-    /// Returns whether the group immediately has a working majority after losing the voters in `is_lost`, so that it can keep serving what it serves now.
+    /// Returns whether the group immediately has a working majority after losing the voters in
+    /// `is_lost`, so that it can keep serving what it serves now.
     fn survives(&self, is_lost: impl Fn(NodeId) -> bool) -> bool {
         let is_read_only = self.is_read_only();
         self.is_majority(|voter| {
@@ -101,7 +104,8 @@ pub struct Availability {
 }
 
 impl Availability {
-    /// Computes the availability of `groups`, each of which should have `replicas` voters. If `zone_of` returns `None`, the node is not affected by the loss of any zone.
+    /// Computes the availability of `groups`, each of which should have `replicas` voters. If
+    /// `zone_of` returns `None`, the node is not affected by the loss of any zone.
     pub fn of<'a>(
         groups: impl IntoIterator<Item = Group>,
         replicas: usize,

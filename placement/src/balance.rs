@@ -1,4 +1,5 @@
-//! Measures how evenly a ring spreads its load, for reports and tests. Placement does not depend on it.
+//! Measures how evenly a ring spreads its load, for reports and tests. Placement does not depend on
+//! it.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,11 +12,14 @@ use crate::topology::Weight;
 pub struct Balance {
     /// One entry per node with tokens, ordered by node ID.
     pub nodes: Vec<NodeLoad>,
-    /// The busiest node's replicas per unit of weight, divided by the cluster's mean; 1 is perfectly even.
+    /// The busiest node's replicas per unit of weight, divided by the cluster's mean; 1 is
+    /// perfectly even.
     ///
-    /// 1 is unreachable if a zone with a low total weight must hold as many replicas as the other zones.
+    /// 1 is unreachable if a zone with a low total weight must hold as many replicas as the other
+    /// zones.
     pub copies_max_over_mean: f64,
-    /// The busiest node's primaries per unit of weight, divided by the cluster's mean; 1 is perfectly even.
+    /// The busiest node's primaries per unit of weight, divided by the cluster's mean; 1 is
+    /// perfectly even.
     pub primaries_max_over_mean: f64,
 }
 

@@ -16,7 +16,12 @@ use crate::ring::Ring;
 ///
 /// # The theoretical minimum
 ///
-/// A node with `old` replicas before and `new` replicas after must receive at least `max(0, new - old)` replicas, and no replica is received by two nodes. So any transition from the old ring to *any* ring with the new loads moves at least the sum of `max(0, new - old)` over all nodes. The same holds for primaries. If a zone grows from S to S + 1 equal nodes and holds each of Q partitions once, the sum is `floor(Q / (S + 1))` when the new node's share is rounded down.
+/// A node with `old` replicas before and `new` replicas after must receive at least
+/// `max(0, new - old)` replicas, and no replica is received by two nodes. So any transition from
+/// the old ring to *any* ring with the new loads moves at least the sum of `max(0, new - old)` over
+/// all nodes. The same holds for primaries. If a zone grows from S to S + 1 equal nodes and holds
+/// each of Q partitions once, the sum is `floor(Q / (S + 1))` when the new node's share is rounded
+/// down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingDiff {
     /// The epoch of the older ring.

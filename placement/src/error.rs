@@ -70,7 +70,8 @@ pub enum PlacementError {
     /// The number of virtual nodes is zero.
     #[error("the number of vnodes per node must be at least 1")]
     NoVnodes,
-    /// There are more tokens than a ring can hold. The number of random tokens grows with the weights.
+    /// There are more tokens than a ring can hold. The number of random tokens grows with the
+    /// weights.
     #[error("too many tokens: {count}, the limit is {}", crate::tokens::TOKENS_MAX)]
     TooManyTokens {
         /// The requested number of tokens.

@@ -1,4 +1,5 @@
-//! Maps a key to its hash and its partition. All nodes and clients of a cluster must agree on these rules.
+//! Maps a key to its hash and its partition. All nodes and clients of a cluster must agree on these
+//! rules.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,13 +9,15 @@ use serde::{Deserialize, Serialize};
 use crate::error::{PlacementError, SnapshotError};
 use crate::ids::PartitionId;
 
-/// Returns the hash of a key: XXH3-64 with seed 0 of its tag, or of the whole key if it has no tag. Keys with the same tag therefore share a partition.
+/// Returns the hash of a key: XXH3-64 with seed 0 of its tag, or of the whole key if it has no tag.
+/// Keys with the same tag therefore share a partition.
 #[inline]
 pub fn key_hash(key: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(key_tag(key).unwrap_or(key))
 }
 
-/// Returns the tag of a key: the bytes between its first `{` and the next `}`, unless they are empty. This is the hash tag rule of Redis Cluster.
+/// Returns the tag of a key: the bytes between its first `{` and the next `}`, unless they are
+/// empty. This is the hash tag rule of Redis Cluster.
 #[inline]
 pub fn key_tag(key: &[u8]) -> Option<&[u8]> {
     let start = key.iter().position(|byte| *byte == b'{')? + 1;
@@ -22,13 +25,16 @@ pub fn key_tag(key: &[u8]) -> Option<&[u8]> {
     (length > 0).then(|| &key[start..start + length])
 }
 
-/// Returns whether two keys share a partition in every ring, because they have the same tag or are equal.
+/// Returns whether two keys share a partition in every ring, because they have the same tag or are
+/// equal.
 #[must_use]
 pub fn share_tag(one: &[u8], other: &[u8]) -> bool {
     key_tag(one).unwrap_or(one) == key_tag(other).unwrap_or(other)
 }
 
-/// The hash that a ring was built for. Every snapshot includes it, so that a binary with a different hash rejects the ring with a clear error instead of routing keys to the wrong partition.
+/// The hash that a ring was built for. Every snapshot includes it, so that a binary with a
+/// different hash rejects the ring with a clear error instead of routing keys to the wrong
+/// partition.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HashSpec {
@@ -76,7 +82,8 @@ impl fmt::Display for HashSpec {
 pub struct PartitionBits(u8);
 
 impl PartitionBits {
-    /// Maximum number of bits, for 65536 partitions. Each partition is a Raft group, and 65536 partitions on a hundred nodes already put about two thousand groups on each node.
+    /// Maximum number of bits, for 65536 partitions. Each partition is a Raft group, and 65536
+    /// partitions on a hundred nodes already put about two thousand groups on each node.
     pub const MAX: u8 = 16;
 
     /// A default for small clusters: 256 partitions.
@@ -117,7 +124,8 @@ impl PartitionBits {
 
     /// Returns the largest hash in a partition, which is the position of its tokens.
     ///
-    /// If the partition number is out of range, as it can be for another ring's partition, its excess high bits are discarded.
+    /// If the partition number is out of range, as it can be for another ring's partition, its
+    /// excess high bits are discarded.
     pub const fn last_hash(self, partition: PartitionId) -> u64 {
         let within = u64::MAX >> self.0;
         let leading = if self.0 == 0 { 0 } else { (partition.get() as u64) << (64 - self.0) };

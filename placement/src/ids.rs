@@ -9,7 +9,8 @@ use uuid::Uuid;
 
 use crate::error::PlacementError;
 
-/// Maximum length of a zone or node name, in bytes. It fits a host name label (63 octets in RFC 1035), and is short enough for a table column or a metric label.
+/// Maximum length of a zone or node name, in bytes. It fits a host name label (63 octets in RFC
+/// 1035), and is short enough for a table column or a metric label.
 pub const LABEL_BYTES_MAX: usize = 64;
 
 /// The identity of a node: a UUID generated with its data directory, never an address.
@@ -68,7 +69,8 @@ impl FromStr for NodeId {
 
 /// One of the equal slices of the hash space, numbered from 0 in hash order.
 ///
-/// The type does not guarantee that the number is below a ring's partition count; [`crate::PartitionBits::partition`] checks that.
+/// The type does not guarantee that the number is below a ring's partition count;
+/// [`crate::PartitionBits::partition`] checks that.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -98,7 +100,8 @@ impl fmt::Display for PartitionId {
     }
 }
 
-/// The version of a published ring snapshot. The first epoch is 1; [`Epoch::ZERO`] means that no ring has been published.
+/// The version of a published ring snapshot. The first epoch is 1; [`Epoch::ZERO`] means that no
+/// ring has been published.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -119,7 +122,8 @@ impl Epoch {
         self.0
     }
 
-    /// Returns the next epoch. Saturates at `u64::MAX`, which membership changes never reach in practice.
+    /// Returns the next epoch. Saturates at `u64::MAX`, which membership changes never reach in
+    /// practice.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
@@ -132,7 +136,8 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// Parses a name that is safe in paths, metric labels and tables: 1 to 64 characters from `[A-Za-z0-9._-]`.
+/// Parses a name that is safe in paths, metric labels and tables: 1 to 64 characters from
+/// `[A-Za-z0-9._-]`.
 fn parse_label(what: &'static str, text: &str) -> Result<Arc<str>, PlacementError> {
     let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     if text.is_empty() || text.len() > LABEL_BYTES_MAX || !text.bytes().all(legal) {

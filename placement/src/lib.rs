@@ -1,13 +1,19 @@
 //! Key placement: the hash, partitions, the ring of virtual nodes and its published snapshots.
 //!
-//! The crate is pure. It uses no files, sockets, clocks or randomness, so equal inputs give equal bytes on every machine. It only decides where data *should* be; Raft decides which node may write.
+//! The crate is pure. It uses no files, sockets, clocks or randomness, so equal inputs give equal
+//! bytes on every machine. It only decides where data *should* be; Raft decides which node may
+//! write.
 //!
-//! Reading order: [`ids`], [`hash`], [`topology`], [`tokens`], [`snapshot`], [`ring`], [`diff`], [`plan`](mod@plan). [`balance`] measures a ring, [`availability`] computes what the live nodes can serve, [`alternatives`] has other schemes for comparison, and [`simulate`] shows how each scheme distributes a load.
+//! Reading order: [`ids`], [`hash`], [`topology`], [`tokens`], [`snapshot`], [`ring`], [`diff`],
+//! [`plan`](mod@plan). [`balance`] measures a ring, [`availability`] computes what the live nodes
+//! can serve, [`alternatives`] has other schemes for comparison, and [`simulate`] shows how each
+//! scheme distributes a load.
 //!
 //! Invariants:
 //! - Every token is on the last hash of a partition, so a partition has exactly one owner list.
 //! - Every [`RingSnapshot`] has been verified: its bounds, its order and its checksum.
-//! - The owners of a partition are distinct nodes, spread over as many zones as the topology allows.
+//! - The owners of a partition are distinct nodes, spread over as many zones as the topology
+//!   allows.
 
 #![warn(missing_docs)]
 

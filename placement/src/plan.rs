@@ -1,6 +1,9 @@
 //! Computes the ring that staged membership changes produce, with its cost and its risks.
 //!
-//! A plan is a pure function of the current ring, the changes and the rules. The order in which the changes were staged does not matter. Equal arguments give an equal plan on every machine, so [`RingPlan::digest`] identifies the plan. If two operators apply different plans to the same ring, one wins by compare-and-swap on the base epoch and the digest.
+//! A plan is a pure function of the current ring, the changes and the rules. The order in which the
+//! changes were staged does not matter. Equal arguments give an equal plan on every machine, so
+//! [`RingPlan::digest`] identifies the plan. If two operators apply different plans to the same
+//! ring, one wins by compare-and-swap on the base epoch and the digest.
 //!
 //! 1. Validate the changes against the members and build the next topology (`staging`).
 //! 2. Allocate tokens, starting from the current tokens (`target`).
@@ -38,12 +41,14 @@ pub use protection::check_protection;
 pub use rejection::{AffectedPartitions, PlanRejection};
 pub use warning::PlanWarning;
 
-/// Maximum number of changes in one plan. It allows replacing all nodes of the largest planned cluster (120), and keeps a draft in the log below 64 KiB.
+/// Maximum number of changes in one plan. It allows replacing all nodes of the largest planned
+/// cluster (120), and keeps a draft in the log below 64 KiB.
 pub const CHANGES_MAX: usize = 256;
 
 /// A staged membership change.
 ///
-/// Changes are stored in the log, so the order of the variants and of their fields is part of the format.
+/// Changes are stored in the log, so the order of the variants and of their fields is part of the
+/// format.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
@@ -53,9 +58,11 @@ pub enum Change {
     Drain(NodeId),
     /// Removes a dead member. Its replicas are already lost and do not count toward redundancy.
     Remove(NodeId),
-    /// Replaces a member with a new node, which takes exactly its tokens. If the weight or zone differs, the ring is then rebalanced.
+    /// Replaces a member with a new node, which takes exactly its tokens. If the weight or zone
+    /// differs, the ring is then rebalanced.
     Replace {
-        /// The member that leaves. It may be dead: it is a transfer source only if no other replica remains.
+        /// The member that leaves. It may be dead: it is a transfer source only if no other replica
+        /// remains.
         old: NodeId,
         /// The replacement. The state in the spec is ignored.
         new: NodeSpec,
@@ -67,7 +74,9 @@ pub enum Change {
         /// The new weight.
         weight: Weight,
     },
-    /// Replaces a dead member with a new node, which takes exactly its tokens. This combines a removal and a replacement: the old member's replicas are already lost and do not count toward redundancy.
+    /// Replaces a dead member with a new node, which takes exactly its tokens. This combines a
+    /// removal and a replacement: the old member's replicas are already lost and do not count
+    /// toward redundancy.
     ReplaceLost {
         /// The dead member.
         old: NodeId,
@@ -84,7 +93,8 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns the nodes that the change refers to: one node, or the old and the new node of a replacement.
+    /// Returns the nodes that the change refers to: one node, or the old and the new node of a
+    /// replacement.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
         let (first, second) = match self {
             Self::Join(spec) => (spec.id, None),
@@ -126,7 +136,8 @@ pub struct RingPlan {
     pub base_epoch: Epoch,
     /// The changes, ordered by the ID of their first node.
     pub changes: Vec<Change>,
-    /// A preview of the next ring. The published ring differs only in its activation time, and therefore its checksum; see [`RingPlan::parts`].
+    /// A preview of the next ring. The published ring differs only in its activation time, and
+    /// therefore its checksum; see [`RingPlan::parts`].
     pub target: Arc<Ring>,
     /// The ownership changes, per partition and in total, with the theoretical minimum.
     pub diff: RingDiff,
@@ -149,7 +160,8 @@ pub struct RingPlan {
 }
 
 impl RingPlan {
-    /// Returns the parts of the next ring. Pass them to [`RingSnapshot::publish`] with the base ring as the predecessor.
+    /// Returns the parts of the next ring. Pass them to [`RingSnapshot::publish`] with the base
+    /// ring as the predecessor.
     pub fn parts(&self, activated_at_ms: u64) -> SnapshotParts {
         let snapshot = self.target.snapshot();
         SnapshotParts {

@@ -1,8 +1,14 @@
 //! A snapshot prepared for lookups, with a table of each partition's owners.
 //!
-//! The ring rule defines the owners. Starting at the key's hash, walk clockwise over the tokens, wrapping around at the end, and take each node at most once. A zone may have one owner after the first round, two after the second, and so on until there are enough owners. The owners are listed in clockwise order. Replicas therefore spread over as many zones as possible, and then as evenly as the nodes allow.
+//! The ring rule defines the owners. Starting at the key's hash, walk clockwise over the tokens,
+//! wrapping around at the end, and take each node at most once. A zone may have one owner after the
+//! first round, two after the second, and so on until there are enough owners. The owners are
+//! listed in clockwise order. Replicas therefore spread over as many zones as possible, and then as
+//! evenly as the nodes allow.
 //!
-//! Tokens are on partition ends, so all keys of a partition have the same owners, and the rule is evaluated once per partition. [`Ring::walk_owners`] evaluates it for a single hash, as a cross-check.
+//! Tokens are on partition ends, so all keys of a partition have the same owners, and the rule is
+//! evaluated once per partition. [`Ring::walk_owners`] evaluates it for a single hash, as a
+//! cross-check.
 
 mod redundancy;
 mod walk;
@@ -96,12 +102,14 @@ impl Ring {
         self.partition_bits().partition_of(key_hash(key))
     }
 
-    /// Returns the number of owners per partition: the replication factor, or the number of nodes with tokens if that is lower.
+    /// Returns the number of owners per partition: the replication factor, or the number of nodes
+    /// with tokens if that is lower.
     pub fn owners_per_partition(&self) -> usize {
         self.owners_per_partition
     }
 
-    /// Returns the owners of a partition, primary first. The slice is empty if the partition is out of range.
+    /// Returns the owners of a partition, primary first. The slice is empty if the partition is out
+    /// of range.
     #[inline]
     pub fn owners(&self, partition: PartitionId) -> &[NodeIndex] {
         let start = partition.as_usize().saturating_mul(self.owners_per_partition);
@@ -133,7 +141,8 @@ impl Ring {
         partitions.filter_map(move |partition| Some((partition, self.role(partition, node)?)))
     }
 
-    /// Returns the full placement of a key. On a hot path, use [`Ring::partition_of`] and [`Ring::owners`] instead.
+    /// Returns the full placement of a key. On a hot path, use [`Ring::partition_of`] and
+    /// [`Ring::owners`] instead.
     pub fn locate(&self, key: &[u8]) -> Placement {
         self.locate_hash(key_hash(key))
     }
@@ -148,7 +157,8 @@ impl Ring {
         Placement { key_hash, partition, epoch: self.epoch(), owners: owners.collect() }
     }
 
-    /// Finds the owners of a hash by walking the tokens. It is slow, but independent of the partition table.
+    /// Finds the owners of a hash by walking the tokens. It is slow, but independent of the
+    /// partition table.
     pub fn walk_owners(&self, hash: u64) -> Vec<NodeId> {
         walk::owners_of_hash(&self.snapshot, hash)
     }

@@ -1,12 +1,19 @@
-//! Simulates a load on a placement: its balance, the data that a membership change moves, and how the ring compares with other schemes.
+//! Simulates a load on a placement: its balance, the data that a membership change moves, and how
+//! the ring compares with other schemes.
 //!
-//! This module is pure, like the rest of the crate. Keys arrive one at a time as [`Sample`]s and are folded into a [`Tally`]. Key generation, files, threads and clocks belong to the caller. All sums are integers, so the result does not depend on the order in which samples arrive or tallies are merged.
+//! This module is pure, like the rest of the crate. Keys arrive one at a time as [`Sample`]s and
+//! are folded into a [`Tally`]. Key generation, files, threads and clocks belong to the caller. All
+//! sums are integers, so the result does not depend on the order in which samples arrive or tallies
+//! are merged.
 //!
-//! A ring treats all keys of a partition alike, so [`PartitionLoads`] is sufficient to summarize any number of keys. [`proof`] checks this key by key against the plain ring rule.
+//! A ring treats all keys of a partition alike, so [`PartitionLoads`] is sufficient to summarize
+//! any number of keys. [`proof`] checks this key by key against the plain ring rule.
 //!
-//! A simulation measures one outcome, and [`theory`] gives the expectation over all outcomes. Neither is a bound.
+//! A simulation measures one outcome, and [`theory`] gives the expectation over all outcomes.
+//! Neither is a bound.
 //!
-//! Reading order: [`fleet`], [`spread`], [`theory`], [`sweep`], [`change`], [`proof`], [`strategy`], [`hot_key`], [`cache`].
+//! Reading order: [`fleet`], [`spread`], [`theory`], [`sweep`], [`change`], [`proof`],
+//! [`strategy`], [`hot_key`], [`cache`].
 
 pub mod fleet;
 
@@ -150,7 +157,8 @@ impl PartitionLoads {
         self.loads.get(partition.as_usize()).copied().unwrap_or_default()
     }
 
-    /// Adds `load` to a partition. Returns false and changes nothing if the partition is out of range.
+    /// Adds `load` to a partition. Returns false and changes nothing if the partition is out of
+    /// range.
     pub fn add_to(&mut self, partition: PartitionId, load: Load) -> bool {
         let slot = self.loads.get_mut(partition.as_usize());
         slot.map(|slot| *slot += load).is_some()

@@ -1,6 +1,9 @@
 //! The published ring: an immutable token table with an epoch, a checksum and a predecessor.
 //!
-//! A [`RingSnapshot`] exists only in verified form. It is either created by [`RingSnapshot::publish`] or decoded from canonical bytes or JSON, which checks every bound, the canonical order and the checksum. It holds only the inputs of placement: no addresses, health or progress.
+//! A [`RingSnapshot`] exists only in verified form. It is either created by
+//! [`RingSnapshot::publish`] or decoded from canonical bytes or JSON, which checks every bound, the
+//! canonical order and the checksum. It holds only the inputs of placement: no addresses, health or
+//! progress.
 
 mod codec;
 mod serial;
@@ -54,7 +57,8 @@ impl RingSnapshot {
     /// The first bytes of a canonical document.
     pub const MAGIC: &[u8; 6] = b"RINGKV";
 
-    /// Creates the successor of `previous`, or the first ring. Sets the epoch and the checksum chain.
+    /// Creates the successor of `previous`, or the first ring. Sets the epoch and the checksum
+    /// chain.
     pub fn publish(
         parts: SnapshotParts,
         previous: Option<&RingSnapshot>,
@@ -83,7 +87,8 @@ impl RingSnapshot {
         Ok(snapshot)
     }
 
-    /// Returns the canonical document: the body, followed by its checksum. See `docs/ring-format.md`.
+    /// Returns the canonical document: the body, followed by its checksum. See
+    /// `docs/ring-format.md`.
     pub fn canonical_bytes(&self) -> Vec<u8> {
         let mut bytes = codec::encode_body(self);
         bytes.extend_from_slice(&self.checksum.0.to_be_bytes());
@@ -111,7 +116,8 @@ impl RingSnapshot {
         Ok(())
     }
 
-    /// Like [`RingSnapshot::check_successor`], but allows skipped epochs. This is for a client that missed updates and so cannot verify the chain.
+    /// Like [`RingSnapshot::check_successor`], but allows skipped epochs. This is for a client that
+    /// missed updates and so cannot verify the chain.
     pub fn check_newer(&self, next: &RingSnapshot) -> Result<(), SnapshotError> {
         if next.epoch < self.epoch {
             return Err(SnapshotError::OlderEpoch { current: self.epoch, offered: next.epoch });
@@ -191,7 +197,8 @@ impl RingSnapshot {
         self.checksum
     }
 
-    /// Returns when this ring took effect, in milliseconds since the Unix epoch, by the publisher's clock.
+    /// Returns when this ring took effect, in milliseconds since the Unix epoch, by the publisher's
+    /// clock.
     pub fn activated_at_ms(&self) -> u64 {
         self.activated_at_ms
     }
@@ -232,7 +239,8 @@ impl RingSnapshot {
     }
 }
 
-/// A token in 12 bytes instead of 32. Nodes are ordered by ID, so the derived order is the ring order.
+/// A token in 12 bytes instead of 32. Nodes are ordered by ID, so the derived order is the ring
+/// order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PackedToken {
     pub(crate) partition: PartitionId,
@@ -261,7 +269,8 @@ fn pack_tokens(parts: &SnapshotParts) -> Result<Box<[PackedToken]>, SnapshotErro
     Ok(packed.into_boxed_slice())
 }
 
-/// The XXH3-128 of a canonical document. It detects corruption and divergence, but is not a signature.
+/// The XXH3-128 of a canonical document. It detects corruption and divergence, but is not a
+/// signature.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Checksum(u128);
 

@@ -1,8 +1,11 @@
 //! Tokens, and the policies that allocate them.
 //!
-//! A token is a node's claim on the ring. It is on the last hash of a partition, so a new token never splits a partition. Tokens may share a position: ties are broken by rank, then node ID, then vnode index.
+//! A token is a node's claim on the ring. It is on the last hash of a partition, so a new token
+//! never splits a partition. Tokens may share a position: ties are broken by rank, then node ID,
+//! then vnode index.
 //!
-//! The data plane reads tokens and is independent of the policy; only the planner calls [`allocate`].
+//! The data plane reads tokens and is independent of the policy; only the planner calls
+//! [`allocate`].
 
 mod balanced;
 pub(crate) mod quota;
@@ -16,7 +19,8 @@ use crate::ids::NodeId;
 use crate::snapshot::RingSnapshot;
 use crate::topology::{NodeSpec, ReplicationFactor, Topology};
 
-/// Maximum number of tokens in a ring: enough for 7 replicas of 65536 partitions, or for 8738 random vnodes on each of 120 nodes. It bounds the memory allocated for an unverified document.
+/// Maximum number of tokens in a ring: enough for 7 replicas of 65536 partitions, or for 8738
+/// random vnodes on each of 120 nodes. It bounds the memory allocated for an unverified document.
 pub const TOKENS_MAX: usize = 1 << 20;
 
 /// A node's claim on the ring.
@@ -39,16 +43,22 @@ pub struct Token {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TokenPolicy {
-    /// Each node gets `vnodes_per_node` x weight tokens, positioned by a hash of its ID and the vnode index. A node's tokens do not depend on other nodes. This policy is for comparison and for imported rings.
+    /// Each node gets `vnodes_per_node` x weight tokens, positioned by a hash of its ID and the
+    /// vnode index. A node's tokens do not depend on other nodes. This policy is for comparison and
+    /// for imported rings.
     Random,
-    /// Each partition gets one token per owner at its end. The owners are chosen to balance first replicas and then primaries by weight, while moving the fewest replicas. Ignores `vnodes_per_node`.
+    /// Each partition gets one token per owner at its end. The owners are chosen to balance first
+    /// replicas and then primaries by weight, while moving the fewest replicas. Ignores
+    /// `vnodes_per_node`.
     #[default]
     Balanced,
 }
 
-/// Allocates a ring's tokens to the nodes that may receive them (see [`crate::NodeState::receives_tokens`]), and returns them in ring order.
+/// Allocates a ring's tokens to the nodes that may receive them (see
+/// [`crate::NodeState::receives_tokens`]), and returns them in ring order.
 ///
-/// `previous` is the current ring. `Balanced` changes it as little as possible, whichever policy built it; `Random` does not need it. Equal arguments give equal tokens on every machine.
+/// `previous` is the current ring. `Balanced` changes it as little as possible, whichever policy
+/// built it; `Random` does not need it. Equal arguments give equal tokens on every machine.
 pub fn allocate(
     topology: &Topology,
     partition_bits: PartitionBits,

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::error::PlacementError;
 use crate::ids::{NodeId, NodeName, Zone};
 
-/// Maximum number of nodes in a ring. Node indices are 16 bits wide; the largest planned size is 120.
+/// Maximum number of nodes in a ring. Node indices are 16 bits wide; the largest planned size
+/// is 120.
 pub const NODES_MAX: usize = 4096;
 
 /// The number of replicas that a partition should have, from 1 to [`ReplicationFactor::MAX`].
@@ -18,7 +19,8 @@ pub const NODES_MAX: usize = 4096;
 pub struct ReplicationFactor(u8);
 
 impl ReplicationFactor {
-    /// Maximum number of replicas. A Raft group of seven survives three failures, which is enough in practice.
+    /// Maximum number of replicas. A Raft group of seven survives three failures, which is enough
+    /// in practice.
     pub const MAX: u8 = 7;
 
     /// Three replicas, one in each of three zones.
@@ -63,7 +65,8 @@ impl fmt::Display for ReplicationFactor {
     }
 }
 
-/// A node's share relative to the other nodes. Only ratios matter: 1, 2, 4 is equivalent to 10, 20, 40.
+/// A node's share relative to the other nodes. Only ratios matter: 1, 2, 4 is equivalent to 10,
+/// 20, 40.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Weight(NonZeroU32);
@@ -138,7 +141,8 @@ impl NodeState {
         }
     }
 
-    /// Returns whether a snapshot may contain tokens of a node in this state. Only the states that own nothing are excluded.
+    /// Returns whether a snapshot may contain tokens of a node in this state. Only the states that
+    /// own nothing are excluded.
     pub const fn may_hold_tokens(self) -> bool {
         match self {
             Self::Joining | Self::Copying | Self::CatchingUp | Self::Active | Self::Draining => {

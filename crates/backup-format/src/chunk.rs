@@ -1,6 +1,7 @@
 //! Chunks: content-addressed files of items.
 //!
-//! A chunk is a zstd frame that contains `ringkv chunk 1\n` followed by items in position order. Its name is the SHA-256 of the file.
+//! A chunk is a zstd frame that contains `ringkv chunk 1\n` followed by items in position order.
+//! Its name is the SHA-256 of the file.
 
 use std::fmt;
 use std::io::Read;
@@ -15,7 +16,8 @@ use crate::item::{Item, StreamElement};
 const MAGIC: &[u8] = b"ringkv chunk 1\n";
 /// The zstd level. Twice as fast as the next level, with nearly the same ratio.
 const COMPRESSION: i32 = 3;
-/// Caps decompression, since untrusted input can expand to any size. Larger than any range with its patches.
+/// Caps decompression, since untrusted input can expand to any size. Larger than any range with its
+/// patches.
 const UNPACKED_BYTES_MAX: u64 = 128 << 20;
 
 /// The name of a chunk: the SHA-256 of its file.

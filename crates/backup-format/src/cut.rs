@@ -1,4 +1,5 @@
-//! Splits sorted records into ranges. The boundaries depend only on the records, so the same content is split the same way in any cluster.
+//! Splits sorted records into ranges. The boundaries depend only on the records, so the same
+//! content is split the same way in any cluster.
 
 use crate::item::Item;
 use crate::position::Range;
@@ -12,7 +13,8 @@ pub struct RangeContent {
 
 /// Splits a sorted stream of records into ranges, buffering one range at a time.
 ///
-/// The position space is halved recursively until each part has at most `bytes_max` bytes or a single record. Empty parts are omitted.
+/// The position space is halved recursively until each part has at most `bytes_max` bytes or a
+/// single record. Empty parts are omitted.
 #[derive(Debug)]
 pub struct Cutter {
     bytes_max: usize,

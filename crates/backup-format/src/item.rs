@@ -1,8 +1,11 @@
 //! Items: keys with their backed-up content, in the encoding used both on the wire and in chunks.
 //!
-//! Layout, little-endian: `key length (2) | key | flags (1)`. If flag bit 0 (present) is set, this is followed by `[expiry, Unix ms (8)]` if bit 1 is set, `[length (2) | content type]` if bit 2 is set, and `length (4) | value`.
+//! Layout, little-endian: `key length (2) | key | flags (1)`. If flag bit 0 (present) is set, this
+//! is followed by `[expiry, Unix ms (8)]` if bit 1 is set, `[length (2) | content type]` if bit 2
+//! is set, and `length (4) | value`.
 //!
-//! A stream of items ends with `0 (2) | records (8) | bytes (8) | sum (16)`, which is unambiguous because no key is empty. `ff ff` is a keepalive and carries no data.
+//! A stream of items ends with `0 (2) | records (8) | bytes (8) | sum (16)`, which is unambiguous
+//! because no key is empty. `ff ff` is a keepalive and carries no data.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
@@ -190,7 +193,8 @@ impl StreamElement {
     }
 }
 
-/// Returns the length of an item, excluding its key length field. Returns `None` if the item is still incomplete.
+/// Returns the length of an item, excluding its key length field. Returns `None` if the item is
+/// still incomplete.
 fn item_length(bytes: &[u8], key_length: usize) -> Result<Option<usize>, MalformedItem> {
     if key_length > KEY_BYTES_MAX {
         return Err(MalformedItem);
@@ -221,7 +225,8 @@ fn item_length(bytes: &[u8], key_length: usize) -> Result<Option<usize>, Malform
     Ok((rest.len() >= length as usize).then_some(value_starts + length as usize))
 }
 
-/// Consumes a little-endian integer of `count` bytes, at most eight. Returns `None` if too few bytes are available.
+/// Consumes a little-endian integer of `count` bytes, at most eight. Returns `None` if too few
+/// bytes are available.
 fn get(bytes: &mut &[u8], count: usize) -> Option<u64> {
     let (number, rest) = bytes.split_at_checked(count)?;
     *bytes = rest;

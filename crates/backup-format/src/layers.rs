@@ -1,4 +1,5 @@
-//! The layers of a range, which are a base chunk and its patches: merging them, and choosing what to write after a change.
+//! The layers of a range, which are a base chunk and its patches: merging them, and choosing what
+//! to write after a change.
 
 use std::cmp::Ordering;
 
@@ -23,7 +24,8 @@ pub enum Change {
     Full,
 }
 
-/// Merges `layers`, oldest first, into the records of `range`. The layers may extend beyond the range.
+/// Merges `layers`, oldest first, into the records of `range`. The layers may extend beyond the
+/// range.
 #[must_use]
 pub fn merge(range: Range, layers: &[Vec<Item>]) -> Vec<Item> {
     let mut records: Vec<Item> = Vec::new();
@@ -42,7 +44,8 @@ pub fn merge(range: Range, layers: &[Vec<Item>]) -> Vec<Item> {
     records
 }
 
-/// Returns the patch from `before` to `now`: the new or changed records, and tombstones for the deleted keys.
+/// Returns the patch from `before` to `now`: the new or changed records, and tombstones for the
+/// deleted keys.
 #[must_use]
 pub fn difference(before: &[Item], now: &[Item]) -> Vec<Item> {
     let mut items = Vec::new();
@@ -57,7 +60,10 @@ pub fn difference(before: &[Item], now: &[Item]) -> Vec<Item> {
 
 /// Decides what to write so that a range holds the records `now`.
 ///
-/// A new patch absorbs the preceding patches that are no larger, so there are few patches and each record is rewritten only a few times. The range is rewritten in full once its patches reach a threshold between a quarter and three quarters of its size. The threshold varies by range, so that the rewrites do not all fall on the same day.
+/// A new patch absorbs the preceding patches that are no larger, so there are few patches and each
+/// record is rewritten only a few times. The range is rewritten in full once its patches reach a
+/// threshold between a quarter and three quarters of its size. The threshold varies by range, so
+/// that the rewrites do not all fall on the same day.
 #[must_use]
 pub fn change(range: Range, layers: &[Vec<Item>], now: &[Item]) -> Change {
     let Some(base) = layers.first() else { return Change::Full };

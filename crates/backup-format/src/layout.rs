@@ -12,7 +12,8 @@ pub const RANGE_BYTES_MAX: usize = 4 << 20;
 /// The number of characters of the cluster ID in a backup's name.
 const CLUSTER_CHARACTERS: usize = 8;
 
-/// Returns the name of a backup and its encoded manifest. `began` is the start time in UTC, such as `2026-01-31T23:59:59Z`.
+/// Returns the name of a backup and its encoded manifest. `began` is the start time in UTC, such as
+/// `2026-01-31T23:59:59Z`.
 #[must_use]
 pub fn name_and_bytes(manifest: &Manifest, began: &str) -> (String, Vec<u8>) {
     let (checksum, bytes) = manifest.encode();

@@ -1,8 +1,13 @@
-//! The backup format: the contents of a backup, and how they are stored in files that the next backup mostly reuses.
+//! The backup format: the contents of a backup, and how they are stored in files that the next
+//! backup mostly reuses.
 //!
-//! Each record has a [`Position`] derived from the hashes of its key. Records are sorted by position and split into [`Range`]s, independently of their partitions ([`Cutter`]). A range is stored as a base chunk with all its records, plus patches with later changes ([`layers`]). A [`Manifest`] lists the ranges; a backup exists only once its manifest does.
+//! Each record has a [`Position`] derived from the hashes of its key. Records are sorted by
+//! position and split into [`Range`]s, independently of their partitions ([`Cutter`]). A range is
+//! stored as a base chunk with all its records, plus patches with later changes ([`layers`]). A
+//! [`Manifest`] lists the ranges; a backup exists only once its manifest does.
 //!
-//! This crate uses no clock and no network: callers supply the records and store the files. Only [`Sorter`] uses the disk, for data that does not fit in memory.
+//! This crate uses no clock and no network: callers supply the records and store the files. Only
+//! [`Sorter`] uses the disk, for data that does not fit in memory.
 
 mod chunk;
 mod cut;

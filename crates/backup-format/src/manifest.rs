@@ -18,7 +18,8 @@ pub struct Manifest {
     format: u32,
     /// The ID of the source cluster.
     pub cluster: String,
-    /// When the first partition was read, in Unix milliseconds. The backup includes every write acknowledged before that.
+    /// When the first partition was read, in Unix milliseconds. The backup includes every write
+    /// acknowledged before that.
     pub began_ms: u64,
     /// When the last partition had been read.
     pub ended_ms: u64,

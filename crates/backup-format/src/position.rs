@@ -1,4 +1,5 @@
-//! The order of records in a backup. It is based on key hashes, so it is independent of partitions and versions.
+//! The order of records in a backup. It is based on key hashes, so it is independent of partitions
+//! and versions.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The hash that selects a key's partition, followed by a hash of the whole key, since keys with the same tag share the first hash.
+/// The hash that selects a key's partition, followed by a hash of the whole key, since keys with
+/// the same tag share the first hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(u128);
 

@@ -13,7 +13,8 @@ use crate::item::{Item, StreamElement};
 /// The memory overhead of an item beyond its encoded bytes.
 const OVERHEAD_BYTES: usize = 64;
 
-/// Accepts records in any order. Records beyond the memory limit spill to unnamed temporary files, which disappear with the process.
+/// Accepts records in any order. Records beyond the memory limit spill to unnamed temporary files,
+/// which disappear with the process.
 #[derive(Debug)]
 pub struct Sorter {
     memory_bytes_max: usize,

@@ -70,7 +70,8 @@ pub async fn names(target: &Target) -> Result<Vec<String>, Error> {
     Ok(names)
 }
 
-/// Loads a backup's manifest. The outer error is an I/O failure; the inner error is a missing or invalid manifest.
+/// Loads a backup's manifest. The outer error is an I/O failure; the inner error is a missing or
+/// invalid manifest.
 pub async fn load(target: &Target, name: &str) -> Result<Result<Manifest, String>, Error> {
     Ok(match target.read(&manifest_path(name)).await? {
         None => Err("the manifest was deleted while it was being read".to_owned()),
@@ -78,7 +79,8 @@ pub async fn load(target: &Target, name: &str) -> Result<Result<Manifest, String
     })
 }
 
-/// Finds the backup with this name, or the newest backup. Without a name, all backups in the target must belong to one cluster.
+/// Finds the backup with this name, or the newest backup. Without a name, all backups in the target
+/// must belong to one cluster.
 pub async fn find(target: &Target, name: Option<&str>) -> Result<(String, Manifest), Error> {
     let mut found = names(target).await?;
     if let Some(name) = name {

@@ -43,7 +43,8 @@ pub struct CreateOptions {
 
 /// Backs up a cluster.
 ///
-/// `cancelled` is first polled once the target is locked. If it completes, the lock is released and its output is returned as the error.
+/// `cancelled` is first polled once the target is locked. If it completes, the lock is released and
+/// its output is returned as the error.
 pub async fn create<E: From<Error>>(
     source: Source,
     target: &Target,
@@ -55,7 +56,8 @@ pub async fn create<E: From<Error>>(
     let source = source.pin().await?;
     let partitions = source.partitions().await?;
     match reject_incomplete(&source.client).await {
-        // The marker keys are unavailable, but a stale backup should save the surviving data anyway.
+        // The marker keys are unavailable, but a stale backup should save the surviving data
+        // anyway.
         Err(error) if source.options.stale && error.kind == ErrorKind::Unavailable => {}
         checked => checked?,
     }
@@ -142,7 +144,8 @@ pub async fn create<E: From<Error>>(
     created
 }
 
-/// Rejects a cluster that a restore or mirror is still filling, because its backup would look complete.
+/// Rejects a cluster that a restore or mirror is still filling, because its backup would look
+/// complete.
 async fn reject_incomplete(client: &Client) -> Result<(), Error> {
     reject_unfinished_restore(client).await?;
     match client.get(MIRROR_KEY.as_bytes(), GetOptions::default()).await?.into_value() {
@@ -155,7 +158,8 @@ async fn reject_incomplete(client: &Client) -> Result<(), Error> {
     }
 }
 
-/// Returns the newest backup of this cluster that has all its chunks. Falls back to a backup of another cluster, from which this cluster may have been restored.
+/// Returns the newest backup of this cluster that has all its chunks. Falls back to a backup of
+/// another cluster, from which this cluster may have been restored.
 async fn last_intact(
     target: &Target,
     cluster: &str,
@@ -207,7 +211,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Waits for the oldest write in flight and adds its range to the manifest. Returns `false` if no write is in flight.
+    /// Waits for the oldest write in flight and adds its range to the manifest. Returns `false` if
+    /// no write is in flight.
     async fn finish_oldest(
         &mut self,
         manifest: &mut Manifest,
@@ -227,7 +232,8 @@ async fn publish(target: &Target, lock: &Lock, manifest: &Manifest) -> Result<St
     let (name, bytes) = name_and_bytes(manifest, &utc(manifest.began_ms));
     let path = manifest_path(&name);
     target.write(&path, bytes.into()).await?;
-    // A prune lists the locks before the manifests. If the lock still exists after the manifest was written, any prune sees at least one of the two.
+    // A prune lists the locks before the manifests. If the lock still exists after the manifest was
+    // written, any prune sees at least one of the two.
     if lock.is_valid().await? {
         return Ok(name);
     }

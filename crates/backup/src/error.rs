@@ -19,7 +19,8 @@ impl Error {
         self.kind
     }
 
-    /// Returns the suggested next step. If a request failed, `request_hint` gives the caller's advice for that failure, which takes precedence over general advice.
+    /// Returns the suggested next step. If a request failed, `request_hint` gives the caller's
+    /// advice for that failure, which takes precedence over general advice.
     pub fn into_hint(
         self,
         request_hint: impl FnOnce(ClientError) -> Option<String>,

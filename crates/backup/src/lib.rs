@@ -1,10 +1,13 @@
-//! Copies data out of and into a running cluster through its HTTP API: backups, restores and mirrors.
+//! Copies data out of and into a running cluster through its HTTP API: backups, restores and
+//! mirrors.
 //!
-//! The `backup` crate defines the format. This crate does the I/O: it reads partitions from a [`Source`] and stores files in a [`Target`]. The `s3` feature adds S3 targets.
+//! The `backup` crate defines the format. This crate does the I/O: it reads partitions from a
+//! [`Source`] and stores files in a [`Target`]. The `s3` feature adds S3 targets.
 //!
 //! Invariants:
 //! - A backup exists only if all of its chunks were durable when its manifest was written.
-//! - An interrupted operation can be run again from any machine: all state is in the target or in the destination cluster.
+//! - An interrupted operation can be run again from any machine: all state is in the target or in
+//!   the destination cluster.
 //! - Nothing is printed. Messages and progress go to an [`Observer`].
 
 mod error;

@@ -1,6 +1,9 @@
 //! Lock files in a target. A backup reuses earlier chunks, so no prune may run at the same time.
 //!
-//! A process writes its lock first and then lists the other locks, so of two processes that start together, at least one sees the other. A process renews its lock periodically, and deletes expired locks when it starts. A backup checks that it still holds its lock after it has written the manifest; a prune checks before each batch of chunk deletions.
+//! A process writes its lock first and then lists the other locks, so of two processes that start
+//! together, at least one sees the other. A process renews its lock periodically, and deletes
+//! expired locks when it starts. A backup checks that it still holds its lock after it has written
+//! the manifest; a prune checks before each batch of chunk deletions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +17,8 @@ use crate::{Error, Observer};
 
 const LOCKS: &str = "running";
 const RENEW_INTERVAL: Duration = Duration::from_secs(30);
-/// A lock expires if it is not renewed for this long. The value allows for clock skew between machines.
+/// A lock expires if it is not renewed for this long. The value allows for clock skew between
+/// machines.
 const EXPIRY_MS: u64 = 15 * 60 * 1000;
 
 /// The operation that holds a lock.
@@ -37,7 +41,8 @@ pub struct LockInfo {
     pub seen_ms: u64,
 }
 
-/// A lock that this process holds. Release it with [`Lock::release`]. The lock of a killed process remains until it expires.
+/// A lock that this process holds. Release it with [`Lock::release`]. The lock of a killed process
+/// remains until it expires.
 #[derive(Debug)]
 pub struct Lock {
     target: Target,
@@ -135,7 +140,8 @@ pub async fn unfinished(target: &Target) -> Result<Vec<LockInfo>, Error> {
     Ok(locks(target).await?.into_iter().map(|(_, info)| info).collect())
 }
 
-/// Returns all locks in a target, with their paths. A lock that cannot be parsed counts as a fresh backup lock.
+/// Returns all locks in a target, with their paths. A lock that cannot be parsed counts as a fresh
+/// backup lock.
 pub async fn locks(target: &Target) -> Result<Vec<(String, LockInfo)>, Error> {
     let mut locks = Vec::new();
     for file in target.list(LOCKS).await? {

@@ -43,7 +43,8 @@ pub struct Side {
 }
 
 impl Side {
-    /// Connects to a cluster and pins it, so that requests fail if it is later replaced or recovered. Messages refer to the cluster by `name`.
+    /// Connects to a cluster and pins it, so that requests fail if it is later replaced or
+    /// recovered. Messages refer to the cluster by `name`.
     pub async fn connect(name: &str, source: Source) -> Result<Self, Error> {
         Ok(Self { name: name.to_owned(), source: source.pin().await? })
     }
@@ -65,7 +66,8 @@ pub struct Mirror {
     from: Side,
     /// The destination.
     to: Side,
-    /// A random ID that distinguishes this process from other mirror runs into the same destination.
+    /// A random ID that distinguishes this process from other mirror runs into the same
+    /// destination.
     run: u64,
     /// Whether the operator accepts that the source has lost writes in a recovery or a restore.
     after_recovery: bool,
@@ -75,7 +77,8 @@ pub struct Mirror {
 /// Why replication stopped.
 #[derive(Debug)]
 enum Stop {
-    /// The watch has lost events, so both clusters must be compared again. Holds the last resume token.
+    /// The watch has lost events, so both clusters must be compared again. Holds the last resume
+    /// token.
     EventsLost(Option<String>),
     Failed(Error),
 }
@@ -87,7 +90,8 @@ impl From<Error> for Stop {
 }
 
 impl Mirror {
-    /// Creates a mirror. With `after_recovery`, writes that the source has lost are removed from the destination too.
+    /// Creates a mirror. With `after_recovery`, writes that the source has lost are removed from
+    /// the destination too.
     pub fn new(from: Side, to: Side, after_recovery: bool, observer: Arc<dyn Observer>) -> Self {
         Self { from, to, run: rand::random(), after_recovery, observer }
     }
@@ -109,7 +113,8 @@ impl Mirror {
         .await
     }
 
-    /// Claims the destination, runs the initial sync if needed, and then runs `then`. Starts over whenever the watch loses events.
+    /// Claims the destination, runs the initial sync if needed, and then runs `then`. Starts over
+    /// whenever the watch loses events.
     async fn run<T>(
         &self,
         then: impl AsyncFn(&Changes, &mut Claim, &mut Lag) -> Result<T, Stop>,
@@ -201,17 +206,20 @@ impl Mirror {
         Ok(())
     }
 
-    /// Returns a client for the destination whose writes are fenced once another process takes over.
+    /// Returns a client for the destination whose writes are fenced once another process takes
+    /// over.
     fn writer(&self) -> Client {
         claim::fenced(self.to.client(), self.run)
     }
 
-    /// Raises the destination's versions above the source's, so that a version from the source never matches a key in the destination.
+    /// Raises the destination's versions above the source's, so that a version from the source
+    /// never matches a key in the destination.
     async fn raise_versions(&self) -> Result<(), Error> {
         let snapshots = self.from.source.snapshots(0).await?;
         let newest = snapshots.iter().map(|contents| contents.head.version).max();
         let above = newest.unwrap_or_default().saturating_add(VERSION_HEADROOM);
-        // Also stay above the time in microseconds, as a restore does, so that the versions of an earlier destination are not repeated.
+        // Also stay above the time in microseconds, as a restore does, so that the versions of an
+        // earlier destination are not repeated.
         let above = above.max(now_ms().saturating_mul(1000));
         Ok(self.writer().restore(above, encode_records(&[])).await?)
     }

@@ -38,7 +38,8 @@ struct Candidate {
     is_complete: bool,
 }
 
-/// Applies the retention policy to each cluster's backups, and deletes unreferenced chunks. A dry run only reports what would be deleted.
+/// Applies the retention policy to each cluster's backups, and deletes unreferenced chunks. A dry
+/// run only reports what would be deleted.
 pub async fn prune(
     target: &Target,
     retention: Retention,
@@ -55,7 +56,8 @@ pub async fn prune(
     pruned
 }
 
-/// Finds and deletes the backups and chunks that are not retained. Without a lock, this is a dry run.
+/// Finds and deletes the backups and chunks that are not retained. Without a lock, this is a dry
+/// run.
 async fn sweep(
     target: &Target,
     retention: Retention,
@@ -117,7 +119,8 @@ async fn sweep(
             return Err(Error::conflict(message).with_hint("run the command again"));
         }
         let paths: Vec<_> = ids.iter().map(|id| chunk_path(*id)).collect();
-        // Wait for all deletions, even after an error, so that none is in flight when the lock is released.
+        // Wait for all deletions, even after an error, so that none is in flight when the lock is
+        // released.
         let deleted = join_all(paths.iter().map(|path| target.delete(path))).await;
         deleted.into_iter().collect::<Result<(), _>>()?;
     }

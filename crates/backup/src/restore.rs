@@ -67,7 +67,8 @@ pub struct Restored {
     pub is_resumed: bool,
 }
 
-/// Fails if a restore into the cluster is unfinished, because the cluster's data is then incomplete.
+/// Fails if a restore into the cluster is unfinished, because the cluster's data is then
+/// incomplete.
 pub async fn reject_unfinished_restore(client: &Client) -> Result<(), Error> {
     let Some((Marker { backup, .. }, _)) = read_marker(client).await? else { return Ok(()) };
     let message = format!("the restore of {backup} into this cluster is not finished");
@@ -119,7 +120,9 @@ pub async fn restore(
     Ok(Restored { content, damages, records_lost, is_resumed })
 }
 
-/// Returns a version above all versions that the backed-up cluster and earlier restores of it have issued: the time in microseconds. No partition issues a million versions per second, so versions fall behind the clock.
+/// Returns a version above all versions that the backed-up cluster and earlier restores of it have
+/// issued: the time in microseconds. No partition issues a million versions per second, so versions
+/// fall behind the clock.
 fn version_floor(manifest: &Manifest, now_ms: u64) -> u64 {
     match now_ms.saturating_mul(1000) {
         now if now > manifest.version => now,
@@ -131,7 +134,8 @@ fn version_floor(manifest: &Manifest, now_ms: u64) -> u64 {
     }
 }
 
-/// Writes the marker. The cluster must be empty, or have an unfinished restore of the same backup. Returns the marker, and whether an earlier attempt is resumed.
+/// Writes the marker. The cluster must be empty, or have an unfinished restore of the same backup.
+/// Returns the marker, and whether an earlier attempt is resumed.
 async fn begin(client: &Client, name: &str) -> Result<(Marker, bool), Error> {
     let (ranges, precondition) = match read_marker(client).await? {
         Some((marker, version)) if marker.backup == name => {
@@ -242,7 +246,8 @@ fn damaged(damage: &Damage, records: u64) -> Error {
     )
 }
 
-/// Compares the cluster's contents with the backup. Records that expire during the comparison or soon after it are excluded.
+/// Compares the cluster's contents with the backup. Records that expire during the comparison or
+/// soon after it are excluded.
 async fn compare(
     source: &Source,
     options: RestoreOptions<'_>,
@@ -253,7 +258,8 @@ async fn compare(
     let RestoreOptions { target, manifest, .. } = options;
     let began_ms = now_ms();
     let (actual, alive_at_ms) = loop {
-        // Each attempt allows for twice the time spent so far. Otherwise a large cluster would never finish.
+        // Each attempt allows for twice the time spent so far. Otherwise a large cluster would
+        // never finish.
         let alive_at_ms = now_ms() + CLOCK_SKEW_MS_MAX + 2 * now_ms().saturating_sub(began_ms);
         let mut actual = ContentDigest::default();
         let mut clock_ms = 0;
@@ -269,7 +275,8 @@ async fn compare(
             progress(done);
         }
         drop(progress);
-        // If a partition's clock has passed `alive_at_ms`, a record that should count may have expired.
+        // If a partition's clock has passed `alive_at_ms`, a record that should count may have
+        // expired.
         if clock_ms <= alive_at_ms {
             break (actual, alive_at_ms);
         }

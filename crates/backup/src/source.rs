@@ -31,9 +31,11 @@ const AVOIDED_FOR: Duration = Duration::from_secs(60);
 pub struct Source {
     pub(crate) client: Client,
     pub(crate) options: ReadOptions,
-    /// The partitions without a majority, set when the first read times out. Later reads of these partitions are stale reads without waiting.
+    /// The partitions without a majority, set when the first read times out. Later reads of these
+    /// partitions are stale reads without waiting.
     without_majority: Arc<OnceLock<Vec<PartitionId>>>,
-    /// When each address was last unreachable. From outside a container network, all advertised addresses are unreachable.
+    /// When each address was last unreachable. From outside a container network, all advertised
+    /// addresses are unreachable.
     unreachable: Arc<Mutex<HashMap<Arc<str>, Instant>>>,
     /// The directory for temporary files.
     temp_dir: PathBuf,
@@ -82,7 +84,8 @@ impl From<ReadError> for Error {
 }
 
 impl Source {
-    /// Creates a source for the client's cluster. Partitions that do not fit in memory are sorted in the system's temporary directory.
+    /// Creates a source for the client's cluster. Partitions that do not fit in memory are sorted
+    /// in the system's temporary directory.
     pub fn new(client: Client, options: ReadOptions) -> Self {
         Self {
             client,
@@ -93,7 +96,8 @@ impl Source {
         }
     }
 
-    /// Pins the cluster and its history, so that requests fail if it is later replaced or recovered.
+    /// Pins the cluster and its history, so that requests fail if it is later replaced or
+    /// recovered.
     pub(crate) async fn pin(self) -> Result<Self, Error> {
         Ok(Self { client: self.client.pin().await?, ..self })
     }
@@ -113,7 +117,8 @@ impl Source {
         Ok(Fetched { head, may_be_old, records })
     }
 
-    /// Returns the count and digest of a partition's records that do not expire before `alive_at_ms`.
+    /// Returns the count and digest of a partition's records that do not expire before
+    /// `alive_at_ms`.
     pub(crate) async fn digest(
         self,
         partition: PartitionId,
@@ -124,7 +129,8 @@ impl Source {
         Ok((head, content))
     }
 
-    /// Takes snapshots of all partitions. [`Source::finish`] returns the count and digest of their records, regardless of later writes. Records that expire before `alive_at_ms` are excluded.
+    /// Takes snapshots of all partitions. [`Source::finish`] returns the count and digest of their
+    /// records, regardless of later writes. Records that expire before `alive_at_ms` are excluded.
     pub(crate) async fn snapshots(&self, alive_at_ms: u64) -> Result<Vec<Contents>, Error> {
         let partitions = self.partitions().await?;
         let taken = partitions.into_iter().map(async |partition| {
@@ -148,7 +154,8 @@ impl Source {
             let (_, digest, ()) = self.read_all(contents, true, (), &|(), _| Ok(())).await??;
             Ok::<_, Error>(digest)
         });
-        // Read all responses concurrently, because the nodes decide the order in which they serve the snapshots.
+        // Read all responses concurrently, because the nodes decide the order in which they serve
+        // the snapshots.
         let digests = try_join_all(read).await?;
         Ok(digests.iter().fold(ContentDigest::default(), |mut all, digest| {
             all.merge(digest);
@@ -182,7 +189,8 @@ impl Source {
         }
     }
 
-    /// Tries nodes in turn until one has returned the whole partition. The flag in the result is `true` for a stale read.
+    /// Tries nodes in turn until one has returned the whole partition. The flag in the result is
+    /// `true` for a stale read.
     async fn read<T>(
         &self,
         params: ContentsParams,
@@ -254,7 +262,8 @@ impl Source {
         Err(ReadError::Partition(partition_error(params.partition, error)))
     }
 
-    /// Reads a response to its end. The outer error is a local failure; the inner error is a failure of the node.
+    /// Reads a response to its end. The outer error is a local failure; the inner error is a
+    /// failure of the node.
     async fn read_all<T>(
         &self,
         mut contents: Contents,
@@ -296,12 +305,15 @@ impl Source {
                     }
                 }
             }
-            // Reuse the buffer, so that a long value is not copied again for each piece that arrives.
+            // Reuse the buffer, so that a long value is not copied again for each piece that
+            // arrives.
             rest = bytes.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
         }
     }
 
-    /// Returns the addresses to try, in order. Followers come first, rotated by partition, because leaders are busier. The endpoints come last; they may be the only addresses that are reachable from this machine.
+    /// Returns the addresses to try, in order. Followers come first, rotated by partition, because
+    /// leaders are busier. The endpoints come last; they may be the only addresses that are
+    /// reachable from this machine.
     fn addresses(&self, partition: PartitionId) -> Vec<Arc<str>> {
         let mut addresses: Vec<Arc<str>> = Vec::new();
         if let Some(routes) = self.client.routes() {
@@ -312,7 +324,8 @@ impl Source {
                 indexes.rotate_left(offset);
                 indexes.push(leader);
             }
-            // Try unhealthy nodes last, because a hung node would cost a timeout for each partition.
+            // Try unhealthy nodes last, because a hung node would cost a timeout for each
+            // partition.
             indexes.sort_by_key(|index| routes.nodes()[*index].health != Health::Up);
             let address = |index: usize| routes.nodes()[index].client_address.as_str().into();
             addresses.extend(indexes.into_iter().map(address));
@@ -356,7 +369,8 @@ fn partition_error(partition: PartitionId, error: Error) -> Error {
     Error { message, ..error }.or_hint("kvctl status")
 }
 
-/// Returns the more informative error. In descending order: a rejection by a node with a replica, a node of another history, an unresponsive node, and a node without a replica.
+/// Returns the more informative error. In descending order: a rejection by a node with a replica, a
+/// node of another history, an unresponsive node, and a node without a replica.
 fn more_informative(earlier: Option<ClientError>, later: ClientError) -> ClientError {
     let rank = |error: &ClientError| match error.problem() {
         Some(problem) if problem.code == ProblemCode::NotLeader => 0,

@@ -44,7 +44,8 @@ impl Target {
             .unwrap_or_else(|| Directory::open_or_create(location).map(Self::Directory))
     }
 
-    /// Opens a URL, or returns `None` if the location is not a URL. An unsupported URL is an error: treating it as a directory would silently leave the backups on this machine.
+    /// Opens a URL, or returns `None` if the location is not a URL. An unsupported URL is an error:
+    /// treating it as a directory would silently leave the backups on this machine.
     fn remote(location: &Path) -> Option<Result<Self, Error>> {
         let (scheme, rest) =
             location.to_str()?.split_once(":/").filter(|(scheme, _)| !scheme.contains('/'))?;
@@ -99,11 +100,13 @@ impl Target {
         self.delete(RESERVE).await
     }
 
-    /// Deletes the temporary files of killed processes. No other process may be writing to the target.
+    /// Deletes the temporary files of killed processes. No other process may be writing to the
+    /// target.
     pub(crate) async fn delete_unfinished(&self) -> Result<(), Error> {
         match self {
             Self::Directory(directory) => directory.delete_unfinished().await,
-            // An object is stored by a single request, which leaves nothing behind if it is interrupted.
+            // An object is stored by a single request, which leaves nothing behind if it is
+            // interrupted.
             #[cfg(feature = "s3")]
             Self::Bucket(_) => Ok(()),
         }

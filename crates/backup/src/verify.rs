@@ -21,7 +21,8 @@ pub struct Verified {
     pub records_lost: u64,
 }
 
-/// The results of ranges that are already verified, so that a range shared by several backups is read only once.
+/// The results of ranges that are already verified, so that a range shared by several backups is
+/// read only once.
 pub type KnownRanges = HashMap<(Range, Vec<ChunkId>), Option<Damage>>;
 
 /// Reads and checks every range of a backup that is not already in `known`.

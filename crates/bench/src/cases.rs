@@ -1,6 +1,8 @@
-//! The parts `large` (more data than memory), `scale` (moving data, many partitions) and `cpu`. Their cases compare measurements with targets, which the output calls "bars".
+//! The parts `large` (more data than memory), `scale` (moving data, many partitions) and `cpu`.
+//! Their cases compare measurements with targets, which the output calls "bars".
 //!
-//! Each case starts its own clusters. The cases share [`bulk`] to load data, [`writes`] to send measured writes, and [`observe`] to watch the servers.
+//! Each case starts its own clusters. The cases share [`bulk`] to load data, [`writes`] to send
+//! measured writes, and [`observe`] to watch the servers.
 
 mod background;
 mod bulk;
@@ -126,7 +128,8 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Baseline => cpu::baseline(&mut run, options.baseline.as_deref()),
         Case::Shards => cpu::shards(&mut run),
     };
-    // Record the error as a missed target. Otherwise a case that stopped early could appear to pass.
+    // Record the error as a missed target. Otherwise a case that stopped early could appear to
+    // pass.
     if let Err(error) = &result {
         run.record_with_target("the case stopped", format!("{error:#}"), "runs to its end", false);
     }

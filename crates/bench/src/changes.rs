@@ -1,6 +1,7 @@
 //! The part `changes`: membership changes and a node failure under load.
 //!
-//! The load is an open loop, and latency is measured from each operation's scheduled start, which avoids coordinated omission.
+//! The load is an open loop, and latency is measured from each operation's scheduled start, which
+//! avoids coordinated omission.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +18,8 @@ use crate::session::{Load, Session};
 
 /// Maximum number of requests in flight.
 const CLIENTS: usize = 128;
-/// The load during each join, as a fraction of the measured peak. The later changes use the last value.
+/// The load during each join, as a fraction of the measured peak. The later changes use the last
+/// value.
 const SHARES_OF_PEAK: [f64; 2] = [0.2, 0.4];
 /// Slot width of the latency timeline.
 const SLOT: Duration = Duration::from_millis(500);
@@ -91,7 +93,8 @@ impl MemoryMonitor<'_> {
     }
 }
 
-/// Measures a constant load before, during and after `change`, which returns the number of bytes transferred.
+/// Measures a constant load before, during and after `change`, which returns the number of bytes
+/// transferred.
 fn measure_change(
     session: &Session,
     cluster: &Cluster,

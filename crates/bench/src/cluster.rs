@@ -1,4 +1,5 @@
-//! Runs the benchmarked systems as local processes, with their data on the same disk. Dropping a cluster stops its processes and deletes its data.
+//! Runs the benchmarked systems as local processes, with their data on the same disk. Dropping a
+//! cluster stops its processes and deletes its data.
 
 mod kvrocks;
 mod plans;
@@ -160,7 +161,8 @@ impl Cluster {
         Ok(Self { system: System::Ringkv, processes, addresses, access, config, dir })
     }
 
-    /// Restarts ringkv or Kvrocks on the existing data, passing `arguments` to `kvctl dev up` or `kvrocks`.
+    /// Restarts ringkv or Kvrocks on the existing data, passing `arguments` to `kvctl dev up` or
+    /// `kvrocks`.
     pub fn restart(&mut self, arguments: &[&str]) -> Result<()> {
         self.processes = Processes::default();
         if self.system == System::Kvrocks {
@@ -376,7 +378,8 @@ fn files_in(directory: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
 }
 
-/// Starts the nodes, or restarts the nodes that exist in `dir`. With thousands of partitions on a busy machine, `kvctl` can time out; a retry continues from the existing state.
+/// Starts the nodes, or restarts the nodes that exist in `dir`. With thousands of partitions on a
+/// busy machine, `kvctl` can time out; a retry continues from the existing state.
 fn start_ringkv(
     config: &ClusterConfig,
     dir: &Path,

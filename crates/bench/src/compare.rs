@@ -1,4 +1,5 @@
-//! The parts `compare` and `ycsb`, which run the same loads on all systems. The systems take turns in each round, so that drift in the machine's speed favors none of them.
+//! The parts `compare` and `ycsb`, which run the same loads on all systems. The systems take turns
+//! in each round, so that drift in the machine's speed favors none of them.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -78,7 +79,8 @@ pub fn run(session: &mut Session, parts: &[Part]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the number of fsyncs per put. Uses a separate run, because `strace` slows the servers down.
+/// Returns the number of fsyncs per put. Uses a separate run, because `strace` slows the servers
+/// down.
 fn count_syncs(session: &Session, cluster: &Cluster, load: &Load) -> Result<f64> {
     let file = session.config.dir.join("strace");
     let mut command = Command::new("strace");
@@ -96,7 +98,8 @@ fn count_syncs(session: &Session, cluster: &Cluster, load: &Load) -> Result<f64>
     Ok(calls as f64 / report?.operations.max(1) as f64)
 }
 
-/// Sums the `calls` column (the fourth) over the fsync and fdatasync rows of an `strace -c` summary.
+/// Sums the `calls` column (the fourth) over the fsync and fdatasync rows of an `strace -c`
+/// summary.
 fn parse_sync_calls(summary: &str) -> Option<u64> {
     let rows = summary.lines().filter(|row| row.trim_end().ends_with("sync"));
     let calls: Vec<u64> =

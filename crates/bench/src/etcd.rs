@@ -1,6 +1,7 @@
 //! A minimal etcd client that talks to one member.
 //!
-//! It needs no gRPC library: a call is an HTTP/2 `POST` whose body is a protobuf message after a five-byte prefix, and the two requests used here need only two fields.
+//! It needs no gRPC library: a call is an HTTP/2 `POST` whose body is a protobuf message after a
+//! five-byte prefix, and the two requests used here need only two fields.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,8 @@ use tokio::time::Instant;
 
 /// Size of the gRPC message prefix: a compression flag and the message length.
 const PREFIX_BYTES: usize = 5;
-/// Tag of `RangeRequest.key` and `PutRequest.key`. A range request with only a key is a linearizable read of that key.
+/// Tag of `RangeRequest.key` and `PutRequest.key`. A range request with only a key is a
+/// linearizable read of that key.
 const KEY: u8 = field(1);
 /// Tag of `PutRequest.value`.
 const VALUE: u8 = field(2);
@@ -83,7 +85,8 @@ impl Client for EtcdClient {
 struct Response {
     is_ok: bool,
     bytes: usize,
-    /// Size of the gRPC prefix and the `ResponseHeader`. A get whose response is no longer than this is a miss.
+    /// Size of the gRPC prefix and the `ResponseHeader`. A get whose response is no longer than
+    /// this is a miss.
     header_bytes: usize,
 }
 
@@ -101,7 +104,8 @@ impl Response {
     }
 
     fn read_data(&mut self, data: &[u8]) {
-        // The `ResponseHeader` is the first field and is shorter than 128 bytes, so its length is a one-byte varint.
+        // The `ResponseHeader` is the first field and is shorter than 128 bytes, so its length is a
+        // one-byte varint.
         if let (0, Some(length)) = (self.bytes, data.get(PREFIX_BYTES + 1)) {
             self.header_bytes = PREFIX_BYTES + 2 + usize::from(*length);
         }

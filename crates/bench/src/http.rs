@@ -23,7 +23,8 @@ pub fn get(address: &str, path: &str) -> Result<String> {
     Ok(body)
 }
 
-/// Sends a request with a JSON body, which may be empty. Uses HTTP/1.0, so the response ends when the connection closes.
+/// Sends a request with a JSON body, which may be empty. Uses HTTP/1.0, so the response ends when
+/// the connection closes.
 pub fn request(address: &str, method: &str, path: &str, json: &[u8]) -> Result<Response> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;

@@ -107,7 +107,8 @@ impl Usage {
     }
 }
 
-/// Returns the CPU time of each thread of `process` whose name starts with `name`, keyed by the thread's `/proc` directory.
+/// Returns the CPU time of each thread of `process` whose name starts with `name`, keyed by the
+/// thread's `/proc` directory.
 pub fn thread_times(process: u32, name: &str) -> BTreeMap<PathBuf, Duration> {
     let threads = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
     let time = |thread: PathBuf| {
@@ -123,7 +124,8 @@ pub fn busy_cpu_time() -> Duration {
     parse_busy_time(&stat).unwrap_or_default()
 }
 
-/// Sums the first line of `/proc/stat`, except idle, iowait and the guest fields, which user time already includes.
+/// Sums the first line of `/proc/stat`, except idle, iowait and the guest fields, which user time
+/// already includes.
 fn parse_busy_time(stat: &str) -> Option<Duration> {
     let fields = value_of(stat, "cpu ")?.split_whitespace().take(8).enumerate();
     let fields = fields.filter(|(index, _)| !matches!(index, 3 | 4));
@@ -131,7 +133,8 @@ fn parse_busy_time(stat: &str) -> Option<Duration> {
     Some(Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND))
 }
 
-/// Sums utime, stime, cutime and cstime from `/proc/PID/stat`. This includes child processes, such as Redis's AOF rewrite.
+/// Sums utime, stime, cutime and cstime from `/proc/PID/stat`. This includes child processes, such
+/// as Redis's AOF rewrite.
 fn parse_cpu_time(stat: &str) -> Option<Duration> {
     // The process name, which precedes the fields, may contain spaces and parentheses.
     let (_, fields) = stat.rsplit_once(") ")?;

@@ -1,6 +1,8 @@
-//! `make bench`: benchmarks ringkv, and etcd and Redis Cluster if they are installed, and writes an HTML page with charts.
+//! `make bench`: benchmarks ringkv, and etcd and Redis Cluster if they are installed, and writes an
+//! HTML page with charts.
 //!
-//! No result fails a run, not even a missed target. Reading order: [`results`], [`session`], the parts in [`compare`], [`sweep`], [`changes`] and [`cases`], then [`page`].
+//! No result fails a run, not even a missed target. Reading order: [`results`], [`session`], the
+//! parts in [`compare`], [`sweep`], [`changes`] and [`cases`], then [`page`].
 
 mod cases;
 mod changes;
@@ -33,7 +35,8 @@ use crate::results::{Case, Effort, Part, Results};
 use crate::session::Session;
 use crate::temp_dir::TempDir;
 
-/// Benchmark ringkv, and etcd and Redis Cluster if they are installed, and write an HTML page with charts.
+/// Benchmark ringkv, and etcd and Redis Cluster if they are installed, and write an HTML page with
+/// charts.
 #[derive(Debug, Parser)]
 struct Args {
     /// Parts to run [default: all but large, scale and cpu].
@@ -200,7 +203,8 @@ fn run_part(session: &mut Session, name: &str, run: impl FnOnce(&mut Session) ->
     }
 }
 
-/// Returns a flag that SIGINT, SIGTERM and SIGHUP set. The run then stops its clusters and removes their data.
+/// Returns a flag that SIGINT, SIGTERM and SIGHUP set. The run then stops its clusters and removes
+/// their data.
 fn interrupt_flag() -> Result<Arc<AtomicBool>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let is_interrupted = Arc::new(AtomicBool::new(false));

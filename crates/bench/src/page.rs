@@ -18,7 +18,8 @@ use cases::{cpu, large, scale};
 use changes::changes;
 use sweeps::{caches, clients, partitions, value_sizes};
 
-/// The page shows a warning if other processes use more than this fraction of the CPU. The idle clusters that wait for their turn use a few percent.
+/// The page shows a warning if other processes use more than this fraction of the CPU. The idle
+/// clusters that wait for their turn use a few percent.
 const OTHERS_SHARE_MAX: f64 = 0.1;
 
 /// Renders the HTML document.

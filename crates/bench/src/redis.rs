@@ -84,7 +84,8 @@ impl Client for RedisClient {
 pub fn execute(address: &str, arguments: &[&[u8]]) -> Result<()> {
     let mut buffer = Vec::new();
     write_command(arguments, &mut buffer);
-    // `QUIT` makes the server close the connection, so the reply can be read to EOF without parsing it.
+    // `QUIT` makes the server close the connection, so the reply can be read to EOF without parsing
+    // it.
     write_command(&[b"QUIT"], &mut buffer);
     let mut stream = std::net::TcpStream::connect(address)?;
     stream.set_read_timeout(Some(EXECUTE_TIMEOUT))?;

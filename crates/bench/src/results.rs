@@ -31,7 +31,8 @@ pub enum Part {
     Large,
     /// ringkv while data moves, and with thousands of partitions. Runs only if named; see --case.
     Scale,
-    /// CPU time per request compared with an earlier release, and with shards. Runs only if named; see --case.
+    /// CPU time per request compared with an earlier release, and with shards. Runs only if named;
+    /// see --case.
     Cpu,
 }
 
@@ -220,7 +221,8 @@ pub struct Sample {
     /// Operations that failed.
     pub failures: u64,
     pub cost: Cost,
-    /// Fraction of the machine's CPU capacity used by processes other than the servers and the load generator.
+    /// Fraction of the machine's CPU capacity used by processes other than the servers and the load
+    /// generator.
     pub others_share: f64,
 }
 

@@ -14,7 +14,8 @@ use crate::results::{Cost, Idle, Part, Results, Sample};
 
 /// Maximum number of load generator threads, as in `kvctl bench`.
 const THREADS_MAX: usize = 2;
-/// A cluster has settled when its CPU usage exceeds its idle usage by less than this fraction of one core.
+/// A cluster has settled when its CPU usage exceeds its idle usage by less than this fraction of
+/// one core.
 const QUIET_SHARE: f64 = 0.2;
 /// Maximum wait for background work to finish after a load.
 const SETTLE_MAX: Duration = Duration::from_secs(15);
@@ -146,9 +147,11 @@ impl Session {
         cluster.load(load, 0, schedule, &self.run_options(load.clients))
     }
 
-    /// Writes every key of a load. Repeats the preload if some writes fail, which can happen on a busy machine.
+    /// Writes every key of a load. Repeats the preload if some writes fail, which can happen on a
+    /// busy machine.
     pub fn preload(&self, cluster: &Cluster, load: &Load) -> Result<()> {
-        // Use fewer clients for large values, because nodes reject requests that exceed their memory budget.
+        // Use fewer clients for large values, because nodes reject requests that exceed their
+        // memory budget.
         let clients = (PRELOAD_BYTES / load.value_bytes).clamp(1, PRELOAD_CLIENTS);
         let mut errors = BTreeMap::new();
         for _ in 0..PRELOAD_ATTEMPTS {
@@ -202,7 +205,8 @@ impl Session {
         }
     }
 
-    /// Returns the options for a load with `clients` connections that stops when the run is interrupted.
+    /// Returns the options for a load with `clients` connections that stops when the run is
+    /// interrupted.
     pub fn run_options(&self, clients: usize) -> RunOptions {
         RunOptions {
             connections: clients,

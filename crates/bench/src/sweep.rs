@@ -14,13 +14,15 @@ const CLIENTS: [usize; 6] = [1, 4, 16, 64, 256, 1024];
 const PARTITIONS: [u32; 4] = [64, 256, 1024, 4096];
 /// Cache sizes as a fraction of the data size.
 const CACHE_SHARES: [f64; 4] = [0.1, 0.3, 0.9, 2.7];
-/// Client counts for the other sweeps. The value size sweep uses fewer clients, because nodes reject requests that exceed their memory budget.
+/// Client counts for the other sweeps. The value size sweep uses fewer clients, because nodes
+/// reject requests that exceed their memory budget.
 const CLIENTS_DEFAULT: usize = 64;
 const CLIENTS_LARGE_VALUES: usize = 16;
 /// Maximum size of the data set for each value size.
 const DATA_BYTES_MAX: usize = 128 << 20;
 
-/// Sweeps the value size. Each size gets a new cluster, so that small values do not pay for the compaction of large values.
+/// Sweeps the value size. Each size gets a new cluster, so that small values do not pay for the
+/// compaction of large values.
 pub fn value_sizes(session: &mut Session) -> Result<()> {
     for value_bytes in VALUE_BYTES {
         let cluster = Cluster::ringkv(&session.config, &[])?;

@@ -1,4 +1,5 @@
-//! Writes the fuzz targets' seed inputs to `corpus/`. The seeds come from a simulated cluster that goes through membership changes, and from sample requests.
+//! Writes the fuzz targets' seed inputs to `corpus/`. The seeds come from a simulated cluster that
+//! goes through membership changes, and from sample requests.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,8 +14,8 @@ use kvcore::cluster::{ClusterCommand, ClusterState, apply};
 use kvcore::partition::EntryPayload;
 use kvcore::{GroupId, Level, Revision, Settings, codec};
 use kvnode::rpc::events::EventCursor;
-use kvnode::rpc::listing::KeyRange;
 use kvnode::rpc::messages::{PeerRequest, PeerResponse};
+use kvnode::rpc::scan::KeyRange;
 use kvnode::transport::body::{append_message, append_request, append_response};
 use kvnode::transport::frame::{FrameKind, Sender, append_frame};
 use placement::{Epoch, PartitionId};
@@ -53,7 +54,8 @@ const HTTP: [&str; 24] = [
     "POST /v1/admin/scrub HTTP/1.1|Content-Type: application/json||{}",
 ];
 
-/// Redis requests. The last entry uses RESP arrays, as client libraries do; the others are inline commands.
+/// Redis requests. The last entry uses RESP arrays, as client libraries do; the others are inline
+/// commands.
 const REDIS: [&str; 14] = [
     "MULTI\nMSET a 1 b 2\nINCRBYFLOAT a 1.5e3\nMGET a b\nTIME\nDEL a b\nEXEC\nWATCH a\nDISCARD\n",
     "HSET h a 1 b \"\\xff\"\nHINCRBY h a 2\nHINCRBYFLOAT h c .5\nHSETNX h a 1\nHMGET h a z\nHDEL h a\n",
@@ -83,11 +85,16 @@ const FILES: [&str; 5] = [
 fn main() -> io::Result<()> {
     for seed in 0..3 {
         let settings = Settings { log_truncate_bytes: u64::MAX, ..Settings::default() };
-        let (profile, founders, spares, zones) = (Profile::plans(), 4, 2, 2);
-        let setup = Setup { settings, profile, founders, spares, zones, ..Setup::of_seed(seed) };
+        let (profile, initial_nodes, spares, zones) = (Profile::plans(), 4, 2, 2);
+        let setup =
+            Setup { settings, profile, initial_nodes, spares, zones, ..Setup::of_seed(seed) };
         let mut world = World::new(Setup { partition_bits: 2, ..setup });
         world.run_and_check().expect("the simulated cluster works");
-        assert_eq!(*world.founding, decode_cluster(founders, 2), "the commands are for that state");
+        assert_eq!(
+            *world.initial_state,
+            decode_cluster(initial_nodes, 2),
+            "the commands are for that state"
+        );
         write_logs(seed, &world)?;
     }
     write_messages(false)?;
@@ -127,7 +134,7 @@ fn write_logs(seed: u64, world: &World) -> io::Result<()> {
     for count in VALUES {
         write("group0_log", &format!("{seed}-{count}"), commands.iter().take(count))?;
     }
-    let mut state = ClusterState::clone(&world.founding);
+    let mut state = ClusterState::clone(&world.initial_state);
     for (place, (index, command)) in group0.into_iter().enumerate() {
         if place % AFTER_STATE == 0 {
             let name = format!("{seed}-{place}");
@@ -137,7 +144,7 @@ fn write_logs(seed: u64, world: &World) -> io::Result<()> {
         }
         let _ = apply(&mut state, Revision(index), command);
     }
-    for group in world.founding.groups().skip(1) {
+    for group in world.initial_state.groups().skip(1) {
         let entries: Vec<_> = log(world, group).into_iter().map(|(_, data)| data).collect();
         for count in VALUES {
             write("partition_log", &format!("{seed}-{group}-{count}"), entries.iter().take(count))?;
@@ -189,7 +196,7 @@ fn write_messages(is_published: bool) -> io::Result<()> {
 fn write_requests() -> io::Result<()> {
     let state = || Box::new(decode_cluster(3, 1));
     let partition = PartitionId::new(1);
-    let mut partitions: Vec<PathBuf> = fs::read_dir(folder("partition_log"))?
+    let mut partitions: Vec<PathBuf> = fs::read_dir(corpus_dir("partition_log"))?
         .map(|entry| Ok(entry?.path()))
         .collect::<io::Result<_>>()?;
     partitions.sort();
@@ -216,7 +223,7 @@ fn write_requests() -> io::Result<()> {
         PeerRequest::AcceptBootstrap(state()),
         PeerRequest::Register(registration),
         PeerRequest::Cluster(ClusterCommand::Scrub { at_ms: 1 }),
-        PeerRequest::List {
+        PeerRequest::Scan {
             partitions: vec![partition],
             range: range.to_forward().expect("it has no upper bound"),
         },
@@ -226,9 +233,10 @@ fn write_requests() -> io::Result<()> {
         },
         PeerRequest::KeepEvents { partition },
         PeerRequest::Events { cursors: vec![cursor] },
-        PeerRequest::RateShares { asked: Default::default() },
+        PeerRequest::RateShares { demand: Default::default() },
     ];
-    // Matches the encoding of `transport::hello::Hello`: the request channel, a node name, an address, and no expected node ID.
+    // Matches the encoding of `transport::hello::Hello`: the request channel, a node name, an
+    // address, and no expected node ID.
     let hello = codec::encode(&(1_u32, "n2", "127.0.0.1:1", None::<u128>));
     let hello = frame(FrameKind::Hello, &hello);
     for (number, request) in writes.chain(others).enumerate() {
@@ -238,15 +246,15 @@ fn write_requests() -> io::Result<()> {
         write("frames", &format!("request-{number}"), [&request])?;
         write("nodes", &number.to_string(), [&hello, &request])?;
     }
-    let answers = [
+    let responses = [
         PeerResponse::View { newer: Some(state()), confirmed: true },
         PeerResponse::Report(Box::default()),
         PeerResponse::SupportedLevel(4),
     ];
-    for (number, answer) in answers.iter().enumerate() {
+    for (number, response) in responses.iter().enumerate() {
         let mut body = Vec::new();
-        append_response(&mut body, 1, answer);
-        write("frames", &format!("answer-{number}"), [&frame(FrameKind::Answers, &body)])?;
+        append_response(&mut body, 1, response);
+        write("frames", &format!("response-{number}"), [&frame(FrameKind::Responses, &body)])?;
     }
     Ok(())
 }
@@ -260,7 +268,7 @@ fn frame(kind: FrameKind, body: &[u8]) -> Vec<u8> {
     frame
 }
 
-fn folder(target: &str) -> PathBuf {
+fn corpus_dir(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target)
 }
 
@@ -269,8 +277,8 @@ fn write(
     name: &str,
     values: impl IntoIterator<Item = impl AsRef<[u8]>>,
 ) -> io::Result<()> {
-    fs::create_dir_all(folder(target))?;
+    fs::create_dir_all(corpus_dir(target))?;
     let values: Vec<_> = values.into_iter().collect();
     let values: Vec<&[u8]> = values.iter().map(AsRef::as_ref).collect();
-    fs::write(folder(target).join(format!("seed-{name}")), values.join(&SEPARATOR[..]))
+    fs::write(corpus_dir(target).join(format!("seed-{name}")), values.join(&SEPARATOR[..]))
 }

@@ -1,4 +1,5 @@
-//! Fuzzes the parsers for operator-supplied files: configurations, certificates, tokens, node lists and key lists.
+//! Fuzzes the parsers for operator-supplied files: configurations, certificates, tokens, node lists
+//! and key lists.
 #![no_main]
 
 #[allow(dead_code)]
@@ -20,7 +21,7 @@ use libfuzzer_sys::fuzz_target;
 static FILE: LazyLock<PathBuf> = LazyLock::new(|| std::env::temp_dir().join("ringkv-fuzz-files"));
 
 fuzz_target!(|input: &[u8]| {
-    std::fs::write(&*FILE, input).expect("there is room");
+    std::fs::write(&*FILE, input).expect("the disk has free space");
     let _ = studies::read_sizes(&FILE);
     if let Ok(file) = studies::KeyFile::open(&FILE) {
         while let Ok(Some(_)) = file.visit_batch(|_| {}) {}

@@ -1,4 +1,5 @@
-//! Fuzzes the parser for frames on the peer port, which members and any other connecting process can send.
+//! Fuzzes the parser for frames on the peer port, which members and any other connecting process
+//! can send.
 #![no_main]
 
 use std::sync::LazyLock;
@@ -28,7 +29,7 @@ fuzz_target!(|input: &[u8]| {
 fn read(Frame { kind, sender: _, body }: &Frame) {
     let mut again = Vec::new();
     match kind {
-        FrameKind::Hello | FrameKind::HelloResponse | FrameKind::Meeting => {}
+        FrameKind::Hello | FrameKind::HelloResponse | FrameKind::Admission => {}
         FrameKind::Messages => {
             let Ok(messages) = parse_messages(body) else { return };
             for message in &messages {
@@ -49,16 +50,16 @@ fn read(Frame { kind, sender: _, body }: &Frame) {
                 assert_eq!(read.request.expect("as it was written"), request);
             }
         }
-        FrameKind::Answers => {
-            let Ok(answers) = parse_responses(body) else { return };
-            for (id, answer) in answers {
-                let Ok(answer) = answer else { continue };
-                let _ = (answer.size(), answer.supported_level());
+        FrameKind::Responses => {
+            let Ok(responses) = parse_responses(body) else { return };
+            for (id, response) in responses {
+                let Ok(response) = response else { continue };
+                let _ = (response.size(), response.supported_level());
                 again.clear();
-                append_response(&mut again, id, &answer);
+                append_response(&mut again, id, &response);
                 let (_, read) = parse_responses(&again).expect("as it was written").remove(0);
-                assert_eq!(read.expect("as it was written"), answer);
-                let _ = answer.into_rejection();
+                assert_eq!(read.expect("as it was written"), response);
+                let _ = response.into_rejection();
             }
         }
     }

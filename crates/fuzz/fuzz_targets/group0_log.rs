@@ -8,10 +8,10 @@ use kvcore::cluster::{ClusterCommand, ClusterState, apply};
 use kvcore::{Revision, codec};
 use libfuzzer_sys::fuzz_target;
 
-static FOUNDING: LazyLock<ClusterState> = LazyLock::new(|| decode_cluster(4, 2));
+static INITIAL_STATE: LazyLock<ClusterState> = LazyLock::new(|| decode_cluster(4, 2));
 
 fuzz_target!(|input: &[u8]| {
-    let mut state = FOUNDING.clone();
+    let mut state = INITIAL_STATE.clone();
     let commands = parts(input).filter_map(|it| codec::decode::<ClusterCommand>(&sealed(it)).ok());
     for (command, revision) in commands.zip(2..) {
         assert_eq!(

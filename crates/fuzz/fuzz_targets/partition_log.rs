@@ -9,7 +9,7 @@ fuzz_target!(|input: &[u8]| {
     let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());
     for payload in parts(input).filter_map(|it| EntryPayload::decode(it).ok()) {
         assert_eq!(EntryPayload::decode(&payload.encode()).as_ref().ok(), Some(&payload));
-        state.apply_entry_time(payload.stamp());
+        state.apply_entry_time(payload.entry_time());
         for command in payload.commands {
             let _ = rows.apply(&mut state, command);
         }

@@ -1,4 +1,5 @@
-//! Fuzzes Redis input. The input is parsed in chunks and executed as transactions on an in-memory partition.
+//! Fuzzes Redis input. The input is parsed in chunks and executed as transactions on an in-memory
+//! partition.
 #![no_main]
 
 use std::cell::RefCell;
@@ -76,6 +77,6 @@ fn run(state: &mut PartitionState, rows: &mut RecordMap, transaction: &Transacti
     assert!(matches!(Event::of(rows.apply(state, batch)), Some(Event::Written(_))));
     match ran.verdict {
         Verdict::Committed(replies) => replies,
-        Verdict::Aborted | Verdict::Rejected(_) | Verdict::Elsewhere(_) => Vec::new(),
+        Verdict::Aborted | Verdict::Rejected(_) | Verdict::NeedsAnchor(_) => Vec::new(),
     }
 }

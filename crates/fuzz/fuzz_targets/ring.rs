@@ -1,4 +1,5 @@
-//! Fuzzes ring decoding. Rings come from peers, from any server that responds to a client, and from disk.
+//! Fuzzes ring decoding. Rings come from peers, from any server that responds to a client, and from
+//! disk.
 #![no_main]
 
 use std::sync::Arc;

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use fuzz::{parts, sealed};
 use kvcore::cluster::{
-    ClusterCommand, ClusterState, apply, check_successor, node_state, refounded, rollback_proposal,
+    ClusterCommand, ClusterState, apply, check_successor, node_state, recover_cluster_state,
+    rollback_proposal,
 };
 use kvcore::identity::Incarnation;
 use kvcore::{Revision, codec};
@@ -40,6 +41,6 @@ fn look_at(state: &ClusterState) {
         let _ = rollback_proposal(state, plan.id, 0);
     }
     if let Some(node) = state.nodes.keys().next() {
-        let _ = refounded(state, (*node, Incarnation::default()), &BTreeSet::new(), 0);
+        let _ = recover_cluster_state(state, (*node, Incarnation::default()), &BTreeSet::new(), 0);
     }
 }

@@ -3,7 +3,7 @@
 pub mod live;
 pub mod trio;
 
-use kvcore::cluster::{ClusterState, Founding, Registration, found};
+use kvcore::cluster::{BootstrapSpec, ClusterState, Registration, bootstrap_state};
 use kvcore::{ClusterId, Level};
 use kvnode::transport::frame::HEADER_BYTES;
 use memchr::memmem;
@@ -34,7 +34,8 @@ pub fn seal_ring(ring: &mut [u8]) {
     }
 }
 
-/// Returns `value` with the checksums of all embedded rings fixed. Each ring is preceded by its length.
+/// Returns `value` with the checksums of all embedded rings fixed. Each ring is preceded by its
+/// length.
 pub fn sealed(value: &[u8]) -> Vec<u8> {
     let (mut value, mut from) = (value.to_vec(), 0);
     let magic = RingSnapshot::MAGIC;
@@ -66,7 +67,7 @@ pub fn node_id(number: usize) -> NodeId {
 
 /// Returns the bootstrap state of a cluster whose nodes are in two zones.
 pub fn decode_cluster(nodes: usize, partition_bits: u8) -> ClusterState {
-    let founder = |number: usize| Registration {
+    let initial_node = |number: usize| Registration {
         id: node_id(number),
         name: NodeName::parse(&format!("n{number}")).expect("a legal name"),
         zone: Zone::parse(&format!("z{}", number % 2)).expect("a legal zone"),
@@ -74,9 +75,9 @@ pub fn decode_cluster(nodes: usize, partition_bits: u8) -> ClusterState {
         client_address: format!("n{number}:7400"),
         peer_address: format!("n{number}:7401"),
     };
-    let founding = Founding {
+    let spec = BootstrapSpec {
         cluster: ClusterId(7),
-        founders: (0..nodes).map(founder).collect(),
+        initial_nodes: (0..nodes).map(initial_node).collect(),
         partition_bits: PartitionBits::new(partition_bits).expect("few partitions"),
         replication_factor: ReplicationFactor::DEFAULT,
         vnodes_per_node: 4,
@@ -84,5 +85,5 @@ pub fn decode_cluster(nodes: usize, partition_bits: u8) -> ClusterState {
         now_ms: 0,
         level: Level::NEWEST,
     };
-    found(&founding).expect("the nodes have names of their own")
+    bootstrap_state(&spec).expect("the nodes have names of their own")
 }

@@ -32,7 +32,8 @@ pub struct Live {
 impl Live {
     /// Starts a node in an empty directory derived from `name`, and bootstraps a cluster.
     pub fn start(name: &str) -> Self {
-        // Ignore SIGPIPE, as the Rust runtime does before `main`, so that writing to a closed connection returns an error.
+        // Ignore SIGPIPE, as the Rust runtime does before `main`, so that writing to a closed
+        // connection returns an error.
         //
         // SAFETY: no handler is installed.
         unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
@@ -71,8 +72,8 @@ impl Live {
                 policy: TokenPolicy::Balanced,
                 election_timeout_ms: None,
             };
-            let founded = node.init(vec![peer_address.to_string()], options).await;
-            founded.expect("a node can found a cluster of its own");
+            let bootstrapped = node.init(vec![peer_address.to_string()], options).await;
+            bootstrapped.expect("a node can bootstrap a cluster of its own");
             while node.router().ready().is_err() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -97,6 +98,6 @@ pub fn send(address: SocketAddr, bytes: &[u8]) {
     connection.set_read_timeout(Some(SILENCE_TIMEOUT)).expect("it is more than nothing");
     // The node may close the connection before it has read everything.
     let _ = connection.write_all(bytes).and_then(|()| connection.shutdown(Shutdown::Write));
-    let mut answer = [0; 1 << 16];
-    while connection.read(&mut answer).is_ok_and(|count| count > 0) {}
+    let mut response = [0; 1 << 16];
+    while connection.read(&mut response).is_ok_and(|count| count > 0) {}
 }

@@ -1,6 +1,8 @@
-//! Three nodes of a four-node cluster, running in one thread and in memory, to test the effect of peer messages.
+//! Three nodes of a four-node cluster, running in one thread and in memory, to test the effect of
+//! peer messages.
 //!
-//! The fourth node is down and a plan drains it, so snapshot transfers, digest comparisons and plan decisions are in progress.
+//! The fourth node is down and a plan drains it, so snapshot transfers, digest comparisons and plan
+//! decisions are in progress.
 
 use std::sync::Arc;
 
@@ -84,7 +86,8 @@ impl Trio {
                 let turn = node.core.turn(self.now, &mut node.inbox, &mut node.disk, &mut effects);
                 match turn {
                     Ok(()) => {}
-                    // A peer claimed that this node had acknowledged entries missing from its log. The node must trust that claim and stop.
+                    // A peer claimed that this node had acknowledged entries missing from its log.
+                    // The node must trust that claim and stop.
                     Err(error) if error.what == kvcore::storage::StoreError::LOST_ENTRIES => {
                         node.is_removed = true
                     }
@@ -110,7 +113,7 @@ impl Trio {
 
 fn boot(number: usize, disk: MemoryStore, settings: &Settings, now: Time) -> Node {
     let config = CoreConfig {
-        provenance: kvcore::identity::IdentityState::default(),
+        identity: kvcore::identity::IdentityState::default(),
         node: node_id(number),
         settings: settings.clone(),
         faults: Faults::NONE,
@@ -123,7 +126,8 @@ fn boot(number: usize, disk: MemoryStore, settings: &Settings, now: Time) -> Nod
     Node { core, disk, inbox: Vec::new(), is_removed: false }
 }
 
-/// Returns the bootstrap state with a drain plan. The plan's transfers are in progress or, if `is_published`, its ring is published.
+/// Returns the bootstrap state with a drain plan. The plan's transfers are in progress or, if
+/// `is_published`, its ring is published.
 fn with_plan(is_published: bool) -> ClusterState {
     let mut state = decode_cluster(4, PARTITION_BITS);
     let changes = vec![Change::Drain(node_id(3))];

@@ -99,7 +99,8 @@ pub struct NodeInfo {
     pub partitions: u32,
     /// Number of partitions that the node leads.
     pub leaders: u32,
-    /// Number of its voting replicas that know no leader, or have not caught up since the node started.
+    /// Number of its voting replicas that know no leader, or have not caught up since the node
+    /// started.
     #[serde(default)]
     pub replicas_not_ready: u32,
     /// The node's replicas, if they were requested or there are only a few.
@@ -283,7 +284,8 @@ pub struct ClusterStatus {
     /// Slow disks, slow links and clock changes.
     #[serde(default)]
     pub timing: TimingStatus,
-    /// The Redis commands that the nodes have rejected as unsupported since they started, counted by name.
+    /// The Redis commands that the nodes have rejected as unsupported since they started, counted
+    /// by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub redis_rejected: BTreeMap<String, u64>,
     /// The suggested next step, if any.

@@ -46,13 +46,15 @@ pub struct BatchRequest {
     #[serde(deserialize_with = "deserialize_ops")]
     #[schema(max_items = 1000)]
     pub ops: Vec<BatchOp>,
-    /// Apply all operations in one step, or none. The keys must share a tag, such as `{user7}`. Without it, a batch
-    /// promises nothing across keys, even within a tag: no order, no all-or-nothing, and no snapshot for reads.
+    /// Apply all operations in one step, or none. The keys must share a tag, such as `{user7}`.
+    /// Without it, a batch promises nothing across keys, even within a tag: no order, no
+    /// all-or-nothing, and no snapshot for reads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub atomic: bool,
 }
 
-/// Deserializes at most [`BATCH_OPS_MAX`] operations. Stops early, because a small operation takes many times its JSON size in memory.
+/// Deserializes at most [`BATCH_OPS_MAX`] operations. Stops early, because a small operation takes
+/// many times its JSON size in memory.
 fn deserialize_ops<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<BatchOp>, D::Error> {
     struct Ops;
     impl<'de> Visitor<'de> for Ops {
@@ -167,7 +169,8 @@ impl BatchOp {
         }
     }
 
-    /// Checks which fields are set, and the form of the fields that do not depend on the cluster. The node also checks `ttl`, the version in `if_match`, and its own limits.
+    /// Checks which fields are set, and the form of the fields that do not depend on the cluster.
+    /// The node also checks `ttl`, the version in `if_match`, and its own limits.
     ///
     /// # Errors
     /// A message that describes the first violated rule.

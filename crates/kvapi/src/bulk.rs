@@ -8,7 +8,8 @@ use crate::{Client, ClientError, PutOptions, Ttl};
 
 /// Maximum total size of the base64-encoded values in one batch.
 const BATCH_BYTES: usize = 2 << 20;
-/// Values that are longer in base64 are sent in their own request, because a batch could hold only a few of them.
+/// Values that are longer in base64 are sent in their own request, because a batch could hold only
+/// a few of them.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// Creates an operation on `key`.

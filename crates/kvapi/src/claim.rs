@@ -14,7 +14,8 @@ pub const RESTORE_KEY: &str = "ringkv/restore";
 /// The key that marks a cluster as a mirror.
 pub const MIRROR_KEY: &str = "ringkv/mirror";
 
-/// Whether a key marks its cluster as an unfinished restore or mirror. Bulk copies and bulk deletes skip such keys.
+/// Whether a key marks its cluster as an unfinished restore or mirror. Bulk copies and bulk deletes
+/// skip such keys.
 #[must_use]
 pub fn is_marker(key: &[u8]) -> bool {
     [MIRROR_KEY, RESTORE_KEY].iter().any(|marker| marker.as_bytes() == key)

@@ -1,11 +1,18 @@
 //! A typed client that uses the ring to route requests.
 //!
-//! The client caches the published ring. It sends each request directly to the last known leader of the key's partition, or else to the primary, and follows the hints in the responses. Retries follow these rules:
-//! - A request that was never sent, or was rejected with `not_applied` and `safe`, is retried until its deadline, with jittered exponential backoff that honors `Retry-After`.
+//! The client caches the published ring. It sends each request directly to the last known leader of
+//! the key's partition, or else to the primary, and follows the hints in the responses. Retries
+//! follow these rules:
+//! - A request that was never sent, or was rejected with `not_applied` and `safe`, is retried until
+//!   its deadline, with jittered exponential backoff that honors `Retry-After`.
 //! - Reads are always retried.
-//! - Every request carries its timeout (`KV-Timeout-Ms`), so that a node that finds no leader can respond in time. The last error from a node takes precedence over timeouts from other nodes.
-//! - A write with an idempotency key is retried, because it is applied only once. Conditional writes, increments, appends and batches always have an idempotency key, and other writes have one on request. Such a write returns [`ClientError::Unknown`] only after the deadline.
-//! - Any other write is not retried after a broken connection, a timeout or an unknown outcome. It returns [`ClientError::Unknown`] immediately.
+//! - Every request carries its timeout (`KV-Timeout-Ms`), so that a node that finds no leader can
+//!   respond in time. The last error from a node takes precedence over timeouts from other nodes.
+//! - A write with an idempotency key is retried, because it is applied only once. Conditional
+//!   writes, increments, appends and batches always have an idempotency key, and other writes have
+//!   one on request. Such a write returns [`ClientError::Unknown`] only after the deadline.
+//! - Any other write is not retried after a broken connection, a timeout or an unknown outcome. It
+//!   returns [`ClientError::Unknown`] immediately.
 //!
 //! Reading order: [`endpoint`], [`routes`], then the private modules `pool`, `exchange` and `call`.
 
@@ -241,7 +248,8 @@ struct Shared {
     /// Advertised addresses that were unreachable, with the time of the last failure.
     unreachable: Mutex<HashMap<Arc<str>, tokio::time::Instant>>,
     refreshing: AtomicBool,
-    /// Whether the cluster supports idempotency keys. Cleared when a node rejects the header as not implemented.
+    /// Whether the cluster supports idempotency keys. Cleared when a node rejects the header as not
+    /// implemented.
     supports_idempotency_keys: AtomicBool,
     near: Option<NearCache>,
 }
@@ -292,14 +300,16 @@ impl Client {
         Self { deadline, ..self.clone() }
     }
 
-    /// Returns a handle that sends this idempotency key with its puts, deletes, increments, appends, touches and batches.
+    /// Returns a handle that sends this idempotency key with its puts, deletes, increments,
+    /// appends, touches and batches.
     ///
-    /// After [`ClientError::Unknown`] or a crash, repeat the same write with the same idempotency key, from any client
-    /// and within the key's window. The write is applied once, and the repeat returns the original result. Any other
-    /// error covers only the call that returns it.
+    /// After [`ClientError::Unknown`] or a crash, repeat the same write with the same idempotency
+    /// key, from any client and within the key's window. The write is applied once, and the repeat
+    /// returns the original result. Any other error covers only the call that returns it.
     ///
-    /// The scope of an idempotency key is the key written, or the tag of an atomic batch. A different write in that scope
-    /// fails with [`ProblemCode::IdempotencyKeyReused`], so create a handle for each write.
+    /// The scope of an idempotency key is the key written, or the tag of an atomic batch. A
+    /// different write in that scope fails with [`ProblemCode::IdempotencyKeyReused`], so create a
+    /// handle for each write.
     ///
     /// [`ProblemCode::IdempotencyKeyReused`]: crate::ProblemCode::IdempotencyKeyReused
     #[must_use]
@@ -307,8 +317,9 @@ impl Client {
         Self { idempotency_key: Some(Arc::new(key)), ..self.clone() }
     }
 
-    /// Returns a handle whose single-key reads and writes require one of these 1 to 16 versions (`If-Match`). Another
-    /// version fails with [`ProblemCode::PreconditionFailed`]. A write cannot also have a [`Precondition`].
+    /// Returns a handle whose single-key reads and writes require one of these 1 to 16 versions
+    /// (`If-Match`). Another version fails with [`ProblemCode::PreconditionFailed`]. A write cannot
+    /// also have a [`Precondition`].
     ///
     /// [`ProblemCode::PreconditionFailed`]: crate::ProblemCode::PreconditionFailed
     #[must_use]
@@ -335,7 +346,8 @@ impl Client {
         Self { claim: Some(claim), ..self.clone() }
     }
 
-    /// Returns a handle whose requests are executed only by this cluster and history. Any other cluster or history returns [`ProblemCode::Conflict`].
+    /// Returns a handle whose requests are executed only by this cluster and history. Any other
+    /// cluster or history returns [`ProblemCode::Conflict`].
     ///
     /// [`ProblemCode::Conflict`]: crate::ProblemCode::Conflict
     #[must_use]

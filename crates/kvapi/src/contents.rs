@@ -28,7 +28,8 @@ pub struct ContentsParams {
     /// Return only the count and digest of the records.
     #[serde(default)]
     pub digest: bool,
-    /// Omit keys that expire before this time, in Unix milliseconds. Expired keys are always omitted.
+    /// Omit keys that expire before this time, in Unix milliseconds. Expired keys are always
+    /// omitted.
     #[serde(default)]
     pub alive_at_ms: u64,
     /// Read rate limit in bytes per second. Values below 1 MiB count as 1 MiB.

@@ -1,6 +1,8 @@
 //! Opens TCP connections, even while the DNS server is slow or down.
 //!
-//! A lookup runs in its own thread and outlives the connection attempt that started it, so a later attempt can use its result. While a lookup is slow or fails, the addresses from the last successful lookup are used.
+//! A lookup runs in its own thread and outlives the connection attempt that started it, so a later
+//! attempt can use its result. While a lookup is slow or fails, the addresses from the last
+//! successful lookup are used.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,7 +14,8 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// How long to wait for a fresh lookup before using the cached addresses. A healthy DNS server responds sooner.
+/// How long to wait for a fresh lookup before using the cached addresses. A healthy DNS server
+/// responds sooner.
 const FRESH_LOOKUP_WAIT: Duration = Duration::from_millis(200);
 /// Maximum number of cached names: several times the number of nodes in a large cluster.
 const NAMES_MAX: usize = 4096;

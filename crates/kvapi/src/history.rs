@@ -8,8 +8,8 @@ use std::fmt;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use uuid::Uuid;
 
-/// In a response: `ID.RECOVERIES` of the node's cluster. In a request: `ID` or `ID.RECOVERIES`; a node of another cluster
-/// or history returns 409.
+/// In a response: `ID.RECOVERIES` of the node's cluster. In a request: `ID` or `ID.RECOVERIES`; a
+/// node of another cluster or history returns 409.
 pub const KV_CLUSTER: HeaderName = HeaderName::from_static("kv-cluster");
 
 /// A cluster, and optionally one of its histories.

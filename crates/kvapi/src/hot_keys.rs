@@ -21,7 +21,8 @@ pub struct HotKeys {
     pub silent: Vec<String>,
 }
 
-/// The load on one key. Both `key` and `key_b64` are absent if the request's token may not read the key.
+/// The load on one key. Both `key` and `key_b64` are absent if the request's token may not read the
+/// key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct HotKey {
     /// The key, if it is valid UTF-8.

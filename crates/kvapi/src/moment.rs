@@ -16,7 +16,8 @@ pub fn now_ms() -> u64 {
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Converts days since 1970 to year, month and day. This is `civil_from_days` from Howard Hinnant's "chrono-Compatible Low-Level Date Algorithms", in which years begin in March.
+/// Converts days since 1970 to year, month and day. This is `civil_from_days` from Howard Hinnant's
+/// "chrono-Compatible Low-Level Date Algorithms", in which years begin in March.
 fn civil(days: u64) -> (u64, u64, u64) {
     let shifted = days + 719_468;
     let (era, of_era) = (shifted / 146_097, shifted % 146_097);

@@ -25,7 +25,9 @@ pub const LOCATE_PREFIX: &str = "/v1/locate/";
 /// Path prefix of placement lookups with a base64url key.
 pub const LOCATE64_PREFIX: &str = "/v1/locate64/";
 
-/// Keys whose percent-encoding is longer than this are sent as base64url. Percent-encoding can triple a key's size and exceed the 8 KiB request line limit of many proxies, while base64 adds only a third.
+/// Keys whose percent-encoding is longer than this are sent as base64url. Percent-encoding can
+/// triple a key's size and exceed the 8 KiB request line limit of many proxies, while base64 adds
+/// only a third.
 const PERCENT_BYTES_MAX: usize = 4096;
 
 /// Why a path does not contain a valid key.
@@ -211,7 +213,8 @@ fn key_path(key: &[u8], percent_prefix: &str, base64_prefix: &str) -> String {
     path
 }
 
-/// Returns whether a key must be sent as base64url. URL libraries remove dot segments even when they are written as `%2E`, some libraries reject NUL, and proxies truncate very long paths.
+/// Returns whether a key must be sent as base64url. URL libraries remove dot segments even when
+/// they are written as `%2E`, some libraries reject NUL, and proxies truncate very long paths.
 fn needs_base64(key: &[u8]) -> bool {
     key.contains(&0)
         || percent_bytes(key) > PERCENT_BYTES_MAX

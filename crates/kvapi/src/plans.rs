@@ -41,7 +41,8 @@ pub const SETTINGS_PATH: &str = "/v1/admin/settings";
 /// A membership change. Nodes are identified by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "change", rename_all = "snake_case", deny_unknown_fields)]
-// Renamed because client generators use the name `ChangeRequest` for the parameters of the `change` operation.
+// Renamed because client generators use the name `ChangeRequest` for the parameters of the `change`
+// operation.
 #[schema(as = RingChange)]
 pub enum ChangeRequest {
     /// A spare becomes a member.
@@ -159,8 +160,8 @@ pub struct PlanPreview {
     /// Nodes that did not report their sizes. The byte estimates may be too low, and their free
     /// space is unchecked.
     pub silent: Vec<String>,
-    /// Estimated seconds until the new ring is in use: transfers at the current throttle and client load,
-    /// verification and publication. Absent if the throttle is 0.
+    /// Estimated seconds until the new ring is in use: transfers at the current throttle and client
+    /// load, verification and publication. Absent if the throttle is 0.
     pub seconds_at_throttle: Option<u64>,
     /// Transfers by source and target.
     pub flows: Vec<Flow>,
@@ -434,7 +435,8 @@ pub struct MoveRecord {
     pub bytes_total: u64,
     /// Current transfer rate in bytes per second.
     pub bytes_per_second: u64,
-    /// Estimated milliseconds until the transfer finishes; absent while no data is being transferred.
+    /// Estimated milliseconds until the transfer finishes; absent while no data is being
+    /// transferred.
     pub eta_ms: Option<u64>,
     /// Number of failed attempts.
     pub failures: u32,

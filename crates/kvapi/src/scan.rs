@@ -28,8 +28,8 @@ pub enum ScanOrder {
 pub struct ScanPage {
     /// The keys with their values.
     pub items: Vec<ScanItem>,
-    /// The last key of the page, if there may be more. To get the next page, pass it as `after`, or as `before` in a
-    /// reverse scan.
+    /// The last key of the page, if there may be more. To get the next page, pass it as `after`, or
+    /// as `before` in a reverse scan.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
     /// `next` in base64, if it is not valid UTF-8.

@@ -92,7 +92,8 @@ pub struct TimingStatus {
 }
 
 impl TimingStatus {
-    /// Returns the command that sets the recommended election timeout. Its `--timeout` allows for several slow syncs.
+    /// Returns the command that sets the recommended election timeout. Its `--timeout` allows for
+    /// several slow syncs.
     pub fn recommended_command(&self) -> Option<String> {
         let seconds = self.recommended_election_timeout_ms? / 1000;
         Some(format!("kvctl settings --election-timeout {seconds}s --timeout 1m"))

@@ -8,14 +8,16 @@ use utoipa::ToSchema;
 pub const WATCH_PATH: &str = "/v1/watch";
 /// Media type of the response.
 pub const CONTENT_TYPE_EVENTS: &str = "text/event-stream";
-/// `true` in a request if the client can resume while a partition is unavailable. Such a client skips repeated events even after a `progress` event, and reads [`KV_TOKEN_UNCHECKED`] if it checks for lost writes.
+/// `true` in a request if the client can resume while a partition is unavailable. Such a client
+/// skips repeated events even after a `progress` event, and reads [`KV_TOKEN_UNCHECKED`] if it
+/// checks for lost writes.
 pub const KV_PARTIAL_RESUME: HeaderName = HeaderName::from_static("kv-partial-resume");
-/// `true` in the response if an unavailable partition may have lost writes from before the resume token. If it has,
-/// the stream ends when the partition recovers.
+/// `true` in the response if an unavailable partition may have lost writes from before the resume
+/// token. If it has, the stream ends when the partition recovers.
 pub const KV_TOKEN_UNCHECKED: HeaderName = HeaderName::from_static("kv-token-unchecked");
 
-/// In a request: the longest time between two `progress` events, from 250 to 10,000 ms. A response with this header
-/// promises a `progress` event or a comment at that interval.
+/// In a request: the longest time between two `progress` events, from 250 to 10,000 ms. A response
+/// with this header promises a `progress` event or a comment at that interval.
 pub const KV_PROGRESS_INTERVAL_MS: HeaderName = HeaderName::from_static("kv-progress-interval-ms");
 
 /// The type of an event.
@@ -60,7 +62,8 @@ impl EventKind {
     }
 }
 
-/// The data of an event about a key. The key and value are text, or base64 if they are not valid UTF-8.
+/// The data of an event about a key. The key and value are text, or base64 if they are not valid
+/// UTF-8.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeyChange {
     /// The key.
@@ -79,13 +82,15 @@ pub struct KeyChange {
     /// The value in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value_b64: Option<String>,
-    /// When you resume from an earlier token and skip events that you have already seen, send `TOKEN.ANCHOR` with the
-    /// last anchor that you received. The watch then starts over if the cluster has lost those events.
+    /// When you resume from an earlier token and skip events that you have already seen, send
+    /// `TOKEN.ANCHOR` with the last anchor that you received. The watch then starts over if the
+    /// cluster has lost those events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub anchor: Option<String>,
 }
 
-/// Combines a resume token with the [anchor](KeyChange::anchor) of a later event into the value to resume from.
+/// Combines a resume token with the [anchor](KeyChange::anchor) of a later event into the value to
+/// resume from.
 #[must_use]
 pub fn with_anchor(token: &str, anchor: Option<&str>) -> String {
     match anchor {
@@ -101,15 +106,16 @@ pub struct Progress {
     pub token: String,
 }
 
-/// The other fields of a `progress` event: how fresh the stream is, according to the partitions' leaders.
+/// The other fields of a `progress` event: how fresh the stream is, according to the partitions'
+/// leaders.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Freshness {
-    /// The stream has reported every write that was acknowledged more than this many milliseconds before the node sent
-    /// the event. Null if no such bound is known yet.
+    /// The stream has reported every write that was acknowledged more than this many milliseconds
+    /// before the node sent the event. Null if no such bound is known yet.
     pub age_ms: Option<u64>,
-    /// Milliseconds from the start of the stream until the node sent the event. It shows how long the event has waited
-    /// in buffers.
+    /// Milliseconds from the start of the stream until the node sent the event. It shows how long
+    /// the event has waited in buffers.
     pub elapsed_ms: u64,
     /// The partitions whose recent events may be missing.
     pub behind: Vec<u32>,

@@ -1,6 +1,8 @@
 //! Checks that code written against each release of `kvapi` still compiles.
 //!
-//! Each module uses the whole public API of a release, so a breaking change is a compile error in this test. Never edit a module to make it compile: add a new method or a new `#[non_exhaustive]` type instead of changing an existing one.
+//! Each module uses the whole public API of a release, so a breaking change is a compile error in
+//! this test. Never edit a module to make it compile: add a new method or a new `#[non_exhaustive]`
+//! type instead of changing an existing one.
 
 #[rustfmt::skip]
 #[path = "../../../integration-tests/fixtures/97a9986/kvapi.rs"]

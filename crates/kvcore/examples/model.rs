@@ -1,6 +1,8 @@
 //! Runs the model in `tests/model` with larger bounds than a unit test has time for.
 //!
-//! Without arguments, `model` explores two plans with two crashes, and the other bounds listed in docs/testing.md. `model plans=2 stops=1` explores the given bounds. `without=GraceIsKept` disables a rule and prints the counterexample.
+//! Without arguments, `model` explores two plans with two crashes, and the other bounds listed in
+//! docs/testing.md. `model plans=2 stops=1` explores the given bounds. `without=GraceIsKept`
+//! disables a rule and prints the counterexample.
 
 #[path = "../tests/model/main.rs"]
 pub mod model;
@@ -26,12 +28,12 @@ const LARGE: [Bounds; 11] = [
 
 const RULES: [Rule; 27] = [
     Rule::TargetsAreLearners,
-    Rule::CopiesAreCompared,
+    Rule::ReplicasAreCompared,
     Rule::GenerationsAreChecked,
     Rule::MismatchAborts,
     Rule::StayingVotersAreHealthy,
     Rule::LagIsCheckedAgain,
-    Rule::CopiesComeFirst,
+    Rule::TransfersComeFirst,
     Rule::PublicationIsConditional,
     Rule::MajoritiesAreRecovered,
     Rule::SwapsAreJoint,
@@ -42,7 +44,7 @@ const RULES: [Rule; 27] = [
     Rule::GraceIsKept,
     Rule::OwnersAreComparedAgain,
     Rule::OwnersAreHealthy,
-    Rule::CopiesComeBack,
+    Rule::ReplicasComeBack,
     Rule::StepsAreExpected,
     Rule::Group0GoesFirst,
     Rule::RemovalIsProven,

@@ -1,8 +1,11 @@
 //! Cluster time: the median of several nodes' wall clocks, so that one wrong clock has no effect.
 //!
-//! Offsets are measured as in NTP. Each node heartbeat echoes the send time of the receiver's last heartbeat, with the time that the sender held it. From these the receiver computes the round trip, and the sender's wall clock to within half of the round trip.
+//! Offsets are measured as in NTP. Each node heartbeat echoes the send time of the receiver's last
+//! heartbeat, with the time that the sender held it. From these the receiver computes the round
+//! trip, and the sender's wall clock to within half of the round trip.
 //!
-//! All clocks can be wrong together, and an expired key cannot be brought back. A forward step is therefore accepted only after it has lasted a minute.
+//! All clocks can be wrong together, and an expired key cannot be brought back. A forward step is
+//! therefore accepted only after it has lasted a minute.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use crate::message::ClockSample;
 use crate::time::Time;
 
-/// A sample whose round trip exceeds the link's by more than this was delayed by a pause. It is ignored, unless it is the peer's first.
+/// A sample whose round trip exceeds the link's by more than this was delayed by a pause. It is
+/// ignored, unless it is the peer's first.
 const DELAY_MAX: Duration = Duration::from_millis(200);
 /// A link's round trip is the minimum of this many samples.
 const ROUND_TRIPS: usize = 8;
@@ -33,7 +37,8 @@ const ROUND: Duration = Duration::from_secs(2);
 /// The maximum difference between correct clocks.
 const BEHIND_MS: i128 = 1000;
 
-/// The cluster time: the median wall clock of group 0's voters. The core writes it, and any thread can read it.
+/// The cluster time: the median wall clock of group 0's voters. The core writes it, and any thread
+/// can read it.
 #[derive(Debug, Default)]
 pub struct ClusterClock {
     /// The offset from the node's monotonic clock.
@@ -89,7 +94,8 @@ pub(crate) struct Clocks {
 
 #[derive(Clone, Debug, Default)]
 struct PeerClock {
-    /// The peer's last heartbeat: its send time on the peer's clock, and its arrival time on the local clock.
+    /// The peer's last heartbeat: its send time on the peer's clock, and its arrival time on the
+    /// local clock.
     last: Option<(Time, Time)>,
     /// The offset of the peer's wall clock from the local monotonic clock.
     ahead_ms: Option<i128>,
@@ -140,7 +146,8 @@ impl Clocks {
         self.shifts += u64::from(note_shift(&mut self.shifted_to_ms, ahead_ms));
     }
 
-    /// Returns how many times any clock has been set, has drifted or was sampled for the first time.
+    /// Returns how many times any clock has been set, has drifted or was sampled for the first
+    /// time.
     pub fn shifts(&self) -> u64 {
         self.shifts
     }
@@ -206,7 +213,9 @@ impl Clocks {
         }
     }
 
-    /// Detects that this node started while its clock was stepped forward. If the first two peers are both behind the local clock, the difference becomes a pending step, which is accepted only after a minute.
+    /// Detects that this node started while its clock was stepped forward. If the first two peers
+    /// are both behind the local clock, the difference becomes a pending step, which is accepted
+    /// only after a minute.
     fn check_start_against_peers(&mut self, now: Time) {
         let peers: Vec<i128> = self.others.values().filter_map(|other| other.ahead_ms).collect();
         let [one, other] = peers[..] else { return };
@@ -219,11 +228,15 @@ impl Clocks {
         }
     }
 
-    /// Returns the median wall clock of `nodes`, or `None` if too few clocks are known for a majority of them.
+    /// Returns the median wall clock of `nodes`, or `None` if too few clocks are known for a
+    /// majority of them.
     ///
-    /// A silent node's clock is extrapolated from its last sample. If one of `nodes` was never sampled, or if there are fewer than three, the median is taken over all known clocks, once the peers have had time to respond.
+    /// A silent node's clock is extrapolated from its last sample. If one of `nodes` was never
+    /// sampled, or if there are fewer than three, the median is taken over all known clocks, once
+    /// the peers have had time to respond.
     ///
-    /// With an even number of clocks, the earlier of the two middle values is used, unless it is more than `BEHIND_MS` behind `before_ms`, the previously known time.
+    /// With an even number of clocks, the earlier of the two middle values is used, unless it is
+    /// more than `BEHIND_MS` behind `before_ms`, the previously known time.
     pub fn median_ms(
         &self,
         local: NodeId,
@@ -292,7 +305,8 @@ mod tests {
         NodeId::from_u128(number)
     }
 
-    /// Builds nodes with the given wall clock errors and unrelated monotonic clocks, and exchanges a few heartbeats that take 3 ms each way.
+    /// Builds nodes with the given wall clock errors and unrelated monotonic clocks, and exchanges
+    /// a few heartbeats that take 3 ms each way.
     fn cluster(errors_ms: &[i64]) -> (Vec<Clocks>, impl Fn(usize, u64) -> Time) {
         let at = |index: usize, millis: u64| {
             Time::from_nanos((1_000_000 * (index as u64 + 1) + millis) * 1_000_000)
@@ -385,7 +399,8 @@ mod tests {
         assert_eq!(clocks.own_ms(Time::from_nanos(2_000_002)), NOON + 2);
     }
 
-    /// Runs a clock through phases of `(error in milliseconds, duration in seconds)`. Returns the final error of the node's time, and the outcome of the last step.
+    /// Runs a clock through phases of `(error in milliseconds, duration in seconds)`. Returns the
+    /// final error of the node's time, and the outcome of the last step.
     fn error_after(errors: &[(i64, u64)]) -> (i64, Option<StepOutcome>) {
         let (mut clocks, mut now) = (Clocks::new(NOON, Time::ZERO), Time::ZERO);
         let true_ms = |now: Time| NOON + millis(now.since(Time::ZERO));

@@ -1,8 +1,11 @@
 //! The codec for everything that nodes store or send to each other.
 //!
-//! An encoded value is one [`Level`] byte, followed by bincode with fixed-width integers. Fixed width gives each value a single encoding, and decoding rejects trailing bytes, so equal values have equal bytes. A size limit keeps a corrupt length from causing a huge allocation.
+//! An encoded value is one [`Level`] byte, followed by bincode with fixed-width integers. Fixed
+//! width gives each value a single encoding, and decoding rejects trailing bytes, so equal values
+//! have equal bytes. A size limit keeps a corrupt length from causing a huge allocation.
 //!
-//! The level byte is the lowest level that has every field that the value uses ([`Since`]). A binary of that level can therefore decode the value, and encodes it to the same bytes.
+//! The level byte is the lowest level that has every field that the value uses ([`Since`]). A
+//! binary of that level can therefore decode the value, and encodes it to the same bytes.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -17,7 +20,8 @@ use thiserror::Error;
 
 use crate::level::{Level, UnsupportedLevel};
 
-/// The memory limit for decoding one value. The largest value is a cluster state with 4096 partitions.
+/// The memory limit for decoding one value. The largest value is a cluster state with 4096
+/// partitions.
 const DECODE_BYTES_MAX: usize = 64 << 20;
 
 /// Why a value could not be decoded.
@@ -29,7 +33,8 @@ pub enum DecodeError {
     /// The value was written by a newer binary.
     #[error(transparent)]
     Level(#[from] UnsupportedLevel),
-    /// The value contains a ring for a different hash function, so another version of ringkv wrote it.
+    /// The value contains a ring for a different hash function, so another version of ringkv wrote
+    /// it.
     #[error(transparent)]
     Ring(SnapshotError),
     /// The bytes are not an encoding of the requested type.
@@ -56,7 +61,8 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 /// The initial buffer capacity: enough for most values that are stored with every write.
 const BYTES_EXPECTED: usize = 128;
 
-/// Encodes a value that is known to need at least the level `known`, into a buffer with a capacity of `bytes_expected`.
+/// Encodes a value that is known to need at least the level `known`, into a buffer with a capacity
+/// of `bytes_expected`.
 #[must_use]
 pub fn encode_from<T: Serialize>(known: Level, value: &T, bytes_expected: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(bytes_expected);
@@ -118,7 +124,8 @@ pub fn decode_shared<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, DecodeErro
     decoded
 }
 
-/// Deserializes a `Bytes` field, without a copy if possible: `#[serde(deserialize_with = "codec::shared")]`.
+/// Deserializes a `Bytes` field, without a copy if possible:
+/// `#[serde(deserialize_with = "codec::shared")]`.
 pub fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
     struct BytesVisitor;
 
@@ -145,7 +152,8 @@ pub fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Er
 
 /// Returns the error of the first ring in `body`, if that ring uses an unsupported hash function.
 ///
-/// bincode keeps only the text of a custom error, so this searches for the ring's magic number and decodes the ring again. The ring's checksum rules out false matches.
+/// bincode keeps only the text of a custom error, so this searches for the ring's magic number and
+/// decodes the ring again. The ring's checksum rules out false matches.
 fn unsupported_hash_error(body: &[u8]) -> Option<SnapshotError> {
     let magic = RingSnapshot::MAGIC;
     let start = body.windows(magic.len()).position(|bytes| bytes == magic)?;

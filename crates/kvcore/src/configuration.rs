@@ -22,7 +22,8 @@ pub struct Configuration {
     pub members: Vec<Member>,
     /// The log index of the last change.
     pub changed_at: LogIndex,
-    /// The view revision under which the last change was made. A leader with an older view makes no change.
+    /// The view revision under which the last change was made. A leader with an older view makes no
+    /// change.
     pub revision: Revision,
 }
 
@@ -70,7 +71,8 @@ impl Configuration {
         self.members.iter().find(|member| member.replica == replica).map(|member| member.node)
     }
 
-    /// Whether the voters on the nodes that `has_node` selects form a majority. A joint configuration needs a majority of both halves.
+    /// Whether the voters on the nodes that `has_node` selects form a majority. A joint
+    /// configuration needs a majority of both halves.
     #[must_use]
     pub fn has_majority(&self, has_node: impl Fn(NodeId) -> bool) -> bool {
         let votes = |voter: &&ReplicaId| self.node_of(**voter).is_some_and(&has_node);

@@ -26,7 +26,8 @@ use crate::time::Time;
 
 /// An input to the core.
 ///
-/// `R` is the driver's reply handle. The core returns each handle exactly once, in [`Effect::Reply`], unless the node stops first.
+/// `R` is the driver's reply handle. The core returns each handle exactly once, in
+/// [`Effect::Reply`], unless the node stops first.
 #[derive(Debug)]
 pub enum Event<R> {
     /// Messages from another node.
@@ -39,7 +40,9 @@ pub enum Event<R> {
     Write { partition: PartitionId, command: Command, reply: R },
     /// A linearizable read that could not be served under the lease.
     Read { partition: PartitionId, reply: R },
-    /// Confirms the leadership of all sleeping partitions that this shard leads, without waking them. Used by reads that span many partitions. After the reply, the read gates of the partitions that are still asleep show that they were up to date after this event.
+    /// Confirms the leadership of all sleeping partitions that this shard leads, without waking
+    /// them. Used by reads that span many partitions. After the reply, the read gates of the
+    /// partitions that are still asleep show that they were up to date after this event.
     ConfirmSleeping { shard: ShardId, reply: R },
     /// Renews a partition's lease, which reads are using and which expires soon.
     RenewLease { partition: PartitionId },
@@ -81,7 +84,8 @@ pub enum Event<R> {
         /// The bytes received so far.
         bytes: u64,
     },
-    /// The result of [`Effect::ReceiveSnapshot`]. After a failure, the received chunks are kept until the generation is swept.
+    /// The result of [`Effect::ReceiveSnapshot`]. After a failure, the received chunks are kept
+    /// until the generation is swept.
     SnapshotReceived {
         group: GroupId,
         /// The generation that the snapshot was installed into.
@@ -89,7 +93,8 @@ pub enum Event<R> {
         /// `Ok` if the snapshot is complete and its checksums match.
         outcome: Result<(), TransferFailure>,
     },
-    /// Retries failed snapshot transfers immediately, because the cause of their failure may be fixed.
+    /// Retries failed snapshot transfers immediately, because the cause of their failure may be
+    /// fixed.
     RetryTransfers,
     /// The result of [`Effect::ComputeDigest`].
     DigestComputed {
@@ -107,9 +112,11 @@ pub enum Event<R> {
         /// If `due` is empty, the next expiry time, in unix milliseconds.
         next_ms: u64,
     },
-    /// A view that did not come from a peer's core: the bootstrap view, or a view that the driver fetched.
+    /// A view that did not come from a peer's core: the bootstrap view, or a view that the driver
+    /// fetched.
     AdoptView(Arc<ClusterState>),
-    /// Restarts group 0 with this node as its only voter, after an operator declared its majority permanently lost.
+    /// Restarts group 0 with this node as its only voter, after an operator declared its majority
+    /// permanently lost.
     RecoverGroup0 {
         /// The nodes that will not return. They are evicted.
         lost_nodes: BTreeSet<NodeId>,
@@ -117,7 +124,8 @@ pub enum Event<R> {
     },
     /// Transfers a group's leadership to the replica on another node.
     TransferLeadership { group: GroupId, to: NodeId, reply: R },
-    /// The driver admitted a new incarnation of a peer. This event precedes all messages from that incarnation.
+    /// The driver admitted a new incarnation of a peer. This event precedes all messages from that
+    /// incarnation.
     PeerAdmitted { node: NodeId, incarnation: Incarnation },
     /// Fences the node: the core stops serving, sending and writing.
     Fence,
@@ -147,7 +155,8 @@ pub enum Event<R> {
     ShardMessage { shard: ShardId, message: ShardMessage },
 }
 
-/// An action that the driver must execute. The effects of a turn are executed in order, after the turn's batch is written.
+/// An action that the driver must execute. The effects of a turn are executed in order, after the
+/// turn's batch is written.
 #[derive(Debug)]
 pub enum Effect<R> {
     /// Sends a message to a peer. The message may be lost.
@@ -162,7 +171,8 @@ pub enum Effect<R> {
         /// `None` if the request did not go through the log.
         commit_times: Option<CommitTimes>,
     },
-    /// Makes everything written so far durable, then reports [`Event::Synced`]. Syncs may be merged: a later sync completes all earlier syncs.
+    /// Makes everything written so far durable, then reports [`Event::Synced`]. Syncs may be
+    /// merged: a later sync completes all earlier syncs.
     Sync { sync: SyncId },
     /// Reads entries from the log on disk, then reports [`Event::EntriesFetched`].
     FetchEntries {
@@ -174,7 +184,8 @@ pub enum Effect<R> {
         /// The size limit. At least one entry is read.
         bytes_max: u64,
     },
-    /// Reads rows from disk, then reports [`Event::Prefetched`]. The partition applies no entries until then.
+    /// Reads rows from disk, then reports [`Event::Prefetched`]. The partition applies no entries
+    /// until then.
     Prefetch(Prefetch),
     /// Loads rows that uncommitted entries will need into the store's cache. Best effort.
     Warm {
@@ -187,26 +198,32 @@ pub enum Effect<R> {
     BuildSnapshot { group: GroupId },
     /// Releases a snapshot that is not needed anymore.
     DropSnapshot { group: GroupId, manifest: SnapshotManifest },
-    /// Fetches a snapshot from its source into a separate generation, then reports [`Event::SnapshotReceived`]. Cancels any other incoming transfer of the group. Chunks that were already received for the same manifest and generation are not fetched again.
+    /// Fetches a snapshot from its source into a separate generation, then reports
+    /// [`Event::SnapshotReceived`]. Cancels any other incoming transfer of the group. Chunks that
+    /// were already received for the same manifest and generation are not fetched again.
     ReceiveSnapshot {
         group: GroupId,
         manifest: SnapshotManifest,
         /// The generation to install the snapshot into.
         generation: Generation,
     },
-    /// Deletes a generation's data, which will not be read again, and cancels any transfer into that generation.
+    /// Deletes a generation's data, which will not be read again, and cancels any transfer into
+    /// that generation.
     SweepGeneration { partition: PartitionId, generation: Generation },
-    /// Finds up to [`crate::group::EXPIRED_ROWS_MAX`] expired rows in a partition, then reports `Event::ExpiredFound`.
+    /// Finds up to [`crate::group::EXPIRED_ROWS_MAX`] expired rows in a partition, then reports
+    /// `Event::ExpiredFound`.
     FindExpired {
         group: GroupId,
         /// The generation whose expiry index is read.
         generation: Generation,
-        /// The start of the range, in unix milliseconds. Rows that expired earlier are already removed.
+        /// The start of the range, in unix milliseconds. Rows that expired earlier are already
+        /// removed.
         from_ms: u64,
         /// The end of the range, inclusive, in unix milliseconds.
         through_ms: u64,
     },
-    /// Computes the digest of a partition, then reports [`Event::DigestComputed`]. The digest must cover the store's current state, before any later effect or turn.
+    /// Computes the digest of a partition, then reports [`Event::DigestComputed`]. The digest must
+    /// cover the store's current state, before any later effect or turn.
     ComputeDigest {
         group: GroupId,
         /// The applied index.
@@ -234,19 +251,24 @@ pub enum Effect<R> {
         /// Whether this node is the leader.
         is_local: bool,
     },
-    /// This node adopted a newer view. Writing the view to disk can be deferred if only the progress of plans or the state of nodes changed.
+    /// This node adopted a newer view. Writing the view to disk can be deferred if only the
+    /// progress of plans or the state of nodes changed.
     ViewChanged(Arc<ClusterState>),
     /// A replica has applied entries since [`ReadGate::watch_applied`] was called.
     Applied { partition: PartitionId },
     /// A snapshot replaced the data of a replica that had unreadable data.
     DataReplaced { group: GroupId },
-    /// A reported difference between a partition's replicas is cleared: the replicas match again, or reporting has passed to another leader.
+    /// A reported difference between a partition's replicas is cleared: the replicas match again,
+    /// or reporting has passed to another leader.
     DifferenceCleared { group: GroupId },
-    /// A replica was set aside because its log contradicts its leader's. The replica keeps its data and serves nothing.
+    /// A replica was set aside because its log contradicts its leader's. The replica keeps its data
+    /// and serves nothing.
     SetAside { group: GroupId },
-    /// A view was ignored because it contains a recovery that a clone of a node made, or that an operator overruled.
+    /// A view was ignored because it contains a recovery that a clone of a node made, or that an
+    /// operator overruled.
     RecoveryIgnored(RecoveryInfo),
-    /// The node is fenced. The driver must persist the fence and stop. The core does nothing after this turn.
+    /// The node is fenced. The driver must persist the fence and stop. The core does nothing after
+    /// this turn.
     Fenced(Fence),
     /// This node's write pressure or pace changed.
     LoadChanged(Load),
@@ -299,7 +321,8 @@ pub enum Alarm {
 pub enum Reply {
     /// The command was applied, with this outcome.
     Written(WriteOutcome),
-    /// The read may proceed: any value read from the local store from now on is linearizable for it.
+    /// The read may proceed: any value read from the local store from now on is linearizable for
+    /// it.
     Readable,
     /// The cluster command was applied, with this outcome.
     Cluster(ClusterOutcome),
@@ -307,12 +330,14 @@ pub enum Reply {
     Done,
     /// The request was not applied.
     Rejected(Rejection),
-    /// This node cannot determine the outcome. The command may have been applied, or may be applied later.
+    /// This node cannot determine the outcome. The command may have been applied, or may be applied
+    /// later.
     Unknown,
 }
 
 impl Reply {
-    /// Converts a reply that the caller did not expect. Unless it is a rejection, the request's outcome is unknown.
+    /// Converts a reply that the caller did not expect. Unless it is a rejection, the request's
+    /// outcome is unknown.
     #[must_use]
     pub fn into_rejection(self) -> Rejection {
         match self {

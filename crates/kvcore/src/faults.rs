@@ -1,14 +1,17 @@
-//! Fault injection: deliberate bugs that prove that the simulator and the process tests detect such bugs.
+//! Fault injection: deliberate bugs that prove that the simulator and the process tests detect such
+//! bugs.
 //!
 //! The faults are compiled in only with the `faults` feature, which no released binary enables.
 
-/// A string in every binary that supports fault injection, so that a release can be checked for its absence.
+/// A string in every binary that supports fault injection, so that a release can be checked for its
+/// absence.
 #[cfg(feature = "faults")]
 pub(crate) const MARK: &str = "ringkv-deliberate-faults";
 
 macro_rules! faults {
     ($($(#[$meaning:meta])* $name:ident: $kind:ty = $none:expr,)*) => {
-        /// The faults that a test injects into the core. They are an argument of [`crate::Core::boot`], never a global switch.
+        /// The faults that a test injects into the core. They are an argument of
+        /// [`crate::Core::boot`], never a global switch.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub struct Faults {
             $($(#[$meaning])* #[cfg(feature = "faults")] pub $name: $kind,)*
@@ -41,7 +44,8 @@ faults! {
     lease_after_aborted_transfer: bool = false,
     /// A restarted node votes and campaigns immediately.
     no_vote_rejection_after_restart: bool = false,
-    /// After a stall, all missed ticks fire in one burst, and votes are not rejected based on the monotonic clock.
+    /// After a stall, all missed ticks fire in one burst, and votes are not rejected based on the
+    /// monotonic clock.
     tick_bursts: bool = false,
     /// The data and the applied index are written in separate batches.
     applied_index_apart: bool = false,
@@ -49,7 +53,8 @@ faults! {
     leader_outside_serves: bool = false,
     /// The lease is not checked again after the value is read.
     no_lease_check: bool = false,
-    /// An epoch is published, and its new replicas become voters, before those replicas are verified.
+    /// An epoch is published, and its new replicas become voters, before those replicas are
+    /// verified.
     publish_unverified: bool = false,
     /// An old replica is retired without checking the owners.
     retire_unchecked: bool = false,

@@ -7,7 +7,8 @@ pub use migration::{LogIndex, ReplicaId};
 use placement::PartitionId;
 use serde::{Deserialize, Serialize};
 
-/// The upper bound for counters received from peers. No real counter gets this high, and a larger value could overflow and crash this node.
+/// The upper bound for counters received from peers. No real counter gets this high, and a larger
+/// value could overflow and crash this node.
 pub(crate) const COUNTER_MAX: u64 = 1 << 62;
 
 counter! {
@@ -15,11 +16,13 @@ counter! {
     Term(u64)
 }
 counter! {
-    /// The version of a key, taken from its partition's counter. A key's versions increase strictly, even across deletion and re-creation.
+    /// The version of a key, taken from its partition's counter. A key's versions increase
+    /// strictly, even across deletion and re-creation.
     Version(u64)
 }
 counter! {
-    /// Identifies one installation of a partition's data on a node. A snapshot is installed into a new generation. Every data key in the store includes the generation.
+    /// Identifies one installation of a partition's data on a node. A snapshot is installed into a
+    /// new generation. Every data key in the store includes the generation.
     Generation(u64)
 }
 counter! {
@@ -31,12 +34,14 @@ counter! {
     SnapshotId(u64)
 }
 counter! {
-    /// The applied index of group 0 that a cluster state corresponds to. Orders the views within an epoch.
+    /// The applied index of group 0 that a cluster state corresponds to. Orders the views within an
+    /// epoch.
     Revision(u64)
 }
 
 impl Version {
-    /// The highest version that a restore may raise a counter to. It leaves headroom for all future writes, because nodes reject a snapshot whose counter is close to overflowing.
+    /// The highest version that a restore may raise a counter to. It leaves headroom for all future
+    /// writes, because nodes reject a snapshot whose counter is close to overflowing.
     pub const RAISED_MAX: Self = Self(COUNTER_MAX / 2);
 }
 
@@ -56,7 +61,8 @@ impl fmt::Display for ClusterId {
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Incarnation {
-    /// When an operator last declared the data directory authoritative, in unix milliseconds; 0 if never.
+    /// When an operator last declared the data directory authoritative, in unix milliseconds; 0 if
+    /// never.
     pub declared_ms: u64,
     /// The number of this start, counted from 1.
     pub start: u64,
@@ -72,7 +78,8 @@ impl Incarnation {
     }
 }
 
-/// Identifies a Raft group. Group 0 replicates the cluster state, and group `p + 1` replicates partition `p`.
+/// Identifies a Raft group. Group 0 replicates the cluster state, and group `p + 1` replicates
+/// partition `p`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct GroupId(u32);
@@ -81,7 +88,8 @@ impl GroupId {
     /// The group that replicates the cluster state.
     pub const CLUSTER: Self = Self(0);
 
-    /// Returns the group of a partition. The number may come from a peer or a client, so it saturates: an invalid partition maps to a group that does not exist, never to group 0.
+    /// Returns the group of a partition. The number may come from a peer or a client, so it
+    /// saturates: an invalid partition maps to a group that does not exist, never to group 0.
     #[must_use]
     pub fn of_partition(partition: PartitionId) -> Self {
         Self(partition.get().saturating_add(1))

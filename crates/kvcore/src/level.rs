@@ -1,8 +1,11 @@
 //! Feature levels: the commands, messages and stored fields that every node of a cluster can read.
 //!
-//! A node uses a feature only after the cluster has reached the feature's level. Until then, nodes can be upgraded and downgraded one at a time. The current level is part of the cluster state, and an operator raises it once every node supports the next.
+//! A node uses a feature only after the cluster has reached the feature's level. Until then, nodes
+//! can be upgraded and downgraded one at a time. The current level is part of the cluster state,
+//! and an operator raises it once every node supports the next.
 //!
-//! Each feature has a constant, so several constants can be equal. Compare a level with the constant of the feature that you need, and add a constant for a new feature.
+//! Each feature has a constant, so several constants can be equal. Compare a level with the
+//! constant of the feature that you need, and add a constant for a new feature.
 
 use std::fmt;
 
@@ -28,7 +31,8 @@ impl Level {
     /// The first release.
     pub const INITIAL: Self = Self(1);
 
-    /// Lost nodes are evicted and repaired, lost majorities are recovered, and nodes have maintenance windows.
+    /// Lost nodes are evicted and repaired, lost majorities are recovered, and nodes have
+    /// maintenance windows.
     pub const REPAIRS: Self = Self(2);
     /// Entries carry the median of their voters' clocks.
     pub const CLUSTER_CLOCK: Self = Self(2);
@@ -56,11 +60,13 @@ impl Level {
     pub const FOLLOWER_READS: Self = Self(4);
     /// Nodes report their hottest keys.
     pub const HOT_KEY_REPORTS: Self = Self(4);
-    /// One command can hold several writes to a key, and an atomic batch has its own idempotency record.
+    /// One command can hold several writes to a key, and an atomic batch has its own idempotency
+    /// record.
     pub const WRITE_SERIES: Self = Self(4);
     /// Group 0 tracks the voters of a partition that several plans move.
     pub const OVERLAPPING_PLANS: Self = Self(4);
-    /// Group 0 stops waiting for evicted nodes, drops a removed node's maintenance window, and records the address of a node whose registration it rejects.
+    /// Group 0 stops waiting for evicted nodes, drops a removed node's maintenance window, and
+    /// records the address of a node whose registration it rejects.
     pub const STRICT_MEMBERSHIP: Self = Self(4);
     /// A scrub request counts even if the clocks were ahead at the previous one.
     pub const MONOTONIC_SCRUB_REQUESTS: Self = Self(4);
@@ -90,7 +96,8 @@ impl Level {
     pub const FENCING: Self = Self(8);
     /// Followers compare logs with their leader, and watchers detect a changed history.
     pub const LOG_COMPARISON: Self = Self(8);
-    /// Recoveries have IDs and can restart partitions empty, and group 0 overtakes views that a restore has lost.
+    /// Recoveries have IDs and can restart partitions empty, and group 0 overtakes views that a
+    /// restore has lost.
     pub const RECOVERY_HISTORY: Self = Self(8);
 
     /// Nodes relay connections around broken links.
@@ -122,7 +129,8 @@ impl Level {
     /// Nodes report their number of shards, and partitions sleep on all shards.
     pub const SHARDS: Self = Self(13);
 
-    /// Nodes under disk pressure ask leaders to truncate logs, and nodes report the live size of their replicas.
+    /// Nodes under disk pressure ask leaders to truncate logs, and nodes report the live size of
+    /// their replicas.
     pub const FAILURE_ISOLATION: Self = Self(14);
     /// Membership commands have IDs, and are applied once.
     pub const IDEMPOTENT_COMMANDS: Self = Self(14);

@@ -1,12 +1,19 @@
-//! The core of a ringkv node: its Raft groups, the cluster state that group 0 replicates, and the partition state machine.
+//! The core of a ringkv node: its Raft groups, the cluster state that group 0 replicates, and the
+//! partition state machine.
 //!
-//! The core is deterministic. It does no I/O, reads no clock and spawns no threads. A *driver* runs it: `kvnode` over RocksDB, or the simulator over an in-memory map. The driver calls [`Core::turn`] with the current time and a list of [`Event`]s, then executes the [`Effect`]s that the turn produced. During a turn the core uses only a [`storage::Store`], whose writes are visible immediately and durable after a sync.
+//! The core is deterministic. It does no I/O, reads no clock and spawns no threads. A *driver* runs
+//! it: `kvnode` over RocksDB, or the simulator over an in-memory map. The driver calls
+//! [`Core::turn`] with the current time and a list of [`Event`]s, then executes the [`Effect`]s
+//! that the turn produced. During a turn the core uses only a [`storage::Store`], whose writes are
+//! visible immediately and durable after a sync.
 //!
-//! To read the crate, start with `event` (the interface) and `node` (the event loop). `group` has one replica of a Raft group, and `partition` and `cluster` have the two state machines.
+//! To read the crate, start with `event` (the interface) and `node` (the event loop). `group` has
+//! one replica of a Raft group, and `partition` and `cluster` have the two state machines.
 //!
 //! The core keeps these invariants under any driver:
 //!
-//! - Persist before sending: the state that a message promises is durable before the message is sent.
+//! - Persist before sending: the state that a message promises is durable before the message is
+//!   sent.
 //! - A group's data, applied index and configuration change in one atomic batch.
 //! - A leader proposes or holds a lease only while it is in its own applied configuration.
 

@@ -1,6 +1,10 @@
 //! Log summaries, which detect whether two logs of a group belong to the same history.
 //!
-//! Raft identifies entries by index and term, but a cluster that is restored from disk snapshots reuses terms. So a leader marks the first entry of its term with the random ID of its incarnation. A process leads a given term only once, and only appends, so two logs with the same term and mark at an index are equal up to that index. The marks replace a running hash of the entries, and can still be compared after the log is truncated.
+//! Raft identifies entries by index and term, but a cluster that is restored from disk snapshots
+//! reuses terms. So a leader marks the first entry of its term with the random ID of its
+//! incarnation. A process leads a given term only once, and only appends, so two logs with the same
+//! term and mark at an index are equal up to that index. The marks replace a running hash of the
+//! entries, and can still be compared after the log is truncated.
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
@@ -8,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{LogIndex, LogPosition, Term};
 
-/// The number of applied term ranges that a replica keeps. An older position cannot be compared, and is treated as behind.
+/// The number of applied term ranges that a replica keeps. An older position cannot be compared,
+/// and is treated as behind.
 pub const TERM_RANGES_MAX: usize = 32;
 
 /// The consecutive entries that one leader appended in one term.
@@ -52,7 +57,8 @@ pub struct LogSummary {
 }
 
 impl LogSummary {
-    /// Whether this leader has committed an entry of its own term, which proves that a majority has followed it.
+    /// Whether this leader has committed an entry of its own term, which proves that a majority has
+    /// followed it.
     #[must_use]
     pub fn has_authority(&self) -> bool {
         self.term_ranges
@@ -60,15 +66,19 @@ impl LogSummary {
             .is_some_and(|last| last.term == self.term && last.first <= self.commit)
     }
 
-    /// Whether this log and a leader's log cannot both result from one execution of Raft. Being behind is not a contradiction, and neither are uncommitted entries that Raft would overwrite.
+    /// Whether this log and a leader's log cannot both result from one execution of Raft. Being
+    /// behind is not a contradiction, and neither are uncommitted entries that Raft would
+    /// overwrite.
     #[must_use]
     pub fn contradicts(&self, leader: &Self) -> bool {
-        // The leader's last term range is open-ended, because the leader may have sent more entries after its summary.
+        // The leader's last term range is open-ended, because the leader may have sent more entries
+        // after its summary.
         let differs_at = |index| differ_at(&self.term_ranges, &leader.term_ranges, index);
         let repeats_term = |own: &TermRange| {
             leader.term_ranges.iter().any(|other| other.term == own.term && other.differs_from(own))
         };
-        // Leader completeness: a leader has every entry committed up to its term. That also holds for the leader that wrote this log's last entry.
+        // Leader completeness: a leader has every entry committed up to its term. That also holds
+        // for the leader that wrote this log's last entry.
         let is_later_leader = leader.term >= self.term;
         let has_later_entries = self.term_ranges.last().is_some_and(|last| last.term > leader.term);
         differs_at(self.commit.min(leader.commit))
@@ -78,7 +88,8 @@ impl LogSummary {
     }
 }
 
-/// Identifies an applied entry. A client can use an anchor later to check whether the group's history still includes that entry.
+/// Identifies an applied entry. A client can use an anchor later to check whether the group's
+/// history still includes that entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anchor {
     pub position: LogPosition,
@@ -103,7 +114,8 @@ impl AppliedLog {
         Anchor { position: self.last, mark: range.map_or(0, |range| range.mark) }
     }
 
-    /// Whether the log has reached the anchor's index, and is not known to have a different entry there.
+    /// Whether the log has reached the anchor's index, and is not known to have a different entry
+    /// there.
     #[must_use]
     pub fn includes(&self, Anchor { position, mark }: Anchor) -> bool {
         let other = TermRange { first: position.index, term: position.term, mark };
@@ -112,7 +124,8 @@ impl AppliedLog {
 }
 
 impl Anchor {
-    /// Whether a log that has this entry must also have `other`, because the same leader wrote `other` no later.
+    /// Whether a log that has this entry must also have `other`, because the same leader wrote
+    /// `other` no later.
     #[must_use]
     pub fn implies(self, other: Self) -> bool {
         (self.position.term, self.mark) == (other.position.term, other.mark)
@@ -120,7 +133,8 @@ impl Anchor {
     }
 }
 
-/// Whether two logs with these term ranges are known to have different entries at `index`, which both must have reached.
+/// Whether two logs with these term ranges are known to have different entries at `index`, which
+/// both must have reached.
 #[must_use]
 pub fn differ_at(one: &[TermRange], other: &[TermRange], index: LogIndex) -> bool {
     let at =
@@ -132,7 +146,8 @@ pub fn differ_at(one: &[TermRange], other: &[TermRange], index: LogIndex) -> boo
 mod tests {
     use super::*;
 
-    /// Builds a summary from `(first, term, mark)` ranges. The replica's term is that of the last range.
+    /// Builds a summary from `(first, term, mark)` ranges. The replica's term is that of the last
+    /// range.
     fn log(term_ranges: &[(u64, u64, u64)], commit: u64, last: u64) -> LogSummary {
         let range =
             |&(first, term, mark)| TermRange { first: LogIndex(first), term: Term(term), mark };

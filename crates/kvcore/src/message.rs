@@ -18,7 +18,8 @@ use crate::partition::PartitionDigest;
 use crate::shards::{ShardId, Shards};
 use crate::time::Time;
 
-/// A message from one node's core to another's. The enclosing frame carries the cluster ID, the sender and the sender's epoch.
+/// A message from one node's core to another's. The enclosing frame carries the cluster ID, the
+/// sender and the sender's epoch.
 #[derive(Clone, Debug)]
 pub enum PeerMessage {
     /// A Raft message. Its `from` and `to` fields are replica IDs.
@@ -70,18 +71,22 @@ pub enum PeerMessage {
         digest: Option<Box<PartitionDigest>>,
         generation: DigestGeneration,
     },
-    /// A request to destroy one of the receiver's replicas, which a committed configuration change has removed.
+    /// A request to destroy one of the receiver's replicas, which a committed configuration change
+    /// has removed.
     Destroy {
         group: GroupId,
         replica: ReplicaId,
         /// The index of the configuration that proves the removal.
         index: LogIndex,
     },
-    /// The response to `Destroy`: the replica is tombstoned, and its data is destroyed or never existed.
+    /// The response to `Destroy`: the replica is tombstoned, and its data is destroyed or never
+    /// existed.
     Destroyed { group: GroupId, replica: ReplicaId },
-    /// A query whether a replica was removed. The sender holds the replica, but its view does not include it.
+    /// A query whether a replica was removed. The sender holds the replica, but its view does not
+    /// include it.
     Orphan { group: GroupId, replica: ReplicaId },
-    /// A keepalive to the leader from a replica that is receiving a snapshot, or waiting for its transfer budget. Sent when the transfer starts, and periodically until it ends.
+    /// A keepalive to the leader from a replica that is receiving a snapshot, or waiting for its
+    /// transfer budget. Sent when the transfer starts, and periodically until it ends.
     ReceivingSnapshot {
         group: GroupId,
         /// The receiving replica.
@@ -99,11 +104,13 @@ pub enum PeerMessage {
         to: ReplicaId,
         log_summary: LogSummary,
     },
-    /// One heartbeat for all sleeping groups that the sender leads and the receiver follows. Since feature level 10.
+    /// One heartbeat for all sleeping groups that the sender leads and the receiver follows. Since
+    /// feature level 10.
     SleepHeartbeat(SleepHeartbeat),
     /// The response to `SleepHeartbeat`. Since feature level 10.
     SleepResponse(SleepResponse),
-    /// A leader's request for the generation and applied index of the receiver's replica. Since feature level 14.
+    /// A leader's request for the generation and applied index of the receiver's replica. Since
+    /// feature level 14.
     InstallationRequest { group: GroupId },
     /// The response to `InstallationRequest`. Since feature level 14.
     Installation { group: GroupId, installation: Installation },
@@ -117,7 +124,8 @@ pub struct DigestGeneration(#[serde(with = "Since::<14>")] pub Option<Generation
 pub const LARGE_APPEND_BYTES: usize = 64 << 10;
 
 impl PeerMessage {
-    /// Returns the Raft message if it carries commands for a partition. Such appends are dropped when memory is short.
+    /// Returns the Raft message if it carries commands for a partition. Such appends are dropped
+    /// when memory is short.
     pub fn as_data_append(&mut self) -> Option<&mut Message> {
         let Self::Raft { group, message } = self else { return None };
         let has_data = message.entries.iter().any(|entry| !entry.data.is_empty());
@@ -131,7 +139,8 @@ pub fn entries_memory(message: &Message) -> usize {
     message.entries.iter().map(|entry| size_of::<Entry>() + entry.data.len()).sum()
 }
 
-/// Removes the entries from an append, as if they had been lost. The follower still reports a gap before them. A new leader's empty first entry is kept, because reads wait for it.
+/// Removes the entries from an append, as if they had been lost. The follower still reports a gap
+/// before them. A new leader's empty first entry is kept, because reads wait for it.
 pub fn drop_entries(append: &mut Message) {
     let empty = append.entries.iter().take_while(|entry| entry.data.is_empty()).count();
     // Truncating the protobuf field in place would keep the entries allocated for reuse.
@@ -147,7 +156,8 @@ pub fn drop_entries(append: &mut Message) {
 pub struct SleepHeartbeat {
     /// The send time, on the sender's clock.
     pub sent: Time,
-    /// A time on the receiver's clock before which no other leader had committed anything in these groups.
+    /// A time on the receiver's clock before which no other leader had committed anything in these
+    /// groups.
     pub echoed: Time,
     /// The groups that have woken since the last heartbeat.
     pub woken: Vec<GroupId>,
@@ -155,7 +165,8 @@ pub struct SleepHeartbeat {
     pub asleep: Vec<GroupHeartbeat>,
     /// The checksum of the set of sleeping groups after these changes.
     pub checksum: u64,
-    /// Whether a read waits for the response. Otherwise the response is sent with the receiver's next heartbeats.
+    /// Whether a read waits for the response. Otherwise the response is sent with the receiver's
+    /// next heartbeats.
     pub is_urgent: bool,
     /// The shards that hold these groups.
     #[serde(with = "Since::<13>")]
@@ -176,7 +187,8 @@ pub struct SleepResponse {
     pub sent: Time,
     /// The `sent` time of the heartbeat that this message responds to.
     pub echoed: Time,
-    /// The groups in the set that are awake on the sender. `None` if the checksum differs, in which case the whole set wakes.
+    /// The groups in the set that are awake on the sender. `None` if the checksum differs, in which
+    /// case the whole set wakes.
     pub awake: Option<Vec<GroupId>>,
     /// Copied from the heartbeat.
     #[serde(with = "Since::<13>")]
@@ -195,7 +207,7 @@ pub struct GroupHeartbeat {
     pub term: Term,
     /// The sender's commit index. In a heartbeat, it is also the last index of the sender's log.
     pub commit: LogIndex,
-    /// A time on the receiver's clock, echoed by the sender. See `group/freshness.rs`.
+    /// A time on the receiver's clock, echoed by the sender. See `group/read/freshness.rs`.
     pub echoed: Time,
 }
 
@@ -300,14 +312,16 @@ pub struct NodeHeartbeat {
     pub log_pressure: LogPressure,
 }
 
-/// The clock readings in a node heartbeat, from which the receiver computes the round trip and the clock offset.
+/// The clock readings in a node heartbeat, from which the receiver computes the round trip and the
+/// clock offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockSample {
     /// The sender's wall clock, in unix milliseconds.
     pub unix_ms: u64,
     /// When the heartbeat was sent, on the sender's monotonic clock.
     pub sent: Time,
-    /// When the receiver's last heartbeat was sent, on the receiver's monotonic clock; zero if none has arrived.
+    /// When the receiver's last heartbeat was sent, on the receiver's monotonic clock; zero if none
+    /// has arrived.
     pub echoed: Time,
     /// The time from the arrival of that heartbeat until `sent`.
     pub held_ns: u64,
@@ -321,7 +335,8 @@ pub enum FreeSpace {
     /// At least the reserve is free.
     #[default]
     Enough,
-    /// Less than the reserve is free. The node leads only groups that no other node can lead, and new values are accepted only if a majority has enough space.
+    /// Less than the reserve is free. The node leads only groups that no other node can lead, and
+    /// new values are accepted only if a majority has enough space.
     Low,
     /// Less than half of the reserve is free. The node rejects log entries of partitions.
     Full,

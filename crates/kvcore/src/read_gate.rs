@@ -1,6 +1,8 @@
 //! The read gate, through which lease reads on the leader bypass the core.
 //!
-//! The core writes the gate, and any thread can read it. A read that passes the gate is linearizable: the lease held when the read arrived and still held after the value was read, and everything committed at its arrival had been applied.
+//! The core writes the gate, and any thread can read it. A read that passes the gate is
+//! linearizable: the lease held when the read arrived and still held after the value was read, and
+//! everything committed at its arrival had been applied.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,7 +20,8 @@ pub struct ReadGate {
     applied: AtomicU64,
     generation: AtomicU64,
     complete_at: AtomicU64,
-    /// When the replica fell asleep, or 0 if it is awake. While it sleeps, the time in its slot of `shared` also applies to it.
+    /// When the replica fell asleep, or 0 if it is awake. While it sleeps, the time in its slot of
+    /// `shared` also applies to it.
     asleep_since: AtomicU64,
     shared_slot: AtomicUsize,
     shared: OnceLock<SharedFreshness>,
@@ -36,7 +39,8 @@ pub struct ReadGate {
     lease_unchecked: bool,
 }
 
-/// The times at which sets of sleeping replicas were last proven up to date, one slot per set. The core updates a slot instead of visiting each replica.
+/// The times at which sets of sleeping replicas were last proven up to date, one slot per set. The
+/// core updates a slot instead of visiting each replica.
 #[derive(Clone)]
 pub(crate) struct SharedFreshness(Arc<[AtomicU64]>);
 
@@ -53,11 +57,12 @@ impl SharedFreshness {
 
 impl std::fmt::Debug for SharedFreshness {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("SharedMoments")
+        formatter.write_str("SharedFreshness")
     }
 }
 
-/// Proof that a read arrived while the lease held. It must be checked again after the value is read.
+/// Proof that a read arrived while the lease held. It must be checked again after the value is
+/// read.
 #[derive(Debug)]
 #[must_use = "the lease must be checked again after the value was read"]
 pub struct ReadTicket {
@@ -74,7 +79,8 @@ impl ReadGate {
         Self { lease_unchecked, ..Self::default() }
     }
 
-    /// Admits a read if the lease holds and all committed entries are applied. If less than `renew_within` of the lease remains, one reader's ticket has `renew` set.
+    /// Admits a read if the lease holds and all committed entries are applied. If less than
+    /// `renew_within` of the lease remains, one reader's ticket has `renew` set.
     pub fn arrive(&self, now: Time, renew_within: Duration) -> Option<ReadTicket> {
         let until = self.lease_until.load(Ordering::Acquire);
         if until == 0 || (now.as_nanos() >= until && !self.lease_unchecked) {
@@ -89,7 +95,8 @@ impl ReadGate {
         Some(ReadTicket { renew, until: Time::from_nanos(until) })
     }
 
-    /// Whether the lease still holds after the value was read. If it does not, the value must be discarded.
+    /// Whether the lease still holds after the value was read. If it does not, the value must be
+    /// discarded.
     #[must_use]
     pub fn still_held(&self, ticket: &ReadTicket, now: Time) -> bool {
         let until = Time::from_nanos(self.lease_until.load(Ordering::Acquire));
@@ -108,7 +115,9 @@ impl ReadGate {
         LogIndex(self.applied.load(Ordering::Acquire))
     }
 
-    /// Returns the latest time at which this replica is proven up to date: everything committed before that time is visible here. `None` if nothing has been proven since the process started.
+    /// Returns the latest time at which this replica is proven up to date: everything committed
+    /// before that time is visible here. `None` if nothing has been proven since the process
+    /// started.
     #[must_use]
     pub fn complete_at(&self) -> Option<Time> {
         let nanos =
@@ -129,10 +138,12 @@ impl ReadGate {
         self.has_reader.load(Ordering::Relaxed) && self.has_reader.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns the applied index, and requests one [`Effect::Applied`](crate::Effect::Applied) for its next change, provided that the partition keeps events.
+    /// Returns the applied index, and requests one [`Effect::Applied`](crate::Effect::Applied) for
+    /// its next change, provided that the partition keeps events.
     #[must_use]
     pub fn watch_applied(&self) -> LogIndex {
-        // Both sides swap. So either the core sees the request, or this call sees the core's new index.
+        // Both sides swap. So either the core sees the request, or this call sees the core's new
+        // index.
         self.has_watcher.swap(true, Ordering::AcqRel);
         self.applied()
     }
@@ -168,7 +179,8 @@ impl ReadGate {
         self.asleep_since.store(0, Ordering::SeqCst);
     }
 
-    /// Whether the replica is a voter that has not yet applied everything that its group had committed when it first contacted a leader.
+    /// Whether the replica is a voter that has not yet applied everything that its group had
+    /// committed when it first contacted a leader.
     #[must_use]
     pub fn is_catching_up(&self) -> bool {
         !self.is_learner.load(Ordering::Acquire) && self.complete_at().is_none()
@@ -178,14 +190,16 @@ impl ReadGate {
         self.is_learner.store(is_learner, Ordering::Release);
     }
 
-    /// Whether the replica was up to date within the last `silence_max`, or can serve a lease read now.
+    /// Whether the replica was up to date within the last `silence_max`, or can serve a lease read
+    /// now.
     #[must_use]
     pub fn keeps_up(&self, now: Time, silence_max: Duration) -> bool {
         self.complete_at().is_some_and(|at| now.since(at) < silence_max)
             || self.arrive(now, Duration::ZERO).is_some()
     }
 
-    /// Returns the partition's time as of the last applied entry, in unix milliseconds. Keys that expired by then are permanently absent.
+    /// Returns the partition's time as of the last applied entry, in unix milliseconds. Keys that
+    /// expired by then are permanently absent.
     #[must_use]
     pub fn applied_clock_ms(&self) -> u64 {
         self.applied_clock_ms.load(Ordering::Acquire)
@@ -197,7 +211,8 @@ impl ReadGate {
         ClockOffset { ahead_ms: self.applied_offset_ms.load(Ordering::Acquire), since_ms: 0 }
     }
 
-    /// Returns the partition's current time, in unix milliseconds. It is kept current only while the partition has expiring rows, and is too early otherwise.
+    /// Returns the partition's current time, in unix milliseconds. It is kept current only while
+    /// the partition has expiring rows, and is too early otherwise.
     #[must_use]
     pub fn clock_ms(&self, now: Time) -> u64 {
         self.clock_ahead_ms.load(Ordering::Acquire).saturating_add(now.as_nanos() / 1_000_000)

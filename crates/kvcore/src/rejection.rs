@@ -1,7 +1,7 @@
 //! Why a node did not serve a request.
 //!
-//! The core replies with a [`Rejection`], and `kvnode` passes it unchanged to the router that sent the request, on this
-//! node or another. The router then retries or fails the request.
+//! The core replies with a [`Rejection`], and `kvnode` passes it unchanged to the router that sent
+//! the request, on this node or another. The router then retries or fails the request.
 
 use placement::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,8 @@ use crate::cluster::ClusterRejection;
 use crate::flow::Limit;
 use crate::ids::ClusterId;
 
-/// Why a node did not serve a request. Every variant but [`Rejection::OutcomeUnknown`] means that nothing was changed.
+/// Why a node did not serve a request. Every variant but [`Rejection::OutcomeUnknown`] means that
+/// nothing was changed.
 ///
 /// It is sent between nodes and encoded by position, so add new variants at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]

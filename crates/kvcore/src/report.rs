@@ -1,6 +1,7 @@
 //! A node's report on itself, its disk and its replicas, for status pages, plans and metrics.
 //!
-//! Sizes and key counts are estimates. The only decision based on them is whether a plan fits on a disk.
+//! Sizes and key counts are estimates. The only decision based on them is whether a plan fits on a
+//! disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +17,8 @@ use crate::group::{Difference, GroupSummary, Role};
 use crate::partition::ClockOffset;
 use crate::{Level, LogIndex, LogPosition, ReplicaId, Term};
 
-/// Appears in the reason why a node is [unreachable](NodeReport::unreachable) if a different node has taken over its address.
+/// Appears in the reason why a node is [unreachable](NodeReport::unreachable) if a different node
+/// has taken over its address.
 pub const OTHER_NODE: &str = "a different node, with its own data directory";
 
 /// A node's report on itself, its disk and its replicas.
@@ -154,7 +156,8 @@ pub struct RaftReport {
     pub voters: Vec<NodeId>,
     /// The nodes of the outgoing voters; empty unless the configuration is joint.
     pub voters_outgoing: Vec<NodeId>,
-    /// The first index of the log. A replica that needs earlier entries needs a snapshot. 0 below feature level 2.
+    /// The first index of the log. A replica that needs earlier entries needs a snapshot. 0 below
+    /// feature level 2.
     #[serde(with = "Since::<2>")]
     pub first: u64,
     /// The last index of the log. 0 below feature level 2.
@@ -166,7 +169,8 @@ pub struct RaftReport {
     /// The replica ID. 0 below feature level 2.
     #[serde(with = "Since::<2>")]
     pub replica: u64,
-    /// When all replicas were last compared, in unix milliseconds; 0 if never, or below feature level 3.
+    /// When all replicas were last compared, in unix milliseconds; 0 if never, or below feature
+    /// level 3.
     #[serde(with = "Since::<3>")]
     pub compared_ms: u64,
     /// The known difference between the replicas. Only a leader reports it.

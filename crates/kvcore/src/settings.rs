@@ -1,10 +1,12 @@
 //! The core's timeouts and limits. Every limit is a named field, documented with its reason.
 //!
-//! A duration marked "Scaled" is given for the default election timeout, and grows in proportion to the actual timeout.
+//! A duration marked "Scaled" is given for the default election timeout, and grows in proportion to
+//! the actual timeout.
 
 use std::time::Duration;
 
-/// The default election timeout. It is also the minimum, so a leader assumes it for a follower that reports no other timeout.
+/// The default election timeout. It is also the minimum, so a leader assumes it for a follower that
+/// reports no other timeout.
 pub const ELECTION_TIMEOUT: Duration = Duration::from_millis(800);
 /// The longest election timeout that a cluster can set.
 pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(20);
@@ -12,7 +14,8 @@ pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 /// The node heartbeat interval may grow by one base interval for each this many nodes.
 const NODES_PER_STRETCH: usize = 12;
 
-/// A replica is behind when its missing entries, estimated from the average entry size, exceed this many bytes.
+/// A replica is behind when its missing entries, estimated from the average entry size, exceed this
+/// many bytes.
 pub(crate) const BEHIND_BYTES: u64 = 16 << 20;
 
 /// Scales a duration that was chosen for the default election timeout to `election_timeout`.
@@ -22,36 +25,47 @@ pub fn scaled(time: Duration, election_timeout: Duration) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-/// The settings of a node's core. Except for the election timeout, they are equal on all nodes of a cluster.
+/// The settings of a node's core. Except for the election timeout, they are equal on all nodes of a
+/// cluster.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Interval of the periodic work.
     pub tick: Duration,
-    /// The duration of [`Settings::election_ticks`]. The core keeps it in sync with the cluster setting.
+    /// The duration of [`Settings::election_ticks`]. The core keeps it in sync with the cluster
+    /// setting.
     pub election_timeout: Duration,
     /// Raft ticks between a leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// Raft ticks without a leader after which a follower may vote, and the replica of rank 0 campaigns.
+    /// Raft ticks without a leader after which a follower may vote, and the replica of rank 0
+    /// campaigns.
     pub election_ticks: usize,
-    /// Additional Raft ticks that each further rank waits, so that the owners' election timeout ranges do not overlap.
+    /// Additional Raft ticks that each further rank waits, so that the owners' election timeout
+    /// ranges do not overlap.
     pub election_rank_ticks: usize,
-    /// How much shorter a lease is than the followers' no-vote period. Covers clock drift and tick rounding. Scaled.
+    /// How much shorter a lease is than the followers' no-vote period. Covers clock drift and tick
+    /// rounding. Scaled.
     pub lease_margin: Duration,
-    /// The maximum number of pending commands per group. Further commands are rejected as overloaded.
+    /// The maximum number of pending commands per group. Further commands are rejected as
+    /// overloaded.
     pub proposals_per_group_max: usize,
     /// The maximum number of pending reads per group. Further reads are rejected as overloaded.
     pub reads_per_group_max: usize,
     /// The maximum bytes of commands that are batched into one entry.
     pub entry_bytes_max: usize,
-    /// Once the rows written in a turn use this much memory, the remaining committed entries wait for the next turn. Rows can be far larger than their entries: a short command may rewrite a long value, and a tiny row has a fixed overhead.
+    /// Once the rows written in a turn use this much memory, the remaining committed entries wait
+    /// for the next turn. Rows can be far larger than their entries: a short command may rewrite a
+    /// long value, and a tiny row has a fixed overhead.
     pub turn_bytes_max: usize,
-    /// The maximum bytes of values that all partitions together prefetch for unapplied entries. The rows for a partition's next entry are always read.
+    /// The maximum bytes of values that all partitions together prefetch for unapplied entries. The
+    /// rows for a partition's next entry are always read.
     pub prefetch_bytes_max: usize,
     /// The bytes of committed but unapplied entries on a node at which flow control rejects writes.
     pub unapplied_bytes_max: u64,
-    /// The memory for log entries. Followers accept no entries while this many bytes wait for the disk. A quarter of this amount caches applied entries.
+    /// The memory for log entries. Followers accept no entries while this many bytes wait for the
+    /// disk. A quarter of this amount caches applied entries.
     pub log_memory_bytes: u64,
-    /// The maximum bytes of entries read from disk that are in flight to all lagging followers together.
+    /// The maximum bytes of entries read from disk that are in flight to all lagging followers
+    /// together.
     pub catch_up_bytes_max: u64,
     /// The maximum bytes of entries in one append message.
     pub append_bytes_max: u64,
@@ -61,25 +75,37 @@ pub struct Settings {
     pub uncommitted_bytes_max: u64,
     /// The bytes of applied entries that a group caches for followers that lag slightly.
     pub log_cache_bytes: usize,
-    /// A log larger than this is truncated up to the index that every replica has. The limit is small, so that most entries are deleted in the memtables and never reach an SST file. With large commands, an eighth of this triggers truncation.
+    /// A log larger than this is truncated up to the index that every replica has. The limit is
+    /// small, so that most entries are deleted in the memtables and never reach an SST file. With
+    /// large commands, an eighth of this triggers truncation.
     pub log_truncate_bytes: u64,
-    /// A log larger than this is truncated without waiting for lagging voters, which then need a snapshot.
+    /// A log larger than this is truncated without waiting for lagging voters, which then need a
+    /// snapshot.
     pub log_retain_bytes_max: u64,
-    /// The maximum log retained for a snapshot transfer. Retention starts at twice [`Settings::log_retain_bytes_max`]. If writes outpace the transfer and overrun the log, the transfer restarts with twice the retention, up to this limit. After that it waits for [`Settings::snapshot_retry_blocked`].
+    /// The maximum log retained for a snapshot transfer. Retention starts at twice
+    /// [`Settings::log_retain_bytes_max`]. If writes outpace the transfer and overrun the log, the
+    /// transfer restarts with twice the retention, up to this limit. After that it waits for
+    /// [`Settings::snapshot_retry_blocked`].
     pub log_transfer_bytes_max: u64,
-    /// A snapshot transfer has stalled if its receiver is silent for this long. The receiver reports progress four times per such period, even while it waits for its budget. Scaled.
+    /// A snapshot transfer has stalled if its receiver is silent for this long. The receiver
+    /// reports progress four times per such period, even while it waits for its budget. Scaled.
     pub snapshot_stall: Duration,
-    /// A digest comparison that takes longer is aborted and retried, since a response was lost or the partition is large. Doubles with each consecutive timeout. Scaled.
+    /// A digest comparison that takes longer is aborted and retried, since a response was lost or
+    /// the partition is large. Doubles with each consecutive timeout. Scaled.
     pub verify_timeout: Duration,
-    /// The backoff after the first failure of a snapshot transfer. Doubles with each further failure.
+    /// The backoff after the first failure of a snapshot transfer. Doubles with each further
+    /// failure.
     pub snapshot_retry_min: Duration,
     /// The maximum backoff after a failed snapshot transfer.
     pub snapshot_retry_max: Duration,
-    /// The backoff after a snapshot transfer overran the maximum log retention. It gives an operator time to adjust the throttle, disk or load.
+    /// The backoff after a snapshot transfer overran the maximum log retention. It gives an
+    /// operator time to adjust the throttle, disk or load.
     pub snapshot_retry_blocked: Duration,
-    /// How long both sides keep the data of a failed snapshot transfer that has not resumed. Longer than a restart, and no longer than a dead node is treated as temporarily absent.
+    /// How long both sides keep the data of a failed snapshot transfer that has not resumed. Longer
+    /// than a restart, and no longer than a dead node is treated as temporarily absent.
     pub snapshot_retention: Duration,
-    /// The timeout of a leadership transfer under the default election timeout. A transfer that times out is aborted and retried.
+    /// The timeout of a leadership transfer under the default election timeout. A transfer that
+    /// times out is aborted and retried.
     pub leader_transfer_timeout_min: Duration,
     /// If a sync takes longer than this, the node transfers its leaderships. Scaled.
     pub disk_stall: Duration,
@@ -137,7 +163,9 @@ impl Settings {
         scaled(time, self.election_timeout)
     }
 
-    /// Returns the node heartbeat interval for a cluster of `nodes` nodes. Every node sends to all others, so the traffic grows quadratically. A large cluster can set a longer election timeout to send fewer heartbeats.
+    /// Returns the node heartbeat interval for a cluster of `nodes` nodes. Every node sends to all
+    /// others, so the traffic grows quadratically. A large cluster can set a longer election
+    /// timeout to send fewer heartbeats.
     #[must_use]
     pub fn node_heartbeat_for(&self, nodes: usize) -> Duration {
         let stretch = u32::try_from(nodes / NODES_PER_STRETCH).unwrap_or(u32::MAX);
@@ -145,7 +173,8 @@ impl Settings {
         stretched.min(self.scaled(self.node_heartbeat) / 2).max(self.node_heartbeat)
     }
 
-    /// Returns the log size that a partition stays below while its replicas keep up, except between a large write and the next tick.
+    /// Returns the log size that a partition stays below while its replicas keep up, except between
+    /// a large write and the next tick.
     #[must_use]
     pub fn short_log_bytes(&self) -> u64 {
         self.log_truncate_bytes.saturating_mul(2)
@@ -159,32 +188,40 @@ impl Settings {
 
     /// Returns how long writes wait for a leadership transfer.
     ///
-    /// A longer election timeout implies slow disks or links, and the target needs two syncs: one for the log, and one for its vote. If writes resume before the target's vote request arrives, the target loses the election, and the partition has no leader for a whole election timeout.
+    /// A longer election timeout implies slow disks or links, and the target needs two syncs: one
+    /// for the log, and one for its vote. If writes resume before the target's vote request
+    /// arrives, the target loses the election, and the partition has no leader for a whole election
+    /// timeout.
     #[must_use]
     pub fn leader_transfer_timeout(&self) -> Duration {
         self.leader_transfer_timeout_min
             + self.election_timeout.saturating_sub(ELECTION_TIMEOUT) / 2
     }
 
-    /// Returns the no-vote period that every follower promises, whatever election timeout its view has.
+    /// Returns the no-vote period that every follower promises, whatever election timeout its view
+    /// has.
     #[must_use]
     pub fn no_vote_period_min(&self) -> Duration {
         Self { election_timeout: ELECTION_TIMEOUT, ..*self }.no_vote_period()
     }
 
-    /// Returns how long a follower rejects vote requests after a message from its leader. This is one tick less than the election timeout, because the first of the `election_ticks` may fire immediately.
+    /// Returns how long a follower rejects vote requests after a message from its leader. This is
+    /// one tick less than the election timeout, because the first of the `election_ticks` may fire
+    /// immediately.
     #[must_use]
     pub fn no_vote_period(&self) -> Duration {
         self.election_timeout - self.raft_tick()
     }
 
-    /// Returns the exclusive upper bound of the election timeout, in ticks, for this rank and all lower ranks.
+    /// Returns the exclusive upper bound of the election timeout, in ticks, for this rank and all
+    /// lower ranks.
     #[must_use]
     pub fn election_ticks_end(&self, rank: u8) -> usize {
         self.election_ticks + (usize::from(rank) + 1) * self.election_rank_ticks.max(1)
     }
 
-    /// Returns the length of a leader's lease, counted from the sending of a heartbeat round in which the followers promised not to vote for the duration `promised`.
+    /// Returns the length of a leader's lease, counted from the sending of a heartbeat round in
+    /// which the followers promised not to vote for the duration `promised`.
     #[must_use]
     pub fn lease(&self, promised: Duration) -> Duration {
         let least = self.no_vote_period_min();

@@ -1,7 +1,8 @@
 //! The protocol between a node's control and its shards.
 //!
-//! The control sends [`ControlMessage`]s, and shards send [`ShardReport`]s. The shard on the control's thread exchanges
-//! them within the turn. For shards on other threads, the driver carries them in a [`ShardMessage`].
+//! The control sends [`ControlMessage`]s, and shards send [`ShardReport`]s. The shard on the
+//! control's thread exchanges them within the turn. For shards on other threads, the driver carries
+//! them in a [`ShardMessage`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,8 +23,9 @@ use crate::time::Time;
 pub(crate) enum ControlMessage {
     /// Apply this change to every replica.
     Changed(Change),
-    /// Send [`ShardReport::Replicas`], and pause until [`ControlMessage::Resume`]. The control is checking whether a view
-    /// with a new recovery would lose data, so the replicas must not change meanwhile.
+    /// Send [`ShardReport::Replicas`], and pause until [`ControlMessage::Resume`]. The control is
+    /// checking whether a view with a new recovery would lose data, so the replicas must not change
+    /// meanwhile.
     ListReplicas,
     /// The control has adopted or rejected the view.
     Resume,
@@ -48,8 +50,8 @@ pub(crate) enum Payload {
     ToControl(ShardReport),
 }
 
-/// A batch of control messages, with the state that a shard on the control's thread reads directly. It is sent with every
-/// tick, and immediately if a message is urgent.
+/// A batch of control messages, with the state that a shard on the control's thread reads directly.
+/// It is sent with every tick, and immediately if a message is urgent.
 #[derive(Debug)]
 pub(crate) struct ControlUpdate {
     pub sent: Time,
@@ -67,7 +69,8 @@ pub(crate) enum Change {
     View(Arc<ClusterState>),
     /// A peer's heartbeat has arrived.
     Heartbeat(NodeId, NodeHeartbeat),
-    /// A new process of a peer was admitted. `is_chosen` is set if an operator chose it over another.
+    /// A new process of a peer was admitted. `is_chosen` is set if an operator chose it over
+    /// another.
     PeerReplaced { node: NodeId, is_chosen: bool },
     /// The free space on this node's disk has crossed a threshold.
     FreeSpace(FreeSpace),

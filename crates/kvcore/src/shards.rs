@@ -1,6 +1,7 @@
 //! How a node divides its partitions among shards.
 //!
-//! Nothing on disk depends on the number of shards, so it may differ between nodes and between restarts.
+//! Nothing on disk depends on the number of shards, so it may differ between nodes and between
+//! restarts.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;

@@ -1,4 +1,5 @@
-//! Snapshot metadata. A partition's Raft snapshot carries only a manifest. The data stays in the source's store until the receiver fetches it.
+//! Snapshot metadata. A partition's Raft snapshot carries only a manifest. The data stays in the
+//! source's store until the receiver fetches it.
 
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
@@ -39,13 +40,16 @@ pub struct SnapshotManifest {
     /// The most recent term ranges up to the snapshot's index.
     #[serde(with = "Since::<8>")]
     pub term_ranges: Vec<TermRange>,
-    /// Whether the source streams the snapshot without measuring it first. If so, `bytes` is an estimate, and the chunk counts and the checksum are zero. One empty chunk then ends the records, and a second ends the system rows.
+    /// Whether the source streams the snapshot without measuring it first. If so, `bytes` is an
+    /// estimate, and the chunk counts and the checksum are zero. One empty chunk then ends the
+    /// records, and a second ends the system rows.
     #[serde(with = "Since::<10>")]
     pub is_streamed: bool,
 }
 
 impl SnapshotManifest {
-    /// Returns the index of the first chunk with system rows, or the number of chunks if there are no system rows.
+    /// Returns the index of the first chunk with system rows, or the number of chunks if there are
+    /// no system rows.
     #[must_use]
     pub fn first_system_chunk(&self) -> u32 {
         self.chunks.saturating_sub(self.system_chunks)

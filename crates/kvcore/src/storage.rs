@@ -1,6 +1,9 @@
 //! The state that the core persists, and the interface that it needs from the store.
 //!
-//! All writes of a turn go into one [`WriteBatch`]. A batch is atomic, takes effect in order, and is visible to reads immediately. It is durable once a sync that was requested after it has completed. A crash may lose a suffix of the batches written since the last completed sync, but never leaves a gap.
+//! All writes of a turn go into one [`WriteBatch`]. A batch is atomic, takes effect in order, and
+//! is visible to reads immediately. It is durable once a sync that was requested after it has
+//! completed. A crash may lose a suffix of the batches written since the last completed sync, but
+//! never leaves a gap.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +51,8 @@ pub struct ReplicaRecord {
 /// The result of comparing all replicas of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
-    /// The partition's time at the comparison, converted to wall clock time, in unix milliseconds; 0 if there has been no comparison.
+    /// The partition's time at the comparison, converted to wall clock time, in unix milliseconds;
+    /// 0 if there has been no comparison.
     pub at_ms: u64,
     /// Whether the replicas differed.
     pub differ: bool,
@@ -82,7 +86,8 @@ pub enum WriteOp {
     Replica { group: GroupId, record: ReplicaRecord },
     /// Stores a replica's progress.
     Progress { group: GroupId, progress: Progress },
-    /// Removes a replica permanently: deletes its record and progress, and stores a tombstone so that its ID cannot return.
+    /// Removes a replica permanently: deletes its record and progress, and stores a tombstone so
+    /// that its ID cannot return.
     Tombstone { group: GroupId, replica: ReplicaId },
     /// Stores a key's record or, in [`Generation::system`], a system row.
     PutRecord {
@@ -100,7 +105,8 @@ pub enum WriteOp {
     ClusterChange { change: ViewChange },
     /// Stores the last verified view of the cluster state.
     View { state: Arc<ClusterState> },
-    /// Stores the timeout that determines how long the node must not vote after a restart. Since feature level 9.
+    /// Stores the timeout that determines how long the node must not vote after a restart. Since
+    /// feature level 9.
     ElectionTimeout {
         /// The longest election timeout under which a promise not to vote may still hold.
         timeout: Duration,
@@ -133,7 +139,8 @@ pub struct StoreError {
 }
 
 impl StoreError {
-    /// The value of [`StoreError::what`] if the store lacks entries that this node had acknowledged.
+    /// The value of [`StoreError::what`] if the store lacks entries that this node had
+    /// acknowledged.
     pub const LOST_ENTRIES: &str = "the Raft log has lost entries";
 }
 
@@ -148,7 +155,8 @@ pub struct Unreadable {
 /// Why the store cannot return a row.
 #[derive(Clone, Debug)]
 pub enum ReadError {
-    /// A cache miss, which is not a failure. The core requests the row with [`crate::Effect::Prefetch`].
+    /// A cache miss, which is not a failure. The core requests the row with
+    /// [`crate::Effect::Prefetch`].
     NotInMemory,
     /// The row is unreadable. This affects only the one replica, and the node keeps running.
     Unreadable(Unreadable),
@@ -161,11 +169,13 @@ pub struct Prefetch {
     pub ticket: PrefetchTicket,
     /// The rows, in the order in which they are needed. The first row must always be returned.
     pub rows: Vec<RowRead>,
-    /// Rows that are needed in full are skipped once their total size exceeds this, except for the first row.
+    /// Rows that are needed in full are skipped once their total size exceeds this, except for the
+    /// first row.
     pub bytes_max: usize,
 }
 
-/// Identifies the partition state that a prefetch reads. The partition's rows are not written until the result arrives.
+/// Identifies the partition state that a prefetch reads. The partition's rows are not written until
+/// the result arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrefetchTicket {
     pub partition: PartitionId,
@@ -175,7 +185,8 @@ pub struct PrefetchTicket {
     pub applied: LogIndex,
 }
 
-/// A row that was read for a [`Prefetch`], reduced by [`Need::of`]. The value is `None` if the row does not exist.
+/// A row that was read for a [`Prefetch`], reduced by [`Need::of`]. The value is `None` if the row
+/// does not exist.
 pub type FetchedRow = (RowRead, Result<Option<Bytes>, Unreadable>);
 
 impl Prefetch {
@@ -213,7 +224,8 @@ impl Generation {
 
 /// The store, as the core uses it during a turn. Reads never wait for the disk.
 pub trait Store {
-    /// Returns the row stored under a key in one generation of a partition, reduced by [`Need::of`].
+    /// Returns the row stored under a key in one generation of a partition, reduced by
+    /// [`Need::of`].
     fn row(
         &self,
         partition: PartitionId,
@@ -246,7 +258,8 @@ pub struct Boot {
     pub partial_transfers: Vec<PartialTransfer>,
 }
 
-/// An incoming snapshot transfer that was in progress when the node stopped. Its chunks are kept until it resumes or its generation is swept.
+/// An incoming snapshot transfer that was in progress when the node stopped. Its chunks are kept
+/// until it resumes or its generation is swept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartialTransfer {
     pub group: GroupId,

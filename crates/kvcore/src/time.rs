@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Nanoseconds on a monotonic clock that keeps counting during suspend (`CLOCK_BOOTTIME` on Linux), or on the simulator's clock. Only differences are meaningful, and only within one process.
+/// Nanoseconds on a monotonic clock that keeps counting during suspend (`CLOCK_BOOTTIME` on Linux),
+/// or on the simulator's clock. Only differences are meaningful, and only within one process.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

@@ -1,6 +1,8 @@
-//! Splits JSON text into records, holding only one record in memory at a time. `serde_json` parses each record.
+//! Splits JSON text into records, holding only one record in memory at a time. `serde_json` parses
+//! each record.
 //!
-//! Records may be concatenated (JSON Lines, or the indented output of `jq`), in an array, or in an array inside an envelope such as `{"header": ..., "kvs": [...]}`.
+//! Records may be concatenated (JSON Lines, or the indented output of `jq`), in an array, or in an
+//! array inside an envelope such as `{"header": ..., "kvs": [...]}`.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -40,7 +42,8 @@ impl Item {
     /// Returns the fields of a record, in order.
     ///
     /// # Errors
-    /// If the record is not a valid JSON object, has a duplicate field, or has more than `FIELDS_MAX` fields.
+    /// If the record is not a valid JSON object, has a duplicate field, or has more than
+    /// `FIELDS_MAX` fields.
     pub fn fields(&self) -> Result<Vec<(String, &RawValue)>, Error> {
         self.parse(Fields { count_max: FIELDS_MAX })
     }
@@ -60,14 +63,16 @@ impl Item {
     }
 }
 
-/// Returns an error's message without its position, which is relative to the record rather than the file.
+/// Returns an error's message without its position, which is relative to the record rather than the
+/// file.
 #[must_use]
 pub fn reason(error: &serde_json::Error) -> String {
     let position = format!(" at line {} column {}", error.line(), error.column());
     error.to_string().trim_end_matches(&position).to_owned()
 }
 
-/// Removes the whitespace between JSON tokens. Parsing and reserializing would round numbers and reorder fields.
+/// Removes the whitespace between JSON tokens. Parsing and reserializing would round numbers and
+/// reorder fields.
 #[must_use]
 pub fn compact(text: &str) -> String {
     let (mut is_in_string, mut is_escaped) = (false, false);
@@ -127,7 +132,8 @@ impl Items {
         Self { text, lines: LineCounter::new(), envelope, is_in_envelope: false, is_in_list: false }
     }
 
-    /// Skips to line `first` without parsing. Does nothing if the records are inside an array or envelope.
+    /// Skips to line `first` without parsing. Does nothing if the records are inside an array or
+    /// envelope.
     pub fn skip_to(&mut self, first: u64) -> Result<(), Error> {
         if self.envelope.is_none() && !self.text.head().trim_ascii_start().starts_with(b"[") {
             self.lines.skip(&mut self.text, |line, _| line < first)?;
@@ -164,7 +170,8 @@ impl Items {
         }
     }
 
-    /// Reads a field of the envelope. Returns `None` for the list of records, whose opening bracket is the next byte.
+    /// Reads a field of the envelope. Returns `None` for the list of records, whose opening bracket
+    /// is the next byte.
     fn field(&mut self, envelope: Envelope) -> Result<Option<Item>, Error> {
         let name = self.item(None)?.text;
         let name = name.trim_matches('"');
@@ -179,7 +186,8 @@ impl Items {
         }
     }
 
-    /// Skips whitespace and `separator`, as well as the record separators of `jq --seq` and the byte-order marks inside concatenated files.
+    /// Skips whitespace and `separator`, as well as the record separators of `jq --seq` and the
+    /// byte-order marks inside concatenated files.
     fn skip_separators(&mut self, separator: u8) -> Result<Option<u8>, Error> {
         let skips = |_, byte: u8| {
             byte.is_ascii_whitespace()
@@ -221,7 +229,8 @@ const UNCLOSED: &str = "invalid JSON: a closing quote or bracket is missing";
 /// Finds the end of one JSON value.
 #[derive(Default)]
 struct Scan {
-    /// Whether the value is outside any array or envelope, so that `{` at the start of a line begins the next record.
+    /// Whether the value is outside any array or envelope, so that `{` at the start of a line
+    /// begins the next record.
     is_top_level: bool,
     depth: usize,
     is_in_string: bool,
@@ -231,7 +240,8 @@ struct Scan {
 }
 
 impl Scan {
-    /// Returns how many of the bytes belong to the value. An empty slice signals the end of the text.
+    /// Returns how many of the bytes belong to the value. An empty slice signals the end of the
+    /// text.
     fn advance(&mut self, bytes: &[u8]) -> Result<usize, String> {
         self.is_done = bytes.is_empty();
         for (index, &byte) in bytes.iter().enumerate() {

@@ -1,6 +1,8 @@
-//! Parses user input: typed values, and files saved by editors and spreadsheets. `kvnode` and `kvctl` share these parsers, so they accept the same forms.
+//! Parses user input: typed values, and files saved by editors and spreadsheets. `kvnode` and
+//! `kvctl` share these parsers, so they accept the same forms.
 //!
-//! Common formatting variations do not change the result, and an ambiguous file is rejected with a line number. Files are streamed: memory is bounded by [`RECORD_BYTES_MAX`].
+//! Common formatting variations do not change the result, and an ambiguous file is rejected with a
+//! line number. Files are streamed: memory is bounded by [`RECORD_BYTES_MAX`].
 
 pub mod json;
 pub mod table;
@@ -9,7 +11,8 @@ pub mod value;
 
 use std::io;
 
-/// The maximum size of a record. An exported value of 16 MiB takes 96 MiB if JSON escapes every byte.
+/// The maximum size of a record. An exported value of 16 MiB takes 96 MiB if JSON escapes every
+/// byte.
 pub const RECORD_BYTES_MAX: usize = 100 << 20;
 
 /// An error in reading a file.

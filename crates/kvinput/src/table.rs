@@ -1,6 +1,8 @@
 //! Reads CSV as spreadsheets save it.
 //!
-//! The header determines the separator and the order of the columns. Titles above the header, empty rows, empty trailing fields and repeated headers are skipped. Quoted text is preserved exactly. Unquoted fields keep their spaces, unless the header has spaces around its names.
+//! The header determines the separator and the order of the columns. Titles above the header, empty
+//! rows, empty trailing fields and repeated headers are skipped. Quoted text is preserved exactly.
+//! Unquoted fields keep their spaces, unless the header has spaces around its names.
 
 use std::io::BufRead;
 
@@ -65,7 +67,8 @@ impl Layout {
         })
     }
 
-    /// Returns the separators that split the first row into `fields` fields. If several do, returns those that fit the most leading rows.
+    /// Returns the separators that split the first row into `fields` fields. If several do, returns
+    /// those that fit the most leading rows.
     #[must_use]
     pub fn separators(text: &Text, fields: usize) -> Vec<u8> {
         let lines = text.head().split(|byte| b"\n\r".contains(byte));
@@ -233,7 +236,8 @@ impl Rows {
         self.quoted = vec![false];
         loop {
             let buffer = self.text.reader().fill_buf()?;
-            // Skip padding here. The parser would keep it as text, and would not recognize a quote that follows it.
+            // Skip padding here. The parser would keep it as text, and would not recognize a quote
+            // that follows it.
             if buffer.first().is_some_and(|byte| quotes.is_padding(*byte, &self.layout)) {
                 quotes = if quotes == Quotes::Closed { Quotes::Padding } else { quotes };
                 self.lines.advance(&buffer[..1]);
@@ -241,7 +245,8 @@ impl Rows {
                 continue;
             }
             let buffer = &buffer[..quotes.until_padding(buffer, &self.layout)];
-            // Pass a newline instead of EOF. At EOF the parser would close an open quote, hiding that one field swallowed the rest of the file.
+            // Pass a newline instead of EOF. At EOF the parser would close an open quote, hiding
+            // that one field swallowed the rest of the file.
             let (input, is_end) =
                 if buffer.is_empty() { (&b"\n"[..], true) } else { (buffer, false) };
             let (result, read, written, ended) =
@@ -293,7 +298,8 @@ impl Rows {
     }
 }
 
-/// The quoting state within a row. It is tracked separately because the parser would append text after a closing quote to the field.
+/// The quoting state within a row. It is tracked separately because the parser would append text
+/// after a closing quote to the field.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Quotes {
     FieldStart,
@@ -349,7 +355,8 @@ fn unpadded(name: &[u8]) -> &[u8] {
     }
 }
 
-/// Whether a row is a comment, a line such as `---,---`, or a heading such as `=== Users ===`. `#ff0000,red` is data.
+/// Whether a row is a comment, a line such as `---,---`, or a heading such as `=== Users ===`.
+/// `#ff0000,red` is data.
 fn is_comment(fields: &[Vec<u8>]) -> bool {
     let filled: Vec<&[u8]> =
         fields.iter().map(|it| it.trim_ascii()).filter(|it| !it.is_empty()).collect();

@@ -1,6 +1,7 @@
 //! Opens text files: decompresses gzip, decodes UTF-16 and removes a byte-order mark.
 //!
-//! Other bytes pass through unchanged, so that each format can either reject them with a line number or preserve them.
+//! Other bytes pass through unchanged, so that each format can either reject them with a line
+//! number or preserve them.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
@@ -14,7 +15,8 @@ use flate2::read::MultiGzDecoder;
 
 /// The number of leading bytes that are used to detect a format.
 const HEAD_BYTES: usize = 64 << 10;
-/// The maximum size of a file that is read into memory whole, such as a configuration or a certificate.
+/// The maximum size of a file that is read into memory whole, such as a configuration or a
+/// certificate.
 const SMALL_BYTES_MAX: usize = 16 << 20;
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const GZIP: &[u8] = b"\x1f\x8b";
@@ -146,10 +148,12 @@ pub fn read_small(source: impl Read + Send + 'static) -> io::Result<String> {
     })
 }
 
-/// Reads a PEM file, and repairs the whitespace damage from copying and pasting: indentation, line endings, and line breaks that became spaces or `\n`. Text outside the blocks is dropped.
+/// Reads a PEM file, and repairs the whitespace damage from copying and pasting: indentation, line
+/// endings, and line breaks that became spaces or `\n`. Text outside the blocks is dropped.
 ///
 /// # Errors
-/// Fails like [`Text::new`], or if there is no block, or a block is incomplete, encrypted or not base64.
+/// Fails like [`Text::new`], or if there is no block, or a block is incomplete, encrypted or not
+/// base64.
 pub fn read_pem(source: impl Read + Send + 'static) -> io::Result<String> {
     const LINE_BYTES: usize = 64;
     let invalid = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);

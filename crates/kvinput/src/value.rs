@@ -1,4 +1,5 @@
-//! Parsers for durations, sizes, numbers, booleans and lists. An error states the expected form; the caller adds the name of the input.
+//! Parsers for durations, sizes, numbers, booleans and lists. An error states the expected form;
+//! the caller adds the name of the input.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -40,7 +41,8 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     parsed.ok_or_else(|| "expected a duration such as 500ms, 5s, 1h30m or 7d".to_owned())
 }
 
-/// Parses `4096`, `10 MiB`, `512Mi`, `1.5GB` or `1e6`. Units with an `i` are powers of 1024, and the others are powers of 1000.
+/// Parses `4096`, `10 MiB`, `512Mi`, `1.5GB` or `1e6`. Units with an `i` are powers of 1024, and
+/// the others are powers of 1000.
 pub fn size(text: &str) -> Result<u64, String> {
     let text = trim_within_limit(text).filter(|text| !has_gap_between_digits(text));
     // `parse_size` requires a leading digit.
@@ -69,7 +71,8 @@ pub fn whole<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
     T::try_from(number).map_err(|_| "the number is out of range".to_owned())
 }
 
-/// Whether a number is in scientific notation with digits omitted, as after a spreadsheet has rounded it: `1.90001E+12`.
+/// Whether a number is in scientific notation with digits omitted, as after a spreadsheet has
+/// rounded it: `1.90001E+12`.
 #[must_use]
 pub fn is_rounded(text: &str) -> bool {
     let Some((digits, exponent)) = text.trim().split_once(['e', 'E']) else { return false };

@@ -1,6 +1,7 @@
 //! The limits of a run, and the accounting that enforces them.
 //!
-//! A halt is sticky: once it is recorded, every later check fails, so a halted script cannot resume.
+//! A halt is sticky: once it is recorded, every later check fails, so a halted script cannot
+//! resume.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,8 @@ use kvredis::Reply;
 use kvredis::script::Halt;
 use mlua::{AppDataRefMut, Error, Lua, Result};
 
-/// The maximum number of Lua instructions in a run. Work in library functions is converted to instructions.
+/// The maximum number of Lua instructions in a run. Work in library functions is converted to
+/// instructions.
 pub const INSTRUCTIONS_MAX: u64 = 20_000_000;
 /// The maximum duration of a run, including its commands. This is a backstop for slow instructions.
 pub const DURATION_MAX: Duration = Duration::from_secs(2);
@@ -19,7 +21,8 @@ pub const REPLY_DEPTH_MAX: usize = 128;
 /// The maximum size of a reply, and of the result of `cjson.encode` or `cmsgpack.pack`.
 pub const REPLY_BYTES_MAX: usize = 16 << 20;
 
-/// The number of instructions between limit checks. It is small because one instruction can compare two huge strings.
+/// The number of instructions between limit checks. It is small because one instruction can compare
+/// two huge strings.
 pub(crate) const HOOK_INSTRUCTIONS: u32 = 16;
 
 /// A limit that halts a script.
@@ -70,7 +73,8 @@ pub(crate) fn limit_time(lua: &Lua, deadline: Instant) {
     budget.deadline = budget.deadline.min(deadline);
 }
 
-/// Returns the memory limit of the current run. Library functions apply it to the buffers that they allocate outside Lua.
+/// Returns the memory limit of the current run. Library functions apply it to the buffers that they
+/// allocate outside Lua.
 pub(crate) fn memory_bytes_max(lua: &Lua) -> usize {
     budget(lua).memory_bytes_max
 }

@@ -64,7 +64,8 @@ pub(crate) fn strings(lua: &Lua, strings: &[Bytes]) -> Result<Value> {
     array(lua, strings.iter().map(|bytes| lua.create_string(bytes).map(Value::String)))
 }
 
-/// Converts the result of a script that has selected `protocol`. Halts the run if the result is too large or deep.
+/// Converts the result of a script that has selected `protocol`. Halts the run if the result is too
+/// large or deep.
 pub(crate) fn to_reply(lua: &Lua, value: &Value, protocol: Protocol) -> Result<Reply> {
     ReplyBuilder { meter: Meter::new(lua), protocol, bytes: 0 }.reply(value, 0)
 }
@@ -161,7 +162,8 @@ fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> Result<Value> {
     lua.create_table_from([(tag, value)]).map(Value::Table)
 }
 
-/// Builds an array one item at a time, because mlua can hold only about 8,000 values simultaneously.
+/// Builds an array one item at a time, because mlua can hold only about 8,000 values
+/// simultaneously.
 fn array(lua: &Lua, items: impl Iterator<Item = Result<Value>>) -> Result<Value> {
     let table = lua.create_table_with_capacity(items.size_hint().0, 0)?;
     let mut meter = Meter::new(lua);

@@ -1,6 +1,7 @@
 //! Converts errors for scripts and clients.
 //!
-//! mlua raises the error of a Rust function as userdata. A script never sees the userdata: it gets a string or a table.
+//! mlua raises the error of a Rust function as userdata. A script never sees the userdata: it gets
+//! a string or a table.
 
 use mlua::{Error, Lua, Result, Value};
 
@@ -60,7 +61,8 @@ pub(crate) struct Uncaught {
 }
 
 impl Uncaught {
-    /// Describes an error. Call it before the stack is unwound if possible. Halts the run if memory is exhausted.
+    /// Describes an error. Call it before the stack is unwound if possible. Halts the run if memory
+    /// is exhausted.
     pub(crate) fn new(lua: &Lua, error: &Value) -> Self {
         if is_out_of_memory(error) {
             budget::halt(lua, Limit::Memory.halt());
@@ -122,7 +124,8 @@ fn position(line: Option<usize>) -> String {
     line.map(|line| format!("{}:{line}: ", &SCRIPT_NAME[1..])).unwrap_or_default()
 }
 
-/// Strips a leading position in `sandbox.lua`, which would be meaningless to a user. Returns `None` if the message has none.
+/// Strips a leading position in `sandbox.lua`, which would be meaningless to a user. Returns `None`
+/// if the message has none.
 fn without_sandbox(text: &[u8]) -> Option<&[u8]> {
     let rest = text.strip_prefix(&SANDBOX_NAME.as_bytes()[1..])?.strip_prefix(b":")?;
     let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();

@@ -17,7 +17,8 @@ use crate::{convert, library};
 pub(crate) const CACHE_SCRIPTS_MAX: usize = 512;
 /// The maximum total source size of the cached scripts.
 const CACHE_BYTES_MAX: usize = 2 << 20;
-/// Garbage beyond this size is collected after a run, so that it does not raise the next run's memory limit.
+/// Garbage beyond this size is collected after a run, so that it does not raise the next run's
+/// memory limit.
 const GARBAGE_BYTES_MAX: usize = 1 << 20;
 /// Exceeds the number of references that the cache and the deepest conversion hold together.
 const REFERENCES_RESERVED: usize = 3072;
@@ -53,7 +54,8 @@ impl Lua {
         let state = mlua::Lua::new_with(libraries, LuaOptions::new())?;
         budget::reset(&state, MEMORY_BYTES_MAX);
         let host_slot = state.create_table_with_capacity(1, 0)?;
-        // Grow mlua's reference stack up front, because mlua panics if that fails later, for example at the memory limit. The stack never shrinks.
+        // Grow mlua's reference stack up front, because mlua panics if that fails later, for
+        // example at the memory limit. The stack never shrinks.
         let references = (0..REFERENCES_RESERVED).map(|_| state.create_string(""));
         drop(references.collect::<mlua::Result<Vec<_>>>()?);
         let sandbox = state.load(include_str!("sandbox.lua")).set_name(SANDBOX_NAME);

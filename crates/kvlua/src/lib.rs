@@ -2,8 +2,10 @@
 //!
 //! Invariants:
 //! - a script can access nothing outside the interpreter except through its host;
-//! - all tables that outlive a run are read-only, so no run can influence a later run (`sandbox.lua`);
-//! - every run is bounded in instructions, time, memory and stack, including inside library functions, and a script cannot catch the error for an exceeded limit.
+//! - all tables that outlive a run are read-only, so no run can influence a later run
+//!   (`sandbox.lua`);
+//! - every run is bounded in instructions, time, memory and stack, including inside library
+//!   functions, and a script cannot catch the error for an exceeded limit.
 //!
 //! The host decides which commands a script may call, and when its writes take effect.
 

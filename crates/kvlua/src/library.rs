@@ -1,4 +1,5 @@
-//! The library functions that are written in Rust. `sandbox.lua` completes them and makes them read-only.
+//! The library functions that are written in Rust. `sandbox.lua` completes them and makes them
+//! read-only.
 //!
 //! No function here calls script code, so errors of scripts never pass through Rust.
 

@@ -36,7 +36,8 @@ fn written(reply: &Reply, protocol: Protocol) -> String {
     output.iter().map(show).collect::<String>().replace("\\x0d\\x0a", "|")
 }
 
-/// Runs each script on a 2 MiB stack. Checks that it ends in time, and that its outcome contains one of the `expected` texts.
+/// Runs each script on a 2 MiB stack. Checks that it ends in time, and that its outcome contains
+/// one of the `expected` texts.
 fn check(scripts: &[&str], expected: &[&str]) {
     let check_all = || {
         let mut lua = Lua::new().unwrap();

@@ -45,7 +45,8 @@ pub(crate) fn type_name(value: &Value) -> &'static str {
     }
 }
 
-/// Returns the value if it is a number. Lua 5.1 has only doubles, but mlua presents integral values as integers.
+/// Returns the value if it is a number. Lua 5.1 has only doubles, but mlua presents integral values
+/// as integers.
 pub(crate) fn as_number(value: &Value) -> Option<f64> {
     match value {
         Value::Integer(integer) => Some(*integer as f64),

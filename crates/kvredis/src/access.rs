@@ -8,7 +8,8 @@ use kvcore::cluster::Scopes;
 pub struct KeyUse<'a> {
     /// The stored key.
     pub key: &'a Bytes,
-    /// Whether the caller needs read access. A script's key sets neither flag and needs either read or write access; each of the script's commands is checked when it runs.
+    /// Whether the caller needs read access. A script's key sets neither flag and needs either read
+    /// or write access; each of the script's commands is checked when it runs.
     pub reads: bool,
     /// Whether the caller needs write access.
     pub writes: bool,

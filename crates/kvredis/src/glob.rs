@@ -1,6 +1,8 @@
 //! Glob patterns such as `user:*`, for keys and setting names.
 
-/// Whether a text matches a pattern. `*` matches any bytes, `?` any one byte, and `[a-c]` and `[^a-c]` one byte from a set. `\` escapes the next byte. Runs in `O(pattern.len() * text.len())`.
+/// Whether a text matches a pattern. `*` matches any bytes, `?` any one byte, and `[a-c]` and
+/// `[^a-c]` one byte from a set. `\` escapes the next byte. Runs in
+/// `O(pattern.len() * text.len())`.
 #[must_use]
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     // As in Redis, `**` does not match an empty text.
@@ -35,7 +37,8 @@ pub fn prefix(pattern: &[u8]) -> &[u8] {
     &pattern[..special.unwrap_or(pattern.len())]
 }
 
-/// Matches a byte against the first element of a pattern. Returns the element's length if it matches.
+/// Matches a byte against the first element of a pattern. Returns the element's length if it
+/// matches.
 fn one(pattern: &[u8], byte: u8) -> Option<usize> {
     match pattern {
         [] => None,
@@ -46,7 +49,8 @@ fn one(pattern: &[u8], byte: u8) -> Option<usize> {
     }
 }
 
-/// Matches a byte against a set, given without its opening bracket. Returns the set's length if it matches. An unclosed set extends to the end of the pattern.
+/// Matches a byte against a set, given without its opening bracket. Returns the set's length if it
+/// matches. An unclosed set extends to the end of the pattern.
 fn match_set(set: &[u8], byte: u8) -> Option<usize> {
     let is_negated = set.first() == Some(&b'^');
     let mut at = usize::from(is_negated);

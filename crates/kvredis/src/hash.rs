@@ -83,7 +83,8 @@ pub enum HashWrite {
 }
 
 impl HashRead {
-    /// Executes the read on a record. Copies only the requested fields, unless the command can return any field.
+    /// Executes the read on a record. Copies only the requested fields, unless the command can
+    /// return any field.
     pub(crate) fn execute(&self, record: Option<&Record>) -> Result<Reply, Reply> {
         let mut wanted: Vec<&[u8]> = match self {
             Self::Get(field) | Self::Exists(field) | Self::ValueLength(field) => vec![&field[..]],
@@ -102,14 +103,16 @@ impl HashRead {
     }
 }
 
-/// A parsed hash. The cost of a command on specific fields is independent of the number of other fields.
+/// A parsed hash. The cost of a command on specific fields is independent of the number of other
+/// fields.
 #[derive(Debug, Default)]
 pub(crate) struct Hash {
     fields: IndexMap<Bytes, Entry>,
     /// The sum of [`Entry::bytes`].
     entry_bytes: usize,
     inserted: u64,
-    /// Whether a deletion has moved a field. The insertion order is restored only when a command needs it.
+    /// Whether a deletion has moved a field. The insertion order is restored only when a command
+    /// needs it.
     is_shuffled: bool,
 }
 
@@ -123,7 +126,8 @@ struct Entry {
 }
 
 impl Hash {
-    /// The approximate memory of a parsed field beyond its text: its entry, its index slot and two allocations.
+    /// The approximate memory of a parsed field beyond its text: its entry, its index slot and two
+    /// allocations.
     const FIELD_OVERHEAD_BYTES: usize = 128;
 
     /// Parses the hash in a record. A missing key is an empty hash.
@@ -208,7 +212,8 @@ impl Hash {
         }
     }
 
-    /// Applies a write. Returns the reply, and whether the hash must be stored. Fails if the stored form would exceed `bytes_max`. An error leaves the hash unchanged.
+    /// Applies a write. Returns the reply, and whether the hash must be stored. Fails if the stored
+    /// form would exceed `bytes_max`. An error leaves the hash unchanged.
     pub fn write(&mut self, write: &HashWrite, bytes_max: usize) -> Result<(Reply, bool), Reply> {
         Ok(match write {
             HashWrite::Set(pairs) => (Reply::count(self.set(pairs, bytes_max)?), true),

@@ -53,7 +53,8 @@ struct KeyCount {
 }
 
 impl KeyCounts {
-    /// Whether `INFO` explicitly requests the section. Counting reads every key, so it is excluded from `all` and the default, which clients and exporters request constantly.
+    /// Whether `INFO` explicitly requests the section. Counting reads every key, so it is excluded
+    /// from `all` and the default, which clients and exporters request constantly.
     #[must_use]
     pub fn are_requested(sections: &[Bytes]) -> bool {
         sections.iter().any(|name| name.eq_ignore_ascii_case(b"keyspace"))
@@ -78,7 +79,8 @@ impl KeyCounts {
 }
 
 impl ServerInfo {
-    /// Returns the reply to `INFO` with the requested sections, or with all sections if none is named.
+    /// Returns the reply to `INFO` with the requested sections, or with all sections if none is
+    /// named.
     #[must_use]
     pub fn info(&self, wanted: &[Bytes], counts: Option<&KeyCounts>) -> Reply {
         let Self { node, version, port, uptime_seconds, connections, memory_bytes, .. } = self;
@@ -144,7 +146,8 @@ impl ServerInfo {
         Reply::Text(sections.map(text).collect::<Vec<_>>().join("\r\n"))
     }
 
-    /// Returns the reply to `CLUSTER`. Every node serves every key, so each node reports itself as the owner of all slots.
+    /// Returns the reply to `CLUSTER`. Every node serves every key, so each node reports itself as
+    /// the owner of all slots.
     #[must_use]
     pub fn cluster(&self, query: ClusterQuery) -> Reply {
         let (id, host, port) =

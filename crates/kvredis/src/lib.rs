@@ -1,8 +1,10 @@
-//! The Redis protocol without I/O: parses requests, translates commands into reads and writes of keys, and builds replies from the results.
+//! The Redis protocol without I/O: parses requests, translates commands into reads and writes of
+//! keys, and builds replies from the results.
 //!
 //! Invariants:
 //! - any client input takes a bounded amount of memory ([`parser`]);
-//! - a command changes a key in one log entry, which is conditional if the command has read the key first ([`operation`]);
+//! - a command changes a key in one log entry, which is conditional if the command has read the key
+//!   first ([`operation`]);
 //! - commands that take effect atomically are validated and written in one entry ([`transaction`]);
 //! - error messages match those of Redis 7 wherever Redis has an equivalent error.
 //!

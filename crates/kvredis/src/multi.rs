@@ -44,7 +44,8 @@ impl CrossTag {
     }
 }
 
-/// Returns a key's tag, or the whole key if it has no tag. Keys with equal results share a partition.
+/// Returns a key's tag, or the whole key if it has no tag. Keys with equal results share a
+/// partition.
 #[must_use]
 pub fn tag_of(key: &Bytes) -> Bytes {
     key_tag(key).map_or_else(|| key.clone(), |tag| key.slice_ref(tag))
@@ -54,7 +55,8 @@ pub fn tag_of(key: &Bytes) -> Bytes {
 #[derive(Debug)]
 pub struct Queued {
     pub step: Step,
-    /// The parsed request, or its error. As in Redis, an invalid argument fails only its own command.
+    /// The parsed request, or its error. As in Redis, an invalid argument fails only its own
+    /// command.
     pub call: Result<Call, Reply>,
 }
 
@@ -65,9 +67,11 @@ pub enum Slot {
     Ready(Reply),
     /// The connection executes the command after the transaction, because it uses no keys.
     Local(Call),
-    /// The reply to one step, given as the index of the part and the index of the step within the part.
+    /// The reply to one step, given as the index of the part and the index of the step within the
+    /// part.
     Step(usize, usize),
-    /// The combined replies to several steps. Without a [`Combine`], the result is the first error or `OK`.
+    /// The combined replies to several steps. Without a [`Combine`], the result is the first error
+    /// or `OK`.
     Steps(Vec<(usize, usize)>, Option<Combine>),
 }
 
@@ -97,7 +101,8 @@ impl Plan {
             let part = plan.part_of(&key);
             plan.parts[part].watched.push((key, condition));
         }
-        // A script without declared keys can use any key, so it must run in order with all other commands.
+        // A script without declared keys can use any key, so it must run in order with all other
+        // commands.
         let any_key = queued
             .iter()
             .find_map(|it| Some(it.call.as_ref().ok()?.key_uses().first()?.key.clone()));

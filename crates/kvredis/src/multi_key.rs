@@ -42,7 +42,8 @@ pub enum PartRequest {
 pub struct Part {
     /// The request, which yields one reply per distinct key.
     pub request: PartRequest,
-    /// For each reply, the key positions in the command that it belongs to. A repeated key is deleted only at its first position.
+    /// For each reply, the key positions in the command that it belongs to. A repeated key is
+    /// deleted only at its first position.
     pub positions: Vec<Vec<usize>>,
 }
 
@@ -55,7 +56,8 @@ impl Part {
     }
 }
 
-/// Splits the operations of a command into one part per tag. If a tag has more keys than an atomic batch allows, or the cluster's `level` is too low, each of its keys is a separate part.
+/// Splits the operations of a command into one part per tag. If a tag has more keys than an atomic
+/// batch allows, or the cluster's `level` is too low, each of its keys is a separate part.
 #[must_use]
 pub fn split(operations: &[Operation], level: Level) -> Vec<Part> {
     let keys_max = if level >= Level::MULTI_KEY_COMMANDS { Limits::BATCH_MAX } else { 1 };

@@ -30,7 +30,9 @@ impl Float {
         self.0.parse().is_ok_and(f64::is_infinite)
     }
 
-    /// Adds this number to `other`, or to 0. Redis computes with 80-bit floats and prints 17 decimals, so that 0.1 + 0.2 is 0.3. Decimal arithmetic reproduces those results, and `f64` would not.
+    /// Adds this number to `other`, or to 0. Redis computes with 80-bit floats and prints 17
+    /// decimals, so that 0.1 + 0.2 is 0.3. Decimal arithmetic reproduces those results, and `f64`
+    /// would not.
     pub fn added_to(&self, other: Option<&Self>) -> Result<Bytes, Reply> {
         const DECIMALS: u32 = 17;
         let texts = [&self.0[..], other.map_or("0", |other| &other.0)];

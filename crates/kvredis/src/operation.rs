@@ -1,6 +1,10 @@
-//! Single-key commands as state machines: `Operation::next` takes the result of the last read or write and returns the next effect.
+//! Single-key commands as state machines: `Operation::next` takes the result of the last read or
+//! write and returns the next effect.
 //!
-//! Most commands are one write. A command that returns the value it replaces is an atomic batch that starts with a read. A command that depends on the current value reads it, writes on the condition that its version is unchanged, and restarts on a conflict. To make that safe, changing a key's expiry here also gives the key a new version.
+//! Most commands are one write. A command that returns the value it replaces is an atomic batch
+//! that starts with a read. A command that depends on the current value reads it, writes on the
+//! condition that its version is unchanged, and restarts on a conflict. To make that safe, changing
+//! a key's expiry here also gives the key a new version.
 
 mod lookup;
 
@@ -50,7 +54,8 @@ pub enum Effect {
     Write(Vec<Write>),
     /// Send this reply. The operation is complete.
     Reply(Reply),
-    /// Apply this write and send the reply. If the write's condition fails, continue with [`Event::Start`].
+    /// Apply this write and send the reply. If the write's condition fails, continue with
+    /// [`Event::Start`].
     Replace(Write, Reply),
 }
 
@@ -60,9 +65,11 @@ pub enum Expiry {
     Never,
     /// Keeps the expiry of the previous value.
     Kept,
-    /// A time in Unix milliseconds, computed from a TTL, and possibly in the past. The leader receives the TTL, so the nodes' clocks need not agree.
+    /// A time in Unix milliseconds, computed from a TTL, and possibly in the past. The leader
+    /// receives the TTL, so the nodes' clocks need not agree.
     FromTtl(i64),
-    /// A time in Unix milliseconds, given by the client, and possibly in the past. It is stored exactly.
+    /// A time in Unix milliseconds, given by the client, and possibly in the past. It is stored
+    /// exactly.
     Absolute(i64),
 }
 
@@ -175,7 +182,8 @@ pub struct Operation {
 }
 
 impl Event {
-    /// Converts the outcome of an [`Effect::Write`]. Returns `None` if the outcome belongs to another kind of command, or if the command was not accepted.
+    /// Converts the outcome of an [`Effect::Write`]. Returns `None` if the outcome belongs to
+    /// another kind of command, or if the command was not accepted.
     #[must_use]
     pub fn of(outcome: WriteOutcome) -> Option<Self> {
         let settled = match outcome {
@@ -223,13 +231,15 @@ impl Operation {
         KeyUse { key: &self.key, reads: self.reads(), writes: self.writes() }
     }
 
-    /// Whether this is a write that depends on the value's type. Such a write must run in a transaction once hashes can exist.
+    /// Whether this is a write that depends on the value's type. Such a write must run in a
+    /// transaction once hashes can exist.
     #[must_use]
     pub fn writes_by_type(&self) -> bool {
         self.writes_string() || matches!(self.kind, OperationKind::WriteHash(_))
     }
 
-    /// Whether this is a write that must fail on a hash. [`OperationKind::Increment`] fails anyway, because a hash is not a number.
+    /// Whether this is a write that must fail on a hash. [`OperationKind::Increment`] fails anyway,
+    /// because a hash is not a number.
     pub(crate) fn writes_string(&self) -> bool {
         matches!(
             self.kind,
@@ -242,7 +252,8 @@ impl Operation {
         )
     }
 
-    /// Whether the operation is always a single write. Several such operations on one key can share a log entry.
+    /// Whether the operation is always a single write. Several such operations on one key can share
+    /// a log entry.
     #[must_use]
     pub fn is_one_write(&self) -> bool {
         matches!(
@@ -361,7 +372,8 @@ impl Operation {
             OperationKind::Expire(_, _) | OperationKind::Persist => {
                 Effect::Reply(Reply::flag(false))
             }
-            // The existing value made the conditional write fail. If the key has been deleted since, try again.
+            // The existing value made the conditional write fail. If the key has been deleted
+            // since, try again.
             OperationKind::GetAndSet { .. } => match record {
                 Some(record) => Effect::Reply(Reply::Bulk(record.value.clone())),
                 None => self.begin(context),
@@ -476,7 +488,8 @@ impl Operation {
     }
 }
 
-/// Writes `part` at `offset`, padding the value with zeros if necessary. An error leaves the value unchanged.
+/// Writes `part` at `offset`, padding the value with zeros if necessary. An error leaves the value
+/// unchanged.
 pub(crate) fn overwrite(
     value: &mut Vec<u8>,
     offset: usize,

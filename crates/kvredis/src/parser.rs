@@ -1,6 +1,7 @@
 //! An incremental parser for RESP requests, which may arrive in arbitrary pieces.
 //!
-//! The memory of a request is bounded. An oversized request is read to its end and dropped, so that the client can get an error reply. Only a protocol error closes the connection.
+//! The memory of a request is bounded. An oversized request is read to its end and dropped, so that
+//! the client can get an error reply. Only a protocol error closes the connection.
 
 use bytes::{Buf, Bytes, BytesMut};
 use thiserror::Error;
@@ -14,7 +15,8 @@ const ARGUMENTS_MAX: i64 = 1 << 20;
 const DROPPED_BYTES_MAX: i64 = 64 << 20;
 /// The memory that each argument takes in addition to its bytes.
 const ARGUMENT_OVERHEAD: usize = size_of::<Bytes>();
-/// Arguments up to this length are copied, because a slice would keep the whole input buffer alive. Longer arguments share the buffer.
+/// Arguments up to this length are copied, because a slice would keep the whole input buffer alive.
+/// Longer arguments share the buffer.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 const UNAUTHENTICATED_ARGUMENTS_MAX: i64 = 10;
 /// The maximum length of an argument from an unauthenticated client.
@@ -122,13 +124,15 @@ impl Parser {
         self.partial.is_some()
     }
 
-    /// Returns the memory held by the partial request, excluding bytes that are still in the input buffer.
+    /// Returns the memory held by the partial request, excluding bytes that are still in the input
+    /// buffer.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.partial.as_ref().map_or(0, |partial| partial.bytes)
     }
 
-    /// Returns the number of bytes that must be buffered to parse the current argument. Returns 0 if that is unknown or the request is being dropped.
+    /// Returns the number of bytes that must be buffered to parse the current argument. Returns 0
+    /// if that is unknown or the request is being dropped.
     #[must_use]
     pub fn next_bytes(&self) -> usize {
         let kept = self.partial.as_ref().filter(|partial| partial.dropped.is_none());
@@ -142,7 +146,8 @@ impl Parser {
         }
     }
 
-    /// Drops the partial request and all later requests, so that they can be counted without using memory.
+    /// Drops the partial request and all later requests, so that they can be counted without using
+    /// memory.
     pub fn drop_all_requests(&mut self) {
         self.drops_all = true;
         self.drop_request();

@@ -1,11 +1,13 @@
-//! Names for the commands that a node rejects as unsupported. Libraries often hide such errors, so nodes count them.
+//! Names for the commands that a node rejects as unsupported. Libraries often hide such errors, so
+//! nodes count them.
 
 use bytes::Bytes;
 
 use crate::reply::Reply;
 use crate::table::name_of;
 
-/// Redis commands that ringkv does not support. All other names are counted together, because a client can send any text.
+/// Redis commands that ringkv does not support. All other names are counted together, because a
+/// client can send any text.
 const UNSUPPORTED: &str = "acl asking bgrewriteaof bgsave bitcount bitfield bitop bitpos blmove \
     blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin debug dump fcall fcall_ro function geoadd \
     geodist geopos georadius geosearch getbit hexpire hpexpire httl lastsave latency lcs lindex \
@@ -26,7 +28,8 @@ pub fn name(request: &[Bytes]) -> &'static str {
     name_of(word).or_else(unsupported).unwrap_or("other")
 }
 
-/// Returns the reason that a valid Redis command is unsupported here, without the command's arguments. Returns `None` for any other reply.
+/// Returns the reason that a valid Redis command is unsupported here, without the command's
+/// arguments. Returns `None` for any other reply.
 #[must_use]
 pub fn reason(reply: &Reply) -> Option<&str> {
     let Reply::Error(text) = reply else { return None };

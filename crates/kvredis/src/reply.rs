@@ -76,7 +76,8 @@ impl Reply {
         Self::Error(format!("ERR {text}"))
     }
 
-    /// Creates the error for a command that is unsupported in this form or with the current settings.
+    /// Creates the error for a command that is unsupported in this form or with the current
+    /// settings.
     #[must_use]
     pub fn unsupported(reason: impl std::fmt::Display) -> Self {
         Self::error(format_args!("not supported: {reason}"))
@@ -177,7 +178,8 @@ impl Reply {
     }
 }
 
-/// Decodes the items of a reply from another node, unless they are nested so deeply that the stack could overflow.
+/// Decodes the items of a reply from another node, unless they are nested so deeply that the stack
+/// could overflow.
 fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(items: D) -> Result<T, D::Error> {
     /// Twice the depth that a script can return.
     const DEPTH_MAX: usize = 256;
@@ -203,7 +205,8 @@ fn line(output: &mut BytesMut, kind: u8, text: &[u8]) {
     output.put_slice(b"\r\n");
 }
 
-/// Writes a line that may contain client input. Line breaks become spaces, because they would end the reply early.
+/// Writes a line that may contain client input. Line breaks become spaces, because they would end
+/// the reply early.
 fn text_line(output: &mut BytesMut, kind: u8, text: &str) {
     output.put_u8(kind);
     let is_break = |byte: u8| matches!(byte, b'\r' | b'\n');

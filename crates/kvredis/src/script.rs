@@ -95,7 +95,8 @@ impl Script {
     }
 }
 
-/// Parses a line such as `#!lua flags=no-writes,allow-stale`, and returns whether it has `no-writes`.
+/// Parses a line such as `#!lua flags=no-writes,allow-stale`, and returns whether it has
+/// `no-writes`.
 fn forbids_writes(line: &str) -> Result<bool, Reply> {
     let mut words = line.split_whitespace();
     if let Some(engine) = words.next().filter(|engine| *engine != "#!lua") {
@@ -124,7 +125,8 @@ pub fn no_script() -> Reply {
     Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned())
 }
 
-/// An error that a script cannot catch, such as an exceeded limit. All writes of the script are discarded.
+/// An error that a script cannot catch, such as an exceeded limit. All writes of the script are
+/// discarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Halt(pub Reply);
 
@@ -139,7 +141,8 @@ pub trait Interpreter {
     /// The error reply, if the script does not compile.
     fn compile(&mut self, script: &Script) -> Result<(), Reply>;
 
-    /// Runs a script with these `KEYS` and `ARGV`. An error that the script raises or returns is a [`Reply::Error`], and earlier writes are kept, as in Redis.
+    /// Runs a script with these `KEYS` and `ARGV`. An error that the script raises or returns is a
+    /// [`Reply::Error`], and earlier writes are kept, as in Redis.
     ///
     /// # Errors
     /// The script exceeded a limit, or `host` halted it.

@@ -242,7 +242,8 @@ fn row(name: &[u8]) -> Option<&'static Row> {
     ROWS.iter().find(|row| row.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
-/// Parses a command name and its arguments. The keys in the call are stored keys, with the database's prefix.
+/// Parses a command name and its arguments. The keys in the call are stored keys, with the
+/// database's prefix.
 ///
 /// # Errors
 /// The error reply for an invalid request.
@@ -251,7 +252,8 @@ pub fn parse(request: &[Bytes], origin: Origin) -> Result<Call, Reply> {
     row.call(subcommand, request, origin)
 }
 
-/// Like [`parse`], for a command that a script calls. As in Redis, the command's flags decide whether it is allowed, regardless of its arguments.
+/// Like [`parse`], for a command that a script calls. As in Redis, the command's flags decide
+/// whether it is allowed, regardless of its arguments.
 pub(crate) fn parse_in_script(
     request: &[Bytes],
     origin: Origin,
@@ -274,7 +276,8 @@ pub(crate) fn parse_in_script(
     row.call(subcommand, request, origin)
 }
 
-/// Checks that a request names a supported command and subcommand, and has the right number of arguments.
+/// Checks that a request names a supported command and subcommand, and has the right number of
+/// arguments.
 pub fn check(request: &[Bytes]) -> Result<(), Reply> {
     look_up(request).map(drop).map_err(|mismatch| mismatch.reply(request))
 }

@@ -1,11 +1,16 @@
 //! Optimistic transactions on the keys of one tag.
 //!
-//! A partition's leader runs the waiting transactions of a tag as a [`Round`]: sequentially, in one private workspace that holds the keys they read. The round's writes form one atomic batch, on the condition that no key has changed since it was read.
+//! A partition's leader runs the waiting transactions of a tag as a [`Round`]: sequentially, in one
+//! private workspace that holds the keys they read. The round's writes form one atomic batch, on
+//! the condition that no key has changed since it was read.
 //!
 //! Invariants:
-//! - no [`Verdict`] may reach a client before the round's batch has been applied, if the round has a batch;
-//! - if a condition of the batch fails, nothing has taken effect, and the transactions can run again;
-//! - a transaction that exceeds a limit, or that its [`Guard`] stops, leaves no reads or writes in the round.
+//! - no [`Verdict`] may reach a client before the round's batch has been applied, if the round has
+//!   a batch;
+//! - if a condition of the batch fails, nothing has taken effect, and the transactions can run
+//!   again;
+//! - a transaction that exceeds a limit, or that its [`Guard`] stops, leaves no reads or writes in
+//!   the round.
 
 mod commands;
 mod drafts;
@@ -29,7 +34,8 @@ pub use workspace::{KEYS_MAX, Source, Unreadable};
 /// Commands that take effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// A stored key with the tag that all keys must share. `None` for a script that declares no keys.
+    /// A stored key with the tag that all keys must share. `None` for a script that declares no
+    /// keys.
     pub anchor: Option<Bytes>,
     pub steps: Vec<Step>,
     /// The watched stored keys, each with the condition that it is unchanged since `WATCH`.
@@ -111,13 +117,16 @@ pub enum NotRun {
     Interrupted,
 }
 
-/// Decides whether a transaction may continue. Called before each command, including the commands of a script. The argument is the extra memory, in bytes, that the transaction uses to keep several hashes parsed.
+/// Decides whether a transaction may continue. Called before each command, including the commands
+/// of a script. The argument is the extra memory, in bytes, that the transaction uses to keep
+/// several hashes parsed.
 pub type Guard<'a> = dyn Fn(usize) -> bool + 'a;
 
 /// The reason that a transaction stops and its writes are discarded.
 #[derive(Debug)]
 enum Stop {
-    /// The round exceeds a limit. The error is returned if the transaction is the only one in the round.
+    /// The round exceeds a limit. The error is returned if the transaction is the only one in the
+    /// round.
     Full(Reply),
     Rejected(Reply),
     NeedsAnchor(Bytes),
@@ -211,7 +220,8 @@ impl<'a> Round<'a> {
         &self.rejected
     }
 
-    /// Returns the batch that validates the round's reads and applies its writes. The batch is empty if there is nothing to validate or write.
+    /// Returns the batch that validates the round's reads and applies its writes. The batch is
+    /// empty if there is nothing to validate or write.
     #[must_use]
     pub fn into_batch(self) -> Vec<Write> {
         self.workspace.into_batch()

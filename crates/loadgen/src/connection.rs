@@ -60,7 +60,8 @@ pub enum ConnectionError {
     Timeout,
 }
 
-/// A reusable request timer. Arming a runtime timer per request would cost more than all other bookkeeping, so the timer is reset only when it fires before the current deadline.
+/// A reusable request timer. Arming a runtime timer per request would cost more than all other
+/// bookkeeping, so the timer is reset only when it fires before the current deadline.
 pub struct Watchdog {
     sleep: Pin<Box<Sleep>>,
     timeout: Duration,
@@ -99,7 +100,8 @@ impl Watchdog {
 }
 
 impl Connection {
-    /// Connects to a node. With `is_direct`, requests carry `KV-Route: direct` and are not forwarded.
+    /// Connects to a node. With `is_direct`, requests carry `KV-Route: direct` and are not
+    /// forwarded.
     pub async fn open(
         address: &str,
         is_direct: bool,
@@ -170,7 +172,8 @@ impl Connection {
             if let Some(connection) = driver
                 && connection.as_mut().poll(context).is_ready()
             {
-                // Dropping the driver fails the exchange, unless the exchange has already completed.
+                // Dropping the driver fails the exchange, unless the exchange has already
+                // completed.
                 *driver = None;
             }
             exchange.as_mut().poll(context)

@@ -27,7 +27,8 @@ pub use stats::{Completion, Latency, Report, Series, UNFINISHED};
 pub use timeline::{SlotSummary, Timeline};
 pub use worker::Client;
 
-/// An error that prevents a load from running. Failed operations are not errors: the [`Report`] counts them.
+/// An error that prevents a load from running. Failed operations are not errors: the [`Report`]
+/// counts them.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The ring could not be fetched.

@@ -7,7 +7,9 @@ use rand::{RngCore, SeedableRng};
 
 /// Skew of the Zipf distribution, as in YCSB.
 const ZIPF_EXPONENT: f64 = 0.99;
-/// Number of distinct values. Each value is a window into one random buffer. The count is large so that values in the same disk block rarely overlap; otherwise compression would make them unrealistically cheap.
+/// Number of distinct values. Each value is a window into one random buffer. The count is large so
+/// that values in the same disk block rarely overlap; otherwise compression would make them
+/// unrealistically cheap.
 const VALUES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,7 +17,8 @@ use super::routing::Routes;
 use super::stats::Completion;
 use super::worker::{Client, RETRY_DELAY};
 
-/// Maximum number of consecutive redirects followed without a pause. During a leader change, two nodes may redirect to each other.
+/// Maximum number of consecutive redirects followed without a pause. During a leader change, two
+/// nodes may redirect to each other.
 const IMMEDIATE_REDIRECTS_MAX: u64 = 2;
 
 /// How a client picks the node for an operation.
@@ -68,7 +69,8 @@ pub struct RingkvClient {
 }
 
 impl RingkvClient {
-    /// Creates a client that connects lazily. `number` spreads clients over addresses. Must be called within a Tokio runtime.
+    /// Creates a client that connects lazily. `number` spreads clients over addresses. Must be
+    /// called within a Tokio runtime.
     pub fn new(target: Arc<Target>, plan: Arc<Plan>, number: usize) -> Self {
         let watchdog = Watchdog::new(target.timeout);
         let key = Vec::with_capacity(64);
@@ -103,7 +105,8 @@ impl RingkvClient {
                 let deadline = Instant::now() + target.timeout;
                 let mut redirects = 0;
                 loop {
-                    // Reload the table on each attempt: a newer ring may arrive during a leader change.
+                    // Reload the table on each attempt: a newer ring may arrive during a leader
+                    // change.
                     let table = self.table(routes);
                     let partition = table.ring().partition_of(&self.key);
                     let (response, followed) =
@@ -124,7 +127,8 @@ impl RingkvClient {
         }
     }
 
-    /// Sends the request to the leader and follows up to `IMMEDIATE_REDIRECTS_MAX` leader hints. Falls back to another owner only if the request was never sent.
+    /// Sends the request to the leader and follows up to `IMMEDIATE_REDIRECTS_MAX` leader hints.
+    /// Falls back to another owner only if the request was never sent.
     async fn follow_leader(
         &mut self,
         table: &RouteTable,

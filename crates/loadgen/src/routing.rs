@@ -11,7 +11,8 @@ use super::ringkv::Route;
 use crate::Error;
 use crate::resolve::unresolvable;
 
-/// The interval between periodic refreshes, and the interval for checking whether a node has reported a newer ring.
+/// The interval between periodic refreshes, and the interval for checking whether a node has
+/// reported a newer ring.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -36,7 +37,8 @@ impl Routes {
         }
     }
 
-    /// Marks the routes as used. Loading the flag first avoids cache line contention between workers.
+    /// Marks the routes as used. Loading the flag first avoids cache line contention between
+    /// workers.
     pub(super) fn mark_used(&self) {
         if !self.is_used.load(Ordering::Relaxed) {
             self.is_used.store(true, Ordering::Relaxed);
@@ -53,7 +55,8 @@ impl Routes {
     }
 }
 
-/// A route and, for ring routing, the thread that refreshes it. Dropping this value stops the thread.
+/// A route and, for ring routing, the thread that refreshes it. Dropping this value stops the
+/// thread.
 #[derive(Debug)]
 pub struct Routing {
     pub route: Route,
@@ -62,7 +65,8 @@ pub struct Routing {
 }
 
 impl Routing {
-    /// Routes requests directly to the leaders. If a node's advertised address does not resolve on this machine, falls back to the client's endpoints and passes a notice to `note`.
+    /// Routes requests directly to the leaders. If a node's advertised address does not resolve on
+    /// this machine, falls back to the client's endpoints and passes a notice to `note`.
     pub fn by_ring(client: Client, note: impl FnOnce(&str)) -> Result<Self, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(Error::Runtime)?;
@@ -116,7 +120,8 @@ async fn refresh_until_stopped(client: Client, routes: Arc<Routes>, should_stop:
     }
 }
 
-/// Refreshes the routes periodically while they are in use, and soon after a node reports a newer ring.
+/// Refreshes the routes periodically while they are in use, and soon after a node reports a newer
+/// ring.
 async fn refresh_loop(client: Client, routes: Arc<Routes>) {
     let mut refreshed_at = Instant::now();
     loop {

@@ -16,9 +16,11 @@ use crate::Error;
 
 /// Interval for checking whether the run has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Minimum sleep of the open loop's pacing thread. Operations that become due during a sleep are released together.
+/// Minimum sleep of the open loop's pacing thread. Operations that become due during a sleep are
+/// released together.
 const TICK_MIN: Duration = Duration::from_micros(100);
-/// How long in-flight operations may take to complete after the run ends. The rest are counted as unfinished, so a run ends on time even if nodes hang.
+/// How long in-flight operations may take to complete after the run ends. The rest are counted as
+/// unfinished, so a run ends on time even if nodes hang.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The concurrency and controls of a run.
@@ -37,7 +39,8 @@ pub struct RunOptions {
 /// When operations start.
 #[derive(Clone, Copy, Debug)]
 pub enum Schedule {
-    /// Closed loop for this duration: each worker starts an operation when its previous operation completes.
+    /// Closed loop for this duration: each worker starts an operation when its previous operation
+    /// completes.
     Closed(Duration),
     /// Open loop at this rate per second, for this duration.
     Open(f64, Duration),
@@ -45,7 +48,8 @@ pub enum Schedule {
     Preload,
 }
 
-/// [`run`] for ringkv clients. This function is not generic, so the load generator is compiled in this crate with full optimization, regardless of the caller's profile.
+/// [`run`] for ringkv clients. This function is not generic, so the load generator is compiled in
+/// this crate with full optimization, regardless of the caller's profile.
 #[inline(never)]
 pub fn run_ringkv(
     plan: &Arc<Plan>,
@@ -56,7 +60,8 @@ pub fn run_ringkv(
     run(plan, schedule, options, client)
 }
 
-/// Runs a load and returns its report. `client` is called with each worker's number, inside that worker's runtime.
+/// Runs a load and returns its report. `client` is called with each worker's number, inside that
+/// worker's runtime.
 pub fn run<C: Client>(
     plan: &Arc<Plan>,
     schedule: Schedule,
@@ -146,7 +151,9 @@ async fn wait_for_drain(load: &Load, ends_at: Option<Instant>) {
     tokio::time::sleep(DRAIN_TIMEOUT).await;
 }
 
-/// Releases each operation of an open loop when it is due. A sleeping thread is twenty times more precise than the runtime's timer, which has millisecond resolution. Returns the number of operations that never started because no worker was free.
+/// Releases each operation of an open loop when it is due. A sleeping thread is twenty times more
+/// precise than the runtime's timer, which has millisecond resolution. Returns the number of
+/// operations that never started because no worker was free.
 fn release_on_schedule(load: &Load, duration: Duration) -> u64 {
     let Pace::Open { due, started, interval_nanos } = &load.pace else {
         return 0;

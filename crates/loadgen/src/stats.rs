@@ -104,7 +104,8 @@ pub struct Report {
 }
 
 impl Stats {
-    /// Creates empty statistics. Pass the run's start time and a slot width to also record a timeline.
+    /// Creates empty statistics. Pass the run's start time and a slot width to also record a
+    /// timeline.
     pub fn new(timeline: Option<(Instant, Duration)>) -> Self {
         let histogram = || {
             Histogram::new_with_bounds(LATENCY_MIN_NANOS, LATENCY_MAX_NANOS, 3)

@@ -8,7 +8,8 @@ use tokio::time::Instant;
 
 use super::plan::Kind;
 
-/// Latencies are recorded from one microsecond to one minute. Each slot has its own histogram, so only two significant digits are kept.
+/// Latencies are recorded from one microsecond to one minute. Each slot has its own histogram, so
+/// only two significant digits are kept.
 const LATENCY_MAX_MICROS: u64 = 60_000_000;
 
 /// The latencies of a run, grouped by each operation's scheduled start time.
@@ -48,7 +49,8 @@ impl Timeline {
         Self { started, width, slots: Vec::new() }
     }
 
-    /// Records an operation that has just completed, in the slot of its scheduled start (`latency` ago).
+    /// Records an operation that has just completed, in the slot of its scheduled start (`latency`
+    /// ago).
     pub(super) fn record(&mut self, kind: Kind, latency: Duration, succeeded: bool) {
         self.record_at(kind, self.started.elapsed().saturating_sub(latency), latency, succeeded);
     }
@@ -77,7 +79,8 @@ impl Timeline {
         self.slots.iter().enumerate().map(summarize).collect()
     }
 
-    /// Summarizes the operations of one kind in the slots that lie entirely between `from` and `to`.
+    /// Summarizes the operations of one kind in the slots that lie entirely between `from` and
+    /// `to`.
     pub fn between(&self, kind: Kind, from: Duration, to: Duration) -> SlotSummary {
         let number = |time: Duration| time.as_secs_f64() / self.width.as_secs_f64();
         let (first, end) = (number(from).ceil() as usize, number(to).floor() as usize);

@@ -19,7 +19,8 @@ const PRELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client of a system under load.
 pub trait Client: Send + 'static {
-    /// Performs the operation at `index` of the plan. Returns the outcome and the number of redirects.
+    /// Performs the operation at `index` of the plan. Returns the outcome and the number of
+    /// redirects.
     fn perform(
         &mut self,
         index: u64,

@@ -1,6 +1,8 @@
-//! Blob files, which hold large values from feature level 7 on: size accounting and integrity checks.
+//! Blob files, which hold large values from feature level 7 on: size accounting and integrity
+//! checks.
 //!
-//! Only garbage collection rewrites a blob file. RocksDB rejects all writes after a compaction hits corruption, so the files are checked first.
+//! Only garbage collection rewrites a blob file. RocksDB rejects all writes after a compaction hits
+//! corruption, so the files are checked first.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
@@ -17,8 +19,9 @@ use super::keys::{self, Family, KeyRange};
 use super::read_point::ReadPoint;
 use super::wal::masked_crc32c;
 
-/// Layout of a blob file (`blob_log_format.h`): a header, records, a footer. A record starts with the lengths of its
-/// key and its value (8 bytes each), an expiry (8), a checksum of these (4) and a checksum of key and value (4).
+/// Layout of a blob file (`blob_log_format.h`): a header, records, a footer. A record starts with
+/// the lengths of its key and its value (8 bytes each), an expiry (8), a checksum of these (4) and
+/// a checksum of key and value (4).
 const FILE_HEADER_BYTES: usize = 30;
 const FILE_FOOTER_BYTES: usize = 32;
 const RECORD_HEADER_BYTES: usize = 32;
@@ -88,7 +91,8 @@ impl Database {
         BlobBytes { total: total.load(Ordering::Relaxed), garbage: garbage.load(Ordering::Relaxed) }
     }
 
-    /// Refreshes the cached sizes. RocksDB sums two numbers per blob file under its mutex, as it also does after each flush and compaction, so do not call this more often than those happen.
+    /// Refreshes the cached sizes. RocksDB sums two numbers per blob file under its mutex, as it
+    /// also does after each flush and compaction, so do not call this more often than those happen.
     pub(super) fn measure_blobs(&self) {
         let Blobs { total, garbage, .. } = &self.inner.blobs;
         let bytes = |name| self.property(Family::Data, name);
@@ -114,9 +118,12 @@ impl Database {
         Ok(files)
     }
 
-    /// Deletes blob files that are incomplete and not in use. RocksDB never deletes a file without a footer, such as a truncated file or the output of a flush interrupted by a crash or a full disk.
+    /// Deletes blob files that are incomplete and not in use. RocksDB never deletes a file without
+    /// a footer, such as a truncated file or the output of a flush interrupted by a crash or a full
+    /// disk.
     pub(super) fn discard_incomplete_blob_files(&self) -> io::Result<()> {
-        // Files from this number on are still being written. The number must be read after the listing and before the set of live files.
+        // Files from this number on are still being written. The number must be read after the
+        // listing and before the set of live files.
         let data = self.family(Family::Data);
         let pending = "rocksdb.min-obsolete-sst-number-to-keep";
         let mut files = self.blob_files()?;
@@ -137,7 +144,9 @@ impl Database {
         files.iter().try_for_each(|file| fs::remove_file(&file.path))
     }
 
-    /// Reads all data for as long as `should_continue` returns true. Returns `None` if all of it is readable. Otherwise returns the affected partitions with their errors; the list is empty if only data waiting to be swept is affected.
+    /// Reads all data for as long as `should_continue` returns true. Returns `None` if all of it is
+    /// readable. Otherwise returns the affected partitions with their errors; the list is empty if
+    /// only data waiting to be swept is affected.
     pub(super) fn unreadable_replicas(
         &self,
         should_continue: &dyn Fn() -> bool,
@@ -167,7 +176,8 @@ fn read_range(
     point.check_end(&iterator, "checking large values")
 }
 
-/// Returns whether a blob file is complete and all its records match their checksums. A deleted file counts as intact.
+/// Returns whether a blob file is complete and all its records match their checksums. A deleted
+/// file counts as intact.
 pub(super) fn is_intact(path: &Path) -> bool {
     check(path).unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound)
 }

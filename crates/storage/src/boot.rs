@@ -30,7 +30,8 @@ struct Meta {
     election_timeout: Option<Duration>,
 }
 
-/// Loads the boot state. Reads everything before sweeping, so that a directory with an invalid value is left unchanged.
+/// Loads the boot state. Reads everything before sweeping, so that a directory with an invalid
+/// value is left unchanged.
 pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
     let mut meta = read_meta(database)?;
     let current = meta
@@ -112,7 +113,8 @@ fn collect_partial(
             continue;
         };
         let group = GroupId::of_partition(partition);
-        // A generation that had data in the store was fully received: it is either current or was swept.
+        // A generation that had data in the store was fully received: it is either current or was
+        // swept.
         let can_resume =
             replica_of(replicas, group).is_some_and(|replica| generation > replica.generation_max);
         let is_superseded = partial.get(&group).is_some_and(|(_, it)| it.generation > generation);
@@ -168,7 +170,8 @@ fn read_meta(database: &Database) -> Result<Meta, StorageError> {
     Ok(meta)
 }
 
-/// Reads the entries after the applied index. Checks that the log has no gap, which would make raft-rs panic or misbehave.
+/// Reads the entries after the applied index. Checks that the log has no gap, which would make
+/// raft-rs panic or misbehave.
 fn read_tail(
     database: &Database,
     group: GroupId,
@@ -228,7 +231,8 @@ struct Generations {
     unreadable: Vec<KeyRange>,
 }
 
-/// Lists the generations that have data, with one seek each. After a corrupt block it resumes at the next current generation; a replica with corrupt data is later rebuilt from a snapshot.
+/// Lists the generations that have data, with one seek each. After a corrupt block it resumes at
+/// the next current generation; a replica with corrupt data is later rebuilt from a snapshot.
 fn generations(
     database: &Database,
     current: &BTreeMap<PartitionId, Generation>,

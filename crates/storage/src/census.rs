@@ -1,6 +1,9 @@
 //! Estimates the number of keys and bytes in each replica.
 //!
-//! RocksDB's own estimate includes index rows, old versions and tombstones, and an exact counter would add a read to each put. So replicas are counted by scanning them, within a bounded share of the time. A replica that has changed since its last count is estimated from the space it uses.
+//! RocksDB's own estimate includes index rows, old versions and tombstones, and an exact counter
+//! would add a read to each put. So replicas are counted by scanning them, within a bounded share
+//! of the time. A replica that has changed since its last count is estimated from the space it
+//! uses.
 
 mod count;
 mod rows;
@@ -43,7 +46,8 @@ pub struct ReplicaSize {
     pub bytes: u64,
     /// Bytes in table and blob files.
     pub bytes_on_disk: u64,
-    /// Bytes that a new replica would take on disk: compressed, with unflushed writes, and without garbage.
+    /// Bytes that a new replica would take on disk: compressed, with unflushed writes, and without
+    /// garbage.
     pub live_bytes: u64,
 }
 
@@ -91,13 +95,15 @@ struct Usage {
 }
 
 impl Database {
-    /// Estimates the bytes of one generation of a partition in table and blob files. May block on disk I/O.
+    /// Estimates the bytes of one generation of a partition in table and blob files. May block on
+    /// disk I/O.
     #[must_use]
     pub fn bytes_on_disk(&self, partition: PartitionId, generation: Generation) -> u64 {
         self.range_bytes_on_disk(&keys::data_range(partition, generation))
     }
 
-    /// Estimates the bytes of all generations of a partition in table and blob files. May block on disk I/O.
+    /// Estimates the bytes of all generations of a partition in table and blob files. May block on
+    /// disk I/O.
     #[must_use]
     pub fn partition_bytes_on_disk(&self, partition: PartitionId) -> u64 {
         self.range_bytes_on_disk(&keys::partitions_range(partition, partition))
@@ -121,7 +127,8 @@ impl Database {
         census.estimate(replica, space, census.sample).1
     }
 
-    /// Returns the sizes of `replicas`, which must be sorted by partition. Scans for at most 100 ms, unless the disk is slow.
+    /// Returns the sizes of `replicas`, which must be sorted by partition. Scans for at most 100
+    /// ms, unless the disk is slow.
     #[must_use]
     pub fn replica_sizes(&self, replicas: &[CountedReplica]) -> Vec<ReplicaSize> {
         let mut census = self.inner.census.lock().unwrap_or_else(PoisonError::into_inner);
@@ -210,7 +217,8 @@ impl Census {
         self.paid_at = Some(paid_at + started.elapsed() * TIME_SHARE);
     }
 
-    /// Returns a tally and the space it corresponds to. Uses the count in progress if it covers more space than the completed ones.
+    /// Returns a tally and the space it corresponds to. Uses the count in progress if it covers
+    /// more space than the completed ones.
     fn sample(
         &self,
         database: &Database,
@@ -245,7 +253,9 @@ impl Census {
 
     /// Estimates the compressed size of each replica's records.
     ///
-    /// A counted replica gets its count plus its share of the growth since then. An uncounted replica gets its table bytes plus a share of the memtables and of the blobs that no count accounts for.
+    /// A counted replica gets its count plus its share of the growth since then. An uncounted
+    /// replica gets its table bytes plus a share of the memtables and of the blobs that no count
+    /// accounts for.
     fn live_bytes(&self, replicas: &[CountedReplica], usage: &Usage) -> Vec<u64> {
         let now = usage.shared;
         let partial = self.counting.as_ref().map(|(it, count)| (it.partition, count.tally));

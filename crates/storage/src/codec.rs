@@ -1,6 +1,9 @@
 //! Encoding of stored values.
 //!
-//! Values in `meta` use [`kvcore::codec`], and values in `data` are [`kvcore::partition::Record`]s. Entries in `log` have a custom layout, because one is written per command and is mostly payload: format (1 byte), entry type (1), term (8, little-endian), context length (4, little-endian), context, data (the rest). The index is in the key.
+//! Values in `meta` use [`kvcore::codec`], and values in `data` are [`kvcore::partition::Record`]s.
+//! Entries in `log` have a custom layout, because one is written per command and is mostly payload:
+//! format (1 byte), entry type (1), term (8, little-endian), context length (4, little-endian),
+//! context, data (the rest). The index is in the key.
 
 use bytes::Bytes;
 use kvcore::codec::DecodeError;

@@ -1,8 +1,11 @@
 //! Tracks table files with a corrupt block.
 //!
-//! RocksDB rejects all writes after a compaction hits corruption, so automatic compactions are disabled until the file is gone. That happens once the replicas in it have been rebuilt from snapshots. The list of files is persisted across restarts.
+//! RocksDB rejects all writes after a compaction hits corruption, so automatic compactions are
+//! disabled until the file is gone. That happens once the replicas in it have been rebuilt from
+//! snapshots. The list of files is persisted across restarts.
 //!
-//! Ordinary compactions do not read blob files. [`super::blobs`] checks them before they are rewritten.
+//! Ordinary compactions do not read blob files. [`super::blobs`] checks them before they are
+//! rewritten.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -75,7 +78,8 @@ pub(super) fn load_list(directory: &Path) -> BTreeSet<String> {
     list.lines().map(str::to_owned).collect()
 }
 
-/// Persists a damaged file for the next start, if `message` is a RocksDB corruption error that names a table file.
+/// Persists a damaged file for the next start, if `message` is a RocksDB corruption error that
+/// names a table file.
 pub(super) fn persist_for_next_start(message: &str) {
     let file = file_in(message).filter(|_| message.contains("Corruption"));
     if let Some((file, directory)) =
@@ -100,7 +104,8 @@ fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
-/// Extracts the table file from a message like `block checksum mismatch: ... in /data/db/000008.sst offset 390220`.
+/// Extracts the table file from a message like `block checksum mismatch: ... in /data/db/000008.sst
+/// offset 390220`.
 fn file_in(message: &str) -> Option<&str> {
     let end = message.find(".sst")? + ".sst".len();
     let after = |word: &str| Some(message[..end].rfind(word)? + word.len());

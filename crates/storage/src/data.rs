@@ -68,7 +68,8 @@ impl Database {
         Ok(self.lookup(partition, generation, key, Tier::Disk, |row| need.extract(row))?.flatten())
     }
 
-    /// Returns the size of a key's stored record, or 0 if the key is absent. Returns `None` if the read needs the disk and `may_wait` is false.
+    /// Returns the size of a key's stored record, or 0 if the key is absent. Returns `None` if the
+    /// read needs the disk and `may_wait` is false.
     pub fn record_bytes(
         &self,
         partition: PartitionId,
@@ -81,7 +82,8 @@ impl Database {
         Ok(found.map(Option::unwrap_or_default))
     }
 
-    /// Passes a row to `extract`. The outer option is `None` if the read needs the disk and `tier` forbids that. The inner option is `None` if the row does not exist.
+    /// Passes a row to `extract`. The outer option is `None` if the read needs the disk and `tier`
+    /// forbids that. The inner option is `None` if the row does not exist.
     pub(super) fn lookup<T>(
         &self,
         partition: PartitionId,
@@ -102,7 +104,9 @@ impl Database {
         }
     }
 
-    /// Returns a generation's expiry index rows in `from_ms..=through_ms` (Unix milliseconds), earliest first, and the expiry time of the next row (`u64::MAX` if there is none). May block on disk I/O.
+    /// Returns a generation's expiry index rows in `from_ms..=through_ms` (Unix milliseconds),
+    /// earliest first, and the expiry time of the next row (`u64::MAX` if there is none). May block
+    /// on disk I/O.
     pub fn expired(
         &self,
         partition: PartitionId,
@@ -138,7 +142,8 @@ impl Database {
 }
 
 impl ReadPoint {
-    /// Visits the records of one generation of a partition in key order, until `visit` breaks. Returns whether all records were visited.
+    /// Visits the records of one generation of a partition in key order, until `visit` breaks.
+    /// Returns whether all records were visited.
     pub fn records(
         &self,
         partition: PartitionId,
@@ -159,9 +164,12 @@ impl ReadPoint {
         Ok(true)
     }
 
-    /// Computes the digest of one generation of a partition, including the sums of its subranges. `state` must have been captured at this read point, and `bits` are the ring's partition bits.
+    /// Computes the digest of one generation of a partition, including the sums of its subranges.
+    /// `state` must have been captured at this read point, and `bits` are the ring's partition
+    /// bits.
     ///
-    /// Reads the whole partition in bounded memory. Periodically calls `pace` with the bytes read since the previous call. `pace` may block; if it breaks, the result is `None`.
+    /// Reads the whole partition in bounded memory. Periodically calls `pace` with the bytes read
+    /// since the previous call. `pace` may block; if it breaks, the result is `None`.
     pub fn partition_digest(
         &self,
         partition: PartitionId,

@@ -35,7 +35,8 @@ pub struct Database {
     pub(super) inner: Arc<Inner>,
 }
 
-/// State shared by the handles. Fields drop in order, so the store closes before the directory lock is released.
+/// State shared by the handles. Fields drop in order, so the store closes before the directory lock
+/// is released.
 pub(super) struct Inner {
     pub(super) db: DB,
     pub(super) trash: Trash,
@@ -47,7 +48,8 @@ pub(super) struct Inner {
     /// The live [`ReadPoint`]s.
     pub(super) readers: Readers,
     pub(super) ingestions: Ingestions,
-    /// Held while an incoming snapshot is ingested or discarded, and while the manifest's synced mark is advanced.
+    /// Held while an incoming snapshot is ingested or discarded, and while the manifest's synced
+    /// mark is advanced.
     pub(super) incoming: Mutex<()>,
     /// Held while the WAL's synced mark is advanced, so that the mark never moves backward.
     pub(super) marking: Mutex<()>,
@@ -70,10 +72,13 @@ impl Database {
     ///
     /// If the disk is too full to open an existing store, waits for free space.
     ///
-    /// On return, everything in [`Boot`] is durable, files that no local replica needs are deleted, and the data of generations that are not current is deleted; [`Database::reclaim_deleted`] reclaims its space.
+    /// On return, everything in [`Boot`] is durable, files that no local replica needs are deleted,
+    /// and the data of generations that are not current is deleted; [`Database::reclaim_deleted`]
+    /// reclaims its space.
     ///
     /// # Errors
-    /// [`OpenError`] explains in one line why the node cannot start from this directory and what to do.
+    /// [`OpenError`] explains in one line why the node cannot start from this directory and what to
+    /// do.
     pub fn open(
         path: &Path,
         settings: StorageSettings,
@@ -175,7 +180,8 @@ impl Database {
         &self.inner.settings
     }
 
-    /// Makes everything written so far durable. Blocks the calling thread, but not concurrent writes.
+    /// Makes everything written so far durable. Blocks the calling thread, but not concurrent
+    /// writes.
     ///
     /// # Errors
     /// [`StorageError::Engine`]: it is unknown which writes are durable, so the node must stop.
@@ -186,7 +192,8 @@ impl Database {
         })
     }
 
-    /// Like [`Database::sync`], but a failure exits the process before another thread can retry. A retry could report success for lost pages.
+    /// Like [`Database::sync`], but a failure exits the process before another thread can retry. A
+    /// retry could report success for lost pages.
     pub(super) fn sync_or_exit(&self) {
         let _guard = self.inner.syncing.lock();
         if let Err(error) = self.sync() {
@@ -194,7 +201,8 @@ impl Database {
         }
     }
 
-    /// Waits until this is the last handle, then closes the store. Gives up after `timeout`, since the owner of another handle may outlive the node. Returns whether the store was closed.
+    /// Waits until this is the last handle, then closes the store. Gives up after `timeout`, since
+    /// the owner of another handle may outlive the node. Returns whether the store was closed.
     #[must_use]
     pub fn close(self, timeout: Duration) -> bool {
         const PAUSE: Duration = Duration::from_millis(2);
@@ -208,7 +216,8 @@ impl Database {
         true
     }
 
-    /// Returns a consistent view of the store's current state, to be read later or on another thread. Cheap.
+    /// Returns a consistent view of the store's current state, to be read later or on another
+    /// thread. Cheap.
     #[must_use]
     pub fn read_point(&self) -> ReadPoint {
         ReadPoint::new(self)
@@ -276,7 +285,8 @@ fn open_engine(
     {
         manifest::roll_back_ingestion(&store, synced, inspect).map_err(io)?;
     }
-    // RocksDB detects a missing WAL file only if the next file refers to it, and the file created at startup does not.
+    // RocksDB detects a missing WAL file only if the next file refers to it, and the file created
+    // at startup does not.
     if let Some(synced) = synced::read_mark(path, synced::WAL).filter(|it| it.offset > 0)
         && let file = wal::path(&store, synced.log)
         && !file.try_exists().map_err(io)?

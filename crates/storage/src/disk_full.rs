@@ -1,6 +1,9 @@
-//! Handles a completely full disk. The disk guard keeps the node from filling its disk, but cannot stop other processes.
+//! Handles a completely full disk. The disk guard keeps the node from filling its disk, but cannot
+//! stop other processes.
 //!
-//! RocksDB resumes writes automatically once there is free space, with two exceptions in which only reopening the store helps: the disk was full when RocksDB created a new WAL file, or the disk is small, since RocksDB waits for as much space as a full memtable takes.
+//! RocksDB resumes writes automatically once there is free space, with two exceptions in which only
+//! reopening the store helps: the disk was full when RocksDB created a new WAL file, or the disk is
+//! small, since RocksDB waits for as much space as a full memtable takes.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -14,7 +17,8 @@ use super::fatal::restart_process;
 use super::options;
 use super::stats::FLUSH_BYTES_MIN;
 
-/// Upper limit on the free space to wait for before reopening the store, which needs space for the contents of its memtables.
+/// Upper limit on the free space to wait for before reopening the store, which needs space for the
+/// contents of its memtables.
 const SPACE_WANTED_MAX: u64 = 128 << 20;
 /// How long to wait for RocksDB's automatic recovery, which retries every five seconds.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(12);
@@ -29,7 +33,8 @@ pub(super) struct Outage {
 }
 
 impl Outage {
-    /// Returns whether `result` is a write that failed for lack of space. Restarts the node if the store does not resume although there is space.
+    /// Returns whether `result` is a write that failed for lack of space. Restarts the node if the
+    /// store does not resume although there is space.
     fn continues<T>(&mut self, database: &Database, result: &Result<T, StorageError>) -> bool {
         // Writers after the one that hit the full disk get the second error.
         let has_failed =
@@ -56,7 +61,8 @@ impl Outage {
         true
     }
 
-    /// Checks that the store accepts writes. A failed flush or deletion can stop it too, and the core does not notice that while it is only waiting for snapshots.
+    /// Checks that the store accepts writes. A failed flush or deletion can stop it too, and the
+    /// core does not notice that while it is only waiting for snapshots.
     pub fn probe(&mut self, database: &Database) {
         let probed = database.inner.db.write_opt(WriteBatch::default(), &options::probe());
         self.continues(database, &probed.map_err(StorageError::engine("probing the store")));

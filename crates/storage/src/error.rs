@@ -28,7 +28,8 @@ pub enum ValueError {
     Contradiction(String),
 }
 
-/// A failed read or write of the store. The store returns this error rather than a possibly wrong value.
+/// A failed read or write of the store. The store returns this error rather than a possibly wrong
+/// value.
 #[derive(Debug, Error)]
 pub enum StorageError {
     /// RocksDB failed. Includes checksum mismatches.
@@ -79,7 +80,8 @@ impl StorageError {
         matches!(self, Self::Engine { source, .. } if source.kind() == ErrorKind::TimedOut)
     }
 
-    /// Returns whether RocksDB rejected the call because an earlier WAL write by another thread had failed.
+    /// Returns whether RocksDB rejected the call because an earlier WAL write by another thread had
+    /// failed.
     pub(super) fn is_from_earlier_wal_error(&self) -> bool {
         chain(self).contains("Writer has previous error")
     }
@@ -117,7 +119,8 @@ fn is_out_of_space(error: &dyn std::error::Error) -> bool {
     chain(error).contains("No space left on device")
 }
 
-/// Returns whether RocksDB failed because of the stored data: corruption or a missing file. Other OS errors imply nothing about the data.
+/// Returns whether RocksDB failed because of the stored data: corruption or a missing file. Other
+/// OS errors imply nothing about the data.
 pub(super) fn is_data_error(error: &rocksdb::Error) -> bool {
     error.kind() != ErrorKind::IOError || error.as_ref().contains("No such file")
 }
@@ -174,7 +177,8 @@ pub enum OpenError {
         #[source]
         source: UnsupportedLevel,
     },
-    /// The cluster places keys with a different hash, so this binary would look for some keys in the wrong partition.
+    /// The cluster places keys with a different hash, so this binary would look for some keys in
+    /// the wrong partition.
     #[error(
         "data directory {path} belongs to a cluster that was created by another version of ringkv: \
          stop all nodes, run `kvnode backup --to DIR DATA_DIR...` on their data directories, and restore that \
@@ -196,7 +200,8 @@ pub enum OpenError {
         #[source]
         source: Damage,
     },
-    /// RocksDB failed to open for a reason unrelated to the data: no space, permissions or file descriptors. A restart may succeed.
+    /// RocksDB failed to open for a reason unrelated to the data: no space, permissions or file
+    /// descriptors. A restart may succeed.
     #[error("the store in data directory {path} could not be opened; its data was not touched")]
     Unavailable {
         path: PathBuf,

@@ -23,7 +23,8 @@ pub fn flush_before_exit(flush: impl FnOnce() + Send + 'static) {
     *FLUSH.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(flush));
 }
 
-/// Flushes the log, then prints `line`, if any. Times out after a second, because standard error may be blocked.
+/// Flushes the log, then prints `line`, if any. Times out after a second, because standard error
+/// may be blocked.
 pub fn flush_log_and_print(line: Option<String>) {
     let write = move || {
         let mut flush = FLUSH.lock().unwrap_or_else(PoisonError::into_inner);
@@ -47,7 +48,8 @@ pub fn flush_log_and_print(line: Option<String>) {
     }
 }
 
-/// Re-executes the binary in this process, with the same arguments. Used when a full disk has free space again, because the store rejects writes until it is reopened.
+/// Re-executes the binary in this process, with the same arguments. Used when a full disk has free
+/// space again, because the store rejects writes until it is reopened.
 pub(super) fn restart_process() -> ! {
     let mut arguments = std::env::args_os();
     let mut command = Command::new("/proc/self/exe");
@@ -79,7 +81,9 @@ pub fn store_failed(error: &dyn Error) -> ! {
     exit(EXIT_STORE_FAILED)
 }
 
-/// Exits without running the C library's exit handlers. RocksDB's destructors would free state that its threads still use, and the process would crash instead of returning `code`. Buffered output is not flushed.
+/// Exits without running the C library's exit handlers. RocksDB's destructors would free state that
+/// its threads still use, and the process would crash instead of returning `code`. Buffered output
+/// is not flushed.
 #[expect(unsafe_code, reason = "the standard library only has the other kind of exit")]
 pub fn exit(code: i32) -> ! {
     // SAFETY: `_exit` accepts any code and does not return.

@@ -1,4 +1,5 @@
-//! The disk guard: lets the node back off before the disk is full, since RocksDB rejects all writes on a full disk.
+//! The disk guard: lets the node back off before the disk is full, since RocksDB rejects all writes
+//! on a full disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,8 @@ pub struct DiskGuard {
 }
 
 impl DiskGuard {
-    /// Creates a guard that keeps `reserve` bytes free. Half of the reserve must cover the work that continues while the node rejects writes: flushes and the largest compaction.
+    /// Creates a guard that keeps `reserve` bytes free. Half of the reserve must cover the work
+    /// that continues while the node rejects writes: flushes and the largest compaction.
     #[must_use]
     pub fn new(path: &Path, reserve: u64) -> Self {
         Self { path: path.to_owned(), reserve, free_space: AtomicU8::new(FreeSpace::Enough as u8) }
@@ -47,7 +49,8 @@ impl DiskGuard {
         }
     }
 
-    /// Queries the file system and updates the cached state, which stays unchanged on error. `unflushed` is the bytes in memory that are still to be written to files.
+    /// Queries the file system and updates the cached state, which stays unchanged on error.
+    /// `unflushed` is the bytes in memory that are still to be written to files.
     pub fn check(&self, unflushed: u64) -> io::Result<FreeSpace> {
         let available = self.space()?.available;
         let free_space = self.classify(available.saturating_sub(unflushed));
@@ -55,7 +58,8 @@ impl DiskGuard {
         Ok(free_space)
     }
 
-    /// Returns the free space that would be left above the reserve after a flush of `unflushed` bytes.
+    /// Returns the free space that would be left above the reserve after a flush of `unflushed`
+    /// bytes.
     pub fn headroom(&self, unflushed: u64) -> io::Result<DiskHeadroom> {
         let free = self.space()?.available.saturating_sub(unflushed);
         // A disk that is low needs all of its free space to recover.
@@ -64,7 +68,8 @@ impl DiskGuard {
         Ok(DiskHeadroom { spare_bytes, reserve_bytes: self.reserve })
     }
 
-    /// Classifies `free` bytes, with hysteresis: leaving `Low` or `Full` takes an extra quarter of the reserve, so that compactions and WAL files do not make the state flap.
+    /// Classifies `free` bytes, with hysteresis: leaving `Low` or `Full` takes an extra quarter of
+    /// the reserve, so that compactions and WAL files do not make the state flap.
     fn classify(&self, free: u64) -> FreeSpace {
         let spare = self.reserve / 4;
         let bound =
@@ -79,7 +84,8 @@ impl DiskGuard {
         }
     }
 
-    /// Returns whether `bytes` more can be written without using the reserve. Queries the file system.
+    /// Returns whether `bytes` more can be written without using the reserve. Queries the file
+    /// system.
     pub fn has_space_for(&self, bytes: u64) -> io::Result<bool> {
         let free = self.space()?.available;
         Ok(self.free_space() == FreeSpace::Enough && free >= self.reserve.saturating_add(bytes))

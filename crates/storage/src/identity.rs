@@ -1,6 +1,10 @@
-//! Ownership of a data directory: its `FORMAT` marker file, its lock, and the node identity in the store.
+//! Ownership of a data directory: its `FORMAT` marker file, its lock, and the node identity in the
+//! store.
 //!
-//! An empty directory is initialized in this order, each step durable before the next: `FORMAT.tmp`, the store, the identity in the store, `FORMAT`. No peer knows the node before the last step, so an interrupted first start begins again from scratch. A directory that loses one of these parts later is rejected; it never becomes a new node by accident.
+//! An empty directory is initialized in this order, each step durable before the next:
+//! `FORMAT.tmp`, the store, the identity in the store, `FORMAT`. No peer knows the node before the
+//! last step, so an interrupted first start begins again from scratch. A directory that loses one
+//! of these parts later is rejected; it never becomes a new node by accident.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Write};
@@ -83,7 +87,8 @@ impl Database {
         self.inner.identity.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
     }
 
-    /// Permanently binds the node to `cluster`, and stores the initial view. Durable on return. Accepting the same cluster again is a no-op.
+    /// Permanently binds the node to `cluster`, and stores the initial view. Durable on return.
+    /// Accepting the same cluster again is a no-op.
     ///
     /// # Errors
     /// [`AcceptError`]; the node's cluster is then unchanged.
@@ -106,7 +111,8 @@ impl Database {
         self.raise_level(view.level)?;
         let mut batch = rocksdb::WriteBatch::default();
         batch.put_cf(self.family(Family::Meta), keys::IDENTITY, codec::encode(&accepted));
-        // Not stored as the current view: the core creates its replicas in the batch that stores its first view, and must still do so if the node stops between the two writes.
+        // Not stored as the current view: the core creates its replicas in the batch that stores
+        // its first view, and must still do so if the node stops between the two writes.
         batch.put_cf(self.family(Family::Meta), keys::ACCEPTED_VIEW, codec::encode(&**view));
         self.inner
             .db
@@ -122,7 +128,9 @@ impl Database {
         raised.map_err(|source| StorageError::Mark { source })
     }
 
-    /// Returns the view stored by `accept_cluster`. If the node starts with a cluster but no current view, it stopped before the core stored this view, and the core must be given it again.
+    /// Returns the view stored by `accept_cluster`. If the node starts with a cluster but no
+    /// current view, it stopped before the core stored this view, and the core must be given it
+    /// again.
     pub fn accepted_view(&self) -> Result<Option<Arc<ClusterState>>, StorageError> {
         let bytes = self
             .inner
@@ -171,7 +179,8 @@ impl Directory {
         let lock = lock_directory(path)?;
         let (fresh, level) = match fs::read(path.join(FORMAT_FILE)) {
             Ok(mark) => {
-                // The previous process may have exited between renaming the marker file and syncing the rename.
+                // The previous process may have exited between renaming the marker file and syncing
+                // the rename.
                 sync_directory(path).map_err(io("syncing data directory"))?;
                 (false, parse_level(path, &mark)?)
             }
@@ -182,7 +191,8 @@ impl Directory {
             }
             Err(source) => return Err(io("reading the marker file of data directory")(source)),
         };
-        // Fails if another user owns the directory, as on some mounted volumes. The owner's permissions then stay.
+        // Fails if another user owns the directory, as on some mounted volumes. The owner's
+        // permissions then stay.
         let _ = fs::set_permissions(path, Permissions::from_mode(0o700));
         Ok(Self { path: path.to_owned(), fresh, level: Mutex::new(level), _lock: lock })
     }
@@ -198,7 +208,8 @@ impl Directory {
         })
     }
 
-    /// Raises the level in the `FORMAT` file. Called before a state of this feature level is stored, so that an older binary rejects the directory.
+    /// Raises the level in the `FORMAT` file. Called before a state of this feature level is
+    /// stored, so that an older binary rejects the directory.
     pub(super) fn raise_level(&self, to: Level) -> io::Result<()> {
         let mut level = self.level.lock().unwrap_or_else(PoisonError::into_inner);
         if *level < to {

@@ -1,6 +1,8 @@
 //! The layout of every key on disk.
 //!
-//! Integers are big-endian, so byte order matches numeric order: a group's log is read by a forward scan, and one generation of a partition's data is a contiguous range that a single range deletion removes. `docs/data-layout.md` documents the same layouts.
+//! Integers are big-endian, so byte order matches numeric order: a group's log is read by a forward
+//! scan, and one generation of a partition's data is a contiguous range that a single range
+//! deletion removes. `docs/data-layout.md` documents the same layouts.
 
 use std::fmt;
 
@@ -10,7 +12,8 @@ use placement::PartitionId;
 /// A column family of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {
-    /// Partition records: `partition (4) | generation (8) | key`. System rows, which clients never see, have the highest bit of the generation set.
+    /// Partition records: `partition (4) | generation (8) | key`. System rows, which clients never
+    /// see, have the highest bit of the generation set.
     Data,
     /// Entries of Raft logs: `group (4) | index (8)`.
     Log,
@@ -109,7 +112,8 @@ pub fn data_range(partition: PartitionId, generation: Generation) -> KeyRange {
 
 /// The first key after all records of one generation of a partition.
 ///
-/// Saturates at the largest partition number, which no ring uses: there are at most 65536 partitions.
+/// Saturates at the largest partition number, which no ring uses: there are at most 65536
+/// partitions.
 #[must_use]
 pub fn data_successor(partition: PartitionId, generation: Generation) -> [u8; DATA_PREFIX_BYTES] {
     let next = generation.get().checked_add(1);

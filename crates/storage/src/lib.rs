@@ -1,11 +1,15 @@
-//! The node's store: one RocksDB instance that holds the records of all partitions, the Raft logs of all groups, and the node's own persistent state.
+//! The node's store: one RocksDB instance that holds the records of all partitions, the Raft logs
+//! of all groups, and the node's own persistent state.
 //!
 //! Invariants:
-//! - Each write batch from the core is one RocksDB batch. All column families use the WAL, so a crash loses only a suffix of the batches written since the last completed sync.
-//! - A store that fails to open is not repaired. A value that fails to decode is an error that names its key; no value is guessed.
+//! - Each write batch from the core is one RocksDB batch. All column families use the WAL, so a
+//!   crash loses only a suffix of the batches written since the last completed sync.
+//! - A store that fails to open is not repaired. A value that fails to decode is an error that
+//!   names its key; no value is guessed.
 //! - Data of a generation that is not current is never visible, and is swept at the next start.
 //!
-//! This crate only serializes Raft entries. It does not interpret them, and makes no safety decisions.
+//! This crate only serializes Raft entries. It does not interpret them, and makes no safety
+//! decisions.
 
 mod blobs;
 mod boot;

@@ -11,7 +11,8 @@ use super::keys::{self, Family};
 use super::read_point::scan_options;
 
 impl Database {
-    /// Reads a group's entries in `low..high`, up to `bytes_max` bytes but at least one entry. Returns no entries if `low` has been truncated. May block on disk I/O.
+    /// Reads a group's entries in `low..high`, up to `bytes_max` bytes but at least one entry.
+    /// Returns no entries if `low` has been truncated. May block on disk I/O.
     ///
     /// # Errors
     /// [`StorageError`] if an entry cannot be read, or the log has a gap.

@@ -1,6 +1,9 @@
 //! Checks RocksDB's manifest, its list of table files, before RocksDB replays it.
 //!
-//! The manifest uses the WAL format. RocksDB rejects a last record torn by a power failure, although nothing depends on that record. It also accepts a manifest that has lost synced records at its end, so a snapshot that those records had ingested would read as empty. The synced mark, which records how much was durable, distinguishes the two cases (ADR 19).
+//! The manifest uses the WAL format. RocksDB rejects a last record torn by a power failure,
+//! although nothing depends on that record. It also accepts a manifest that has lost synced records
+//! at its end, so a snapshot that those records had ingested would read as empty. The synced mark,
+//! which records how much was durable, distinguishes the two cases (ADR 19).
 
 use std::fs::{self, File};
 use std::io;
@@ -35,9 +38,13 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
     Ok(())
 }
 
-/// Returns whether a manifest that has no synced mark yet ends in the middle of the records written at startup.
+/// Returns whether a manifest that has no synced mark yet ends in the middle of the records written
+/// at startup.
 ///
-/// At startup RocksDB flushes the WAL and writes one record per column family. The first record already declares the WAL obsolete, so RocksDB would open without the other families' writes. All these records name the same next WAL file, which never exists, unlike a file that a later flush names.
+/// At startup RocksDB flushes the WAL and writes one record per column family. The first record
+/// already declares the WAL obsolete, so RocksDB would open without the other families' writes. All
+/// these records name the same next WAL file, which never exists, unlike a file that a later flush
+/// names.
 fn lacks_startup_records(store: &Path, manifest: &[u8]) -> io::Result<bool> {
     /// Includes RocksDB's default column family.
     const FAMILIES: usize = Family::ALL.len() + 1;
@@ -47,7 +54,8 @@ fn lacks_startup_records(store: &Path, manifest: &[u8]) -> io::Result<bool> {
     Ok(families < FAMILIES && !wal::path(store, newest).try_exists()?)
 }
 
-/// Parses the first WAL file that a record's column family still needs. It is the first field, a varint (`version_edit.cc`).
+/// Parses the first WAL file that a record's column family still needs. It is the first field, a
+/// varint (`version_edit.cc`).
 fn next_log(record: &[u8]) -> Option<u64> {
     const TAG_LOG_NUMBER: u8 = 2;
     let number = record.strip_prefix(&[TAG_LOG_NUMBER])?;
@@ -55,9 +63,14 @@ fn next_log(record: &[u8]) -> Option<u64> {
     Some(number[..=last].iter().rfold(0, |sum, byte| sum << 7 | u64::from(byte & 0x7f)))
 }
 
-/// Rolls back an ingestion whose manifest sync failed. In that case RocksDB deletes the table files, but leaves their record in the manifest. `inspect` must open the store read-only, because a read-write open would make the record permanent.
+/// Rolls back an ingestion whose manifest sync failed. In that case RocksDB deletes the table
+/// files, but leaves their record in the manifest. `inspect` must open the store read-only, because
+/// a read-write open would make the record permanent.
 ///
-/// Records after the synced mark are dropped, newest first, while a table file is missing. No replica in use depends on them, and without a flush or compaction record the store is intact only if it still has that operation's input. If the store never becomes intact, the manifest is restored.
+/// Records after the synced mark are dropped, newest first, while a table file is missing. No
+/// replica in use depends on them, and without a flush or compaction record the store is intact
+/// only if it still has that operation's input. If the store never becomes intact, the manifest is
+/// restored.
 pub(super) fn roll_back_ingestion(
     store: &Path,
     synced: Position,
@@ -130,7 +143,8 @@ pub(super) fn sync(store: &Path, synced: Option<Position>) -> io::Result<Option<
     Ok(Some(end))
 }
 
-/// Returns the number and path of the current manifest. A missing manifest is left for RocksDB to report.
+/// Returns the number and path of the current manifest. A missing manifest is left for RocksDB to
+/// report.
 fn current(store: &Path) -> io::Result<Option<(u64, PathBuf)>> {
     let line = fs::read(store.join("CURRENT"))?;
     let name = str::from_utf8(&line).unwrap_or_default().trim_end();

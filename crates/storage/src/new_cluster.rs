@@ -13,9 +13,12 @@ use super::keys::{self, Family};
 use super::options;
 
 impl Database {
-    /// Replaces the cluster ID and applies `reset` to every stored registration, in one atomic, durable batch. `boot` is the state that this store was opened with.
+    /// Replaces the cluster ID and applies `reset` to every stored registration, in one atomic,
+    /// durable batch. `boot` is the state that this store was opened with.
     ///
-    /// `reset` is applied to group 0's log as well as to its state. It must keep distinct registrations distinct, so that replicas at different log positions still converge on the same state.
+    /// `reset` is applied to group 0's log as well as to its state. It must keep distinct
+    /// registrations distinct, so that replicas at different log positions still converge on the
+    /// same state.
     pub fn change_cluster(
         &self,
         boot: &Boot,

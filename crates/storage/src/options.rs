@@ -1,6 +1,9 @@
 //! RocksDB options, with the reason for each choice.
 //!
-//! Memory is bounded: the block cache (indexes, filters and blobs included) by `block_cache_bytes`, all memtables together by `memtable_bytes`. Memtables exceed that limit while flushes are behind, until flow control rejects writes (see [`super::pressure`]). Scans and snapshots use a few MiB each.
+//! Memory is bounded: the block cache (indexes, filters and blobs included) by `block_cache_bytes`,
+//! all memtables together by `memtable_bytes`. Memtables exceed that limit while flushes are
+//! behind, until flow control rejects writes (see [`super::pressure`]). Scans and snapshots use a
+//! few MiB each.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -22,7 +25,8 @@ pub struct StorageSettings {
     pub block_cache_bytes: usize,
     /// Memory limit for the memtables of all column families together.
     pub memtable_bytes: usize,
-    /// WAL size at which the column family that pins the oldest WAL file is flushed. Bounds the replay at startup, which takes about 2 s per 256 MiB.
+    /// WAL size at which the column family that pins the oldest WAL file is flushed. Bounds the
+    /// replay at startup, which takes about 2 s per 256 MiB.
     pub wal_bytes_max: u64,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
@@ -36,7 +40,9 @@ pub struct StorageSettings {
     pub snapshot_chunk_bytes: usize,
     /// Size at which a snapshot installer starts a new table file.
     pub install_file_bytes: u64,
-    /// If a table file takes longer than this to fill, the installer also persists the raw chunks. This bounds the progress that a crash loses, while a fast transfer writes each byte only once.
+    /// If a table file takes longer than this to fill, the installer also persists the raw chunks.
+    /// This bounds the progress that a crash loses, while a fast transfer writes each byte only
+    /// once.
     pub install_loss_max: Duration,
 }
 
@@ -62,54 +68,66 @@ const FILE_BYTES: u64 = 32 << 20;
 
 /// Size of the level that level 0 is compacted into.
 pub(super) const BASE_LEVEL_BYTES: u64 = 8 * FILE_BYTES;
-/// Below level 0, a compaction of a range proceeds in steps of this size. A step needs free space for its output.
+/// Below level 0, a compaction of a range proceeds in steps of this size. A step needs free space
+/// for its output.
 pub(super) const COMPACTION_BYTES_MAX: u64 = 8 * FILE_BYTES;
 /// Records of at least this size go to blob files, which ordinary compactions do not rewrite.
 pub(super) const BLOB_BYTES_MIN: u64 = 4 << 10;
 
-/// Bounded because a log read re-sorts the memtable's range deletions whenever there is a new one, and each truncation adds one.
+/// Bounded because a log read re-sorts the memtable's range deletions whenever there is a new one,
+/// and each truncation adds one.
 const LOG_MEMTABLE_BYTES_MAX: usize = 128 << 20;
 
-/// The limits at which RocksDB stalls writes. A stalled write stalls every group of the node, heartbeats
-/// included, so they are twice those of flow control.
+/// The limits at which RocksDB stalls writes. A stalled write stalls every group of the node,
+/// heartbeats included, so they are twice those of flow control.
 pub(super) const LEVEL0_SLOWDOWN: i32 = 80;
 const LEVEL0_STOP: i32 = 120;
 pub(super) const MEMTABLES_MAX: i32 = 64;
 pub(super) const PENDING_COMPACTION_SLOWDOWN: u64 = 256 << 30;
 
-/// Builds the database-wide options. Fails if RocksDB does not recognize an option that is set by name.
+/// Builds the database-wide options. Fails if RocksDB does not recognize an option that is set by
+/// name.
 pub(super) fn database(
     settings: &StorageSettings,
     create: bool,
 ) -> Result<Options, rocksdb::Error> {
-    // Each WAL file records the size and last sequence number of its predecessor, so a gap between two files makes the open fail. The wrapper has no setter for this option.
+    // Each WAL file records the size and last sequence number of its predecessor, so a gap between
+    // two files makes the open fail. The wrapper has no setter for this option.
     let mut options = Options::default().get_options_from_string("track_and_verify_wals=true")?;
-    // Otherwise each WAL file is preallocated to the size of the largest memtable: hundreds of MiB on an empty node.
+    // Otherwise each WAL file is preallocated to the size of the largest memtable: hundreds of MiB
+    // on an empty node.
     options = options.get_options_from_string("allow_fallocate=false")?;
     // All data is in the WAL, but after a probe RocksDB assumes that some is not.
     options = options.get_options_from_string("avoid_flush_during_shutdown=true")?;
     // Only an empty directory gets a new database: a missing CURRENT file is damage.
     options.create_if_missing(create);
     options.create_missing_column_families(create);
-    // A truncated record at the very end of the WAL was never synced. Any other corruption makes the open fail.
+    // A truncated record at the very end of the WAL was never synced. Any other corruption makes
+    // the open fail.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    // The manifest lists the synced WAL files with their sizes, so a missing or truncated file makes the open fail.
+    // The manifest lists the synced WAL files with their sizes, so a missing or truncated file
+    // makes the open fail.
     options.set_track_and_verify_wals_in_manifest(true);
     // Stop writing at the first sign of corruption, in flushes and compactions too.
     options.set_paranoid_checks(true);
-    // No atomic flush: every column family uses the WAL, and closed WAL files are synced before a flush is recorded, so replay brings all families to the same point. Atomic flushes would write out `meta` and `data` each time `log` fills.
+    // No atomic flush: every column family uses the WAL, and closed WAL files are synced before a
+    // flush is recorded, so replay brings all families to the same point. Atomic flushes would
+    // write out `meta` and `data` each time `log` fills.
     options.set_atomic_flush(false);
     // RocksDB gives a quarter of them, at least one, to flushes.
     options.set_max_background_jobs(settings.background_jobs);
     options.set_max_subcompactions(1);
     // RocksDB's default, which it would otherwise take from the rate limiter.
     options = options.get_options_from_string("delayed_write_rate=16777216")?;
-    // RocksDB never reads ahead in blob files, so a scan would wait for the disk once per large value. The kernel reads ahead on sequential access, unless it is advised that access is random.
+    // RocksDB never reads ahead in blob files, so a scan would wait for the disk once per large
+    // value. The kernel reads ahead on sequential access, unless it is advised that access is
+    // random.
     options.set_advise_random_on_open(false);
     options.set_max_open_files(settings.open_files_max);
     options.set_db_write_buffer_size(settings.memtable_bytes);
     options.set_max_total_wal_size(settings.wal_bytes_max);
-    // Write back dirty pages of table files incrementally, so that a WAL sync does not queue behind hundreds of MiB of them.
+    // Write back dirty pages of table files incrementally, so that a WAL sync does not queue behind
+    // hundreds of MiB of them.
     options.set_bytes_per_sync(1 << 20);
     // Delete obsolete files on background threads, never on a reader's thread.
     options.set_avoid_unnecessary_blocking_io(true);
@@ -126,7 +144,8 @@ pub(super) fn database(
     Ok(options)
 }
 
-/// Builds the column family descriptors. `level` is the feature level of the data directory. Fails if RocksDB does not recognize an option that is set by name.
+/// Builds the column family descriptors. `level` is the feature level of the data directory. Fails
+/// if RocksDB does not recognize an option that is set by name.
 pub(super) fn families(
     settings: &StorageSettings,
     auto_compactions: bool,
@@ -148,7 +167,9 @@ pub(super) fn families(
         .collect()
 }
 
-/// The randomized fraction of the memtable size that this process uses. All replicas of a partition receive the same writes, so with equal memtable sizes they would all flush at the same time, leaving no quorum that is not flushing.
+/// The randomized fraction of the memtable size that this process uses. All replicas of a partition
+/// receive the same writes, so with equal memtable sizes they would all flush at the same time,
+/// leaving no quorum that is not flushing.
 #[derive(Clone, Copy)]
 struct MemtableShare {
     bytes: usize,
@@ -172,7 +193,9 @@ impl MemtableShare {
 
 fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options, rocksdb::Error> {
     let mut options = common(&table(Some(cache), true));
-    // Below level 0, no file holds records of two generations. A swept generation is dropped with its files, and a snapshot is ingested into the bottommost level. Otherwise both operations would rewrite the files of neighboring generations.
+    // Below level 0, no file holds records of two generations. A swept generation is dropped with
+    // its files, and a snapshot is ingested into the bottommost level. Otherwise both operations
+    // would rewrite the files of neighboring generations.
     options = options.get_options_from_string(format!(
         "sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={}}}",
         keys::DATA_PREFIX_BYTES
@@ -180,24 +203,30 @@ fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options
     memtable::configure(&mut options, memtables.one_in(4), true);
     // lz4 costs less than the reads it saves.
     options.set_compression_type(DBCompressionType::Lz4);
-    // A file in which half of any 512 adjacent keys are tombstones is compacted immediately, level by level, because every listing of that range would have to skip them.
+    // A file in which half of any 512 adjacent keys are tombstones is compacted immediately, level
+    // by level, because every listing of that range would have to skip them.
     options.add_compact_on_deletion_collector_factory(512, 256, 0.5);
-    // Blob garbage collection stays off: RocksDB would move the oldest blobs in every compaction, whether
-    // their files hold garbage or not. `compaction` runs it when they do.
+    // Blob garbage collection stays off: RocksDB would move the oldest blobs in every compaction,
+    // whether their files hold garbage or not. `compaction` runs it when they do.
     options.set_enable_blob_files(level >= Level::BLOB_FILES);
     options.set_min_blob_size(BLOB_BYTES_MIN);
     options.set_blob_file_size(2 * FILE_BYTES);
     options.set_blob_compression_type(DBCompressionType::Lz4);
     options.set_blob_cache(cache);
-    // No prefix extractor: every file that a read consults contains its (partition, generation), so a prefix filter would always match. Scans bound their iterators instead.
+    // No prefix extractor: every file that a read consults contains its (partition, generation), so
+    // a prefix filter would always match. Scans bound their iterators instead.
     Ok(options)
 }
 
 fn log(cache: &Cache, memtables: MemtableShare) -> Options {
     let mut options = common(&table(Some(cache), false));
-    // Entries are short-lived: with a large memtable, most are truncated before they are flushed. It must be a single memtable. With `min_write_buffer_number_to_merge` above 1, RocksDB drops a flush that is requested while another is starting, and the requester blocks until more memtables are full.
+    // Entries are short-lived: with a large memtable, most are truncated before they are flushed.
+    // It must be a single memtable. With `min_write_buffer_number_to_merge` above 1, RocksDB drops
+    // a flush that is requested while another is starting, and the requester blocks until more
+    // memtables are full.
     memtable::configure(&mut options, (3 * memtables.one_in(8)).min(LOG_MEMTABLE_BYTES_MAX), false);
-    // Leveled compaction, not FIFO: FIFO drops files by size even if their entries are still needed. No compression: entries that live for seconds are not worth compressing.
+    // Leveled compaction, not FIFO: FIFO drops files by size even if their entries are still
+    // needed. No compression: entries that live for seconds are not worth compressing.
     options.set_compression_type(DBCompressionType::None);
     options
 }
@@ -236,7 +265,9 @@ fn table(cache: Option<&Cache>, filter: bool) -> BlockBasedOptions {
     if filter {
         // A false positive rate of 1%.
         table.set_bloom_filter(10.0, false);
-        // The index and filter are read in 4 KiB partitions through a small, pinned top level. Unpartitioned, they take hundreds of KiB per file, and would be read again after every eviction.
+        // The index and filter are read in 4 KiB partitions through a small, pinned top level.
+        // Unpartitioned, they take hundreds of KiB per file, and would be read again after every
+        // eviction.
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
         table.set_metadata_block_size(4 << 10);
@@ -251,7 +282,8 @@ fn table(cache: Option<&Cache>, filter: bool) -> BlockBasedOptions {
     table
 }
 
-/// Options for the table files that a snapshot installer writes, which are ingested into `data` unchanged.
+/// Options for the table files that a snapshot installer writes, which are ingested into `data`
+/// unchanged.
 pub(super) static INSTALL_FILE: LazyLock<Options> = LazyLock::new(|| {
     let mut options = common(&table(None, true));
     options.set_compression_type(DBCompressionType::Lz4);

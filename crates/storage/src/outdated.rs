@@ -1,6 +1,7 @@
 //! The marker file of a data directory that lacks writes which its node had acknowledged.
 //!
-//! Only the leader that received the acknowledgement can detect this. If the node restarted while that leader is down, it could help elect a replica that also lacks the writes.
+//! Only the leader that received the acknowledgement can detect this. If the node restarted while
+//! that leader is down, it could help elect a replica that also lacks the writes.
 
 use std::fs::File;
 use std::io;

@@ -33,7 +33,8 @@ pub struct PageRequest<'a> {
     pub record_bytes_max: usize,
     /// Records that have expired by this time, in unix milliseconds, are skipped.
     pub clock_ms: u64,
-    /// After this, a read that needs the disk fails with an error for which [`StorageError::is_timeout`] holds.
+    /// After this, a read that needs the disk fails with an error for which
+    /// [`StorageError::is_timeout`] holds.
     pub deadline: Instant,
 }
 

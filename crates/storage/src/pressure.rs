@@ -1,4 +1,5 @@
-//! Measures how close RocksDB is to stalling writes. The core uses this to throttle and reject writes; see [`kvcore::flow`].
+//! Measures how close RocksDB is to stalling writes. The core uses this to throttle and reject
+//! writes; see [`kvcore::flow`].
 
 use std::time::{Duration, Instant};
 
@@ -8,13 +9,16 @@ use super::database::Database;
 use super::keys::Family;
 use super::options::{LEVEL0_SLOWDOWN, MEMTABLES_MAX, PENDING_COMPACTION_SLOWDOWN};
 
-/// A small memtable budget is raised by half, within these bounds, before writes are throttled. The largest value has to fit twice: as a log entry and as a record.
+/// A small memtable budget is raised by half, within these bounds, before writes are throttled. The
+/// largest value has to fit twice: as a log entry and as a record.
 const BACKLOG_BYTES: (u64, u64) = (48 << 20, 128 << 20);
-/// The compaction debt at which writes are rejected is the size of the live data, but at least this.
+/// The compaction debt at which writes are rejected is the size of the live data, but at least
+/// this.
 const PENDING_BYTES_MIN: u64 = 4 << 30;
 /// Blob garbage below this plus a tenth of the data never throttles writes, on any disk.
 const GARBAGE_BYTES_MIN: u64 = 64 << 20;
-/// Writes are heavy if this many bytes arrive between two samples, and count as heavy for this long afterwards.
+/// Writes are heavy if this many bytes arrive between two samples, and count as heavy for this long
+/// afterwards.
 const HEAVY_BYTES: u64 = 256 << 10;
 const HEAVY_FOR: Duration = Duration::from_secs(5);
 
@@ -38,7 +42,8 @@ impl WriteMeter {
 }
 
 impl Database {
-    /// Returns the pressure of the limit that the store is closest to. Cheap enough to call several times a second.
+    /// Returns the pressure of the limit that the store is closest to. Cheap enough to call several
+    /// times a second.
     #[must_use]
     pub fn pressure(&self) -> Pressure {
         let is_stalled = ["rocksdb.is-write-stopped", "rocksdb.actual-delayed-write-rate"]
@@ -49,7 +54,8 @@ impl Database {
         }
         let max_over_families =
             |name| Family::ALL.into_iter().map(|it| self.property(it, name)).max();
-        // Five eighths of the memory can be in use without any flush being behind. Writes are rejected at twice that.
+        // Five eighths of the memory can be in use without any flush being behind. Writes are
+        // rejected at twice that.
         let configured = self.settings().memtable_bytes as u64;
         let memory = (configured / 2 * 3).clamp(BACKLOG_BYTES.0, BACKLOG_BYTES.1).max(configured);
         let waiting = self.unflushed_bytes().saturating_sub(memory / 8 * 5);
@@ -68,7 +74,8 @@ impl Database {
         memtables.max(level0).max(self.compaction_debt()).max(self.garbage_pressure())
     }
 
-    /// Slows overwrites that outrun blob garbage collection, before their garbage takes the disk's last free space.
+    /// Slows overwrites that outrun blob garbage collection, before their garbage takes the disk's
+    /// last free space.
     fn garbage_pressure(&self) -> Pressure {
         let (blobs, headroom) = (self.blob_bytes(), self.headroom());
         if !self.is_short_of_space() || headroom == 0 {

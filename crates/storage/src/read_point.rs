@@ -1,6 +1,8 @@
 //! A consistent view of the store that outlives the call in which it was taken.
 //!
-//! RocksDB snapshots borrow the store. A verification takes its snapshot on the core thread, at exactly one applied index, and reads it on another thread. So the snapshot must be owned, which requires `unsafe` code.
+//! RocksDB snapshots borrow the store. A verification takes its snapshot on the core thread, at
+//! exactly one applied index, and reads it on another thread. So the snapshot must be owned, which
+//! requires `unsafe` code.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,7 +21,8 @@ use super::database::Database;
 use super::error::StorageError;
 use super::keys::{self, Family, KeyRange, MetaKey};
 
-/// A position in the sequence of read points. Read points taken before a mark may still see data that was deleted before it.
+/// A position in the sequence of read points. Read points taken before a mark may still see data
+/// that was deleted before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Mark(u64);
 
@@ -49,7 +52,8 @@ impl Readers {
     }
 }
 
-/// A point-in-time view of the store. It pins old versions on disk, so hold it only for one scan or transfer.
+/// A point-in-time view of the store. It pins old versions on disk, so hold it only for one scan or
+/// transfer.
 pub struct ReadPoint {
     // Declared before the handle, so that it is released while the store is still open.
     snapshot: Snapshot<'static>,
@@ -74,10 +78,11 @@ impl ReadPoint {
     pub(super) fn new(database: &Database) -> Self {
         let mark = database.inner.readers.open();
         let snapshot: Snapshot<'_> = database.inner.db.snapshot();
-        // SAFETY: the snapshot borrows `Inner::db`, which stays at its address behind the `Arc` that
-        // `database` holds. The handle is in the same struct, is never replaced, and is dropped after
-        // the snapshot because it is declared after it. The snapshot is private and everything read
-        // through it borrows `self`, so that no `'static` borrow leaves this module.
+        // SAFETY: the snapshot borrows `Inner::db`, which stays at its address behind the `Arc`
+        // that `database` holds. The handle is in the same struct, is never replaced, and is
+        // dropped after the snapshot because it is declared after it. The snapshot is private and
+        // everything read through it borrows `self`, so that no `'static` borrow leaves this
+        // module.
         let snapshot = unsafe { std::mem::transmute::<Snapshot<'_>, Snapshot<'static>>(snapshot) };
         Self { snapshot, database: database.clone(), mark }
     }
@@ -122,7 +127,8 @@ impl ReadPoint {
         iterator
     }
 
-    /// Like `scan`, for about one chunk of data. RocksDB's readahead grows only as the scan advances.
+    /// Like `scan`, for about one chunk of data. RocksDB's readahead grows only as the scan
+    /// advances.
     pub(super) fn scan_short(&self, range: KeyRange) -> DBRawIterator<'_> {
         let data = self.database.family(Family::Data);
         let mut iterator = self.snapshot.raw_iterator_cf_opt(data, peek_options(range));
@@ -130,7 +136,9 @@ impl ReadPoint {
         iterator
     }
 
-    /// Returns an iterator over a range that fills the block cache. The caller seeks to either end. The bounds keep it from scanning the tombstones of other partitions. It fails if it needs the disk after `deadline`.
+    /// Returns an iterator over a range that fills the block cache. The caller seeks to either end.
+    /// The bounds keep it from scanning the tombstones of other partitions. It fails if it needs
+    /// the disk after `deadline`.
     pub(super) fn caching_iterator(
         &self,
         range: KeyRange,
@@ -158,7 +166,8 @@ impl ReadPoint {
         Ok(record.map(|record| Bytes::copy_from_slice(&record)))
     }
 
-    /// Reads the part of a key's stored record that `need` selects. Reads from disk only if `may_wait` is true.
+    /// Reads the part of a key's stored record that `need` selects. Reads from disk only if
+    /// `may_wait` is true.
     pub fn get_part(
         &self,
         (partition, generation): (PartitionId, Generation),
@@ -186,16 +195,20 @@ impl ReadPoint {
         iterator.status().map_err(|error| self.read_error(what, error))
     }
 
-    /// Wraps a read error, and records any corruption while the read point is still held. Once it is released, RocksDB may compact the files that it pinned, and a compaction that hits corruption blocks all writes.
+    /// Wraps a read error, and records any corruption while the read point is still held. Once it
+    /// is released, RocksDB may compact the files that it pinned, and a compaction that hits
+    /// corruption blocks all writes.
     fn read_error(&self, what: &'static str, error: rocksdb::Error) -> StorageError {
         self.database.record_damage(error.as_ref());
         StorageError::engine(what)(error)
     }
 }
 
-// These methods take no read point. Releasing one makes RocksDB rewrite the bottommost files that it has not compacted yet, and a compaction that hits a corrupt block stops the node.
+// These methods take no read point. Releasing one makes RocksDB rewrite the bottommost files that
+// it has not compacted yet, and a compaction that hits a corrupt block stops the node.
 impl Database {
-    /// Returns the partitions with a local replica and their current generations, omitting unreadable records.
+    /// Returns the partitions with a local replica and their current generations, omitting
+    /// unreadable records.
     pub(super) fn generations(&self) -> Vec<(PartitionId, Generation)> {
         let records = self.replica_records().into_iter();
         records.filter_map(|(group, it)| Some((group.partition()?, it.generation))).collect()
@@ -219,7 +232,8 @@ impl Database {
     }
 }
 
-/// Options for scanning a whole range: bounded, with readahead, and without filling the block cache.
+/// Options for scanning a whole range: bounded, with readahead, and without filling the block
+/// cache.
 pub(super) fn scan_options(range: KeyRange) -> ReadOptions {
     /// Large enough for streaming disk reads, and small enough to allocate per scan.
     const READAHEAD_BYTES: usize = 1 << 20;
@@ -248,7 +262,8 @@ pub(super) fn set_deadline(options: &mut ReadOptions, deadline: Instant) {
 /// Converts a deadline to RocksDB's representation: wall clock microseconds.
 #[expect(unsafe_code, reason = "the standard library reads the wall clock by another call")]
 pub(super) fn deadline_micros(deadline: Instant) -> u64 {
-    // RocksDB compares the deadline with `gettimeofday`. If a preloaded library shifts time, other calls may return a different time.
+    // RocksDB compares the deadline with `gettimeofday`. If a preloaded library shifts time, other
+    // calls may return a different time.
     let mut now = libc::timeval { tv_sec: 0, tv_usec: 0 };
     // SAFETY: the pointer is valid during the call, and the time zone may be null.
     unsafe { libc::gettimeofday(&raw mut now, std::ptr::null_mut()) };

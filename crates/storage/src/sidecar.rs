@@ -1,6 +1,9 @@
-//! Sidecar files: small files next to the store that hold the node's identity state toward its peers.
+//! Sidecar files: small files next to the store that hold the node's identity state toward its
+//! peers.
 //!
-//! They are kept outside RocksDB so that a write stall never delays a connection, and so that a fenced directory can be rejected without opening the store. Each file holds a codec value followed by its xxh3-64, and is replaced atomically.
+//! They are kept outside RocksDB so that a write stall never delays a connection, and so that a
+//! fenced directory can be rejected without opening the store. Each file holds a codec value
+//! followed by its xxh3-64, and is replaced atomically.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -1,6 +1,7 @@
 //! RocksDB properties, and the metrics derived from them.
 //!
-//! RocksDB computes properties under its mutex, which writes also need. The properties used here take constant time.
+//! RocksDB computes properties under its mutex, which writes also need. The properties used here
+//! take constant time.
 
 use rocksdb::{FlushOptions, Range};
 
@@ -26,7 +27,8 @@ const STORE_GAUGES: [(&str, &str); 3] = [
 /// A counter, unlike the other properties.
 const BACKGROUND_ERRORS: &str = "rocksdb.background-errors";
 
-/// The minimum free space for a flush, which must create a new WAL file. If the table file does not fit, the flush is retried.
+/// The minimum free space for a flush, which must create a new WAL file. If the table file does not
+/// fit, the flush is retried.
 pub(super) const FLUSH_BYTES_MIN: u64 = 16 << 20;
 
 impl Database {
@@ -35,7 +37,8 @@ impl Database {
         self.inner.db.property_int_value_cf(self.family(family), name).ok().flatten().unwrap_or(0)
     }
 
-    /// Estimates the table file bytes in a range, excluding blobs. May read the indexes of the files at both ends.
+    /// Estimates the table file bytes in a range, excluding blobs. May read the indexes of the
+    /// files at both ends.
     pub(super) fn table_bytes(&self, family: Family, range: &KeyRange) -> u64 {
         let range = Range::new(&range.from, &range.to);
         let sizes = self.inner.db.get_approximate_sizes_cf(self.family(family), &[range]);
@@ -52,7 +55,8 @@ impl Database {
         self.property(family, "rocksdb.cur-size-all-mem-tables")
     }
 
-    /// Returns a counter that increases with every write, and with every flush and compaction of `data`.
+    /// Returns a counter that increases with every write, and with every flush and compaction of
+    /// `data`.
     #[must_use]
     pub fn changes(&self) -> u64 {
         let files = self.property(Family::Data, "rocksdb.current-super-version-number");
@@ -65,14 +69,16 @@ impl Database {
         Family::ALL.into_iter().map(|family| self.memtable_bytes(family)).sum()
     }
 
-    /// Flushes if the memtables or the WAL exceed `bytes_max`, which frees the WAL. Does nothing if too little space is `available`, because RocksDB rejects all writes after a failed flush.
+    /// Flushes if the memtables or the WAL exceed `bytes_max`, which frees the WAL. Does nothing if
+    /// too little space is `available`, because RocksDB rejects all writes after a failed flush.
     pub fn free_log_files(&self, bytes_max: u64, available: u64) {
         if available >= FLUSH_BYTES_MIN && self.is_flush_due(bytes_max) {
             self.flush(&Family::ALL);
         }
     }
 
-    /// Starts a flush if the memtables or the WAL exceed `bytes_max`, unless one is in progress. Does not wait for it.
+    /// Starts a flush if the memtables or the WAL exceed `bytes_max`, unless one is in progress.
+    /// Does not wait for it.
     pub fn flush_early(&self, bytes_max: u64) {
         if bytes_max >= self.settings().wal_bytes_max {
             // RocksDB's own limit triggers first.
@@ -87,7 +93,8 @@ impl Database {
         self.flush_with(&Family::ALL, &options);
     }
 
-    /// The WAL can be far larger than the memtables: one unflushed row of `meta` pins all later WAL files, however often the other column families are flushed.
+    /// The WAL can be far larger than the memtables: one unflushed row of `meta` pins all later WAL
+    /// files, however often the other column families are flushed.
     fn is_flush_due(&self, bytes_max: u64) -> bool {
         self.unflushed_bytes() > bytes_max
             || wal::bytes(&self.inner.directory.store()).is_ok_and(|bytes| bytes > bytes_max)
@@ -105,7 +112,8 @@ impl Database {
         }
     }
 
-    /// Updates the store's metrics. Cheap enough to call every second. An unavailable property leaves its gauge unchanged.
+    /// Updates the store's metrics. Cheap enough to call every second. An unavailable property
+    /// leaves its gauge unchanged.
     pub fn publish_stats(&self) {
         for family in Family::ALL {
             let handle = self.family(family);

@@ -1,6 +1,8 @@
 //! Reads the data directory of a stopped node, of any format version, without modifying it.
 //!
-//! RocksDB opens a temporary shadow directory instead. It holds symbolic links to the table and blob files, which RocksDB never modifies, and copies of the other files. So a damaged WAL can be truncated, and the data before the damage can be read.
+//! RocksDB opens a temporary shadow directory instead. It holds symbolic links to the table and
+//! blob files, which RocksDB never modifies, and copies of the other files. So a damaged WAL can be
+//! truncated, and the data before the damage can be read.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -64,7 +66,8 @@ pub struct StoppedCluster {
 }
 
 impl StoppedStore {
-    /// Returns whether `path` is a data directory, and whether it still has a manifest, without which nothing can be read.
+    /// Returns whether `path` is a data directory, and whether it still has a manifest, without
+    /// which nothing can be read.
     #[must_use]
     pub fn probe(path: &Path) -> (bool, bool) {
         let has_manifest = newest_manifest(&path.join(STORE)).is_some();
@@ -145,7 +148,8 @@ impl StoppedStore {
                 losses.push(with_original_paths(error.as_ref(), path));
                 shadow = prepare(&mut Vec::new())?;
                 wal::truncate_at_gap(shadow.path()).map_err(io)?;
-                // RocksDB does not open a store without a WAL file. This empty one is too old to be replayed.
+                // RocksDB does not open a store without a WAL file. This empty one is too old to be
+                // replayed.
                 File::create(wal::path(shadow.path(), 0)).map_err(io)?;
                 open_engine(shadow.path(), Strictness::UpToDamage)
                     .map_err(|_| damaged(Damage::Engine(error)))?
@@ -212,7 +216,8 @@ impl StoppedStore {
         Ok(row.map_err(StorageError::engine("reading a record"))?.map(Bytes::from))
     }
 
-    /// Visits the rows of a generation in key order, until `visit` breaks. Fails at the first unreadable row.
+    /// Visits the rows of a generation in key order, until `visit` breaks. Fails at the first
+    /// unreadable row.
     pub fn rows<B>(
         &self,
         partition: PartitionId,
@@ -230,7 +235,8 @@ impl StoppedStore {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Visits the keys of a generation without reading values, so that a damaged blob file does not end the scan. Returns whether all keys could be read.
+    /// Visits the keys of a generation without reading values, so that a damaged blob file does not
+    /// end the scan. Returns whether all keys could be read.
     ///
     /// # Errors
     /// The first error from `visit`.
@@ -242,8 +248,9 @@ impl StoppedStore {
         mut visit: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<bool, E> {
         let KeyRange { from, to } = keys::data_range(partition, generation);
-        // SAFETY: the store, its column family and `to` outlive the iterator, and so do the options. A key is used only
-        // until the iterator moves. RocksDB allocates the error's text, which is freed here.
+        // SAFETY: the store, its column family and `to` outlive the iterator, and so do the
+        // options. A key is used only until the iterator moves. RocksDB allocates the error's text,
+        // which is freed here.
         unsafe {
             let options = ffi::rocksdb_readoptions_create();
             ffi::rocksdb_readoptions_set_allow_unprepared_value(options, 1);
@@ -317,7 +324,8 @@ impl StoppedStore {
     }
 }
 
-/// Decodes a stored cluster state. If it uses another hash, only its leading fields are decoded; such clusters had no recoveries.
+/// Decodes a stored cluster state. If it uses another hash, only its leading fields are decoded;
+/// such clusters had no recoveries.
 fn decode_cluster(bytes: &[u8]) -> Result<StoppedCluster, DecodeError> {
     match kvcore::codec::decode::<ClusterState>(bytes) {
         Ok(ClusterState { cluster: id, revision, ring, recoveries, .. }) => Ok(StoppedCluster {
@@ -367,7 +375,8 @@ fn fill_shadow(shadow: &Path, store: &Path) -> io::Result<()> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Strictness {
     AsNode,
-    /// Replays the WAL up to the first damage. A damaged or missing table file fails only the reads of that file.
+    /// Replays the WAL up to the first damage. A damaged or missing table file fails only the reads
+    /// of that file.
     UpToDamage,
 }
 

@@ -15,13 +15,16 @@ use super::error::{StorageError, chain};
 use super::keys::{self, Family};
 use super::warm::{WarmRead, WarmRows};
 
-/// Up to this many entries are deleted individually, because a range deletion slightly slows every later log read until it has been compacted to the bottommost level.
+/// Up to this many entries are deleted individually, because a range deletion slightly slows every
+/// later log read until it has been compacted to the bottommost level.
 const SINGLE_DELETES_MAX: u64 = 16;
 
-/// Capacity reserved per operation: enough for a small value, so that most batches are allocated once.
+/// Capacity reserved per operation: enough for a small value, so that most batches are allocated
+/// once.
 const OP_BYTES_EXPECTED: usize = 384;
 
-/// The core's handle to the store. Each turn writes one RocksDB batch, without waiting for an fsync.
+/// The core's handle to the store. Each turn writes one RocksDB batch, without waiting for an
+/// fsync.
 pub struct StoreHandle {
     database: Database,
     warm: WarmRows,
@@ -49,7 +52,8 @@ impl<'a> Families<'a> {
 }
 
 impl StoreHandle {
-    /// Exits the process after an error in the core's turn. A store that has lost acknowledged writes is marked so that it cannot be opened again.
+    /// Exits the process after an error in the core's turn. A store that has lost acknowledged
+    /// writes is marked so that it cannot be opened again.
     pub fn fail(&self, error: &StoreError) -> ! {
         if error.what == StoreError::LOST_ENTRIES
             && let Err(error) = super::outdated::mark(self.database.path())
@@ -65,7 +69,8 @@ impl StoreHandle {
         Self { database, warm: WarmRows::default(), key: Vec::new(), value: Vec::new() }
     }
 
-    /// Prepares a prefetch of a row that will soon be needed. Once the read has run, the row is in memory.
+    /// Prepares a prefetch of a row that will soon be needed. Once the read has run, the row is in
+    /// memory.
     #[must_use]
     pub fn warm(
         &mut self,
@@ -201,7 +206,8 @@ impl Store for StoreHandle {
         });
         database.record_written(&batch);
         if attempts > 1 && written.is_ok() {
-            // A full disk leaves a WAL file that looks torn. Advance the synced mark past it before any write in the next file is acknowledged.
+            // A full disk leaves a WAL file that looks torn. Advance the synced mark past it before
+            // any write in the next file is acknowledged.
             database.sync_and_mark();
         }
         written.map_err(|error| error.into_store_error("writing a batch"))

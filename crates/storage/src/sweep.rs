@@ -12,9 +12,11 @@ use super::keys::{self, Family, KeyRange};
 use super::read_point::{Mark, peek_options};
 use super::snapshot;
 
-/// Leftovers of a deleted range up to this size are not worth their own compaction. The compactor's survey finds them once they add up, as well as the ranges that were still pending at a restart.
+/// Leftovers of a deleted range up to this size are not worth their own compaction. The compactor's
+/// survey finds them once they add up, as well as the ranges that were still pending at a restart.
 const LEFTOVER_BYTES_MAX: u64 = 1 << 20;
-/// Deleted ranges are compacted together if at most this much lies between them: the size of one table file.
+/// Deleted ranges are compacted together if at most this much lies between them: the size of one
+/// table file.
 const GAP_BYTES_MAX: u64 = 32 << 20;
 /// How long a node that has left the cluster waits for its files to be deleted.
 const TRASH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,9 +53,12 @@ impl Database {
         });
     }
 
-    /// Reclaims the space of deleted ranges, and blocks while their leftovers are compacted. Checks `should_continue` between compactions; ranges that are skipped wait for the next call. [`Database::pace_reclaiming`] sets the rate.
+    /// Reclaims the space of deleted ranges, and blocks while their leftovers are compacted. Checks
+    /// `should_continue` between compactions; ranges that are skipped wait for the next call.
+    /// [`Database::pace_reclaiming`] sets the rate.
     pub fn reclaim_deleted(&self, mut should_continue: impl FnMut() -> bool) {
-        // A range stays on disk while an older read point can see it. Newer read points never delay it.
+        // A range stays on disk while an older read point can see it. Newer read points never delay
+        // it.
         let is_unpinned = |deleted: &mut DeletedRange| !self.inner.readers.any_before(deleted.mark);
         let mut reclaimable: Vec<DeletedRange> =
             self.to_reclaim().extract_if(.., is_unpinned).collect();
@@ -67,7 +72,8 @@ impl Database {
         let is_undamaged = self.damaged_files().is_empty();
         for joined in self.joined(reclaimable) {
             if is_undamaged && should_continue() {
-                // Whole log files must not be dropped: a later replica of the group may have written to the range.
+                // Whole log files must not be dropped: a later replica of the group may have
+                // written to the range.
                 self.compact(joined.family, &joined.span, None);
             } else {
                 // Requeue the original ranges, since the gaps between them were not deleted.
@@ -76,7 +82,8 @@ impl Database {
         }
     }
 
-    /// Reclaims all possible space, including the WAL. Called by a node that has left the cluster, since nothing reclaims space after it stops.
+    /// Reclaims all possible space, including the WAL. Called by a node that has left the cluster,
+    /// since nothing reclaims space after it stops.
     pub fn reclaim_all_space(&self) {
         self.reclaim_deleted(|| true);
         for family in Family::ALL {
@@ -94,7 +101,10 @@ impl Database {
         self.inner.readers.any_before(self.inner.readers.mark())
     }
 
-    /// Deletes the files of a generation that still had readers when it was deleted. The files are dropped without being read: a corrupt file, which may be why the replica was destroyed, would fail the compaction, and RocksDB would then reject all writes. The number of a swept generation is not reused until the node restarts.
+    /// Deletes the files of a generation that still had readers when it was deleted. The files are
+    /// dropped without being read: a corrupt file, which may be why the replica was destroyed,
+    /// would fail the compaction, and RocksDB would then reject all writes. The number of a swept
+    /// generation is not reused until the node restarts.
     fn drop_files(&self, deleted: &mut DeletedRange) {
         match self.delete_data_unless(&deleted.range, false) {
             Ok(files_dropped) => deleted.has_files = !files_dropped,
@@ -121,7 +131,8 @@ impl Database {
         !self.to_reclaim().is_empty()
     }
 
-    /// Deletes one generation of a partition, including any partially received snapshot for it. Cheap; [`Database::reclaim_deleted`] reclaims the space.
+    /// Deletes one generation of a partition, including any partially received snapshot for it.
+    /// Cheap; [`Database::reclaim_deleted`] reclaims the space.
     ///
     /// # Errors
     /// [`StorageError`]. The call is safe to retry, and is repeated at startup.
@@ -162,19 +173,23 @@ impl Database {
         iterator.valid() || iterator.status().is_err()
     }
 
-    /// Deletes a generation's data cheaply: whole files are dropped immediately, and a range deletion covers the rest. Returns false if an open read point prevented dropping the files.
+    /// Deletes a generation's data cheaply: whole files are dropped immediately, and a range
+    /// deletion covers the rest. Returns false if an open read point prevented dropping the files.
     pub(super) fn delete_data(&self, range: &KeyRange) -> Result<bool, StorageError> {
         // A read point taken after this check sees that the generation is not current.
         self.delete_data_unless(range, self.has_readers())
     }
 
-    /// Like `delete_data`. Dropping files ignores read points, so the files stay if the range `is_pinned` by one.
+    /// Like `delete_data`. Dropping files ignores read points, so the files stay if the range
+    /// `is_pinned` by one.
     fn delete_data_unless(&self, range: &KeyRange, is_pinned: bool) -> Result<bool, StorageError> {
         let KeyRange { from, to } = range;
         let data = self.family(Family::Data);
-        // The order matters: a dropped file may hold tombstones for records in a lower level, so the range deletion must be newer than the removal of files.
+        // The order matters: a dropped file may hold tombstones for records in a lower level, so
+        // the range deletion must be newer than the removal of files.
         //
-        // Only a compaction records which blobs became garbage, so with blobs, files are dropped only if one may be damaged.
+        // Only a compaction records which blobs became garbage, so with blobs, files are dropped
+        // only if one may be damaged.
         let has_blobs = self.has_blobs();
         if !is_pinned && (!has_blobs || self.has_damage()) {
             if has_blobs {
@@ -196,7 +211,8 @@ impl Database {
     }
 }
 
-/// Merges nearby ranges of one family. Compacted separately, each would start with a flush and rewrite the files that they share.
+/// Merges nearby ranges of one family. Compacted separately, each would start with a flush and
+/// rewrite the files that they share.
 fn join(mut ranges: Vec<DeletedRange>, bytes_in: impl Fn(&KeyRange) -> u64) -> Vec<JoinedRanges> {
     ranges.sort_by(|one, other| one.range.from.cmp(&other.range.from));
     let mut joined: Vec<JoinedRanges> = Vec::new();

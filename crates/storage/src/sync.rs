@@ -1,8 +1,13 @@
 //! The thread that makes writes durable (group commit).
 //!
-//! The core writes batches without waiting, and requests syncs. This thread merges all pending requests into one WAL sync, and reports each shard's highest sync ID.
+//! The core writes batches without waiting, and requests syncs. This thread merges all pending
+//! requests into one WAL sync, and reports each shard's highest sync ID.
 //!
-//! In RocksDB 11 (`DBImpl::SyncWalImpl`), the WAL mutex is held while the files to sync are collected and when they are marked as synced, but not during the fsync. A write without `sync` never waits for a sync in progress. WAL flushing is automatic, so every batch reaches the OS before `write` returns. A sync that starts after a request therefore covers everything written before that request.
+//! In RocksDB 11 (`DBImpl::SyncWalImpl`), the WAL mutex is held while the files to sync are
+//! collected and when they are marked as synced, but not during the fsync. A write without `sync`
+//! never waits for a sync in progress. WAL flushing is automatic, so every batch reaches the OS
+//! before `write` returns. A sync that starts after a request therefore covers everything written
+//! before that request.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
@@ -45,7 +50,9 @@ struct State {
     running: Option<Instant>,
     /// The maximum latency from request to completion since the last `take_longest`.
     longest: Duration,
-    /// Bitmask of the shards that the last sync woke and that have not finished a turn since. They are about to request the next sync. If it started on the first request, each shard would get a separate sync.
+    /// Bitmask of the shards that the last sync woke and that have not finished a turn since. They
+    /// are about to request the next sync. If it started on the first request, each shard would get
+    /// a separate sync.
     expected: u64,
     stopping: bool,
 }
@@ -57,7 +64,9 @@ impl Shared {
 }
 
 impl SyncThread {
-    /// Starts the thread. `report` is called on it with each shard's highest durable sync ID, and must not block for long, since no sync runs meanwhile. A failed sync exits the process: the state of the disk is then unknown, and a retry could report success for lost pages.
+    /// Starts the thread. `report` is called on it with each shard's highest durable sync ID, and
+    /// must not block for long, since no sync runs meanwhile. A failed sync exits the process: the
+    /// state of the disk is then unknown, and a retry could report success for lost pages.
     pub fn spawn(
         database: Database,
         shards: Shards,
@@ -106,7 +115,8 @@ impl SyncThread {
         }
     }
 
-    /// Signals that a shard has finished the turn that handled a completed sync, and has made its next request, if any.
+    /// Signals that a shard has finished the turn that handled a completed sync, and has made its
+    /// next request, if any.
     pub fn check_in(&self, shard: ShardId) {
         let mut state = self.shared.lock();
         let before = state.expected;
@@ -131,7 +141,8 @@ pub struct SyncWatch {
 }
 
 impl SyncWatch {
-    /// Returns the maximum latency from request to completion since the last call. An unfinished sync counts with its elapsed time.
+    /// Returns the maximum latency from request to completion since the last call. An unfinished
+    /// sync counts with its elapsed time.
     #[must_use]
     pub fn take_longest(&self) -> Duration {
         let mut state = self.shared.lock();

@@ -1,6 +1,8 @@
 //! The synced marks: lower bounds on how much of the WAL and of the manifest is durable.
 //!
-//! A mark distinguishes a tail torn by a power failure from data that the disk has lost ([`super::wal`]). A background thread writes it after the sync that it describes, so it lags by about a second and is never ahead.
+//! A mark distinguishes a tail torn by a power failure from data that the disk has lost
+//! ([`super::wal`]). A background thread writes it after the sync that it describes, so it lags by
+//! about a second and is never ahead.
 
 use std::fs::{self, File};
 use std::io;
@@ -55,7 +57,8 @@ impl Database {
         if let Some(Position { log, offset }) = marked
             && fs::metadata(wal::path(&store, log)).is_ok_and(|file| file.len() < offset)
         {
-            // The memtables still hold these writes. Until they are flushed, the mark prevents the node from starting.
+            // The memtables still hold these writes. Until they are flushed, the mark prevents the
+            // node from starting.
             tracing::error!(
                 "the write-ahead log {log:06}.log was truncated; flushing its writes from memory"
             );
@@ -73,7 +76,8 @@ impl Database {
     }
 }
 
-/// The thread that advances the marks, and checks that the store accepts writes. It stops when this handle is dropped.
+/// The thread that advances the marks, and checks that the store accepts writes. It stops when this
+/// handle is dropped.
 pub(super) struct MarkThread {
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,

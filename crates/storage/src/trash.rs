@@ -1,8 +1,8 @@
 //! Deletes the store's obsolete files in small steps, with RocksDB's `SstFileManager`.
 //!
-//! On a file system mounted with `discard`, deleting 64 MiB at once keeps the device busy for up to a tenth of a second,
-//! and every sync of the WAL waits. So RocksDB renames obsolete files to `*.trash`, and its own thread truncates them at
-//! a limited rate. It resumes after a restart.
+//! On a file system mounted with `discard`, deleting 64 MiB at once keeps the device busy for up to
+//! a tenth of a second, and every sync of the WAL waits. So RocksDB renames obsolete files to
+//! `*.trash`, and its own thread truncates them at a limited rate. It resumes after a restart.
 
 #![expect(unsafe_code, reason = "the wrapper has no SstFileManager")]
 
@@ -20,7 +20,8 @@ const BYTES_PER_SECOND: i64 = 128 << 20;
 const BACKLOG_SECONDS: i64 = 10;
 /// RocksDB's value for an unlimited rate.
 const UNLIMITED: i64 = 0;
-/// RocksDB deletes files immediately if the backlog exceeds this multiple of the table file size. One WAL file can be far larger than all table files, so the rate bounds the backlog instead.
+/// RocksDB deletes files immediately if the backlog exceeds this multiple of the table file size.
+/// One WAL file can be far larger than all table files, so the rate bounds the backlog instead.
 const TRASH_RATIO_MAX: f64 = 1e9;
 const POLL: Duration = Duration::from_millis(100);
 
@@ -61,7 +62,8 @@ impl Trash {
         unsafe { ffi::rocksdb_sst_file_manager_get_total_trash_size(self.0) }
     }
 
-    /// Adapts the rate to the backlog. On a disk that is short of space, files are deleted immediately.
+    /// Adapts the rate to the backlog. On a disk that is short of space, files are deleted
+    /// immediately.
     pub fn adjust(&self, is_short_of_space: bool) {
         let for_backlog = i64::try_from(self.backlog()).unwrap_or(i64::MAX) / BACKLOG_SECONDS;
         let rate = if is_short_of_space { UNLIMITED } else { BYTES_PER_SECOND.max(for_backlog) };
@@ -69,7 +71,8 @@ impl Trash {
         unsafe { ffi::rocksdb_sst_file_manager_set_delete_rate_bytes_per_second(self.0, rate) }
     }
 
-    /// Deletes at full speed, and waits until two consecutive polls find no trash file in `directory`, or until `timeout`.
+    /// Deletes at full speed, and waits until two consecutive polls find no trash file in
+    /// `directory`, or until `timeout`.
     pub fn empty(&self, directory: &Path, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         let mut clean_polls = 0;

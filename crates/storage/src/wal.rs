@@ -1,16 +1,23 @@
 //! Checks the write-ahead log (WAL) before RocksDB replays it.
 //!
-//! RocksDB's reader verifies the checksum of every record that it reaches, but mishandles three kinds of damage near the end of a file (`log_reader.cc` in RocksDB 11):
+//! RocksDB's reader verifies the checksum of every record that it reaches, but mishandles three
+//! kinds of damage near the end of a file (`log_reader.cc` in RocksDB 11):
 //!
-//! - A length that points past the end is treated as a record truncated by a crash. Intact, synced records after it are silently lost.
-//! - A type byte that a bit flip has turned into a recycled-log type sends the reader into an infinite loop, so the store never opens.
+//! - A length that points past the end is treated as a record truncated by a crash. Intact, synced
+//!   records after it are silently lost.
+//! - A type byte that a bit flip has turned into a recycled-log type sends the reader into an
+//!   infinite loop, so the store never opens.
 //! - A block that continues with zeros is skipped.
 //!
-//! This module follows only the record lengths and, where the chain breaks, searches for an intact record after that point. If there is one, the break is not the end of the log, and the node does not start.
+//! This module follows only the record lengths and, where the chain breaks, searches for an intact
+//! record after that point. If there is one, the break is not the end of the log, and the node does
+//! not start.
 //!
-//! After the synced mark, a damaged last record is indistinguishable from a truncated one. A log that ends before the mark is rejected.
+//! After the synced mark, a damaged last record is indistinguishable from a truncated one. A log
+//! that ends before the mark is rejected.
 //!
-//! Before that check, a tail torn by a power failure is truncated, but only after the synced mark, and only where it looks like a write that never reached the disk (ADR 19).
+//! Before that check, a tail torn by a power failure is truncated, but only after the synced mark,
+//! and only where it looks like a write that never reached the disk (ADR 19).
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -29,7 +36,8 @@ const TYPE_FULL: u8 = 1;
 const TYPE_LAST: u8 = 4;
 const TYPES_RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
 const TYPES_OTHER: [u8; 3] = [9, 10, TYPE_PREDECESSOR];
-/// The first record of a WAL file: the number (8) and length (8) of the previous file, and its last sequence number.
+/// The first record of a WAL file: the number (8) and length (8) of the previous file, and its last
+/// sequence number.
 const TYPE_PREDECESSOR: u8 = 130;
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
@@ -63,7 +71,8 @@ impl From<io::Error> for WalError {
     }
 }
 
-/// Prepares a store's WAL for replay. `synced` is the position up to which it is known to be durable.
+/// Prepares a store's WAL for replay. `synced` is the position up to which it is known to be
+/// durable.
 pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalError> {
     if let Some(synced) = synced {
         require_marked(store, synced)?;
@@ -75,13 +84,15 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
         if let Some(offset) = damage_in(File::open(&file)?)? {
             return Err(WalError::Damage(WalDamage { file, offset }));
         }
-        // A killed process leaves the tail unsynced, and the mark advances past this file before its deletion is durable.
+        // A killed process leaves the tail unsynced, and the mark advances past this file before
+        // its deletion is durable.
         File::open(&file)?.sync_data()?;
     }
     Ok(remove_empty(store)?)
 }
 
-/// Like [`prepare`], but truncates the WAL at the first damage and returns that position. Use it only on a copy of a store.
+/// Like [`prepare`], but truncates the WAL at the first damage and returns that position. Use it
+/// only on a copy of a store.
 pub(super) fn truncate_at_damage(
     store: &Path,
     mut synced: Option<Position>,
@@ -102,7 +113,9 @@ pub(super) fn truncate_at_damage(
     }
 }
 
-/// Truncates the WAL at its first gap: a record that is not intact, or writes that are missing according to the next file. Without paranoid checks, RocksDB would skip the gap and replay what follows. Use it only on a copy of a store.
+/// Truncates the WAL at its first gap: a record that is not intact, or writes that are missing
+/// according to the next file. Without paranoid checks, RocksDB would skip the gap and replay what
+/// follows. Use it only on a copy of a store.
 pub(super) fn truncate_at_gap(store: &Path) -> io::Result<()> {
     let mut previous: Option<Position> = None;
     for (log, path) in logs(store)? {
@@ -121,7 +134,8 @@ pub(super) fn truncate_at_gap(store: &Path) -> io::Result<()> {
 
 /// Returns the current end of the last write.
 ///
-/// A newer file without writes is ignored. Its first record is written before syncs cover the file, and after a write that hit a full disk, that record overstates the length of the previous file.
+/// A newer file without writes is ignored. Its first record is written before syncs cover the file,
+/// and after a write that hit a full disk, that record overstates the length of the previous file.
 pub(super) fn end(store: &Path) -> io::Result<Position> {
     let logs = logs(store)?;
     for (log, path) in logs.iter().rev() {
@@ -134,7 +148,8 @@ pub(super) fn end(store: &Path) -> io::Result<Position> {
     Ok(Position { log: *log, offset: 0 })
 }
 
-/// Returns the end of the last complete write in a file, or 0 if there is none. Any later bytes are still being written, or hit a full disk.
+/// Returns the end of the last complete write in a file, or 0 if there is none. Any later bytes are
+/// still being written, or hit a full disk.
 pub(super) fn last_write_end(file: &File) -> io::Result<u64> {
     let length = file.metadata()?.len();
     for number in (0..length.div_ceil(BLOCK_BYTES as u64)).rev() {
@@ -152,11 +167,13 @@ pub(super) fn last_write_end(file: &File) -> io::Result<u64> {
     Ok(0)
 }
 
-/// Rejects a WAL that ends before the mark. RocksDB itself checks the lengths of all files but the newest.
+/// Rejects a WAL that ends before the mark. RocksDB itself checks the lengths of all files but the
+/// newest.
 fn require_marked(store: &Path, synced: Position) -> Result<(), WalError> {
     let file = path(store, synced.log);
     let offset = match logs(store)?.iter().find(|(log, _)| *log >= synced.log) {
-        // The marked file may have been flushed and deleted. The manifest determines whether it is still needed.
+        // The marked file may have been flushed and deleted. The manifest determines whether it is
+        // still needed.
         Some((log, _)) if *log > synced.log => return Ok(()),
         Some(_) => match first_flaw(File::open(&file)?, synced.offset.saturating_sub(1))? {
             Some((offset, _)) => offset,
@@ -192,7 +209,8 @@ fn logs(store: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(logs)
 }
 
-/// Removes empty WAL files that have a successor. RocksDB leaves them behind on a full disk, and then fails to account for them. If such a file ever held data, the next file records that.
+/// Removes empty WAL files that have a successor. RocksDB leaves them behind on a full disk, and
+/// then fails to account for them. If such a file ever held data, the next file records that.
 fn remove_empty(store: &Path) -> io::Result<()> {
     for (_, path) in logs(store)?.iter().rev().skip(1) {
         if fs::metadata(path)?.len() == 0 {
@@ -273,7 +291,8 @@ fn predecessor(path: &Path) -> io::Result<Option<Position>> {
     Ok(Some(Position { log: u64::from_le_bytes(log), offset: u64::from_le_bytes(offset) }))
 }
 
-/// Drops everything from `tear` on. The newest file is deleted first, so that another power failure leaves no new gap.
+/// Drops everything from `tear` on. The newest file is deleted first, so that another power failure
+/// leaves no new gap.
 fn truncate_at(store: &Path, tear: Position) -> io::Result<()> {
     for (log, path) in logs(store)?.into_iter().rev() {
         if log > tear.log {
@@ -316,7 +335,8 @@ fn damage_in(mut file: impl Read) -> io::Result<Option<u64>> {
             return Ok(None);
         }
         if broken_at.is_some() {
-            // Every block starts with a record. After a break, one intact record there proves the damage.
+            // Every block starts with a record. After a break, one intact record there proves the
+            // damage.
             if is_intact(&block) {
                 return Ok(broken_at);
             }
@@ -394,7 +414,8 @@ fn is_intact(bytes: &[u8]) -> bool {
     known && bytes.first_chunk::<4>().is_some_and(|sum| *sum == masked_crc32c(covered))
 }
 
-/// RocksDB's masked crc32c (`util/crc32c.h`): rotated and offset, so that checksums of data that embeds checksums stay meaningful.
+/// RocksDB's masked crc32c (`util/crc32c.h`): rotated and offset, so that checksums of data that
+/// embeds checksums stay meaningful.
 pub(super) fn masked_crc32c(bytes: &[u8]) -> [u8; 4] {
     const MASK: u32 = 0xa282_ead8;
     crc32c(bytes).rotate_right(15).wrapping_add(MASK).to_le_bytes()

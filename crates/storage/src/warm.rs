@@ -1,6 +1,7 @@
 //! Rows that other threads prefetch for the core, so that the core does not need a second lookup.
 //!
-//! The core thread reserves a slot before a row is read, and removes the slot when it writes the row. So any slot that it finds holds the current row, however late the read finished.
+//! The core thread reserves a slot before a row is read, and removes the slot when it writes the
+//! row. So any slot that it finds holds the current row, however late the read finished.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -13,7 +14,8 @@ use placement::PartitionId;
 use super::database::Database;
 use super::keys;
 
-/// All slots are dropped when there are this many. Most are removed earlier, when their rows are written.
+/// All slots are dropped when there are this many. Most are removed earlier, when their rows are
+/// written.
 const SLOTS_MAX: usize = 2048;
 /// Larger rows are only loaded into the block cache.
 const ROW_BYTES_MAX: usize = 2048;
@@ -55,7 +57,8 @@ impl WarmRows {
         WarmRead { partition, generation, key, slot }
     }
 
-    /// Returns the prefetched row, or `Some(None)` if the row is absent. Returns `None` unless enough of the row has been read for `need`.
+    /// Returns the prefetched row, or `Some(None)` if the row is absent. Returns `None` unless
+    /// enough of the row has been read for `need`.
     pub fn get(
         &self,
         partition: PartitionId,
@@ -83,7 +86,8 @@ impl WarmRows {
 }
 
 impl WarmRead {
-    /// Reads the row into its slot and the block cache. May block on disk I/O. Errors are ignored; the read that needs the row reports them.
+    /// Reads the row into its slot and the block cache. May block on disk I/O. Errors are ignored;
+    /// the read that needs the row reports them.
     pub fn run(self, database: &Database) {
         let Self { partition, generation, key, slot } = self;
         if let Ok(row) = database.get_part(partition, generation, &key, slot.need)

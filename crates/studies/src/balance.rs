@@ -84,7 +84,8 @@ fn lookup(ring: &Ring, hashes: &[u64]) -> f64 {
     latency::nanoseconds(hashes, |hash| ring.owners(bits.partition_of(hash)).first().copied())
 }
 
-/// Returns the expected coefficient of variation if the closed form applies, which requires random tokens and equal weights.
+/// Returns the expected coefficient of variation if the closed form applies, which requires random
+/// tokens and equal weights.
 fn expected(scenario: &Scenario, point: &SweepPoint) -> Option<f64> {
     let nodes = scenario.nodes.nodes();
     let is_equal = nodes.iter().all(|node| node.weight == nodes[0].weight);

@@ -1,6 +1,7 @@
 //! Renders charts as inline SVG. The report's style sheet defines the colors.
 //!
-//! The report needs only lines, bars, columns and rings, which does not justify a plotting library with its fonts and canvas. Each mark has a `<title>` with its value, shown as a tooltip.
+//! The report needs only lines, bars, columns and rings, which does not justify a plotting library
+//! with its fonts and canvas. Each mark has a `<title>` with its value, shown as a tooltip.
 
 use std::f64::consts::TAU;
 use std::fmt::Write;
@@ -64,7 +65,8 @@ fn rule(svg: &mut String, class: &str, from: (f64, f64), to: (f64, f64)) {
     );
 }
 
-/// Returns round tick values that divide a range into a few steps. The last tick is at or above `to`.
+/// Returns round tick values that divide a range into a few steps. The last tick is at or above
+/// `to`.
 fn ticks(from: f64, to: f64) -> Vec<f64> {
     // Widen a single value to a range of length one.
     let to = if to - from < 1e-12 { from + 1.0 } else { to };
@@ -231,7 +233,8 @@ fn line(svg: &mut String, frame: &Frame, series: &Series, color: usize, chart: &
     }
 }
 
-/// Renders a horizontal bar chart. A tick marks each bar's expected value, and a thin line marks its measured range.
+/// Renders a horizontal bar chart. A tick marks each bar's expected value, and a thin line marks
+/// its measured range.
 pub fn bars(title: &str, bars: &[Bar], show: Show) -> String {
     let (step, left, right) = (26.0, 150.0, WIDTH - 76.0);
     let mut svg = open(title, 34.0 + step * bars.len() as f64);
@@ -281,7 +284,8 @@ pub fn bars(title: &str, bars: &[Bar], show: Show) -> String {
     svg + "</svg>\n"
 }
 
-/// Renders one column per node, in the order given. The column shows the second value, and a tick across it shows the first. A reference line marks 1.
+/// Renders one column per node, in the order given. The column shows the second value, and a tick
+/// across it shows the first. A reference line marks 1.
 pub fn columns(title: &str, names: [&str; 2], nodes: &[(String, [f64; 2])]) -> String {
     let height = 270.0;
     let (top, bottom, right) = (52.0, height - 26.0, WIDTH - 12.0);

@@ -18,7 +18,8 @@ const COLUMNS: [&str; 3] = ["key", "bytes", "qps"];
 const BATCH_LINES: usize = 4096;
 /// Maximum number of sizes read from a file of sizes.
 const SIZES_MAX: usize = 1 << 20;
-/// Upper limit for a key's requests per second and for a value's size in bytes. It keeps sums over many keys far below 2^64.
+/// Upper limit for a key's requests per second and for a value's size in bytes. It keeps sums over
+/// many keys far below 2^64.
 const NUMBER_MAX: f64 = 1e12;
 
 /// A key file that several threads read concurrently.
@@ -71,7 +72,8 @@ impl KeyFile {
         self.bytes
     }
 
-    /// Calls `visit` for each sample of the next batch. Returns the batch's length in bytes, or `None` at the end of the file.
+    /// Calls `visit` for each sample of the next batch. Returns the batch's length in bytes, or
+    /// `None` at the end of the file.
     pub fn visit_batch(&self, mut visit: impl FnMut(&Sample)) -> Result<Option<u64>, Error> {
         let failed = |error: kvinput::Error| self.error(&error.to_string());
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
@@ -120,7 +122,8 @@ fn parse_number(field: &[u8]) -> Result<f64, &'static str> {
     number.filter(|it| (0.0..=NUMBER_MAX).contains(it)).ok_or("expected a number from 0 to 10^12")
 }
 
-/// Parses a size. Sizes are integers, so a separator between groups of three digits marks thousands.
+/// Parses a size. Sizes are integers, so a separator between groups of three digits marks
+/// thousands.
 fn parse_size(field: &[u8], separator: u8) -> Result<u64, &'static str> {
     const MARKS: [char; 5] = [',', '\'', ' ', '\u{a0}', '\u{202f}'];
     let text = String::from_utf8_lossy(field);

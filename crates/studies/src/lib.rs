@@ -1,8 +1,8 @@
 //! The studies of the placement simulator. They add workloads, threads, timing, charts and an HTML
 //! report to the pure models in `placement::simulate`.
 //!
-//! Each of [`balance`], [`change`], [`strategies`], [`hot_key`] and [`cache`] turns its options into
-//! a [`Study`] of tables, charts and notes. Every output format is derived from a `Study`.
+//! Each of [`balance`], [`change`], [`strategies`], [`hot_key`] and [`cache`] turns its options
+//! into a [`Study`] of tables, charts and notes. Every output format is derived from a `Study`.
 //!
 //! Invariants:
 //! - The same options give the same numbers with any number of threads. Only timings differ.

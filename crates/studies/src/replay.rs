@@ -27,7 +27,8 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Returns the number of keys without another pass: the number of generated keys, or the count in `loads` from an earlier pass over the file.
+    /// Returns the number of keys without another pass: the number of generated keys, or the count
+    /// in `loads` from an earlier pass over the file.
     pub fn key_count(&self, loads: &PartitionLoads) -> u64 {
         match &self.source {
             Source::Synthetic(synthetic) => synthetic.count(),
@@ -35,7 +36,8 @@ impl Replay {
         }
     }
 
-    /// Folds all samples into one clone of `empty` per thread, and merges the tallies. `what` labels the progress, such as `checked`.
+    /// Folds all samples into one clone of `empty` per thread, and merges the tallies. `what`
+    /// labels the progress, such as `checked`.
     pub fn run<T: Tally + Clone + Send>(
         &self,
         what: &'static str,
@@ -93,7 +95,8 @@ impl Replay {
     }
 }
 
-/// A tally that forwards only a fraction of the keys. Keys are selected by hash, so the selection does not depend on their order.
+/// A tally that forwards only a fraction of the keys. Keys are selected by hash, so the selection
+/// does not depend on their order.
 #[derive(Clone, Debug)]
 pub struct Sampled<T> {
     /// The tally that receives the selected keys.

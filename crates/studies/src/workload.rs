@@ -1,7 +1,8 @@
 //! Synthetic keys, with their value sizes and request rates.
 //!
 //! Every sample is a function of the seed and the index of a key or request. Samples are generated
-//! in fixed-size chunks, each with its own random number generator, so any thread can take any chunk.
+//! in fixed-size chunks, each with its own random number generator, so any thread can take any
+//! chunk.
 
 use std::io::Write;
 
@@ -13,9 +14,11 @@ use rand_xoshiro::{SplitMix64, Xoshiro256PlusPlus};
 
 use crate::Error;
 
-/// Number of keys or requests per chunk. It is large enough to amortize seeding a generator, and small enough for the threads to finish together.
+/// Number of keys or requests per chunk. It is large enough to amortize seeding a generator, and
+/// small enough for the threads to finish together.
 const CHUNK: u64 = 1 << 16;
-/// The increment of SplitMix64: the n-th number of its sequence comes from the state seed + n x step.
+/// The increment of SplitMix64: the n-th number of its sequence comes from the state seed + n x
+/// step.
 const SPLIT_MIX_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 /// One request, in millirequests. Every key has this load under an even distribution.
 const ONE_REQUEST: u64 = 1000;
@@ -27,7 +30,8 @@ pub enum Keys {
     Uniform,
     /// `user/` and a number, with equal request rates.
     Sequential,
-    /// Sequential keys, with requests that follow Zipf's law with this exponent s: the r-th key is requested in proportion to r^-s.
+    /// Sequential keys, with requests that follow Zipf's law with this exponent s: the r-th key is
+    /// requested in proportion to r^-s.
     Zipf(f64),
 }
 

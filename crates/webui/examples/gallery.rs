@@ -1,4 +1,5 @@
-//! Renders the page for synthetic clusters into a directory, for previewing in a browser: `scripts/cargo run --release -p webui --example gallery -- /tmp/gallery`.
+//! Renders the page for synthetic clusters into a directory, for previewing in a browser:
+//! `scripts/cargo run --release -p webui --example gallery -- /tmp/gallery`.
 
 use std::path::PathBuf;
 use std::sync::Arc;

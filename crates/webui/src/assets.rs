@@ -28,7 +28,8 @@ impl Asset {
         Self { name, text, version }
     }
 
-    /// Returns the version that the page passes in the `v` parameter. A response for this version may be cached forever.
+    /// Returns the version that the page passes in the `v` parameter. A response for this version
+    /// may be cached forever.
     #[must_use]
     pub fn version(&self) -> String {
         format!("{:016x}", self.version)

@@ -1,4 +1,5 @@
-//! The data that the page shows. Sentences are worded as `kvctl` prints them, with commands in backticks.
+//! The data that the page shows. Sentences are worded as `kvctl` prints them, with commands in
+//! backticks.
 
 /// A cluster as seen by the node that serves the page.
 #[derive(Clone, Debug, Default, PartialEq)]

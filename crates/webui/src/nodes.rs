@@ -109,7 +109,8 @@ impl Tiles<'_> {
         }
     }
 
-    /// Returns how many of an unpublished plan's replicas are verified on `node`, and how many the plan transfers to it in total.
+    /// Returns how many of an unpublished plan's replicas are verified on `node`, and how many the
+    /// plan transfers to it in total.
     fn arriving(&self, node: &Node) -> (u32, u32) {
         let plan = self.cluster.plan.as_ref().filter(|plan| !plan.is_published);
         let moves = plan.into_iter().flat_map(|plan| &plan.moves);
@@ -119,7 +120,8 @@ impl Tiles<'_> {
         })
     }
 
-    /// Renders a node's replica count relative to the fullest node. The dark part is the leaders, and incoming replicas extend the bar.
+    /// Renders a node's replica count relative to the fullest node. The dark part is the leaders,
+    /// and incoming replicas extend the bar.
     fn bar(&self, node: &Node, arrived: u32, expected: u32) -> Markup {
         let all = self.replicas_max.max(node.replicas + expected);
         let part = |number: u32| format!("{:.1}%", f64::from(number) * 100.0 / f64::from(all));

@@ -29,7 +29,8 @@ impl Page {
         Self { title: title(cluster), body: body(cluster, selection) }
     }
 
-    /// Renders a message that explains why there is nothing to show. Commands in `text` are in backticks.
+    /// Renders a message that explains why there is nothing to show. Commands in `text` are in
+    /// backticks.
     #[must_use]
     pub fn message(heading: &str, text: &str) -> Self {
         let body = html! {
@@ -117,7 +118,8 @@ fn body(cluster: &Cluster, selection: &Selection) -> Markup {
     }
 }
 
-/// Renders the header that every page has. The script owns the elements marked `data-own`, so a refresh leaves them unchanged.
+/// Renders the header that every page has. The script owns the elements marked `data-own`, so a
+/// refresh leaves them unchanged.
 fn top(facts: &Markup) -> Markup {
     html! {
         header.top {

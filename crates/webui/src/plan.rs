@@ -1,4 +1,5 @@
-//! The panels for membership changes: their effect on the nodes, their progress, and what they are waiting for.
+//! The panels for membership changes: their effect on the nodes, their progress, and what they are
+//! waiting for.
 
 use maud::{Markup, html};
 
@@ -96,7 +97,8 @@ fn count(plan: &Plan, stage: Stage) -> usize {
     plan.moves.iter().filter(|it| it.stage == stage).count()
 }
 
-/// Renders the number of moves per stage and what they are waiting for. Until the ring is published, empty stages keep their rows so that the layout does not jump.
+/// Renders the number of moves per stage and what they are waiting for. Until the ring is
+/// published, empty stages keep their rows so that the layout does not jump.
 fn stages(plan: &Plan) -> Markup {
     let is_shown = |stage: &Stage| !plan.is_published || count(plan, *stage) > 0;
     html! {
@@ -156,7 +158,8 @@ fn help(wait: &Wait) -> Markup {
     html! { @if let Some(command) = &wait.command { p.facts { "Try: " (command) } } }
 }
 
-/// Renders the replicas per node before and after, largest changes first, with the number that have arrived.
+/// Renders the replicas per node before and after, largest changes first, with the number that have
+/// arrived.
 fn loads(loads: &[Load], plan: Option<&Plan>) -> Markup {
     let mut changed: Vec<&Load> = loads.iter().filter(|load| load.before != load.after).collect();
     changed.sort_by_key(|load| {
@@ -183,7 +186,8 @@ fn loads(loads: &[Load], plan: Option<&Plan>) -> Markup {
     }
 }
 
-/// Renders a node's bar. Replicas that stay are solid, incoming replicas fill in as they arrive, and outgoing replicas are a thin line.
+/// Renders a node's bar. Replicas that stay are solid, incoming replicas fill in as they arrive,
+/// and outgoing replicas are a thin line.
 fn change(load: &Load, plan: Option<&Plan>, most: u32) -> Markup {
     let part = |number: u32| format!("{:.1}%", f64::from(number) * 100.0 / f64::from(most.max(1)));
     let (all, moves) = (load.before.max(load.after), plan.map_or(&[][..], |plan| &plan.moves));

@@ -1,6 +1,9 @@
-//! Draws the ring as SVG. The hash space runs clockwise from the top, and each zone has its own band. A cell of a band is the zone's replica of a partition, and is dark if the replica leads. The cell of a moving replica has a notch on its inner side, which fills up as the move advances.
+//! Draws the ring as SVG. The hash space runs clockwise from the top, and each zone has its own
+//! band. A cell of a band is the zone's replica of a partition, and is dark if the replica leads.
+//! The cell of a moving replica has a notch on its inner side, which fills up as the move advances.
 //!
-//! Each layer of a band is one circle whose dashes are the cells. That takes a tenth of the markup of one path per cell.
+//! Each layer of a band is one circle whose dashes are the cells. That takes a tenth of the markup
+//! of one path per cell.
 
 use maud::{Markup, html};
 
@@ -16,7 +19,8 @@ const DEPTH: f64 = 84.0;
 const THICKNESS_MAX: f64 = 34.0;
 /// Gap between two bands.
 const BAND_GAP: f64 = 4.0;
-/// With more bands than this, each would be too thin. Bands then group replicas by rank instead of by zone.
+/// With more bands than this, each would be too thin. Bands then group replicas by rank instead of
+/// by zone.
 const BANDS_MAX: usize = 6;
 /// Fraction of a band's thickness that a notch takes.
 const NOTCH: f64 = 0.7;
@@ -36,7 +40,8 @@ pub struct Band {
     cells: Vec<Option<usize>>,
 }
 
-/// Returns the bands, outermost first: one per zone, or several if a zone holds several replicas of a partition.
+/// Returns the bands, outermost first: one per zone, or several if a zone holds several replicas of
+/// a partition.
 pub fn bands(cluster: &Cluster) -> Vec<Band> {
     let (nodes, partitions) = (&cluster.nodes, &cluster.partitions);
     let zone = |node: usize| nodes.get(node).map_or("", |node| node.zone.as_str());
@@ -221,7 +226,8 @@ impl Cells<'_> {
     }
 }
 
-/// Maps a predicate on partitions to cells. If a cell covers several partitions, a rare layer sets it if any of them matches, and other layers sample the first.
+/// Maps a predicate on partitions to cells. If a cell covers several partitions, a rare layer sets
+/// it if any of them matches, and other layers sample the first.
 fn drawn(partitions: usize, is_rare: bool, has: impl Fn(usize) -> bool) -> Vec<bool> {
     let step = partitions.div_ceil(CELLS_MAX).max(1);
     let cell = |first: usize| match is_rare {
@@ -231,7 +237,8 @@ fn drawn(partitions: usize, is_rare: bool, has: impl Fn(usize) -> bool) -> Vec<b
     (0..partitions).step_by(step).map(cell).collect()
 }
 
-/// Returns the `stroke-dasharray` for the cells that are set, in units of cells, or `None` if no cell is set. A dash is at least `min_length` long.
+/// Returns the `stroke-dasharray` for the cells that are set, in units of cells, or `None` if no
+/// cell is set. A dash is at least `min_length` long.
 fn dashes(cells: &[bool], min_length: usize) -> Option<String> {
     let mut text = String::new();
     let (mut is_dash, mut length) = (true, 0_usize);
@@ -403,7 +410,8 @@ fn left(plan: &Plan) -> String {
     plan.left_ms.map_or_else(String::new, |left| format!("{} left", span(left)))
 }
 
-/// Returns the fraction of a plan's bytes that are transferred, or of its moves if the partitions are empty.
+/// Returns the fraction of a plan's bytes that are transferred, or of its moves if the partitions
+/// are empty.
 fn progress(plan: &Plan) -> f64 {
     if plan.copied.1 > 0 {
         return plan.copied.0 as f64 / plan.copied.1 as f64;

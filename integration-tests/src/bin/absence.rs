@@ -3,7 +3,8 @@
 use clap::Parser;
 use integration_tests::absence::{AbsenceOptions, TransferFault, run};
 
-/// Kills a node of a local cluster, writes data, and restarts the node. Kills it again during the snapshot transfer.
+/// Kills a node of a local cluster, writes data, and restarts the node. Kills it again during the
+/// snapshot transfer.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// Size of the snapshot in MiB.

@@ -1,4 +1,5 @@
-//! Clusters with more data than memory: `capacity --case outage --gibibytes 4 --memory-mebibytes 1024`.
+//! Clusters with more data than memory: `capacity --case outage --gibibytes 4 --memory-mebibytes
+//! 1024`.
 
 use clap::Parser;
 use integration_tests::capacity::{Options, run};

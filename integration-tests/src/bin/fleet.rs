@@ -1,4 +1,5 @@
-//! Grows a cluster of 120 real nodes to 121, then kills and restarts a zone: `fleet --nodes 120 --partitions 4096`.
+//! Grows a cluster of 120 real nodes to 121, then kills and restarts a zone:
+//! `fleet --nodes 120 --partitions 4096`.
 
 use clap::Parser;
 use integration_tests::fleet::{Options, run};

@@ -1,9 +1,11 @@
-//! Measures how long partitions are unavailable for writes after a kill: `kills --kills 21 --partitions 256`.
+//! Measures how long partitions are unavailable for writes after a kill:
+//! `kills --kills 21 --partitions 256`.
 
 use clap::Parser;
 use integration_tests::kills::{KillOptions, run};
 
-/// Kills leaders of a local cluster under load, and prints how long their partitions were unavailable.
+/// Kills leaders of a local cluster under load, and prints how long their partitions were
+/// unavailable.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// Number of kills; the nodes are killed in turn.

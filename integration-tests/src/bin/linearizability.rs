@@ -4,7 +4,8 @@ use clap::Parser;
 use integration_tests::linearizability::{RunOptions, run};
 use integration_tests::nemesis::{Fault, NetworkFault};
 
-/// Runs clients and faults against a cluster of real processes, and checks the history for linearizability.
+/// Runs clients and faults against a cluster of real processes, and checks the history for
+/// linearizability.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// Seed for all random choices.
@@ -33,7 +34,8 @@ async fn main() -> anyhow::Result<()> {
     println!("RINGKV_SEED={}", arguments.seed);
     let mut options = RunOptions::full(arguments.seed, arguments.operations);
     if arguments.cuts {
-        // Lower the load, because packets cost more CPU time when they pass through the virtual switch.
+        // Lower the load, because packets cost more CPU time when they pass through the virtual
+        // switch.
         options.pace *= 4;
         options.batch_clients = 1;
         options.kinds = NetworkFault::ALL.map(Fault::Network).to_vec();

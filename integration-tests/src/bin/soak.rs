@@ -1,4 +1,5 @@
-//! The soak test: runs one cluster after another under every kind of fault, and prints a CSV line for each.
+//! The soak test: runs one cluster after another under every kind of fault, and prints a CSV line
+//! for each.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -6,7 +7,8 @@ use std::time::Duration;
 use clap::Parser;
 use integration_tests::linearizability::{RunOptions, run};
 
-/// Runs a soak test as a series of runs, and continues after a failed run. Under `scripts/own-network` it also injects network faults.
+/// Runs a soak test as a series of runs, and continues after a failed run. Under
+/// `scripts/own-network` it also injects network faults.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// Seed of the first run. Each further run adds 1.

@@ -1,7 +1,7 @@
 //! A memory cgroup for each node, with cgroups v1 or v2.
 //!
-//! The cgroups are children of this process's own cgroup, so its limits still apply. They are removed on drop,
-//! which must come after the nodes have exited.
+//! The cgroups are children of this process's own cgroup, so its limits still apply. They are
+//! removed on drop, which must come after the nodes have exited.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use tempfile::TempDir;
 
-/// The child that this process moves to under v2, where a cgroup with processes cannot limit its children.
+/// The child that this process moves to under v2, where a cgroup with processes cannot limit its
+/// children.
 const RUNNER: &str = "runner";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,8 +60,9 @@ impl Cgroups {
         Ok(cgroups)
     }
 
-    /// Writes a script that enters the cgroup named by its `--name` argument and then executes `kvnode`. The node
-    /// has to be in its cgroup from the start, because it derives its defaults from the limit.
+    /// Writes a script that enters the cgroup named by its `--name` argument and then executes
+    /// `kvnode`. The node has to be in its cgroup from the start, because it derives its defaults
+    /// from the limit.
     pub fn launcher(&self, kvnode: &Path) -> Result<PathBuf> {
         let quote =
             |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
@@ -137,7 +139,8 @@ fn write(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Finds the directory of a process's memory cgroup from its `cgroup` and `mountinfo` files. If both versions are mounted, the controller belongs to v1 if v1 lists it.
+/// Finds the directory of a process's memory cgroup from its `cgroup` and `mountinfo` files. If
+/// both versions are mounted, the controller belongs to v1 if v1 lists it.
 fn locate(own: &str, mounts: &str) -> Option<(Version, PathBuf)> {
     let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
     let entries = || own.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));

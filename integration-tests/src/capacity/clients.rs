@@ -1,6 +1,7 @@
 //! The clients that load the data set, run a mix of operations on it, and read it back.
 //!
-//! Every value that is read is verified. A wrong result fails the run only at its end, so that the remaining phases are still measured.
+//! Every value that is read is verified. A wrong result fails the run only at its end, so that the
+//! remaining phases are still measured.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -194,7 +195,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Runs one worker of the mix. Workers have disjoint keys, so that the result of each condition is predictable.
+    /// Runs one worker of the mix. Workers have disjoint keys, so that the result of each condition
+    /// is predictable.
     async fn mix(&self, worker: u64, period: Option<Duration>, is_over: &AtomicBool) {
         let mut random = SmallRng::from_rng(&mut rand::rng());
         hold(period.unwrap_or_default().mul_f64(worker as f64 / WORKERS as f64)).await;
@@ -236,7 +238,8 @@ impl Clients {
         }
     }
 
-    /// Writes a key's value. `If-None-Match` must fail, because the key exists, and `If-Match` must succeed.
+    /// Writes a key's value. `If-None-Match` must fail, because the key exists, and `If-Match` must
+    /// succeed.
     async fn put(&self, number: u64, precondition: Precondition) -> Result<(), ClientError> {
         let (key, value) = (self.data.key(number), self.data.value(number));
         let options = PutOptions {

@@ -1,4 +1,5 @@
-//! The data set. A key's name, value and TTL follow from its number, so nothing has to be kept in memory.
+//! The data set. A key's name, value and TTL follow from its number, so nothing has to be kept in
+//! memory.
 
 use std::fmt;
 use std::ops::Range;
@@ -27,7 +28,8 @@ pub struct Data {
 }
 
 impl Data {
-    /// Creates a data set with `small_keys` small values, and enough large values to reach `bytes_min`.
+    /// Creates a data set with `small_keys` small values, and enough large values to reach
+    /// `bytes_min`.
     pub fn new(small_keys: u64, bytes_min: u64) -> anyhow::Result<Self> {
         let mut data = Self { small_keys, large_keys: 0, bytes: 0 };
         data.bytes = (0..small_keys).map(|number| data.length(number) as u64).sum();

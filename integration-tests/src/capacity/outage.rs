@@ -1,6 +1,10 @@
-//! An outage at full size. Three nodes run with default settings, each in a memory cgroup and on a disk of the size that `docs/sizing.md` recommends. One node is down while all data is overwritten, and then restarts. Later its disk is replaced.
+//! An outage at full size. Three nodes run with default settings, each in a memory cgroup and on a
+//! disk of the size that `docs/sizing.md` recommends. One node is down while all data is
+//! overwritten, and then restarts. Later its disk is replaced.
 //!
-//! The run fails if a node exits, a value is wrong, a request fails, or the disks stay too full. Only the bulk load may be rejected by flow control; a [probe](super::probe) on each of the other nodes must see no errors.
+//! The run fails if a node exits, a value is wrong, a request fails, or the disks stay too full.
+//! Only the bulk load may be rejected by flow control; a [probe](super::probe) on each of the other
+//! nodes must see no errors.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -176,7 +180,8 @@ impl Run<'_> {
         Ok(peaks)
     }
 
-    /// Kills the node between two phases, when no write is in flight: such a write would legitimately have an unknown outcome. The elections happen in the next phase.
+    /// Kills the node between two phases, when no write is in flight: such a write would
+    /// legitimately have an unknown outcome. The elections happen in the next phase.
     async fn kill(&self) -> anyhow::Result<()> {
         self.cluster.node(ABSENT).kill()?;
         hold(DISCONNECT_TIME).await;

@@ -40,7 +40,8 @@ impl Probe {
         };
         let mut pace = interval(PACE);
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // A write with an unknown outcome must not overwrite a later one, so each run has its own keys.
+        // A write with an unknown outcome must not overwrite a later one, so each run has its own
+        // keys.
         let (run, mut round) = (rand::random::<u32>(), 0_u64);
         while !is_over.get() {
             pace.tick().await;

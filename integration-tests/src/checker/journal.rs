@@ -1,6 +1,8 @@
 //! Checks the atomicity of batches.
 //!
-//! A journal is a set of keys with one tag that clients write only together, in atomic batches. Each batch appends an entry to two lists and increments a counter. The keys therefore show which entries took effect, in what order, and how many times.
+//! A journal is a set of keys with one tag that clients write only together, in atomic batches.
+//! Each batch appends an entry to two lists and increments a counter. The keys therefore show which
+//! entries took effect, in what order, and how many times.
 
 use bytes::Bytes;
 use kvcore::Version;
@@ -93,7 +95,7 @@ impl Journal {
                     }
                     (None, Outcome::Rejected | Outcome::Unknown) => continue,
                     (Some(_), Outcome::Rejected) => {
-                        return Err(format!("refused as a whole, yet it took effect: {call:?}"));
+                        return Err(format!("rejected as a whole, yet it took effect: {call:?}"));
                     }
                     (None, Outcome::Appended) => {
                         return Err(format!("acknowledged, yet it is not there: {call:?}"));
@@ -175,7 +177,7 @@ mod tests {
             (read(1, "8,"), "no beginning"),
             (read(COUNT, "3"), "nobody wrote"),
             (append(9, Outcome::Appended), "not there"),
-            (append(8, Outcome::Rejected), "refused as a whole"),
+            (append(8, Outcome::Rejected), "rejected as a whole"),
         ] {
             let calls = valid.iter().cloned().chain([(60, 70, invalid)]);
             let seen = journal.check(calls).unwrap_err();

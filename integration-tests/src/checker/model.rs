@@ -24,7 +24,8 @@ struct Content {
     version: Option<u64>,
 }
 
-/// How many nanoseconds early or late a value may expire: half of the longest round trip with which nodes compare their clocks, plus the time between two clock readings.
+/// How many nanoseconds early or late a value may expire: half of the longest round trip with which
+/// nodes compare their clocks, plus the time between two clock readings.
 const CLOCK_ERROR: i64 = 300_000_000;
 
 /// An operation of the model.
@@ -36,9 +37,13 @@ pub(super) enum Step {
     Expiry { value: u64 },
 }
 
-/// Converts the operations that constrain the key's state into model steps. A write with an unknown outcome whose version was observed becomes a successful write, which may take effect at any time after its call.
+/// Converts the operations that constrain the key's state into model steps. A write with an unknown
+/// outcome whose version was observed becomes a successful write, which may take effect at any time
+/// after its call.
 ///
-/// A write with an unknown outcome is dropped if no client can have observed its value or its version, because searching all orders of many such writes is infeasible. A write with a TTL is kept, because its expiry may explain why the key is absent.
+/// A write with an unknown outcome is dropped if no client can have observed its value or its
+/// version, because searching all orders of many such writes is infeasible. A write with a TTL is
+/// kept, because its expiry may explain why the key is absent.
 pub(super) fn operations(
     operations: &[&Operation],
     observed: &Observed,
@@ -89,7 +94,8 @@ pub(super) fn operations(
     steps
 }
 
-/// Merges concurrent reads with the same result into one read over the intersection of their intervals. Otherwise the search explodes on their permutations.
+/// Merges concurrent reads with the same result into one read over the intersection of their
+/// intervals. Otherwise the search explodes on their permutations.
 pub(super) fn merge_reads(
     steps: &[porcupine_rs::Operation<KeyModel>],
 ) -> Vec<porcupine_rs::Operation<KeyModel>> {
@@ -135,7 +141,8 @@ impl KeyState {
         }
     }
 
-    /// An unknown version never matches, because a client can only name a version that it has observed.
+    /// An unknown version never matches, because a client can only name a version that it has
+    /// observed.
     fn has_version(self, version: u64) -> bool {
         self.content.is_some_and(|content| content.version == Some(version))
     }

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Builds the history of one key. `then` adds an operation after the previous one has returned, and `during` takes explicit times.
+/// Builds the history of one key. `then` adds an operation after the previous one has returned, and
+/// `during` takes explicit times.
 #[derive(Default)]
 struct History {
     operations: Vec<Operation>,
@@ -338,7 +339,8 @@ fn long_histories_with_many_unknown_outcomes_are_searched_fast() -> anyhow::Resu
     Ok(())
 }
 
-/// This happens when a partition has no leader for a while: none of the writes of that period is observed.
+/// This happens when a partition has no leader for a while: none of the writes of that period is
+/// observed.
 #[test]
 fn many_concurrent_unknown_writes_are_searched_fast() {
     let mut history = History::default().then(Call::Put(1), Outcome::Written(1));
@@ -395,7 +397,8 @@ fn reads_are_not_merged_over_a_change_that_lies_between_them() {
         .assert_valid();
 }
 
-/// This happens when a key is unreachable for a long time, and one write of that period arrives late.
+/// This happens when a key is unreachable for a long time, and one write of that period arrives
+/// late.
 #[test]
 fn one_late_write_is_found_among_many_unknown_writes() {
     let add_unknown_put =

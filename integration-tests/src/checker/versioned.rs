@@ -1,12 +1,28 @@
 //! An exact O(n log n) linearizability check for the history of one key.
 //!
-//! This checker needs no search, because responses carry versions, and a key's versions strictly increase in the order in which its writes took effect (I3). Any legal order therefore sorts the writes by version, and puts a read of version v after the write of v and before the next write. A write together with the reads that observed it is a *slot*; slot 0 is the absent key before its first write. Only real time remains to be checked: if `a` returned before `b` was invoked, `a` must not be ordered after `b`.
+//! This checker needs no search, because responses carry versions, and a key's versions strictly
+//! increase in the order in which its writes took effect (I3). Any legal order therefore sorts the
+//! writes by version, and puts a read of version v after the write of v and before the next write.
+//! A write together with the reads that observed it is a *slot*; slot 0 is the absent key before
+//! its first write. Only real time remains to be checked: if `a` returned before `b` was invoked,
+//! `a` must not be ordered after `b`.
 //!
-//! *Why pairs suffice.* Take the relation "before in slot order, or before in real time". If it is acyclic, it extends to a total order, which is a linearization. Suppose that no pair conflicts: no real-time edge leads from a later slot to an earlier one, or from a read to the write of its own slot. Then the slot never decreases along a cycle, so the cycle lies within one slot. There the write precedes all reads, and the reads are ordered only by real time, which is an interval order and acyclic. So the history is linearizable if and only if no pair conflicts. One sweep in slot order finds such a pair: an operation conflicts if it returned before the latest invocation so far.
+//! *Why pairs suffice.* Take the relation "before in slot order, or before in real time". If it is
+//! acyclic, it extends to a total order, which is a linearization. Suppose that no pair conflicts:
+//! no real-time edge leads from a later slot to an earlier one, or from a read to the write of its
+//! own slot. Then the slot never decreases along a cycle, so the cycle lies within one slot. There
+//! the write precedes all reads, and the reads are ordered only by real time, which is an interval
+//! order and acyclic. So the history is linearizable if and only if no pair conflicts. One sweep in
+//! slot order finds such a pair: an operation conflicts if it returned before the latest invocation
+//! so far.
 //!
-//! *Absence.* A read of an absent key has no version. It may belong to slot 0 or to any slot whose write was a deletion. It is optimal to process such reads by invocation time and assign each the earliest slot that real time allows, because an earlier slot never restricts later choices.
+//! *Absence.* A read of an absent key has no version. It may belong to slot 0 or to any slot whose
+//! write was a deletion. It is optimal to process such reads by invocation time and assign each the
+//! earliest slot that real time allows, because an earlier slot never restricts later choices.
 //!
-//! *Unknown outcomes.* A write without a response may take effect at any time after its invocation. If a read or the log shows that it took effect, the caller passes it with its version, as an operation that never returns. If no effect was observed, the caller may omit it.
+//! *Unknown outcomes.* A write without a response may take effect at any time after its invocation.
+//! If a read or the log shows that it took effect, the caller passes it with its version, as an
+//! operation that never returns. If no effect was observed, the caller may omit it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -43,7 +59,8 @@ pub struct Operation {
 pub enum Action {
     Put(Version, Expected),
     Delete(Version, Expected),
-    /// Observed this version, or `None` if the key was absent. A failed condition also counts as a read.
+    /// Observed this version, or `None` if the key was absent. A failed condition also counts as a
+    /// read.
     Read(Option<Version>),
 }
 
@@ -174,7 +191,8 @@ fn sweep(mut assigned: Vec<(usize, bool, Operation)>) -> Result<(), Contradictio
     let mut latest: Option<Operation> = None;
     let mut start = 0;
     while start < assigned.len() {
-        // Reads of one slot may be in any order, so they are compared only with the preceding operations.
+        // Reads of one slot may be in any order, so they are compared only with the preceding
+        // operations.
         let same =
             |it: &&(usize, bool, Operation)| (it.0, it.1) == (assigned[start].0, assigned[start].1);
         let end = start + assigned[start..].iter().take_while(same).count();

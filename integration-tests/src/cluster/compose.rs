@@ -1,4 +1,5 @@
-//! A test cluster of the containers in `docker-compose.yml` and three spares. The working directory must be the repository root.
+//! A test cluster of the containers in `docker-compose.yml` and three spares. The working directory
+//! must be the repository root.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -21,7 +22,8 @@ const PEER_PORT: u16 = 7401;
 const START_DEADLINE: Duration = Duration::from_secs(30);
 
 impl Cluster {
-    /// Starts the containers, bootstraps the cluster with the `init` service, and waits until every node is ready.
+    /// Starts the containers, bootstraps the cluster with the `init` service, and waits until every
+    /// node is ready.
     pub async fn compose() -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new().prefix("ringkv-it-").tempdir()?;
         let project = Project(format!("ringkv-it-{}", std::process::id()));
@@ -97,7 +99,8 @@ impl Drop for Project {
 pub(super) struct Container(String);
 
 impl Container {
-    /// Returns a command that starts the container and attaches to it, forwarding its output and exit status.
+    /// Returns a command that starts the container and attaches to it, forwarding its output and
+    /// exit status.
     pub(super) fn start_command(&self) -> Command {
         let mut command = Command::new("docker");
         command.args(["start", "--attach", &self.0]);

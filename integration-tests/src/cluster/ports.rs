@@ -1,6 +1,7 @@
 //! Reserves loopback ports across tests and processes.
 //!
-//! A port is reserved by locking a file named after it, so the port stays free while its node is down. The range is below the system's ephemeral ports.
+//! A port is reserved by locking a file named after it, so the port stays free while its node is
+//! down. The range is below the system's ephemeral ports.
 
 use std::fs::{self, File};
 use std::net::TcpListener;

@@ -15,8 +15,8 @@ use super::ports::{self, Reservation};
 use crate::network::{self, Host};
 use crate::wait::wait_for;
 
-/// Nodes that share the machine: three tests run at a time, most with three nodes and a spare. A test that gives a node
-/// a cgroup of its own passes `--nodes-per-machine 1`.
+/// Nodes that share the machine: three tests run at a time, most with three nodes and a spare. A
+/// test that gives a node a cgroup of its own passes `--nodes-per-machine 1`.
 const NODES_PER_MACHINE: &str = "12";
 
 /// Where a node runs.
@@ -26,7 +26,8 @@ pub(super) enum Location {
     Loopback,
     /// In a network namespace.
     Host(Host),
-    /// In a container, which defines its own binary and arguments. The child process is the Docker client.
+    /// In a container, which defines its own binary and arguments. The child process is the Docker
+    /// client.
     Container(Container),
 }
 
@@ -197,7 +198,8 @@ impl Node {
         self.child().as_ref().map(Child::id)
     }
 
-    /// Returns whether the test has started the process and not stopped it since. The process may have exited.
+    /// Returns whether the test has started the process and not stopped it since. The process may
+    /// have exited.
     pub fn is_started(&self) -> bool {
         self.child().is_some()
     }
@@ -268,7 +270,8 @@ impl Node {
         Ok(status)
     }
 
-    /// Copies the data directory atomically, like a disk snapshot. A running node is paused during the copy.
+    /// Copies the data directory atomically, like a disk snapshot. A running node is paused during
+    /// the copy.
     pub fn snapshot(&self, to: &Path) -> anyhow::Result<()> {
         if let Some(pid) = self.pid() {
             self.pause()?;

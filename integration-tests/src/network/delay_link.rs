@@ -1,6 +1,8 @@
-//! A link that delays, reorders and sometimes duplicates packets. It does not need netem in the kernel.
+//! A link that delays, reorders and sometimes duplicates packets. It does not need netem in the
+//! kernel.
 //!
-//! Packets that are forwarded to the device [`ENTRANCE`] pass through `wirefilter`. They arrive on a second device, which has the MAC address of the host's interface.
+//! Packets that are forwarded to the device [`ENTRANCE`] pass through `wirefilter`. They arrive on
+//! a second device, which has the MAC address of the host's interface.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! A network namespace with one interface, `eth0`. It belongs to a container, or is created for a process.
+//! A network namespace with one interface, `eth0`. It belongs to a container, or is created for a
+//! process.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -11,7 +12,8 @@ use anyhow::Context;
 
 use crate::command::output_of;
 
-/// A node's network namespace and address. The namespace exists as long as any clone of this value does.
+/// A node's network namespace and address. The namespace exists as long as any clone of this value
+/// does.
 #[derive(Clone, Debug)]
 pub struct Host {
     /// The address of `eth0`.
@@ -22,7 +24,8 @@ pub struct Host {
 }
 
 impl Host {
-    /// Creates a host on the switch of `scripts/own-network`. The address is derived from the reserved port, so it is unique.
+    /// Creates a host on the switch of `scripts/own-network`. The address is derived from the
+    /// reserved port, so it is unique.
     pub fn create(peer_port: u16) -> anyhow::Result<Self> {
         let [high, low] = peer_port.to_be_bytes();
         let (name, address) = (format!("host{peer_port}"), Ipv4Addr::new(10, 74, high, low));

@@ -1,5 +1,5 @@
-//! A set of keys that is overwritten in rounds and read back. Values are incompressible, and follow from the key's
-//! number and the round.
+//! A set of keys that is overwritten in rounds and read back. Values are incompressible, and follow
+//! from the key's number and the round.
 //!
 //! Failed requests are retried, and every failed attempt is counted.
 
@@ -36,7 +36,8 @@ pub struct Bulk {
     workers: u16,
     /// Number of completed rounds.
     rounds: Cell<u64>,
-    /// The node that served the last write of a partition. Sending the next write there saves a hop.
+    /// The node that served the last write of a partition. Sending the next write there saves a
+    /// hop.
     leaders: RefCell<HashMap<PartitionId, usize>>,
     transferred_bytes: Cell<u64>,
     errors: RefCell<Errors>,
@@ -57,7 +58,9 @@ impl Bulk {
         Self::new(vec![value_bytes; keys])
     }
 
-    /// Creates a data set with at least `bytes` of values. Three in four values have 32 bytes to 4 KiB. The others have 4 KiB to 1 MiB, and make up 99% of the bytes. Lengths are log-uniform within each range.
+    /// Creates a data set with at least `bytes` of values. Three in four values have 32 bytes to 4
+    /// KiB. The others have 4 KiB to 1 MiB, and make up 99% of the bytes. Lengths are log-uniform
+    /// within each range.
     pub fn mixed(bytes: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(0);
         let (mut lengths, mut sum) = (Vec::new(), 0);

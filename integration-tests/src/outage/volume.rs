@@ -1,7 +1,7 @@
 //! A file system of a given size for one node. Mounting needs root.
 //!
-//! The node's data directory is a symbolic link to the mount point, so a cluster and its volumes can be dropped in
-//! either order.
+//! The node's data directory is a symbolic link to the mount point, so a cluster and its volumes
+//! can be dropped in either order.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -89,7 +89,8 @@ impl Volume {
 
 impl Drop for Volume {
     fn drop(&mut self) {
-        // Unmount lazily, because the node may still be running. The kernel releases the loop device after the last file is closed.
+        // Unmount lazily, because the node may still be running. The kernel releases the loop
+        // device after the last file is closed.
         if let Err(error) = output_of(Command::new("umount").arg("-l").arg(&self.mount_point)) {
             eprintln!("cannot unmount a volume: {error:#}");
         }

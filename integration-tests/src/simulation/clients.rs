@@ -1,6 +1,10 @@
-//! Simulated clients. They read and write a few hot keys through any node, follow leader hints, time out, and record a history that is checked at the end of the run.
+//! Simulated clients. They read and write a few hot keys through any node, follow leader hints,
+//! time out, and record a history that is checked at the end of the run.
 //!
-//! A request that is rejected as not applied is retried within the same invocation. Each attempt has a unique value, so a rejected write that took effect is detected. A request with an unknown outcome is retried only if it has an idempotency key. All its attempts then carry the same value, which must take effect at most once.
+//! A request that is rejected as not applied is retried within the same invocation. Each attempt
+//! has a unique value, so a rejected write that took effect is detected. A request with an unknown
+//! outcome is retried only if it has an idempotency key. All its attempts then carry the same
+//! value, which must take effect at most once.
 //!
 //! Some values expire, and some requests append to [journals](crate::checker::journal).
 
@@ -22,7 +26,8 @@ use crate::checker::versioned::NEVER;
 
 /// The request timeout of `LongTimeout` clients, including retries.
 const LONG_TIMEOUT: u64 = 2 * SECONDS;
-/// The request timeout of all other clients. It is short so that an isolated leader does not block them.
+/// The request timeout of all other clients. It is short so that an isolated leader does not block
+/// them.
 const SHORT_TIMEOUT: u64 = 120 * MILLIS;
 /// How long idempotency records are kept: several times longer than any client retries.
 const IDEMPOTENCY_WINDOW_MS: u64 = 10_000;
@@ -64,7 +69,8 @@ pub enum ClientOperation {
     Touch,
     /// Appends an entry to a journal, with an atomic batch.
     Append {
-        /// Whether the batch includes a failing condition, so that none of its writes may take effect.
+        /// Whether the batch includes a failing condition, so that none of its writes may take
+        /// effect.
         must_fail: bool,
     },
     Read,
@@ -91,7 +97,8 @@ pub struct Request {
     has_idempotency_key: bool,
     /// Whether an earlier attempt had an unknown outcome.
     in_doubt: bool,
-    /// Whether this read has committed a `Command::Tick` because it found a value that may have expired.
+    /// Whether this read has committed a `Command::Tick` because it found a value that may have
+    /// expired.
     pub(super) has_ticked: bool,
     /// The value of the last attempt.
     pub value: Bytes,
@@ -251,7 +258,8 @@ impl World {
         });
     }
 
-    /// Builds the command for a write attempt. Returns `None` if the node's feature level does not support it.
+    /// Builds the command for a write attempt. Returns `None` if the node's feature level does not
+    /// support it.
     fn command_of(&self, node: usize, attempt: Attempt) -> Option<Command> {
         let request = &self.requests[attempt.request];
         let Request { has_idempotency_key, lifetime, .. } = *request;
@@ -289,7 +297,8 @@ impl World {
         Some(Command::Series(vec![rejected, write]))
     }
 
-    /// Builds the idempotency key of a request. Returns `None` if the node's feature level does not support it.
+    /// Builds the idempotency key of a request. Returns `None` if the node's feature level does not
+    /// support it.
     fn idempotency_key_of(&self, node: usize, attempt: Attempt) -> Option<IdempotencyKey> {
         let process = self.nodes[node].process.as_ref()?;
         process.core.view().filter(|view| view.level >= Level::TTL_AND_BATCHES)?;
@@ -467,7 +476,8 @@ impl World {
     }
 }
 
-/// Converts a write outcome to the client's response. A deduplicated retry gets the same response as the original.
+/// Converts a write outcome to the client's response. A deduplicated retry gets the same response
+/// as the original.
 fn response_of(outcome: WriteOutcome) -> Response {
     match outcome {
         WriteOutcome::Completed {

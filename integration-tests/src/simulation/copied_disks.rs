@@ -1,6 +1,8 @@
-//! Runs in which an operator clones disks, restores older disks, and runs recoveries on arbitrary nodes.
+//! Runs in which an operator clones disks, restores older disks, and runs recoveries on arbitrary
+//! nodes.
 //!
-//! Acknowledged writes may be lost in these runs, so the oracle is disabled and [`super::invariants::histories`] checks the invariants instead.
+//! Acknowledged writes may be lost in these runs, so the oracle is disabled and
+//! [`super::invariants::histories`] checks the invariants instead.
 
 use kvcore::cluster::{ClusterCommand, Continuation, PlanProposal};
 use kvcore::group::Role;
@@ -135,7 +137,8 @@ impl Operator {
         Ok(())
     }
 
-    /// Advances time while writing to the leaders and letting nodes fetch views from random seed nodes.
+    /// Advances time while writing to the leaders and letting nodes fetch views from random seed
+    /// nodes.
     pub fn run_workload(&mut self, length: u64) -> CheckResult {
         let until = self.world.now + length;
         while self.world.now < until {
@@ -199,7 +202,8 @@ impl Operator {
         (0..count).flat_map(|one| (0..count).map(move |other| (one, other))).collect()
     }
 
-    /// Delivers the view of the process on machine `seed` to `machine`, if their handshake succeeds.
+    /// Delivers the view of the process on machine `seed` to `machine`, if their handshake
+    /// succeeds.
     fn fetch_view_from_seed(&mut self, machine: usize, seed: usize) -> CheckResult {
         if machine != seed
             && self.world.are_connected(machine, seed)
@@ -248,7 +252,8 @@ impl Operator {
         self.switch_on(machine)
     }
 
-    /// Takes snapshots of all disks at different times, then starts all machines from them in random order.
+    /// Takes snapshots of all disks at different times, then starts all machines from them in
+    /// random order.
     fn restore_all(&mut self) -> CheckResult {
         let mut machines: Vec<usize> = (0..self.world.nodes.len()).collect();
         for &machine in &machines {
@@ -271,7 +276,8 @@ impl Operator {
         Ok(())
     }
 
-    /// Adds a machine with a clone of a disk, without starting it. Returns `None` once there are `CLONES_MAX` clones.
+    /// Adds a machine with a clone of a disk, without starting it. Returns `None` once there are
+    /// `CLONES_MAX` clones.
     pub fn clone_disk(&mut self, machine: usize) -> Option<usize> {
         let (number, setup) = (self.world.nodes.len(), &self.world.setup);
         if number >= setup.initial_nodes + setup.spares + CLONES_MAX {
@@ -304,7 +310,8 @@ impl Operator {
         }
     }
 
-    /// Switches a machine off for a minute and replaces its node with the spare, or removes the node if no spare is available.
+    /// Switches a machine off for a minute and replaces its node with the spare, or removes the
+    /// node if no spare is available.
     pub fn replace(&mut self, machine: usize) -> CheckResult {
         self.switch_off(machine, 60 * SECONDS);
         self.run_workload(DOWN_AFTER + SECONDS)?;
@@ -332,7 +339,8 @@ impl Operator {
         self.send_command(leader, ClusterCommand::Apply(Box::new(proposal)));
     }
 
-    /// Runs `recover` on a machine, with the nodes that it can reach. Partitions without a replica restart empty.
+    /// Runs `recover` on a machine, with the nodes that it can reach. Partitions without a replica
+    /// restart empty.
     pub fn recover_at(&mut self, machine: usize) -> CheckResult {
         self.run_workload(DOWN_AFTER)?;
         for _ in 0..4 {

@@ -15,7 +15,8 @@ use super::profile::MILLIS;
 use super::world::World;
 
 impl World {
-    /// Advances a node's eviction timers and, on group 0's leader, acts on them. Runs without an operator evict no nodes.
+    /// Advances a node's eviction timers and, on group 0's leader, acts on them. Runs without an
+    /// operator evict no nodes.
     pub(super) fn check_evictions(&mut self, number: usize) {
         let Some(view) = self.view_of(number) else { return };
         let leads = self.leader(GroupId::CLUSTER) == Some(number);

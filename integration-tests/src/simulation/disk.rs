@@ -1,6 +1,9 @@
-//! An in-memory disk that tracks both the state a process sees and the state that survives a power failure.
+//! An in-memory disk that tracks both the state a process sees and the state that survives a power
+//! failure.
 //!
-//! A batch is visible immediately. Batches become durable in order, when a sync that covers them completes. A power failure keeps the durable state and a random prefix of the unsynced batches, so it only ever loses a suffix.
+//! A batch is visible immediately. Batches become durable in order, when a sync that covers them
+//! completes. A power failure keeps the durable state and a random prefix of the unsynced batches,
+//! so it only ever loses a suffix.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -109,7 +112,8 @@ impl Tables {
         }
     }
 
-    /// Returns the current generation of a partition and its rows, or `None` if the node has no replica.
+    /// Returns the current generation of a partition and its rows, or `None` if the node has no
+    /// replica.
     #[must_use]
     pub fn current(&self, partition: PartitionId) -> Option<(Generation, RecordMap)> {
         let table = self.replicas.get(&GroupId::of_partition(partition))?;
@@ -125,7 +129,8 @@ impl Tables {
         Some(rows.unwrap_or_default().digest(&table.progress.state))
     }
 
-    /// Returns whether a replica has the entry with this index and term, or has applied or truncated that index.
+    /// Returns whether a replica has the entry with this index and term, or has applied or
+    /// truncated that index.
     #[must_use]
     pub fn holds(&self, group: GroupId, replica: ReplicaId, index: u64, term: u64) -> bool {
         let Some(table) = self.replicas.get(&group) else { return false };
@@ -147,9 +152,11 @@ pub struct Disk {
     durable_batches: u64,
     /// The snapshots that this node offers. They do not survive a restart.
     pub snapshot_files: BTreeMap<SnapshotId, RecordMap>,
-    /// Incomplete incoming snapshots by target generation, with the number of chunks received. A chunk is durable once it is counted.
+    /// Incomplete incoming snapshots by target generation, with the number of chunks received. A
+    /// chunk is durable once it is counted.
     pub partial: BTreeMap<(GroupId, Generation), (SnapshotManifest, u32)>,
-    /// The entries dropped since the start of the last turn, kept for the audit. Holds the latest entry for each index.
+    /// The entries dropped since the start of the last turn, kept for the audit. Holds the latest
+    /// entry for each index.
     dropped_entries: BTreeMap<(GroupId, u64), Entry>,
     /// The generations whose records are unreadable.
     damaged: BTreeSet<(PartitionId, Generation)>,
@@ -176,7 +183,8 @@ impl Disk {
         &self.durable
     }
 
-    /// Returns the number of batches ever written. A sync that starts at this point covers all of them.
+    /// Returns the number of batches ever written. A sync that starts at this point covers all of
+    /// them.
     #[must_use]
     pub fn written(&self) -> u64 {
         self.durable_batches + self.pending.len() as u64
@@ -204,7 +212,8 @@ impl Disk {
         self.pending.len()
     }
 
-    /// Simulates a crash in which the first `kept` unsynced batches survive. Only a power failure loses any. Returns whether a batch was lost.
+    /// Simulates a crash in which the first `kept` unsynced batches survive. Only a power failure
+    /// loses any. Returns whether a batch was lost.
     pub fn crash(&mut self, kept: usize) -> bool {
         let kept = kept.min(self.pending.len());
         let kept_batches: Vec<WriteBatch> = self.pending.drain(..kept).collect();
@@ -212,7 +221,8 @@ impl Disk {
             self.make_durable(batch);
         }
         let lost = !self.pending.is_empty();
-        // Count the lost batches as written, so that an old sync's `through` never covers new batches.
+        // Count the lost batches as written, so that an old sync's `through` never covers new
+        // batches.
         self.durable_batches += self.pending.len() as u64;
         self.pending.clear();
         self.dropped_entries.clear();
@@ -220,7 +230,8 @@ impl Disk {
         lost
     }
 
-    /// Makes the records of a partition unreadable. Returns false if there are no records or they are already damaged.
+    /// Makes the records of a partition unreadable. Returns false if there are no records or they
+    /// are already damaged.
     pub fn damage(&mut self, partition: PartitionId) -> bool {
         match self.visible.current(partition) {
             Some((generation, records)) if !records.is_empty() => {
@@ -248,7 +259,8 @@ impl Disk {
         *self = Self::default();
     }
 
-    /// Returns the state that a node loads at startup. Like a real node, it first sweeps the generations that are neither current nor the target of a transfer.
+    /// Returns the state that a node loads at startup. Like a real node, it first sweeps the
+    /// generations that are neither current nor the target of a transfer.
     pub fn boot(&mut self) -> Boot {
         let replicas = &self.visible.replicas;
         self.snapshot_files.clear();
@@ -327,7 +339,8 @@ impl Disk {
         digest.finish(state)
     }
 
-    /// Returns the contiguous log entries in `low..high`, up to `bytes_max`. The first entry may exceed the limit.
+    /// Returns the contiguous log entries in `low..high`, up to `bytes_max`. The first entry may
+    /// exceed the limit.
     #[must_use]
     pub fn entries(
         &self,

@@ -1,4 +1,5 @@
-//! Linearizable follower reads. The follower requests a read index from its leader, and reads once it has applied that index.
+//! Linearizable follower reads. The follower requests a read index from its leader, and reads once
+//! it has applied that index.
 
 use kvcore::group::Role;
 use kvcore::read_gate::ReadTicket;
@@ -38,7 +39,8 @@ pub(crate) enum Step {
 }
 
 impl World {
-    /// Handles a read on a node that holds no lease. A follower serves half of such reads itself. All others go to the core, which runs a quorum round or returns a leader hint.
+    /// Handles a read on a node that holds no lease. A follower serves half of such reads itself.
+    /// All others go to the core, which runs a quorum round or returns a leader hint.
     pub(super) fn read_as_follower(&mut self, number: usize, attempt: Attempt) {
         match self.followed_leader(number, attempt) {
             Some(leader) if self.rng.chance(500) => {
@@ -57,7 +59,8 @@ impl World {
         }
     }
 
-    /// Returns the leader that the node's replica follows, if the feature level allows follower reads.
+    /// Returns the leader that the node's replica follows, if the feature level allows follower
+    /// reads.
     fn followed_leader(&self, number: usize, attempt: Attempt) -> Option<usize> {
         let group = GroupId::of_partition(self.keys[self.requests[attempt.request].key].partition);
         let process = self.nodes[number].process.as_ref()?;

@@ -1,4 +1,5 @@
-//! Peer admission. As in the server's transport, processes complete a handshake before they exchange messages, and stop when they are fenced.
+//! Peer admission. As in the server's transport, processes complete a handshake before they
+//! exchange messages, and stop when they are fenced.
 
 use std::collections::BTreeMap;
 
@@ -69,18 +70,21 @@ impl World {
         }
     }
 
-    /// Returns whether the receiver accepts a message from this sender, performing a handshake if needed.
+    /// Returns whether the receiver accepts a message from this sender, performing a handshake if
+    /// needed.
     pub(super) fn is_admitted(&mut self, envelope: &Envelope) -> Result<bool, Violation> {
         let (from, to) = (envelope.from, envelope.to);
         if self.incarnation_of(from) != Some(envelope.incarnation) {
-            // The sending process has exited. Its messages are delivered until a successor is admitted.
+            // The sending process has exited. Its messages are delivered until a successor is
+            // admitted.
             let admitted = self.nodes[to].disk.metadata.admitted.get(&self.nodes[from].id);
             let is_superseded = admitted.is_some_and(|(it, _)| *it != envelope.incarnation);
             return Ok(!is_superseded
                 && (self.histories.is_none()
                     || self.has_admitted(to, from, envelope.incarnation)));
         }
-        // A handshake needs both directions of the link. Only runs with copied disks enforce that, so that one-way cuts still let messages through in the other runs.
+        // A handshake needs both directions of the link. Only runs with copied disks enforce that,
+        // so that one-way cuts still let messages through in the other runs.
         if self.histories.is_some()
             && !self.has_admitted(to, from, envelope.incarnation)
             && !self.are_connected(from, to)
@@ -108,7 +112,8 @@ impl World {
         has_admitted(one, other) && has_admitted(other, one)
     }
 
-    /// Performs a handshake, unless the processes have already admitted each other. Returns whether they may exchange messages.
+    /// Performs a handshake, unless the processes have already admitted each other. Returns whether
+    /// they may exchange messages.
     pub(super) fn handshake(&mut self, dialer: usize, acceptor: usize) -> Result<bool, Violation> {
         if self.nodes[dialer].id == self.nodes[acceptor].id {
             return Ok(false);
@@ -198,7 +203,8 @@ impl World {
         }
     }
 
-    /// Stops a node until an operator unfences it. Without copied disks, only an evicted node that returns may be fenced.
+    /// Stops a node until an operator unfences it. Without copied disks, only an evicted node that
+    /// returns may be fenced.
     pub(super) fn fence(&mut self, number: usize, fence: Fence) -> Result<(), Violation> {
         if self.histories.is_none() && !matches!(fence, Fence::Evicted { .. }) {
             return Err(Violation::new(
@@ -228,7 +234,8 @@ impl World {
         notified.into_iter().try_for_each(|peer| self.fence(peer, fence.clone()))
     }
 
-    /// Handles a store error. The only legal one is lost log entries on a restored disk, which stops the node permanently.
+    /// Handles a store error. The only legal one is lost log entries on a restored disk, which
+    /// stops the node permanently.
     pub(super) fn store_failed(
         &mut self,
         number: usize,

@@ -14,7 +14,8 @@ const MISSING: usize = PARTS;
 /// A size limit that no journal list reaches.
 const BYTES_MAX: u32 = 1 << 20;
 
-/// Builds the atomic batch that appends an entry. With `must_fail`, the batch includes a condition that is false.
+/// Builds the atomic batch that appends an entry. With `must_fail`, the batch includes a condition
+/// that is false.
 pub fn append_command(
     tag: &[u8],
     entry: &Bytes,
@@ -75,7 +76,8 @@ impl World {
         ))
     }
 
-    /// I2 for journals: appends and reads are linearizable, and no part of a rejected batch took effect.
+    /// I2 for journals: appends and reads are linearizable, and no part of a rejected batch took
+    /// effect.
     pub fn i2_journal_is_linearizable(&self, number: usize) -> Result<(), Violation> {
         let requests = self.requests.iter().filter(|request| request.key == number);
         let calls = requests.filter_map(|request| {

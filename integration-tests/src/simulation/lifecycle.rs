@@ -39,7 +39,8 @@ impl World {
         let shards = process.core.shards;
         shards.all().for_each(|shard| process.core.thread(shard).turn_at = None);
         for sim_event in backlog {
-            // Turns that were due during the pause are skipped. The next turn sees all queued events.
+            // Turns that were due during the pause are skipped. The next turn sees all queued
+            // events.
             self.dispatch(sim_event)?;
             if one_by_one {
                 shards.all().try_for_each(|shard| self.turn(node, shard))?;
@@ -111,7 +112,8 @@ impl World {
         }
         let has_returned = self.nodes[number].has_returned;
         if !has_view || has_returned {
-            // An initial node gets the bootstrap state until its view is durable. A spare or a returning lost node gets the current cluster state.
+            // An initial node gets the bootstrap state until its view is durable. A spare or a
+            // returning lost node gets the current cluster state.
             let is_initial_node =
                 bootstrap::check_offer(self.nodes[number].id, &self.initial_state, None).is_ok();
             let view = if is_initial_node && !has_returned {
@@ -126,7 +128,8 @@ impl World {
         Ok(())
     }
 
-    /// Delivers the wall clock time to a node's core and checks for evictions. Repeats every second.
+    /// Delivers the wall clock time to a node's core and checks for evictions. Repeats every
+    /// second.
     pub(super) fn read_wall_clock(&mut self, number: usize) {
         let unix_ms = self.nodes[number].wall_ms(self.now);
         self.deliver(number, Event::WallClock { unix_ms });
@@ -135,7 +138,8 @@ impl World {
         self.after(SECONDS, SimEvent::WallClock { node: number, incarnation });
     }
 
-    /// Crashes a process, keeping the first `kept` unsynced batches. The node restarts after `downtime`.
+    /// Crashes a process, keeping the first `kept` unsynced batches. The node restarts after
+    /// `downtime`.
     pub fn crash(&mut self, number: usize, kept: usize, downtime: u64) {
         let node = &mut self.nodes[number];
         let Some(process) = node.process.take() else { return };

@@ -1,12 +1,15 @@
-//! The deterministic simulator. It runs several nodes with the real core in one thread, and injects network, disk and clock faults that are derived from a seed. The same seed gives the same trace.
+//! The deterministic simulator. It runs several nodes with the real core in one thread, and injects
+//! network, disk and clock faults that are derived from a seed. The same seed gives the same trace.
 //!
 //! - [`world`]: the event queue and simulated time; [`lifecycle`]: starts, pauses and crashes;
 //! - [`turn`]: core turns, and the driver that executes their effects;
 //! - [`disk`]: visible and durable disk state;
-//! - [`clients`], [`journal`], [`watchers`], [`nemesis`], [`operator`]: the workload and the faults;
+//! - [`clients`], [`journal`], [`watchers`], [`nemesis`], [`operator`]: the workload and the
+//!   faults;
 //! - [`reads`], [`followers`]: lease reads, quorum reads and follower reads;
 //! - [`recovery`]: permanent loss of a majority, and recovery from it;
-//! - [`handshakes`]: peer admission and fencing; [`copied_disks`]: cloned disks, restored disks and rival recoveries;
+//! - [`handshakes`]: peer admission and fencing; [`copied_disks`]: cloned disks, restored disks and
+//!   rival recoveries;
 //! - [`upgrade`]: clusters in which older binaries may still run;
 //! - [`invariants`]: the checks, numbered as in ARCHITECTURE.md;
 //! - [`runner`]: a complete run, which ends with the liveness checks.

@@ -206,7 +206,8 @@ impl World {
         self.after(length, SimEvent::Deliver { node, incarnation, event: headroom(u64::MAX) });
     }
 
-    /// Damages a partition's records on one node, unless a replica of the partition is already damaged.
+    /// Damages a partition's records on one node, unless a replica of the partition is already
+    /// damaged.
     pub fn damage(&mut self, node: usize, partition: PartitionId) {
         let is_damaged = |it: &SimNode| it.disk.is_damaged(partition);
         if !self.nodes.iter().any(is_damaged) && self.nodes[node].disk.damage(partition) {
@@ -273,7 +274,8 @@ impl World {
         });
     }
 
-    /// Delays `MsgTimeoutNow` until the leader has aborted the transfer and resumed serving. When the message arrives, all links to the old leader are cut.
+    /// Delays `MsgTimeoutNow` until the leader has aborted the transfer and resumed serving. When
+    /// the message arrives, all links to the old leader are cut.
     fn late_timeout_now(&mut self) {
         let Some((leader, group)) = self.any_busy_leader() else { return };
         let followers = self.followers(leader, group);
@@ -288,7 +290,8 @@ impl World {
         }
     }
 
-    /// Cuts one follower off from the leader so that it campaigns. When it requests pre-votes, the other follower restarts, cut off from the leader, and so loses its promise not to vote.
+    /// Cuts one follower off from the leader so that it campaigns. When it requests pre-votes, the
+    /// other follower restarts, cut off from the leader, and so loses its promise not to vote.
     fn restart_voter(&mut self) {
         let Some((leader, group)) = self.any_busy_leader() else { return };
         let mut followers = self.followers(leader, group);
@@ -309,7 +312,9 @@ impl World {
             Some(MessageTrigger { from: followers[0], group, not_before: self.now, fault });
     }
 
-    /// Pauses one follower while the other confirms the leader's heartbeat rounds, then cuts the other off. The paused follower resumes with a queued round just when the other would vote for it.
+    /// Pauses one follower while the other confirms the leader's heartbeat rounds, then cuts the
+    /// other off. The paused follower resumes with a queued round just when the other would vote
+    /// for it.
     fn resume_follower(&mut self) {
         let Some((leader, group)) = self.any_busy_leader() else { return };
         let mut followers = self.followers(leader, group);
@@ -368,7 +373,8 @@ impl World {
         }
     }
 
-    /// Pauses and resumes all followers of a leader together, then cuts all links to the leader a few milliseconds later.
+    /// Pauses and resumes all followers of a leader together, then cuts all links to the leader a
+    /// few milliseconds later.
     fn pause_followers(&mut self) {
         let Some((leader, group)) = self.any_leader() else { return };
         let length = self.rng.within(&(800 * MILLIS..1500 * MILLIS));
@@ -398,7 +404,8 @@ impl World {
         }
     }
 
-    /// If the transfer trigger is armed, schedules a power failure of the snapshot's source or target.
+    /// If the transfer trigger is armed, schedules a power failure of the snapshot's source or
+    /// target.
     pub(super) fn on_transfer_started(&mut self, number: usize, source: placement::NodeId) {
         if self.is_healing || !std::mem::take(&mut self.triggers.transfer) {
             return;
@@ -410,7 +417,8 @@ impl World {
         self.after(delay, SimEvent::PowerFails { node, downtime });
     }
 
-    /// If the joint trigger is armed, schedules a power failure of this leader, whose configuration is joint.
+    /// If the joint trigger is armed, schedules a power failure of this leader, whose configuration
+    /// is joint.
     pub(super) fn on_joint_leader(&mut self, number: usize, summary: &GroupSummary) {
         if self.is_healing || !std::mem::take(&mut self.triggers.joint) {
             return;
@@ -425,7 +433,8 @@ impl World {
             .collect();
         let only_receiver = self.rng.pick(&outgoing).copied().filter(|_| self.rng.chance(600));
         let delay = match only_receiver {
-            // Only an outgoing voter receives the entry that leaves the joint configuration. No other replica can be elected, so it briefly leads from outside its configuration.
+            // Only an outgoing voter receives the entry that leaves the joint configuration. No
+            // other replica can be elected, so it briefly leads from outside its configuration.
             Some(receiver) => {
                 let until = self.now + SECONDS;
                 for other in (0..self.nodes.len()).filter(|it| ![number, receiver].contains(it)) {
@@ -442,7 +451,8 @@ impl World {
         self.after(delay, SimEvent::PowerFails { node: number, downtime });
     }
 
-    /// If the trigger for the move's step is armed, schedules power failures of some of the nodes that the move depends on.
+    /// If the trigger for the move's step is armed, schedules power failures of some of the nodes
+    /// that the move depends on.
     pub(super) fn on_move_step(&mut self, moved: &Move) {
         if self.is_healing
             || self.triggers.step.is_none()

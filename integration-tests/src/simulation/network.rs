@@ -44,9 +44,11 @@ pub struct MessageTrigger {
 /// The fault of a `MessageTrigger`.
 #[derive(Clone, Copy, Debug)]
 pub enum TriggeredFault {
-    /// Pauses a leader that has just sent a heartbeat round. It resumes with the responses and client reads queued, and receives no later messages.
+    /// Pauses a leader that has just sent a heartbeat round. It resumes with the responses and
+    /// client reads queued, and receives no later messages.
     PauseLeader { length: u64 },
-    /// Cuts off a follower that has just confirmed a heartbeat round. The other follower is paused, and resumes with the next round queued when the first is ready to vote.
+    /// Cuts off a follower that has just confirmed a heartbeat round. The other follower is paused,
+    /// and resumes with the next round queued when the first is ready to vote.
     ResumeFollower {
         /// The follower that is cut off from the leader.
         cut_off: usize,
@@ -55,7 +57,8 @@ pub enum TriggeredFault {
         /// The time from the round until the paused follower resumes.
         delay: u64,
     },
-    /// When one follower requests pre-votes, restarts the other, cut off from the leader, in time to receive the request.
+    /// When one follower requests pre-votes, restarts the other, cut off from the leader, in time
+    /// to receive the request.
     RestartVoter {
         leader: usize,
         /// The follower that restarts.
@@ -94,7 +97,8 @@ pub struct Network {
     pub trigger: Option<MessageTrigger>,
     /// A node, and the time until which pre-vote requests to it are held back.
     pub hold_votes: Option<(usize, u64)>,
-    /// A leader, and the time until which its appends are dropped. Its heartbeats still arrive, so it remains leader and its followers' logs stay equal.
+    /// A leader, and the time until which its appends are dropped. Its heartbeats still arrive, so
+    /// it remains leader and its followers' logs stay equal.
     pub drop_appends: Option<(usize, u64)>,
     /// Disables message loss, duplication and extra delays.
     pub is_reliable: bool,

@@ -1,6 +1,9 @@
-//! The simulated operator, which changes membership by sending commands to group 0, as `kvctl` does.
+//! The simulated operator, which changes membership by sending commands to group 0, as `kvctl`
+//! does.
 //!
-//! It stages, applies, cancels, rolls back, pauses and throttles plans, and ends grace periods. It decides from the view of group 0's leader, which may be stale, so commands can be rejected. Sometimes two operators race. The operator's only state is its pending requests.
+//! It stages, applies, cancels, rolls back, pauses and throttles plans, and ends grace periods. It
+//! decides from the view of group 0's leader, which may be stale, so commands can be rejected.
+//! Sometimes two operators race. The operator's only state is its pending requests.
 
 use std::sync::Arc;
 
@@ -154,7 +157,8 @@ impl World {
         })
     }
 
-    /// Gives some commands an ID, and schedules a late duplicate. Only commands that could undo a later one are chosen.
+    /// Gives some commands an ID, and schedules a late duplicate. Only commands that could undo a
+    /// later one are chosen.
     fn duplicate_sometimes(&mut self, leader: usize, command: ClusterCommand) -> ClusterCommand {
         let can_undo = matches!(
             command,
@@ -234,7 +238,8 @@ impl World {
         kind: CommandKind,
     ) -> bool {
         match placement::plan(&view.ring, changes, &view.settings.rules()) {
-            // Skip the plan: with fewer than three owners, one of them lost, a group would have no majority.
+            // Skip the plan: with fewer than three owners, one of them lost, a group would have no
+            // majority.
             Ok(plan)
                 if self.includes_lost_node(&plan) && plan.target.owners_per_partition() < 3 =>
             {
@@ -300,7 +305,8 @@ impl World {
         }
     }
 
-    /// Removes a lost node, or replaces it with the spare that has its name. This takes priority over other changes.
+    /// Removes a lost node, or replaces it with the spare that has its name. This takes priority
+    /// over other changes.
     fn repair(&mut self, leader: usize, view: &ClusterState) {
         let in_ring = |id: NodeId| view.ring.topology().get(id).is_some();
         let is_joining = |id: NodeId| {
@@ -314,7 +320,8 @@ impl World {
         let evicted = view.evicted_members();
         let are_all_evicted = evicted.len() == view.ring.nodes().len();
         if (evicted.len() > 1 || are_all_evicted) && open.iter().any(|id| evicted.contains(id)) {
-            // Remove the evicted nodes together. If that would empty the ring, all other nodes join.
+            // Remove the evicted nodes together. If that would empty the ring, all other nodes
+            // join.
             let joins = |id: &&NodeId| are_all_evicted && !view.is_evicted(**id);
             let joining = view.nodes.keys().filter(joins).map(|id| Change::Join(spec(view, *id)));
             let changes: Vec<Change> =
@@ -463,7 +470,8 @@ impl World {
         self.after(MILLIS, SimEvent::Start { node: number });
     }
 
-    /// Returns whether a node may be lost permanently: earlier losses are repaired, and every group keeps a majority in its current and future configurations.
+    /// Returns whether a node may be lost permanently: earlier losses are repaired, and every group
+    /// keeps a majority in its current and future configurations.
     pub(super) fn may_lose(&self, number: usize) -> bool {
         let Some(state) = self.oracle.cluster() else { return false };
         let id = self.nodes[number].id;

@@ -1,4 +1,5 @@
-//! Run parameters: the behavior of the network, disks, nemesis and operator. The seed selects the profile.
+//! Run parameters: the behavior of the network, disks, nemesis and operator. The seed selects the
+//! profile.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -31,7 +32,8 @@ pub struct FaultWeights {
     pub pause: u64,
     /// Pause a group's followers together, then cut off their leader as they resume.
     pub pause_followers: u64,
-    /// Pause one follower. It resumes with a queued heartbeat round just when the other follower, which is cut off, may vote.
+    /// Pause one follower. It resumes with a queued heartbeat round just when the other follower,
+    /// which is cut off, may vote.
     pub resume_follower: u64,
     /// Cut a node off from all others; clients still reach it.
     pub isolate: u64,
@@ -41,7 +43,8 @@ pub struct FaultWeights {
     pub stall: u64,
     /// Request a leadership transfer.
     pub transfer_leader: u64,
-    /// Request a leadership transfer whose `MsgTimeoutNow` arrives after the transfer was aborted, while the old leader is cut off.
+    /// Request a leadership transfer whose `MsgTimeoutNow` arrives after the transfer was aborted,
+    /// while the old leader is cut off.
     pub late_timeout_now: u64,
     /// Restart a follower, cut off from its leader, while another follower campaigns.
     pub restart_voter: u64,
@@ -53,7 +56,8 @@ pub struct FaultWeights {
     pub interrupt_transfer: u64,
     /// Kill a leader whose configuration is joint.
     pub kill_joint_leader: u64,
-    /// Pause a leader that has just sent a heartbeat round. It resumes and handles the responses one by one.
+    /// Pause a leader that has just sent a heartbeat round. It resumes and handles the responses
+    /// one by one.
     pub pause_leader: u64,
     /// Cut the power of a leader that has not synced entries that its followers have synced.
     pub kill_leader_unsynced: u64,
@@ -65,7 +69,8 @@ pub struct FaultWeights {
     pub disrupt_move: u64,
     /// Fill a disk temporarily. Write pressure on a store has the same weight.
     pub fill_disk: u64,
-    /// Damage a partition's records on one node, so that commands that read them cannot be applied there.
+    /// Damage a partition's records on one node, so that commands that read them cannot be applied
+    /// there.
     pub damage: u64,
 }
 

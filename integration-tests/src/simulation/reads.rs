@@ -77,7 +77,8 @@ impl World {
         Ok(())
     }
 
-    /// Reads the value from the node's store. A value that has expired by the applied clock is absent.
+    /// Reads the value from the node's store. A value that has expired by the applied clock is
+    /// absent.
     pub(super) fn look_up(&self, number: usize, attempt: Attempt) -> Result<Read, Violation> {
         let request = &self.requests[attempt.request];
         let key = &self.keys[request.key];
@@ -100,7 +101,8 @@ impl World {
         Ok(is_live.then_some(Found { version: record.version, value: record.value, expires_at_ms }))
     }
 
-    /// Returns whether the value has expired by the leader's clock. Clients must not see the expiry before the log records it.
+    /// Returns whether the value has expired by the leader's clock. Clients must not see the expiry
+    /// before the log records it.
     pub(super) fn has_expired(&self, number: usize, attempt: Attempt, read: &Read) -> bool {
         let partition = self.keys[self.requests[attempt.request].key].partition;
         let node = &self.nodes[number];

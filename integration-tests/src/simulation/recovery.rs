@@ -1,6 +1,8 @@
-//! Disaster recovery: nodes are lost permanently until groups have no majority, and the operator recovers those groups from the surviving replicas.
+//! Disaster recovery: nodes are lost permanently until groups have no majority, and the operator
+//! recovers those groups from the surviving replicas.
 //!
-//! The survivors always have every entry that a client could have seen, so the oracle stays valid after the recovery.
+//! The survivors always have every entry that a client could have seen, so the oracle stays valid
+//! after the recovery.
 
 use kvcore::cluster::{ClusterCommand, Continuation, RecoveryId, RecoveryProposal};
 use kvcore::configuration::Configuration;
@@ -15,7 +17,8 @@ use super::world::{Requester, World};
 const DRAWS_MAX: usize = 20;
 
 impl World {
-    /// Loses several nodes permanently, if the survivors have every entry that is known to be committed.
+    /// Loses several nodes permanently, if the survivors have every entry that is known to be
+    /// committed.
     pub(super) fn lose_majority(&mut self) {
         // The survivors recover at the feature level of their own views.
         let is_upgraded = |node| self.view_of(node).is_none_or(|view| view.level == Level::NEWEST);
@@ -83,7 +86,8 @@ impl World {
         is_allocated && applied > 0 && (applied >= last || has_last())
     }
 
-    /// Recovers every group without a majority from its most recent surviving replica. Does nothing until all surviving nodes are running.
+    /// Recovers every group without a majority from its most recent surviving replica. Does nothing
+    /// until all surviving nodes are running.
     pub(super) fn recover(&mut self) {
         let is_down = |node: &super::node::SimNode| !node.lost && !node.is_running();
         if !self.nodes.iter().any(|node| node.lost) || self.nodes.iter().any(is_down) {

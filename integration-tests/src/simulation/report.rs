@@ -112,9 +112,9 @@ counters! {
     /// Reads served by a follower.
     follower_reads,
     /// Events delivered to watchers.
-    events_told,
+    events_delivered,
     /// Watches that restarted because their history was lost.
-    watches_begun_anew,
+    watches_restarted,
     /// Writes rejected because their partition was read-only.
     read_only_rejections,
     /// Writes acknowledged.

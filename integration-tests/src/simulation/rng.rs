@@ -1,4 +1,5 @@
-//! The simulator's only source of randomness: a seeded generator that gives the same numbers on every machine.
+//! The simulator's only source of randomness: a seeded generator that gives the same numbers on
+//! every machine.
 
 use std::ops::Range;
 

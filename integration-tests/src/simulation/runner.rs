@@ -1,4 +1,5 @@
-//! A complete run: injects the profile's faults, heals them, and checks that the cluster serves again.
+//! A complete run: injects the profile's faults, heals them, and checks that the cluster serves
+//! again.
 
 use kvcore::message::FreeSpace;
 use kvcore::partition::{Command, Condition};
@@ -13,7 +14,8 @@ use super::world::{Requester, SimEvent, World};
 /// The time within which every group must serve after the faults are healed.
 const SERVE_TIMEOUT: u64 = 30 * SECONDS;
 
-/// The additional time within which every plan must end. It is long because a node that flapped must stay healthy for longer before it counts as up.
+/// The additional time within which every plan must end. It is long because a node that flapped
+/// must stay healthy for longer before it counts as up.
 const PLANS_TIMEOUT: u64 = 90 * SECONDS;
 const POLL_INTERVAL: u64 = 50 * MILLIS;
 
@@ -34,7 +36,8 @@ impl World {
         self.i2_every_key_is_linearizable()
     }
 
-    /// Heals all faults: restarts and resumes nodes, repairs links and disks, and stops the clients, the nemesis and the operator.
+    /// Heals all faults: restarts and resumes nodes, repairs links and disks, and stops the
+    /// clients, the nemesis and the operator.
     pub fn heal(&mut self) -> Result<(), Violation> {
         self.is_healing = true;
         self.network.heal();
@@ -81,12 +84,13 @@ impl World {
         let outstanding = self.pending_requests.values().next();
         if let Some(pending) = outstanding {
             let details = format!("{pending:?} got no reply; {}", self.dump_state());
-            return Err(Violation::new("answers", details));
+            return Err(Violation::new("replies", details));
         }
         Ok(())
     }
 
-    /// I12: every plan ends, every group reaches its desired configuration, and no orphaned replica remains.
+    /// I12: every plan ends, every group reaches its desired configuration, and no orphaned replica
+    /// remains.
     fn i12_every_plan_ends(&mut self) -> Result<(), Violation> {
         let until = self.now + PLANS_TIMEOUT;
         loop {
@@ -179,7 +183,8 @@ impl World {
         })
     }
 
-    /// Submits a put to a node. Returns the request ID, which is the key of the reply in `responses`.
+    /// Submits a put to a node. Returns the request ID, which is the key of the reply in
+    /// `responses`.
     pub fn put(
         &mut self,
         node: usize,
@@ -196,7 +201,8 @@ impl World {
         self.write(node, partition, command)
     }
 
-    /// Submits a write to a node. Returns the request ID, which is the key of the reply in `responses`.
+    /// Submits a write to a node. Returns the request ID, which is the key of the reply in
+    /// `responses`.
     pub fn write(
         &mut self,
         node: usize,

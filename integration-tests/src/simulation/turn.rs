@@ -136,7 +136,8 @@ impl World {
                 self.counters.fetches += 1;
                 let incarnation = self.nodes[number].incarnation;
                 if self.setup.profile.slow_per_mille > 0 && self.rng.chance(100) {
-                    // Read immediately but deliver much later, when another leader may have overwritten the entries.
+                    // Read immediately but deliver much later, when another leader may have
+                    // overwritten the entries.
                     self.counters.fetches_slow += 1;
                     let entries = self.nodes[number].disk.entries(group, low, high, bytes_max);
                     let event = Event::EntriesFetched { group, low, entries };
@@ -255,7 +256,7 @@ impl World {
             Effect::MessageRejected { from, group, reason } => {
                 let details =
                     format!("n{number} rejected a message from {from} in group {group}: {reason}");
-                return Err(Violation::new("refused", details));
+                return Err(Violation::new("rejected", details));
             }
             Effect::Alarm(alarm) => {
                 return Err(Violation::new("alarm", format!("n{number}: {alarm}")));
@@ -264,7 +265,8 @@ impl World {
         Ok(())
     }
 
-    /// Reads rows immediately and delivers them later, so that prefetches overtake each other and snapshots overtake prefetches.
+    /// Reads rows immediately and delivers them later, so that prefetches overtake each other and
+    /// snapshots overtake prefetches.
     fn prefetch(&mut self, number: usize, request: Prefetch) {
         self.counters.prefetches += 1;
         let (ticket, node) = (request.ticket, &self.nodes[number]);
@@ -339,7 +341,7 @@ impl World {
 
     fn reply(&mut self, number: usize, to: u64, reply: Reply) -> Result<(), Violation> {
         let Some(pending) = self.pending_requests.remove(&to) else {
-            return Err(Violation::new("answers", format!("request {to} got two replies")));
+            return Err(Violation::new("replies", format!("request {to} got two replies")));
         };
         self.record_trace(5, &[to, number as u64]);
         i8_a_leader_outside_serves_nothing(&pending, &reply)?;
@@ -466,7 +468,8 @@ impl World {
     }
 
     fn next_chunk(&mut self, number: usize, group: GroupId, generation: Generation) {
-        // Slow transfers are a fault too, and are healed with the others so that large partitions transfer in time.
+        // Slow transfers are a fault too, and are healed with the others so that large partitions
+        // transfer in time.
         let pace = if self.is_healing { QUICK_CHUNK } else { self.setup.profile.chunk.clone() };
         let delay = self.rng.within(&pace);
         let incarnation = self.nodes[number].incarnation;
@@ -536,7 +539,8 @@ impl World {
     }
 }
 
-/// Returns the size of a snapshot's first `chunks` chunks, assuming that all chunks have the same size.
+/// Returns the size of a snapshot's first `chunks` chunks, assuming that all chunks have the same
+/// size.
 fn bytes_until(incoming: &IncomingSnapshot, chunks: u32) -> u64 {
     incoming.manifest.bytes * u64::from(chunks) / u64::from(incoming.manifest.chunks.max(1))
 }
@@ -559,7 +563,8 @@ fn installing(inbox: &[Event<u64>]) -> Vec<GroupId> {
     groups
 }
 
-/// Checks that the entries of an append directly follow its `index`, because the receiver counts from there.
+/// Checks that the entries of an append directly follow its `index`, because the receiver counts
+/// from there.
 fn appends_are_contiguous(number: usize, message: &PeerMessage) -> Result<(), Violation> {
     let PeerMessage::Raft { group, message } = message else { return Ok(()) };
     let follows =

@@ -1,4 +1,5 @@
-//! Upgrades from each release. Until the operator finishes the upgrade, nodes of that release may still run, so no node may send a message that they cannot decode.
+//! Upgrades from each release. Until the operator finishes the upgrade, nodes of that release may
+//! still run, so no node may send a message that they cannot decode.
 
 use kvcore::cluster::{ClusterCommand, ClusterState};
 use kvcore::message::PeerMessage;
@@ -15,7 +16,8 @@ use super::world::World;
 pub const RELEASED_LEVELS: [Level; 3] =
     [Level::INITIAL, Level::OVERLAPPING_PLAN_RECOVERY, Level::SHARDS];
 
-/// Returns the level at which a seed's cluster starts. Every other run of a profile is an upgrade, from each release in turn.
+/// Returns the level at which a seed's cluster starts. Every other run of a profile is an upgrade,
+/// from each release in turn.
 pub(super) fn initial_level(seed: u64) -> Level {
     let run = seed / PROFILES;
     match run % 2 {

@@ -1,4 +1,6 @@
-//! Simulated watchers. Each polls random replicas of its partition for new events, and must receive every change once and in order. A watcher sometimes sleeps until its events are discarded, and must then be notified that history was lost.
+//! Simulated watchers. Each polls random replicas of its partition for new events, and must receive
+//! every change once and in order. A watcher sometimes sleeps until its events are discarded, and
+//! must then be notified that history was lost.
 
 use std::time::Duration;
 
@@ -33,7 +35,8 @@ struct Cursor {
     after: Version,
     kept_since: Version,
     kept_at: u64,
-    /// The number of recoveries when the watch started. Versions are not comparable across a recovery.
+    /// The number of recoveries when the watch started. Versions are not comparable across a
+    /// recovery.
     recoveries: usize,
 }
 
@@ -96,7 +99,8 @@ impl World {
         *cursor = Some(cursor.map_or(begun, |cursor| Cursor { kept_at: now, ..cursor }));
     }
 
-    /// Returns a node's events after the cursor, and the version up to which they are complete. Returns `None` if the node cannot serve the watch.
+    /// Returns a node's events after the cursor, and the version up to which they are complete.
+    /// Returns `None` if the node cannot serve the watch.
     fn read_events(
         &self,
         source: usize,
@@ -131,11 +135,11 @@ impl World {
         match outlook {
             EventAvailability::NoChanges => {}
             EventAvailability::Lost => {
-                self.counters.watches_begun_anew += 1;
+                self.counters.watches_restarted += 1;
                 watcher.cursor = None;
             }
             EventAvailability::Available => {
-                self.counters.events_told += events.len() as u64;
+                self.counters.events_delivered += events.len() as u64;
                 let group = GroupId::of_partition(watcher.partition);
                 watcher.cursor = Some(Cursor { after: through, ..cursor });
                 let changes = self.oracle.changes(group, cursor.after, through);
@@ -181,6 +185,6 @@ fn i13_each_change_is_delivered_once(
     }
     match remaining.first() {
         None => Ok(()),
-        Some(missed) => Err(format!("{missed:?} is not told: {events:?}")),
+        Some(missed) => Err(format!("{missed:?} is not delivered: {events:?}")),
     }
 }

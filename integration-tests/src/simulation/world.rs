@@ -1,6 +1,7 @@
 //! The simulated world: nodes, network, clients and time, driven by one event queue.
 //!
-//! All randomness comes from the seed. Nothing depends on the wall clock, hash map order or threads. Time is simulated, in nanoseconds.
+//! All randomness comes from the seed. Nothing depends on the wall clock, hash map order or
+//! threads. Time is simulated, in nanoseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
@@ -31,7 +32,8 @@ use super::report::{Counters, Violation, describe};
 use super::rng::Rng;
 use super::watchers::Watcher;
 
-/// Cache misses per thousand reads, assigned to nodes round-robin. The state of a replica must not depend on its cache.
+/// Cache misses per thousand reads, assigned to nodes round-robin. The state of a replica must not
+/// depend on its cache.
 const CACHE_MISSES: [u64; 3] = [300, 1000, 0];
 
 /// A scheduled event of the simulation.
@@ -94,7 +96,8 @@ pub(crate) enum SimEvent {
 pub struct Found {
     pub version: kvcore::Version,
     pub value: Bytes,
-    /// The expiry time in Unix milliseconds, by the partition's clock. `u64::MAX` if the value does not expire.
+    /// The expiry time in Unix milliseconds, by the partition's clock. `u64::MAX` if the value does
+    /// not expire.
     pub expires_at_ms: u64,
 }
 
@@ -107,7 +110,8 @@ pub(crate) struct PendingRequest {
     pub node: usize,
     pub requester: Requester,
     pub group: GroupId,
-    /// Whether the replica was leading from outside its configuration when the request was submitted.
+    /// Whether the replica was leading from outside its configuration when the request was
+    /// submitted.
     pub outside: bool,
 }
 
@@ -147,7 +151,8 @@ pub struct World {
     pub(super) requests: Vec<Request>,
     pub(super) watchers: Vec<Watcher>,
     pub(super) pending_requests: BTreeMap<u64, PendingRequest>,
-    /// The number of plan races started. `plan_races_won` holds the races in which a plan was accepted.
+    /// The number of plan races started. `plan_races_won` holds the races in which a plan was
+    /// accepted.
     pub(super) plan_races: u64,
     pub(super) plan_races_won: BTreeSet<u64>,
     /// The replicas that group 0 has allocated, with their nodes.
@@ -434,7 +439,8 @@ impl World {
         }
     }
 
-    /// Submits a request to a core. Returns the request ID, by which the reply is routed to the requester.
+    /// Submits a request to a core. Returns the request ID, by which the reply is routed to the
+    /// requester.
     pub(crate) fn submit(
         &mut self,
         node: usize,
@@ -450,7 +456,8 @@ impl World {
         request
     }
 
-    /// Returns the node that claims to lead a group in the highest term, among the nodes that are up.
+    /// Returns the node that claims to lead a group in the highest term, among the nodes that are
+    /// up.
     #[must_use]
     pub fn leader(&self, group: GroupId) -> Option<usize> {
         let seen = self.nodes.iter().enumerate().filter_map(|(number, node)| {

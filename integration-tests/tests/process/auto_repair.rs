@@ -1,4 +1,5 @@
-//! Automatic repair: a permanently lost node is evicted and its replicas are restored without an operator.
+//! Automatic repair: a permanently lost node is evicted and its replicas are restored without an
+//! operator.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +14,8 @@ use integration_tests::plans::{
 use integration_tests::wait::{hold, wait_for};
 use kvapi::plans::{PlanPhase, PlanRecord};
 
-/// The node that dies. With four nodes it shares its zone with n1, which can take over its replicas.
+/// The node that dies. With four nodes it shares its zone with n1, which can take over its
+/// replicas.
 const LOST: usize = 3;
 
 async fn repair_after(cluster: &Cluster, after: &str) -> anyhow::Result<()> {
@@ -85,7 +87,8 @@ async fn a_repair_starts_over_when_one_of_its_targets_dies() -> anyhow::Result<(
     cluster.finish()
 }
 
-/// Two of six nodes in three zones die together, so that some partitions keep only one of three replicas.
+/// Two of six nodes in three zones die together, so that some partitions keep only one of three
+/// replicas.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitions_without_a_majority_do_not_block_the_repair_of_others() -> anyhow::Result<()> {
     let options = ClusterOptions { nodes: 6, partitions: 32, ..ClusterOptions::default() };
@@ -95,7 +98,8 @@ async fn partitions_without_a_majority_do_not_block_the_repair_of_others() -> an
     ledger.wait_acknowledged(500).await?;
     load.stop().await?;
     repair_after(&cluster, "3s").await?;
-    // One node of each zone votes in group 0. Kill the non-voters, so that group 0 keeps its majority.
+    // One node of each zone votes in group 0. Kill the non-voters, so that group 0 keeps its
+    // majority.
     let voters = cluster.status(0).await?.group0.voters;
     let votes = |name: &str| voters.iter().any(|voter| voter.as_str() == name);
     let [first, second] =

@@ -134,7 +134,8 @@ async fn a_cluster_under_load_is_restored_into_one_with_another_partition_count(
     ensure!(bytes(&last, "records") >= acknowledged + STATIC_KEYS as u64 + 301, "{last}");
     let again = kvctl_json(&cluster, &["backup", "create", &dir.path]).await?;
     ensure!(bytes(&again, "written") < 4096 && again["sum"] == last["sum"], "{again}");
-    // Written late, because it could otherwise expire between two backups that must be identical. It expires while `watch_token` waits.
+    // Written late, because it could otherwise expire between two backups that must be identical.
+    // It expires while `watch_token` waits.
     client.put(b"soon gone", "v".into(), &expiring(2_500)).await?;
     let last = kvctl_json(&cluster, &create).await?;
     kvctl_ok(&cluster, &["backup", "verify", &dir.path]).await?;
@@ -300,7 +301,8 @@ async fn a_leaderless_partition_fails_a_backup_unless_stale_reads_are_allowed() 
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let dir = BackupDir::new()?;
     put(&cluster, "key/", 1000, "").await?;
-    // Two of three nodes acknowledge a write, but the third must have all writes too. A scrub ensures that, because it compares replicas at the same applied index.
+    // Two of three nodes acknowledge a write, but the third must have all writes too. A scrub
+    // ensures that, because it compares replicas at the same applied index.
     kvctl_ok(&cluster, &["scrub"]).await?;
     cluster.node(0).kill()?;
     cluster.node(1).kill()?;

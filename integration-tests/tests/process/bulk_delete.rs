@@ -76,7 +76,8 @@ async fn keys_are_deleted_while_the_disk_is_full_and_partitions_are_overloaded()
     fill(&cluster, "b/", 1100).await?;
     cluster.client().put(b"\xff\x00", "binary".into(), &PutOptions::default()).await?;
 
-    // While free space is between half of the reserve and the full reserve, a node accepts only deletions.
+    // While free space is between half of the reserve and the full reserve, a node accepts only
+    // deletions.
     let disk = rustix::fs::statvfs(cluster.directory())?;
     let reserve = format!("--disk-reserve-bytes={}", disk.f_bavail * disk.f_frsize / 2 * 3);
     cluster.node(0).terminate(Duration::from_secs(10)).await?;

@@ -1,7 +1,8 @@
 //! A drain must not stall writes when the CPUs are busy.
 //!
-//! Writes stall if a thread with a low priority holds one of the store's locks while it waits for a CPU. How long they
-//! stall depends on the machine, so the test checks the cause: no thread has a low priority.
+//! Writes stall if a thread with a low priority holds one of the store's locks while it waits for a
+//! CPU. How long they stall depends on the machine, so the test checks the cause: no thread has a
+//! low priority.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -28,7 +28,8 @@ impl Clock {
         Ok(Self { directory })
     }
 
-    /// Returns the environment for a process whose clock starts at `unix_ms`, or up to two seconds later, and runs normally from there.
+    /// Returns the environment for a process whose clock starts at `unix_ms`, or up to two seconds
+    /// later, and runs normally from there.
     pub fn environment(&self, unix_ms: u64) -> anyhow::Result<Vec<(String, String)>> {
         self.shift((i64::try_from(unix_ms)? - i64::try_from(now_ms()?)?) / 1000 + 1)?;
         let path = |name| self.directory.path().join(name).display().to_string();

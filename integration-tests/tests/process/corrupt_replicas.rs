@@ -1,6 +1,8 @@
-//! Replicas that are corrupted in transfer or on the target's disk, or that differ from their source.
+//! Replicas that are corrupted in transfer or on the target's disk, or that differ from their
+//! source.
 //!
-//! The corruption must be detected before the ring is published, reported with its location, and leave existing data intact.
+//! The corruption must be detected before the ring is published, reported with its location, and
+//! leave existing data intact.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -27,7 +29,8 @@ const KEYS: u64 = 400;
 /// A smaller table file cannot hold a partition filled with `long_key` keys.
 const PARTITION_BYTES_MIN: u64 = 32 << 10;
 
-/// Starts a cluster whose nodes corrupt the snapshot chunks that they serve. `chunks` is `=N` for the first N chunks, or empty for all.
+/// Starts a cluster whose nodes corrupt the snapshot chunks that they serve. `chunks` is `=N` for
+/// the first N chunks, or empty for all.
 async fn start_corrupting(chunks: &str) -> anyhow::Result<Cluster> {
     let fault = format!("corrupt-chunk{chunks}");
     Cluster::start(ClusterOptions {
@@ -169,7 +172,8 @@ async fn a_replica_whose_digest_differs_is_never_published_and_an_alarm_names_th
     cluster.finish()
 }
 
-/// Checks that the digest mismatch that aborted a plan is reported everywhere an operator may look: the plan's record, `kvctl migrate why`, the alarms and `kvctl check`.
+/// Checks that the digest mismatch that aborted a plan is reported everywhere an operator may look:
+/// the plan's record, `kvctl migrate why`, the alarms and `kvctl check`.
 async fn check_mismatch_reported(
     cluster: &Cluster,
     plan: &PlanRecord,
@@ -289,7 +293,8 @@ async fn a_member_with_corrupt_table_files_refetches_its_data_and_no_request_fai
     cluster.finish()
 }
 
-/// Returns a key so long and incompressible that a partition's keys span several blocks of a table file.
+/// Returns a key so long and incompressible that a partition's keys span several blocks of a table
+/// file.
 fn long_key(number: u64) -> String {
     let noise: String = (0..120)
         .map(|part| format!("{:016x}", placement::key_hash(format!("{number} {part}").as_bytes())))
@@ -304,9 +309,11 @@ fn is_log_table(file: &File, length: u64) -> anyhow::Result<bool> {
     Ok(end.windows(7).any(|bytes| bytes == b"namelog"))
 }
 
-/// Flips a bit in the middle of every table file that holds a transferred partition, and returns the number of files.
+/// Flips a bit in the middle of every table file that holds a transferred partition, and returns
+/// the number of files.
 ///
-/// At startup a node reads each file's metadata and each partition's first block. Corrupting those would keep the node from starting.
+/// At startup a node reads each file's metadata and each partition's first block. Corrupting those
+/// would keep the node from starting.
 fn corrupt_tables(store: &Path) -> anyhow::Result<usize> {
     let mut damaged = 0;
     for entry in fs::read_dir(store)? {

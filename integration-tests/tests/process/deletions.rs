@@ -16,7 +16,8 @@ use placement::PartitionId;
 const KILL_STAGES: [KillPoint; 4] =
     [KillPoint::Copying, KillPoint::CatchingUp, KillPoint::AfterPublish, KillPoint::Grace];
 
-/// Two keys of one partition for one stage. Both are deleted in that stage, and the second is written again.
+/// Two keys of one partition for one stage. Both are deleted in that stage, and the second is
+/// written again.
 #[derive(Debug)]
 struct Pair {
     deleted: String,

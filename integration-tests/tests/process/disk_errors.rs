@@ -69,7 +69,8 @@ async fn a_node_whose_reads_fail_returns_no_wrong_result_and_recovers_with_its_d
     check_healthy(cluster, &ledger).await
 }
 
-/// The store must resume without a write: a node that waits for snapshots has nothing to write, and cannot install them until its store resumes.
+/// The store must resume without a write: a node that waits for snapshots has nothing to write, and
+/// cannot install them until its store resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_runs_out_of_space_in_a_flush_resumes_without_a_client_write()
 -> anyhow::Result<()> {
@@ -106,7 +107,8 @@ enum Reader {
     Condition,
 }
 
-/// Waits until the victim has restored its data from another replica. If a compaction hit the error, the victim exits instead and is restarted.
+/// Waits until the victim has restored its data from another replica. If a compaction hit the
+/// error, the victim exits instead and is restarted.
 async fn wait_recovered(cluster: &Cluster) -> anyhow::Result<()> {
     let node = cluster.node(VICTIM);
     wait_for("the end of the alarms", PLAN_DEADLINE, async || match cluster.info(VICTIM).await {
@@ -171,7 +173,8 @@ async fn listed(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that create-if-absent fails for existing keys. A replica that mistook a read error for an absent key would apply these writes.
+/// Checks that create-if-absent fails for existing keys. A replica that mistook a read error for an
+/// absent key would apply these writes.
 async fn check_creates_fail(cluster: &Cluster) -> anyhow::Result<()> {
     let mut caller = Caller::new(&cluster.addresses());
     for number in 0..KEYS {

@@ -101,7 +101,8 @@ async fn one_hung_disk_delays_no_write_for_long() -> anyhow::Result<()> {
     let ledger = Arc::new(Ledger::default());
     write_everywhere(&cluster, "before", &ledger).await?;
     let mut slow = Vec::new();
-    // Hang each node's disk in turn, which also covers the leader of group 0. Each node leads some partitions and follows in the others.
+    // Hang each node's disk in turn, which also covers the leader of group 0. Each node leads some
+    // partitions and follows in the others.
     for victim in 0..cluster.nodes().len() {
         let name = cluster.node(victim).name.clone();
         let observer = (victim + 1) % cluster.nodes().len();
@@ -140,7 +141,8 @@ async fn writes_continue_whether_one_disk_is_slow_or_all_are() -> anyhow::Result
     let shim = Shim::build()?;
     let cluster = start(&shim).await?;
     let ledger = Arc::new(Ledger::default());
-    // The single slow node is slow enough to transfer its leaderships. If all nodes were that slow, no election would finish in time.
+    // The single slow node is slow enough to transfer its leaderships. If all nodes were that slow,
+    // no election would finish in time.
     for (prefix, slow, delay_ms) in [("one", 1, 500), ("all", 3, 100)] {
         for node in &cluster.nodes()[..slow] {
             shim.delay(&node.name, Duration::from_millis(delay_ms))?;
@@ -211,7 +213,8 @@ async fn write_everywhere(
     Ok(())
 }
 
-/// Returns, per partition, the time until a write through a node with a working disk is acknowledged.
+/// Returns, per partition, the time until a write through a node with a working disk is
+/// acknowledged.
 async fn first_acknowledgements(
     cluster: &Cluster,
     victim: usize,

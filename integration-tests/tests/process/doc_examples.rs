@@ -11,7 +11,8 @@ use tokio::process::Command;
 #[allow(dead_code)] // The file is also built as a binary.
 mod tour;
 
-/// Documentation pages whose examples run in one shell. An example is a line that starts with `$`, followed by its output.
+/// Documentation pages whose examples run in one shell. An example is a line that starts with `$`,
+/// followed by its output.
 const PAGE: &str =
     concat!(include_str!("../../../docs/api.md"), include_str!("../../../docs/api-advanced.md"));
 

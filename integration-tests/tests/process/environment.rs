@@ -22,7 +22,8 @@ async fn start_after(prelude: &str, directory: &Path, flags: &[&str]) -> anyhow:
     let script = directory.join("kvnode");
     std::os::unix::fs::symlink(find_binary("kvnode", "KVNODE")?, directory.join("real"))?;
     let text = format!("#!/bin/sh\ncd \"$(dirname \"$0\")\"\n{prelude}\nexec ./real \"$@\"\n");
-    // Write the script from a child process. If this process had it open for writing while another test forked, executing it would fail with `ETXTBSY`.
+    // Write the script from a child process. If this process had it open for writing while another
+    // test forked, executing it would fail with `ETXTBSY`.
     let write = r#"printf %s "$1" >"$0" && chmod +x "$0""#;
     ensure!(Command::new("sh").args(["-c", write]).arg(&script).arg(text).status()?.success());
     let (binary, arguments) = (Some(script), flags.iter().map(ToString::to_string).collect());
@@ -93,7 +94,8 @@ async fn bursts_of_connections_do_not_exhaust_the_file_descriptors() -> anyhow::
     let node = cluster.node(0);
     let mut open = Vec::new();
     for address in [node.client_address(), redis.address(), node.peer_address()] {
-        // The whole burst waits in the listen backlog, so the node can accept it faster than it closes connections.
+        // The whole burst waits in the listen backlog, so the node can accept it faster than it
+        // closes connections.
         node.pause()?;
         for _ in 0..1000 {
             open.push(TcpStream::connect(&address).await?);

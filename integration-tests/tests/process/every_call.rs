@@ -1,4 +1,5 @@
-//! Faults at chosen disk calls: the power fails before the N-th sync, or the N-th read, write or sync fails.
+//! Faults at chosen disk calls: the power fails before the N-th sync, or the N-th read, write or
+//! sync fails.
 //!
 //! The tests try a sample of N, or every N with `RINGKV_EVERY_CALL=1`.
 
@@ -56,7 +57,8 @@ async fn a_node_survives_power_loss_at_any_sync_of_startup_and_snapshot_install(
     let mut caller = Caller::new(&cluster.addresses()[..VICTIM]);
     for (faults_fired, after) in fault_points(16, &mut random).enumerate() {
         node.kill()?;
-        // Write more than the other nodes retain in their logs, so that the victim needs a snapshot.
+        // Write more than the other nodes retain in their logs, so that the victim needs a
+        // snapshot.
         for number in 0..40 {
             let key = format!("{after}-{number}-{}", "k".repeat(1000));
             let version = caller.put_with_retries(key.as_bytes(), number).await?;
@@ -109,13 +111,15 @@ async fn wait_caught_up_or_dead(cluster: &Cluster, node: usize) -> anyhow::Resul
     .await
 }
 
-/// Returns the call counts after which to inject a fault: every `one_in`-th, or all with `RINGKV_EVERY_CALL`.
+/// Returns the call counts after which to inject a fault: every `one_in`-th, or all with
+/// `RINGKV_EVERY_CALL`.
 fn fault_points(one_in: u32, random: &mut SmallRng) -> impl Iterator<Item = u32> + use<> {
     let step = if std::env::var_os("RINGKV_EVERY_CALL").is_some() { 1 } else { one_in };
     (random.random_range(0..step)..).step_by(step as usize)
 }
 
-/// The shim can only be loaded into a new process, so the test re-executes itself to run the store workload.
+/// The shim can only be loaded into a new process, so the test re-executes itself to run the store
+/// workload.
 fn check_store(faults: &[Fault], one_in: u32) -> anyhow::Result<()> {
     if let Some(home) = std::env::var_os(HOME_VARIABLE) {
         store::run(home.as_ref());
@@ -141,7 +145,8 @@ fn check_store(faults: &[Fault], one_in: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs up to two processes in turn on a new store until the fault fires, then a third process that checks the store. Returns whether the fault fired.
+/// Runs up to two processes in turn on a new store until the fault fires, then a third process that
+/// checks the store. Returns whether the fault fired.
 fn inject_fault(
     shim: &Shim,
     fault: Fault,

@@ -1,4 +1,5 @@
-//! Data directories of every earlier format version can be read. `scripts/format-fixtures` wrote them; never edit them.
+//! Data directories of every earlier format version can be read. `scripts/format-fixtures` wrote
+//! them; never edit them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -43,7 +44,8 @@ async fn install(nodes: &[PathBuf]) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-/// Checks that the cluster has exactly the fixture's keys, each in the partition where a get looks for it.
+/// Checks that the cluster has exactly the fixture's keys, each in the partition where a get looks
+/// for it.
 async fn check(cluster: &Cluster, fixture: &TempDir) -> anyhow::Result<()> {
     let expected: BTreeMap<String, String> =
         serde_json::from_slice(&fs::read(fixture.path().join("expected.json"))?)?;

@@ -1,6 +1,8 @@
 //! Full disks.
 //!
-//! A plan is rejected if its target is known to be full. If the target fills up later, that is reported, and the plan resumes without starting over once space is freed. A member with a full disk keeps running and eventually catches up.
+//! A plan is rejected if its target is known to be full. If the target fills up later, that is
+//! reported, and the plan resumes without starting over once space is freed. A member with a full
+//! disk keeps running and eventually catches up.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -111,7 +113,8 @@ struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts the file system. If this user may not mount, the test is [skipped](skip) and the result is `None`.
+    /// Mounts the file system. If this user may not mount, the test is [skipped](skip) and the
+    /// result is `None`.
     fn mount(path: &Path, size: &str) -> anyhow::Result<Option<Self>> {
         let mount = ["-t", "tmpfs", "-o", size, "tmpfs"];
         let mounted = Command::new("mount").args(mount).arg(path).output()?;
@@ -157,7 +160,8 @@ async fn a_member_whose_disk_fills_up_three_times_survives_and_catches_up_each_t
     };
     for round in 0..3 {
         if round == 1 {
-            // Restart to empty the memtables. A node that has no space to flush them at startup waits for space.
+            // Restart to empty the memtables. A node that has no space to flush them at startup
+            // waits for space.
             cluster.node(2).kill()?;
             cluster.restart(2).await?;
         }
@@ -165,7 +169,8 @@ async fn a_member_whose_disk_fills_up_three_times_survives_and_catches_up_each_t
         let left = if round == 2 { 0 } else { 48 << 20 };
         let filler = disk.fill_until_free(left)?;
         if round == 1 {
-            // The node would have to flush at startup whatever it accepts before it notices the full disk. Until it notices, it may still delete files, so keep filling.
+            // The node would have to flush at startup whatever it accepts before it notices the
+            // full disk. Until it notices, it may still delete files, so keep filling.
             wait_for("the node to see that its disk is full", CATCH_UP_DEADLINE, async || {
                 disk.fill_until_free(left).map_err(|error| error.to_string())?;
                 match last_disk_message(&cluster) {
@@ -248,7 +253,8 @@ async fn a_node_that_starts_on_a_tiny_full_disk_resumes_when_space_is_freed() ->
     cluster.finish()
 }
 
-/// Starts a cluster whose third node has its own small disk. All nodes keep `reserve` free. Returns `None` if this user may not mount.
+/// Starts a cluster whose third node has its own small disk. All nodes keep `reserve` free. Returns
+/// `None` if this user may not mount.
 async fn start_with_small_disk(
     size: &str,
     reserve: &str,
@@ -271,7 +277,8 @@ async fn start_with_small_disk(
     Ok(Some((cluster, disk)))
 }
 
-/// Returns the last log line about free space from the node with the small disk, since that node last started.
+/// Returns the last log line about free space from the node with the small disk, since that node
+/// last started.
 fn last_disk_message(cluster: &Cluster) -> Option<String> {
     let messages = ["disk is full", "disk is nearly full", "disk has enough free space again"];
     let log = cluster.node(2).log();

@@ -1,4 +1,5 @@
-//! Clients that request too much, read nothing, or keep retrying a dead partition harm no other client.
+//! Clients that request too much, read nothing, or keep retrying a dead partition harm no other
+//! client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -33,7 +34,8 @@ async fn large_requests_wait_for_memory_and_stalled_clients_lose_theirs() -> any
     let put = Request::put("/v1/kv/large", vec![b'v'; 16 * MIB]);
     let get = Request::get("/v1/kv/large");
 
-    // Two clients fill the request buffer and stop in mid-request. Two others fill the response buffer.
+    // Two clients fill the request buffer and stop in mid-request. Two others fill the response
+    // buffer.
     let mut stalled = Vec::new();
     for _ in 0..2 {
         let mut connection = Connection::open(&address).await?;
@@ -96,7 +98,8 @@ async fn idle_connections_keep_no_large_buffer_after_a_large_request() -> anyhow
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_a_dead_partition_block_no_other_partition() -> anyhow::Result<()> {
-    /// Clients per request type: more than the request buffer or the limit on concurrent scans admits.
+    /// Clients per request type: more than the request buffer or the limit on concurrent scans
+    /// admits.
     const CLIENTS: usize = 36;
     let options =
         ClusterOptions { nodes: 5, zones: 5, is_secure: false, ..ClusterOptions::default() };

@@ -1,4 +1,5 @@
-//! Another cluster or another history appears at the same addresses, or partitions are permanently lost.
+//! Another cluster or another history appears at the same addresses, or partitions are permanently
+//! lost.
 
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -44,7 +45,8 @@ pub async fn recover_on(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
         let output = kvctl_through(&[cluster.node(node)], &["recover", "--yes"]).await;
         let output = output.map_err(|error| error.to_string())?;
         let text = String::from_utf8_lossy(&output.stdout);
-        // An attempt that fails can still take effect. The next attempt then lists it as a past recovery.
+        // An attempt that fails can still take effect. The next attempt then lists it as a past
+        // recovery.
         if text.starts_with("recovered") || (has_failed && text.contains("were recovered without"))
         {
             return Ok(());

@@ -17,7 +17,8 @@ use tokio::task::JoinSet;
 const KEY: &[u8] = b"everybody";
 const READERS_PER_NODE: usize = 8;
 
-/// Reads the key until `is_over` is set, and checks that each read sees every write acknowledged before it. Adds the nodes that serve the reads to `servers`.
+/// Reads the key until `is_over` is set, and checks that each read sees every write acknowledged
+/// before it. Adds the nodes that serve the reads to `servers`.
 async fn read(
     client: Client,
     acknowledged: Arc<AtomicI64>,

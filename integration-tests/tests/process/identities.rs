@@ -1,4 +1,5 @@
-//! Cloned disks, and clusters restored from disk snapshots. Only one process runs as a given node, and only one history is served.
+//! Cloned disks, and clusters restored from disk snapshots. Only one process runs as a given node,
+//! and only one history is served.
 
 use std::ffi::OsStr;
 use std::process::{Command, Output};
@@ -151,7 +152,8 @@ async fn the_first_clone_of_a_stopped_node_to_start_wins_until_an_operator_decid
 async fn a_clone_supersedes_a_process_whose_sockets_are_open_but_silent() -> anyhow::Result<()> {
     let mut cluster = start(3, 4).await?;
     fill(&cluster, "old").await?;
-    // Nothing is written after the snapshot: the scrub is the last log entry, and it waits for every replica.
+    // Nothing is written after the snapshot: the scrub is the last log entry, and it waits for
+    // every replica.
     kvctl_ok(&cluster, &["scrub"]).await?;
     hold(Duration::from_secs(1)).await;
     let clone = cluster.add_clone(2, "n3")?;
@@ -185,7 +187,8 @@ async fn crash_loops_moves_and_absences_reject_no_node() -> anyhow::Result<()> {
     cluster.finish()
 }
 
-/// Returns a cluster restored from disk snapshots. Only n3's later snapshot has the value `lost`, and the cluster has written `new` since the restore.
+/// Returns a cluster restored from disk snapshots. Only n3's later snapshot has the value `lost`,
+/// and the cluster has written `new` since the restore.
 async fn restored_seconds_apart() -> anyhow::Result<Cluster> {
     let (cluster, snapshots) = (start(3, 4).await?, tempfile::tempdir()?);
     let snapshot = |node: usize| snapshots.path().join(node.to_string());

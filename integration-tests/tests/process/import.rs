@@ -180,7 +180,8 @@ async fn ambiguous_input_stops_the_import_and_names_the_cause() -> anyhow::Resul
 async fn ordinary_files_are_read_exactly() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let flagged = r#"{"key":"a","value":"true","flags":0}"#;
-    // Each case: the file, the flags, the expected values of the keys a and b, and a part of the output.
+    // Each case: the file, the flags, the expected values of the keys a and b, and a part of the
+    // output.
     let cases: [(&str, &[&str], &[&str], &str); 18] = [
         ("key,value\n;note,\n-- note,\na,1\n", &[], &["1"], "skipped 2 comment"),
         ("key, value\n \n\"a\", 1\n  \n  b, 2\n \n", &[], &["1", "2"], ""),

@@ -1,4 +1,5 @@
-//! The failure isolation matrix: under one fault, every feature keeps working on the healthy partitions, through every healthy node.
+//! The failure isolation matrix: under one fault, every feature keeps working on the healthy
+//! partitions, through every healthy node.
 //!
 //! Each test injects one fault. [`features`] defines the features, and [`matrix`] runs them.
 
@@ -30,9 +31,11 @@ const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// Large writes in flight at the leader that loses its majority. They fill its write budget.
 const LARGE_WRITERS_AT_LEADER: usize = 12;
-/// Number of large writes, and of scans, that each surviving node keeps routing to the partition without a majority.
+/// Number of large writes, and of scans, that each surviving node keeps routing to the partition
+/// without a majority.
 const CLIENTS_PER_NODE: usize = 2;
-/// Number of scripts that each surviving node keeps routing to that partition. A node runs four scripts at a time.
+/// Number of scripts that each surviving node keeps routing to that partition. A node runs four
+/// scripts at a time.
 const SCRIPTS_PER_NODE: usize = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -71,7 +74,8 @@ async fn a_node_with_a_slow_link_harms_nothing_else() -> anyhow::Result<()> {
     let (fixture, links) = Fixture::start_with_links(options(NODES, PARTITIONS)).await?;
     let faulty = fixture.cluster.cluster_leader(0).await?;
     links.impair(&fixture.cluster, faulty, LinkFault::Slow).await?;
-    // A slow link causes no leadership transfer, so the partitions that the node leads are slow too.
+    // A slow link causes no leadership transfer, so the partitions that the node leads are slow
+    // too.
     let mut healthy = fixture.healthy_without(&[faulty]);
     healthy.partitions.retain(|partition| fixture.primary(*partition) != faulty);
     matrix::check(&fixture, "a node with a slow link", &healthy).await?;
@@ -109,7 +113,8 @@ async fn a_partition_without_a_majority_harms_nothing_else() -> anyhow::Result<(
     let lost = fixture.partitions().max_by_key(healthy_at_leader).context("no partitions")?;
     let healthy = fixture.healthy_without(&followers(lost));
 
-    // The write wakes the partition. Its leader then accepts writes for an election timeout after the kills.
+    // The write wakes the partition. Its leader then accepts writes for an election timeout after
+    // the kills.
     fixture.seed(&fixture.key(lost, "wake"), "v").await?;
     for node in followers(lost) {
         fixture.cluster.node(node).kill()?;
@@ -121,7 +126,8 @@ async fn a_partition_without_a_majority_harms_nothing_else() -> anyhow::Result<(
     fixture.finish()
 }
 
-/// Keeps sending large writes, scripts and scans to a partition. The fixture's watches over all keys stay open too.
+/// Keeps sending large writes, scripts and scans to a partition. The fixture's watches over all
+/// keys stay open too.
 fn keep_using(fixture: &Fixture, partition: u32, healthy: &Healthy) -> Traffic {
     let key = fixture.key(partition, "traffic");
     let put = Request::put(format!("/v1/kv/{key}"), large_value());

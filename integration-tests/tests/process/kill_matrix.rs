@@ -1,6 +1,8 @@
-//! Nodes are killed in every stage of a join and a drain. Each plan must end automatically and lose nothing.
+//! Nodes are killed in every stage of a join and a drain. Each plan must end automatically and lose
+//! nothing.
 //!
-//! The matrix is split into parts so that they run concurrently, and so that `make test` can rotate through them.
+//! The matrix is split into parts so that they run concurrently, and so that `make test` can rotate
+//! through them.
 
 use anyhow::ensure;
 use integration_tests::matrix::{cells, part_of, run};

@@ -37,7 +37,8 @@ fn put(number: u64, bytes: usize) -> Value {
     json!({"op": "put", "key": format!("k{number}"), "value": value(number, bytes)})
 }
 
-/// Sends one batch through the first node, with an optional idempotency key, and returns its results.
+/// Sends one batch through the first node, with an optional idempotency key, and returns its
+/// results.
 async fn batch(
     cluster: &Cluster,
     ops: Vec<Value>,
@@ -164,7 +165,8 @@ async fn writes_that_read_cold_keys_read_nothing_on_the_core_thread() -> anyhow:
     ensure!(read_calls <= 3 * OTHER_READS_MAX, "the core threads made {read_calls} reads");
     for node in 0..3 {
         wait_metric(&cluster, node, "ringkv_prefetched_rows_total", |rows| rows >= 1000.0).await?;
-        // The store also holds 5,500 rows for expiry and idempotency keys, and 2,000 old versions, which must not be counted.
+        // The store also holds 5,500 rows for expiry and idempotency keys, and 2,000 old versions,
+        // which must not be counted.
         wait_metric(&cluster, node, "ringkv_keys{", |keys| keys == 2000.0).await?;
     }
     cluster.finish()
@@ -235,7 +237,8 @@ async fn one_node_that_cannot_flush_is_left_behind_and_two_make_writes_fail_clea
         cluster.restart(node).await
     };
     restart(&mut cluster, 2, &STUCK).await?;
-    // The node transfers its leaderships shortly after it falls behind. Until then, the partitions that it leads may reject writes.
+    // The node transfers its leaderships shortly after it falls behind. Until then, the partitions
+    // that it leads may reject writes.
     let mut next = 0;
     let mut write = async |cluster: &Cluster| {
         next += 16;

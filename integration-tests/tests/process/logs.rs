@@ -88,7 +88,8 @@ async fn the_log_records_cluster_events_and_is_quiet_otherwise() -> anyhow::Resu
 
     cluster.node(1).kill()?;
     line(cluster.node(0), &["node is down", "node=n2"]).await?;
-    // The next replica in rank takes over. With few partitions a given node may win none, so search all logs.
+    // The next replica in rank takes over. With few partitions a given node may win none, so search
+    // all logs.
     wait_for("leaderships won from n2", READY_DEADLINE, async || {
         let logs: Vec<String> = cluster.nodes().iter().map(Node::log).collect();
         let mut lines = logs.iter().flat_map(|log| log.lines());

@@ -1,12 +1,16 @@
 //! Tests with real processes on loopback, one file per topic.
 //!
-//! Each test starts its own cluster, with its own ports and directory, so tests run concurrently. `.config/nextest.toml` lists the tests that must run alone.
+//! Each test starts its own cluster, with its own ports and directory, so tests run concurrently.
+//! `.config/nextest.toml` lists the tests that must run alone.
 //!
 //! ```text
 //! make processes
 //! ```
 //!
-//! Randomized tests print their seed, and `RINGKV_SEED=N` repeats their schedule. `KVNODE` and `KVNODE_FAULTS` override the binaries of the test build. `NEXTEST_SUCCESS_OUTPUT=immediate` shows the measurements. The logs of a failed test are kept, and with `RINGKV_KEEP_DATA=1` so is its data.
+//! Randomized tests print their seed, and `RINGKV_SEED=N` repeats their schedule. `KVNODE` and
+//! `KVNODE_FAULTS` override the binaries of the test build. `NEXTEST_SUCCESS_OUTPUT=immediate`
+//! shows the measurements. The logs of a failed test are kept, and with `RINGKV_KEEP_DATA=1` so is
+//! its data.
 
 mod any_node;
 mod auto_repair;

@@ -80,7 +80,8 @@ async fn contents(cluster: &Cluster) -> anyhow::Result<Vec<ListedKey>> {
     Ok(keys.into_iter().map(|key| ListedKey { version: 0, ..key }).collect())
 }
 
-/// Repeatedly puts, touches, appends to and deletes a few keys, until the cluster stops accepting writes.
+/// Repeatedly puts, touches, appends to and deletes a few keys, until the cluster stops accepting
+/// writes.
 async fn churn(client: Client, is_over: Arc<AtomicBool>) -> anyhow::Result<u64> {
     let hour = Ttl::Millis(3_600_000);
     for round in 0_u64.. {
@@ -187,7 +188,8 @@ async fn a_cluster_under_load_is_cut_over_to_another_partition_count_without_los
         ensure!(millis < PAUSE_MAX_MS, "{pause}: {millis} ms");
     }
 
-    // The old cluster rejects writes, and the new cluster has every write that the old one accepted.
+    // The old cluster rejects writes, and the new cluster has every write that the old one
+    // accepted.
     let churned = churned.await??;
     load.stop().await?;
     println!("{:?}, {churned} other writes", ledger.totals());

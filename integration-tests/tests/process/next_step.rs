@@ -1,4 +1,5 @@
-//! A node is restarted in another zone or replaced, and the operator runs the next step that `status` recommends.
+//! A node is restarted in another zone or replaced, and the operator runs the next step that
+//! `status` recommends.
 
 use std::sync::Arc;
 

@@ -80,7 +80,8 @@ async fn the_most_advanced_replica_is_taken_and_a_recovery_makes_another_history
     kvctl_ok(&cluster, &["scrub"]).await?;
     cluster.node(0).terminate(READY_DEADLINE).await?;
     fill(&cluster, "new").await?;
-    // The followers have acknowledged the last writes, but have not yet learned that they are committed.
+    // The followers have acknowledged the last writes, but have not yet learned that they are
+    // committed.
     cluster.node(1).kill()?;
     let running = Command::new(find_binary("kvnode", "KVNODE")?)
         .args(["backup", "--to"])

@@ -1,4 +1,5 @@
-//! A cluster whose nodes are all in one zone works, and warns prominently that it cannot survive a zone failure.
+//! A cluster whose nodes are all in one zone works, and warns prominently that it cannot survive a
+//! zone failure.
 
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions};

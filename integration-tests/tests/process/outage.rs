@@ -1,4 +1,5 @@
-//! An absent node harms nothing else: not the other nodes' disks, not any node's memory when it returns, and not the partitions that keep their majority.
+//! An absent node harms nothing else: not the other nodes' disks, not any node's memory when it
+//! returns, and not the partitions that keep their majority.
 
 mod disk;
 mod lost_majority;

@@ -1,5 +1,6 @@
-//! Compatibility with the pinned releases. These tests need neither their binaries nor the git history: they read what
-//! is committed in `integration-tests/fixtures`. Never edit those files to make a test pass.
+//! Compatibility with the pinned releases. These tests need neither their binaries nor the git
+//! history: they read what is committed in `integration-tests/fixtures`. Never edit those files to
+//! make a test pass.
 
 mod data;
 mod surface;

@@ -65,7 +65,8 @@ async fn check_survives(loss: Loss) -> anyhow::Result<()> {
     cluster.finish()
 }
 
-/// Waits until all replicas of each partition have the same applied index. Writes must have stopped.
+/// Waits until all replicas of each partition have the same applied index. Writes must have
+/// stopped.
 async fn wait_replicas_agree(cluster: &Cluster) -> anyhow::Result<()> {
     wait_for("replicas at the same index", READY_DEADLINE, async || {
         let applied = applied_indexes(cluster).await.map_err(|error| format!("{error:#}"))?;

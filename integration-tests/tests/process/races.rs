@@ -36,14 +36,15 @@ async fn exactly_one_racing_conditional_write_wins_per_version() -> anyhow::Resu
         current = Some(winner);
     }
     println!(
-        "{ROUNDS} rounds of {CLIENTS} clients: {} winners, {rejected} refused",
+        "{ROUNDS} rounds of {CLIENTS} clients: {} winners, {rejected} rejected",
         versions.len()
     );
     ensure!(versions.len() == usize::try_from(ROUNDS)?, "{versions:?}");
     cluster.finish()
 }
 
-/// All clients write with the same condition, round-robin across the nodes. Returns the winner's version and the number of losers.
+/// All clients write with the same condition, round-robin across the nodes. Returns the winner's
+/// version and the number of losers.
 async fn race(
     callers: &mut Vec<Caller>,
     current: Option<u64>,

@@ -39,7 +39,8 @@ async fn write(
     Ok(counts)
 }
 
-/// Runs a greedy tenant that writes as fast as it can, mostly through the first node, and a modest tenant that writes slowly.
+/// Runs a greedy tenant that writes as fast as it can, mostly through the first node, and a modest
+/// tenant that writes slowly.
 async fn load(cluster: &Cluster, span: Duration) -> anyhow::Result<(StatusCounts, StatusCounts)> {
     let end = Instant::now() + span;
     let mut writers = JoinSet::new();
@@ -76,7 +77,8 @@ async fn a_tenant_is_limited_across_all_nodes_and_other_tenants_are_unaffected()
     ensure!(written.abs_diff(expected) <= expected / 10, "{written} writes, not {expected}");
     ensure!(greedy[&429] > written, "the tenant did not exceed its limit");
 
-    // The limit cannot be bypassed by a scan with a shorter prefix, or through a node that has just started.
+    // The limit cannot be bypassed by a scan with a shorter prefix, or through a node that has just
+    // started.
     kvctl_ok(&cluster, &["limit", "set", "greedy/", "--reads", "0", "--writes", "0"]).await?;
     hold(Duration::from_secs(2)).await;
     cluster.node(0).kill()?;

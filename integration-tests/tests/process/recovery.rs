@@ -35,7 +35,8 @@ async fn recover(cluster: &Cluster) -> anyhow::Result<String> {
     .await
 }
 
-/// Starts the evicted nodes together with their old disks, and checks that they exit, log why, and keep their data.
+/// Starts the evicted nodes together with their old disks, and checks that they exit, log why, and
+/// keep their data.
 async fn check_evicted_nodes_exit(cluster: &Cluster, lost: &[usize]) -> anyhow::Result<()> {
     for node in lost {
         cluster.node(*node).start()?;
@@ -104,7 +105,8 @@ async fn an_old_majority_does_not_overwrite_recovered_data() -> anyhow::Result<(
         let status = cluster.node(old).wait_exit(READY_DEADLINE).await?;
         ensure!(status.success(), "n{} ended with {status}", old + 1);
     }
-    // The recovery does not cover n4, which keeps the old majority's data even if it learns of the recovery.
+    // The recovery does not cover n4, which keeps the old majority's data even if it learns of the
+    // recovery.
     cluster.node(3).kill()?;
     ledger.check_through(&cluster.addresses(), 0).await?;
     cluster.finish()
@@ -147,7 +149,8 @@ async fn an_old_majority_learns_from_its_seeds_of_a_recovery_at_another_address(
     (0..3).for_each(|it| cluster.set_seeds(it, &seeds));
     cluster.node(2).start()?;
     recover(&cluster).await?;
-    // After a restart, n3 stops dialing the evicted nodes. Dialing would reveal its new address to them.
+    // After a restart, n3 stops dialing the evicted nodes. Dialing would reveal its new address to
+    // them.
     hold(Duration::from_secs(4)).await;
     cluster.node(2).kill()?;
     cluster.restart(2).await?;

@@ -35,7 +35,8 @@ async fn redis_clients_share_keys_with_http_and_count_correctly_while_a_leader_i
     cluster.add_spare_with("z1", &["--redis-addr", &port.address()]).await?;
     let mut redis = Redis::connect(&port.address()).await?;
 
-    // A key written through Redis is visible over HTTP with its expiry time, and vice versa. Keys are arbitrary bytes.
+    // A key written through Redis is visible over HTTP with its expiry time, and vice versa. Keys
+    // are arbitrary bytes.
     let set_at = Instant::now();
     ensure!(redis.call_line("SET greeting hello EX 100").await? == "+OK");
     let found = http(&cluster, &Request::get("/v1/kv/greeting")).await?;

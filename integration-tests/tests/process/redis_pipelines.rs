@@ -1,4 +1,5 @@
-//! Every command of a pipeline gets a reply that states whether it was executed, and pipelines stay within their memory budget.
+//! Every command of a pipeline gets a reply that states whether it was executed, and pipelines stay
+//! within their memory budget.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -285,7 +286,8 @@ async fn a_node_that_stops_reads_a_slow_upload_to_its_end() -> anyhow::Result<()
         started.wait().await;
         cluster.node(0).terminate(STOP_DEADLINE).await
     };
-    // Large pieces of whole commands, and small pieces of which every other one ends within a command.
+    // Large pieces of whole commands, and small pieces of which every other one ends within a
+    // command.
     tokio::try_join!(upload(100 * command.len()), upload(5 * command.len() / 2), stop)?;
     cluster.finish()
 }
@@ -371,7 +373,8 @@ async fn replies(redis: &mut Redis, count: usize) -> anyhow::Result<Vec<String>>
     Ok(replies)
 }
 
-/// Returns the number of replies before the first `error`, and checks that all later replies are that error too.
+/// Returns the number of replies before the first `error`, and checks that all later replies are
+/// that error too.
 fn executed_before(error: &str, replies: &[String]) -> anyhow::Result<usize> {
     let first = replies.iter().position(|reply| reply == error).context("nothing was rejected")?;
     ensure!(first > 0, "nothing was executed");

@@ -70,7 +70,8 @@ async fn a_node_with_an_old_copy_of_its_disk_exits_and_logs_why() -> anyhow::Res
         log.contains("The data directory is an old copy"),
         "the node did not log the reason: {log}"
     );
-    // The node does not wait for another notification, because the leader that detected the old disk may be gone.
+    // The node does not wait for another notification, because the leader that detected the old
+    // disk may be gone.
     node.start()?;
     let status = node.wait_exit(READY_DEADLINE).await?;
     ensure!(status.code() == Some(15), "started again, it ended with {status}");

@@ -15,7 +15,8 @@ use kvapi::plans::PlanPhase;
 /// The node that loses its disk. It is the only node in its zone.
 const LOST: usize = 1;
 
-/// Restarts the node with an empty data directory, and waits until it has registered as a replacement. The old data directory is kept beside it with the extension `kept_as`.
+/// Restarts the node with an empty data directory, and waits until it has registered as a
+/// replacement. The old data directory is kept beside it with the extension `kept_as`.
 async fn lose_disk(cluster: &Cluster, kept_as: &str) -> anyhow::Result<()> {
     let node = cluster.node(LOST);
     node.kill()?;
@@ -63,7 +64,8 @@ async fn one_command_replaces_a_dead_node_under_its_name_twice_in_a_row() -> any
     cluster.finish()
 }
 
-/// Puts the old disk back, and checks that the old node learns of its eviction and exits. The new node then continues with its own disk.
+/// Puts the old disk back, and checks that the old node learns of its eviction and exits. The new
+/// node then continues with its own disk.
 async fn check_old_disk_changes_nothing(cluster: &Cluster, kept_as: &str) -> anyhow::Result<()> {
     let node = cluster.node(LOST);
     let (old, new) = (node.data_dir.with_extension(kept_as), node.data_dir.with_extension("new"));

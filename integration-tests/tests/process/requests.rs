@@ -1,6 +1,7 @@
 //! Raw HTTP requests against real nodes, checked against the API contract on every node.
 //!
-//! The full table is tested against the HTTP frontend alone, in `kvnode`. This module has one row of each kind and sends it to every node, so that forwarding is covered.
+//! The full table is tested against the HTTP frontend alone, in `kvnode`. This module has one row
+//! of each kind and sends it to every node, so that forwarding is covered.
 
 use std::time::Duration;
 
@@ -26,7 +27,8 @@ fn row(line: &str, headers: &'static str, body: &[u8], status: u16, code: &'stat
     Row { line: line.to_owned(), headers, body: body.to_vec(), status, code }
 }
 
-/// Returns the rows in the order in which they must run. `{k}` stands for a key that is new for each node.
+/// Returns the rows in the order in which they must run. `{k}` stands for a key that is new for
+/// each node.
 fn rows() -> Vec<Row> {
     let long = "%41".repeat(4097);
     vec![

@@ -65,8 +65,8 @@ async fn a_rolling_restart_in_maintenance_mode_fails_no_write_through_other_node
     cluster.finish()
 }
 
-/// Each peer has two connections with independent back-offs. Raft messages on one of them make a node ready, while
-/// `status` depends on the other.
+/// Each peer has two connections with independent back-offs. Raft messages on one of them make a
+/// node ready, while `status` depends on the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_node_that_is_ready_is_not_reported_as_down() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;

@@ -31,7 +31,8 @@ async fn wait_old_replicas(cluster: &Cluster) -> anyhow::Result<()> {
     .await
 }
 
-/// Starts three nodes with the value `old`, adds a spare in n1's zone, and stages its join and n1's drain.
+/// Starts three nodes with the value `old`, adds a spare in n1's zone, and stages its join and n1's
+/// drain.
 async fn with_a_spare() -> anyhow::Result<Cluster> {
     let mut cluster = start(3, 4).await?;
     fill(&cluster, "old").await?;

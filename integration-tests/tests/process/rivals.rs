@@ -1,4 +1,5 @@
-//! `recover` is run in the wrong place, or twice: no replica is deleted, and the operator can choose.
+//! `recover` is run in the wrong place, or twice: no replica is deleted, and the operator can
+//! choose.
 
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
@@ -17,7 +18,8 @@ pub async fn wait_ok(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<St
     .await
 }
 
-/// Returns a cluster in which n4 has replaced n3 and is then fenced by a recovery on n3, and the index of n4.
+/// Returns a cluster in which n4 has replaced n3 and is then fenced by a recovery on n3, and the
+/// index of n4.
 async fn recovered_on_a_replaced_node() -> anyhow::Result<(Cluster, usize)> {
     let mut cluster = start(3, 4).await?;
     fill(&cluster, "old").await?;

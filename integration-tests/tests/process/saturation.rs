@@ -64,7 +64,8 @@ async fn a_join_under_write_saturation_converges_and_no_writer_stalls() -> anyho
 /// Far more writers than the disk can serve at a time.
 const LARGE_WRITERS: u8 = 200;
 const LARGE_BYTES: usize = 1 << 20;
-/// An overload lasts at least this long, and until [`SMALL_WRITES_MIN`] small writes are acknowledged.
+/// An overload lasts at least this long, and until [`SMALL_WRITES_MIN`] small writes are
+/// acknowledged.
 const OVERLOAD: Duration = Duration::from_secs(10);
 const SMALL_WRITES_MIN: u32 = 5;
 /// When the test stops waiting for the small writes.
@@ -111,7 +112,8 @@ async fn excess_large_writes_are_rejected_immediately_and_small_writes_continue(
         "there was no overload, so the test proves nothing"
     );
     ensure!(all.rejected > 10 * all.other, "more is accepted than can be written");
-    // If even heartbeats are late, leaders are replaced. Writes that the old leader had accepted may then have an unknown outcome, and small writes wait for the new leader like all others.
+    // If even heartbeats are late, leaders are replaced. Writes that the old leader had accepted
+    // may then have an unknown outcome, and small writes wait for the new leader like all others.
     if leaderships_lost(&cluster) == lost_before {
         ensure!(all.other == 0 && small.other == 0, "the outcome of writes is unknown");
         ensure!(small.written > small.rejected, "small writes have to wait for large ones");
@@ -121,7 +123,8 @@ async fn excess_large_writes_are_rejected_immediately_and_small_writes_continue(
     cluster.finish()
 }
 
-/// Number of large values that each short batch touches. The batches cause more writes than the disk can sustain.
+/// Number of large values that each short batch touches. The batches cause more writes than the
+/// disk can sustain.
 const TOUCHED: usize = 40;
 /// Maximum resident memory of a node during the overload.
 const RESIDENT_BYTES_MAX: u64 = 1500 << 20;

@@ -1,4 +1,5 @@
-//! A disk silently loses a record. A scrub finds the difference, and a repair restores the record from another node.
+//! A disk silently loses a record. A scrub finds the difference, and a repair restores the record
+//! from another node.
 
 use std::path::Path;
 use std::time::Duration;

@@ -56,7 +56,8 @@ async fn tokens_grant_their_scopes_until_they_are_revoked() -> anyhow::Result<()
     ensure!(observed == "204 2", "curl got {observed}");
     ensure!(curl("X: y", &url).await?.starts_with("401"), "without a token");
     for attempt in 0..10 {
-        // The node rejects the request before it reads the body. The response must still reach the client.
+        // The node rejects the request before it reads the body. The response must still reach the
+        // client.
         let observed = curl(&header, &url.replace("app/1", "other")).await?;
         ensure!(observed == "403 2", "elsewhere, curl got {observed} at attempt {attempt}");
     }
@@ -162,7 +163,8 @@ impl Load {
     }
 }
 
-/// Sends SIGHUP to each node, and waits until the node has reloaded its credentials `times` times in total.
+/// Sends SIGHUP to each node, and waits until the node has reloaded its credentials `times` times
+/// in total.
 async fn reload_credentials(cluster: &Cluster, times: usize) -> anyhow::Result<()> {
     for node in cluster.nodes() {
         node.signal(Signal::HUP)?;

@@ -70,7 +70,8 @@ struct RoutingWriter {
 impl RoutingWriter {
     /// Writes until `stop` is set, and returns the latencies of the successful writes.
     ///
-    /// Every write must succeed or have an unknown outcome, because the client retries writes that were not applied.
+    /// Every write must succeed or have an unknown outcome, because the client retries writes that
+    /// were not applied.
     async fn run(self, stop: Arc<AtomicBool>) -> anyhow::Result<Vec<Duration>> {
         let mut pace = interval(Duration::from_millis(5));
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -117,7 +118,8 @@ async fn a_node_shuts_down_in_time_although_clients_keep_connections_open() -> a
             &ledger,
         );
         let address = node.client_address();
-        // Hold connections open with no request, half a header, half a body, a long poll, and an unread response.
+        // Hold connections open with no request, half a header, half a body, a long poll, and an
+        // unread response.
         let mut held = Vec::new();
         for sent in [
             "",

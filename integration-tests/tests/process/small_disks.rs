@@ -18,7 +18,8 @@ const MIB: usize = 1 << 20;
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts the file system. If this user may not mount, the test is [skipped](skip) and the result is `None`.
+    /// Mounts the file system. If this user may not mount, the test is [skipped](skip) and the
+    /// result is `None`.
     fn mount(path: &Path) -> anyhow::Result<Option<Self>> {
         std::fs::create_dir_all(path)?;
         let arguments = ["-t", "tmpfs", "-o", "size=160m", "tmpfs"];
@@ -48,7 +49,8 @@ async fn put(wire: &mut Wire, key: &str, value: Vec<u8>) -> anyhow::Result<()> {
     .await
 }
 
-/// Writes values of 1 MiB under one tag. Each starts with `random_bytes` random bytes, and the rest is zeros.
+/// Writes values of 1 MiB under one tag. Each starts with `random_bytes` random bytes, and the rest
+/// is zeros.
 async fn fill_tag(cluster: &Cluster, values: usize, random_bytes: usize) -> anyhow::Result<()> {
     let mut wire = Wire::new(cluster.node(0).client_address());
     for number in 0..values {

@@ -1,4 +1,5 @@
-//! Node startup. A failed start prints one line with the reason, and exits with a code specific to that reason.
+//! Node startup. A failed start prints one line with the reason, and exits with a code specific to
+//! that reason.
 
 use std::net::TcpListener;
 use std::path::Path;

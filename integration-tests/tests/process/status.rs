@@ -11,7 +11,8 @@ use serde_json::Value;
 /// Enough partitions that the two nodes which a test kills in different zones share some.
 const PARTITIONS: u32 = 32;
 
-/// Waits until the output of `kvctl status` starts with `prefix`, and returns its first three lines.
+/// Waits until the output of `kvctl status` starts with `prefix`, and returns its first three
+/// lines.
 async fn first_lines(cluster: &Cluster, prefix: &str) -> anyhow::Result<Vec<String>> {
     wait_for(prefix, READY_DEADLINE, async || {
         let status = kvctl_ok(cluster, &["status"]).await.map_err(|error| format!("{error:#}"))?;
@@ -34,7 +35,8 @@ async fn a_node_that_has_just_registered_is_listed_with_its_report() -> anyhow::
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     for _ in 0..3 {
         let spare = cluster.add_spare_with("z1", &[]).await?;
-        // Query the newest node first: a spare learns of the next spare later than the members of the membership service do.
+        // Query the newest node first: a spare learns of the next spare later than the members of
+        // the membership service do.
         for observer in (0..spare).rev() {
             let output =
                 kvctl_through(&[cluster.node(observer)], &["status", "-o", "json"]).await?;
@@ -127,7 +129,8 @@ async fn dead_nodes_are_reported_by_name_with_their_impact() -> anyhow::Result<(
     let (failed, _) = failed_checks(&cluster).await?;
     ensure!(failed[0].contains("have no leader"), "{failed:?}");
     ensure!(failed.iter().filter(|line| line.contains("n2")).count() == 1, "{failed:?}");
-    // The other nodes stay ready, so that a load balancer keeps using them for the remaining partitions.
+    // The other nodes stay ready, so that a load balancer keeps using them for the remaining
+    // partitions.
     cluster.wait_ready().await?;
 
     cluster.restart(n2).await?;

@@ -43,7 +43,8 @@ async fn terms(cluster: &Cluster) -> anyhow::Result<Vec<Option<u64>>> {
 
 /// Waits until every partition has kept its leader for a whole election timeout.
 ///
-/// A node takes that long to adopt a new timeout, and the recommended timeout grows with the load on the machine.
+/// A node takes that long to adopt a new timeout, and the recommended timeout grows with the load
+/// on the machine.
 async fn wait_stable_leaders(cluster: &Cluster) -> anyhow::Result<()> {
     let timeout = Duration::from_millis(cluster.status(0).await?.timing.election_timeout_ms);
     wait_for("stable leaders", PLAN_DEADLINE, async || {

@@ -1,7 +1,8 @@
-//! Rolling upgrades from earlier releases, and rollbacks to them, with the binaries of both versions.
+//! Rolling upgrades from earlier releases, and rollbacks to them, with the binaries of both
+//! versions.
 //!
-//! The current version may or may not add a feature level. The tests read the level of the earlier release from its
-//! binary and check the behaviour that applies.
+//! The current version may or may not add a feature level. The tests read the level of the earlier
+//! release from its binary and check the behaviour that applies.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -80,7 +81,8 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
     restart_with(&mut cluster, 0, &new).await?;
     restart_with(&mut cluster, 1, &new).await?;
     large.write(&cluster).await?;
-    // The restart flushes the write-ahead log, so the old version has to read files that the new one wrote.
+    // The restart flushes the write-ahead log, so the old version has to read files that the new
+    // one wrote.
     restart_with(&mut cluster, 1, &new).await?;
     restart_with(&mut cluster, 1, &old).await?;
     if old_level < NEWEST {
@@ -100,7 +102,8 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
     large.write(&cluster).await?;
     kvctl_ok(&cluster, &["scrub"]).await?;
     if cluster.credentials().is_none() {
-        // No node has restarted since, so the connections from before the upgrade must have been renewed.
+        // No node has restarted since, so the connections from before the upgrade must have been
+        // renewed.
         let clone = cluster.add_clone(0, "n1")?;
         cluster.node(clone).start()?;
         check_fenced(cluster.node(clone), EXIT_FENCED, "still running").await?;
@@ -156,8 +159,8 @@ async fn newest_level_of(cluster: &Cluster, node: usize) -> anyhow::Result<u8> {
     version.feature_levels.into_iter().max().context("the node supports no feature level")
 }
 
-/// Checks the hint of `kvctl status` on n1. Only the hint about an election may come first: leaderships move back to a
-/// restarted node after it is ready.
+/// Checks the hint of `kvctl status` on n1. Only the hint about an election may come first:
+/// leaderships move back to a restarted node after it is ready.
 async fn wait_hint(cluster: &Cluster, hint: &str) -> anyhow::Result<()> {
     let status = wait_for("a status without an election", STOP_DEADLINE, async || {
         let output = kvctl_through(&[cluster.node(0)], &["status"]).await;
@@ -170,7 +173,8 @@ async fn wait_hint(cluster: &Cluster, hint: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that `kvctl upgrade finish` fails through both versions while only n1 is upgraded, although an old node knows no newer level.
+/// Checks that `kvctl upgrade finish` fails through both versions while only n1 is upgraded,
+/// although an old node knows no newer level.
 async fn check_finish_is_rejected(cluster: &Cluster) -> anyhow::Result<()> {
     for (node, named) in [(0, "n2, n3"), (1, "n1")] {
         let output = kvctl_through(&[cluster.node(node)], &["upgrade", "finish", "--yes"]).await?;
@@ -181,7 +185,8 @@ async fn check_finish_is_rejected(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that after the upgrade is finished, the old binary exits before it changes any data. Leaves the node stopped.
+/// Checks that after the upgrade is finished, the old binary exits before it changes any data.
+/// Leaves the node stopped.
 async fn check_rollback_is_rejected(
     cluster: &Cluster,
     node: usize,

@@ -182,7 +182,8 @@ async fn a_watcher_whose_token_is_too_old_receives_a_full_listing() -> anyhow::R
     let expected = [("{t}/busy".into(), Some("2".into())), ("{t}/kept".into(), Some("1".into()))];
     ensure!(listed == expected, "{listed:?}");
     let mut received = Vec::new();
-    // An event has no value once the key has expired, so the TTL is set only after the first event has arrived.
+    // An event has no value once the key has expired, so the TTL is set only after the first event
+    // has arrived.
     for (flags, events) in [(&[][..], 1), (&["--ttl", "1s"], 3)] {
         kvctl_ok(&cluster, &[&["put", "{t}/next", "3"], flags].concat()).await?;
         while received.len() < events {
@@ -285,7 +286,8 @@ async fn browsers_resume_from_the_last_event_id_and_closed_watches_free_their_co
     kvctl_ok(&cluster, &["put", "{t}/1", "value"]).await?;
     let (_, second) = watch_until(address, &from, "", "{t}/1").await?;
     kvctl_ok(&cluster, &["put", "{t}/2", "value"]).await?;
-    // A reconnecting browser repeats the URL with the first token, and sends the latest token in `Last-Event-ID`.
+    // A reconnecting browser repeats the URL with the first token, and sends the latest token in
+    // `Last-Event-ID`.
     let header = format!("Last-Event-ID: {second}\r\n");
     let (received, _) = watch_until(address, &from, &header, "{t}/2").await?;
     ensure!(!received.contains("{t}/1"), "{received}");

@@ -1,4 +1,5 @@
-//! Watches keep working despite partitions without a majority, and despite watchers that read nothing.
+//! Watches keep working despite partitions without a majority, and despite watchers that read
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

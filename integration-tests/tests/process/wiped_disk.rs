@@ -71,7 +71,8 @@ async fn check_two_nodes_serve(cluster: &Cluster, ledger: &Arc<Ledger>) -> anyho
     ledger.check_through(&cluster.addresses(), SURVIVOR).await
 }
 
-/// Kills a second node and checks that no write is acknowledged. If the wiped node voted under its old identity, there would appear to be a majority.
+/// Kills a second node and checks that no write is acknowledged. If the wiped node voted under its
+/// old identity, there would appear to be a majority.
 async fn check_wiped_node_does_not_vote(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.node(KILLED).kill()?;
     let mut caller = Caller::new(&cluster.addresses());

@@ -1,7 +1,8 @@
 //! Commands and flags that users of etcdctl, redis-cli, kubectl and cockroach are likely to try.
 //!
-//! These tables apply only after the parser has rejected a command line, so they never change a valid command. A guess
-//! is rewritten only if it has one meaning. Any other guess is a usage error whose hint names the right command.
+//! These tables apply only after the parser has rejected a command line, so they never change a
+//! valid command. A guess is rewritten only if it has one meaning. Any other guess is a usage error
+//! whose hint names the right command.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;

@@ -2,8 +2,8 @@
 
 use clap::Command;
 
-/// The headings of the help and their commands. Each heading ends in "commands", which is how the compatibility test
-/// finds the commands.
+/// The headings of the help and their commands. Each heading ends in "commands", which is how the
+/// compatibility test finds the commands.
 pub const GROUPS: &[(&str, &[&str])] = &[
     ("Key commands", &["get", "put", "del", "scan", "watch", "batch"]),
     ("Setup commands", &["dev", "init", "completion"]),

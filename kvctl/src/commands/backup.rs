@@ -67,8 +67,8 @@ struct CreateArgs {
 /// Options for reading from a cluster.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct ReadArgs {
-    /// Maximum bytes per second to read from each partition, at least 1MiB; four partitions are read
-    /// at a time [default: 64MiB].
+    /// Maximum bytes per second to read from each partition, at least 1MiB; four partitions are
+    /// read at a time [default: 64MiB].
     #[arg(
         long = "bytes-per-second",
         alias = "rate",

@@ -84,7 +84,8 @@ impl Printer {
     }
 }
 
-/// Returns whether a write failed with a 5xx status: it may still take effect, or was skipped after a write that may. Later operations must not overtake it.
+/// Returns whether a write failed with a 5xx status: it may still take effect, or was skipped after
+/// a write that may. Later operations must not overtake it.
 fn may_be_overtaken(results: &[OpResult], reads: &[bool]) -> bool {
     let is_in_doubt =
         |result: &OpResult| result.problem.as_ref().is_some_and(|it| it.status >= 500);

@@ -1,6 +1,8 @@
-//! Shared logic of `join`, `drain`, `remove`, `replace`, `reweight` and `rezone`. The change is staged; with `--now`, the plan is also shown, confirmed, applied and followed.
+//! Shared logic of `join`, `drain`, `remove`, `replace`, `reweight` and `rezone`. The change is
+//! staged; with `--now`, the plan is also shown, confirmed, applied and followed.
 //!
-//! `--now` applies only its own changes. It requires that nothing else is staged, and discards its changes if it cannot apply them, so that a later plan does not include them.
+//! `--now` applies only its own changes. It requires that nothing else is staged, and discards its
+//! changes if it cannot apply them, so that a later plan does not include them.
 
 use std::time::{Duration, Instant};
 
@@ -50,12 +52,15 @@ pub async fn stage(
 }
 
 impl ApplyArgs {
-    /// Fails if `--now` needs a confirmation that cannot be given. Call this before staging anything.
+    /// Fails if `--now` needs a confirmation that cannot be given. Call this before staging
+    /// anything.
     pub fn check(&self) -> Result<(), Failure> {
         if self.now { output::require_confirmable(MOVES_DATA, self.yes) } else { Ok(()) }
     }
 
-    /// With `--now`, waits up to `REGISTRATION_TIMEOUT` until `registered` holds, because the nodes may have just started. A timeout is not an error here: the cluster reports the missing nodes when the change is staged.
+    /// With `--now`, waits up to `REGISTRATION_TIMEOUT` until `registered` holds, because the nodes
+    /// may have just started. A timeout is not an error here: the cluster reports the missing nodes
+    /// when the change is staged.
     pub async fn await_nodes(
         &self,
         client: &Client,
@@ -92,7 +97,8 @@ impl ApplyArgs {
     }
 }
 
-/// Sends the request to stage `changes`. With `--now`, fails if other changes are already staged. The inner result is the cluster's response to `changes`.
+/// Sends the request to stage `changes`. With `--now`, fails if other changes are already staged.
+/// The inner result is the cluster's response to `changes`.
 pub async fn request(
     globals: &Globals,
     changes: Vec<ChangeRequest>,
@@ -108,7 +114,8 @@ pub async fn request(
     Ok(client.order(&when.overrides.path(PLAN_STAGE_PATH), &StageRequest { changes }).await)
 }
 
-/// Returns whether `changes` repeats the staged replacement of a dead node. The cluster treats the two as one change, so `--now` is allowed.
+/// Returns whether `changes` repeats the staged replacement of a dead node. The cluster treats the
+/// two as one change, so `--now` is allowed.
 fn is_staged_again(staged: &[String], changes: &[ChangeRequest]) -> bool {
     match (staged, changes) {
         ([staged], [ChangeRequest::Replace { old, new }]) if old == new => {
@@ -126,7 +133,8 @@ fn others_staged(staged: &[String]) -> Failure {
     )
 }
 
-/// Continues after `count` changes were staged: applies them with `--now`, and otherwise prints the draft.
+/// Continues after `count` changes were staged: applies them with `--now`, and otherwise prints the
+/// draft.
 pub async fn proceed(
     globals: &Globals,
     draft: &DraftAnswer,
@@ -179,7 +187,8 @@ async fn apply_now(
     }
 }
 
-/// Discards the staged changes of a plan that did not start, and adds to `failure` whether they are still staged.
+/// Discards the staged changes of a plan that did not start, and adds to `failure` whether they are
+/// still staged.
 async fn unstage(client: &Client, draft: &DraftAnswer, failure: Failure) -> Failure {
     if failure.exit == Exit::Unknown {
         return failure.with_hint(

@@ -1,4 +1,5 @@
-//! `kvctl check`: prints one line per health check. Exits with code 1 only if an operator should act.
+//! `kvctl check`: prints one line per health check. Exits with code 1 only if an operator should
+//! act.
 
 mod timing;
 
@@ -98,7 +99,8 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
     Err(Failure::new(Exit::CheckFailed, message).with_hint(hint))
 }
 
-/// Polls the cluster status until no election or epoch change is in progress, at most `POLLS_MAX` times.
+/// Polls the cluster status until no election or epoch change is in progress, at most `POLLS_MAX`
+/// times.
 async fn settled_status(client: &Client) -> Result<ClusterStatus, Failure> {
     let mut polls = 1;
     loop {
@@ -114,7 +116,8 @@ async fn settled_status(client: &Client) -> Result<ClusterStatus, Failure> {
 }
 
 impl Line {
-    /// Builds a line with the worst verdict of `findings`, or a pass with `pass_detail` if there are no findings.
+    /// Builds a line with the worst verdict of `findings`, or a pass with `pass_detail` if there
+    /// are no findings.
     fn new(
         check: &'static str,
         findings: &[(Verdict, String)],
@@ -232,7 +235,8 @@ fn owned(ring: &Ring, node: NodeId) -> BTreeSet<PartitionId> {
     partitions.filter(|partition| ring.owner_ids(*partition).any(|owner| owner == node)).collect()
 }
 
-/// Returns the partitions of which a node holds a replica. With `voters_only`, learners are excluded.
+/// Returns the partitions of which a node holds a replica. With `voters_only`, learners are
+/// excluded.
 fn held(info: &NodeInfo, voters_only: bool) -> BTreeSet<PartitionId> {
     let replicas = info.replicas.iter().flatten();
     let counts = replicas.filter(|it| !voters_only || it.role != ReplicaRole::Learner);
@@ -252,7 +256,8 @@ fn is_open(plan: &PlanRecord) -> bool {
     !is_over
 }
 
-/// Checks that every responding node is a voter in all partitions that it owns. Under-replication caused by down nodes is only a warning, because the `nodes` check fails for them.
+/// Checks that every responding node is a voter in all partitions that it owns. Under-replication
+/// caused by down nodes is only a warning, because the `nodes` check fails for them.
 fn replicas(status: &ClusterStatus, ring: &Ring, migrations: &Migrations) -> Line {
     // While a plan swaps voters, owners and voters may differ.
     let verdict = if migrations.plans.iter().any(is_open) { Verdict::Pass } else { Verdict::Fail };
@@ -286,7 +291,8 @@ fn replicas(status: &ClusterStatus, ring: &Ring, migrations: &Migrations) -> Lin
 /// Returns the partitions that a plan is transferring to a node that does not own them yet.
 fn incoming(migrations: &Migrations, node: &NodeStatus) -> BTreeSet<PartitionId> {
     let moving = migrations.plans.iter().filter(|plan| plan.phase == PlanPhase::Moving);
-    // A plan distinguishes a replacement from the dead node of the same name by a suffix: `n4 (new)`.
+    // A plan distinguishes a replacement from the dead node of the same name by a suffix:
+    // `n4 (new)`.
     let is_here = |gain: &String| gain.strip_suffix(" (new)").unwrap_or(gain) == node.name.as_str();
     let moves = moving.flat_map(|plan| &plan.moves);
     moves.filter(|moved| moved.gain.as_ref().is_some_and(is_here)).map(|it| it.partition).collect()
@@ -337,7 +343,8 @@ fn zones(status: &ClusterStatus, ring: &Ring) -> Line {
     Line::new("zones", &findings, detail)
 }
 
-/// Checks that no plan is stuck. A running plan or a grace period passes. A paused plan is a warning, or a failure while partitions are under-replicated.
+/// Checks that no plan is stuck. A running plan or a grace period passes. A paused plan is a
+/// warning, or a failure while partitions are under-replicated.
 fn plans(status: &ClusterStatus, migrations: &Migrations) -> Line {
     let paused = match status.availability.partitions_under_replicated {
         0 => Verdict::Warn,
@@ -349,7 +356,8 @@ fn plans(status: &ClusterStatus, migrations: &Migrations) -> Line {
         let id = plan.id;
         let blocked = plan.moves.iter().filter(|moved| moved.stage == MoveStage::Blocked);
         let blocked: Vec<_> = blocked.map(|moved| moved.step).collect();
-        // Once the new owner serves, a blocked move only delays deleting the old replica. That is harmless during the grace period.
+        // Once the new owner serves, a blocked move only delays deleting the old replica. That is
+        // harmless during the grace period.
         let in_step = |step| blocked.iter().filter(|it| **it == Some(step)).count();
         let old_replicas = in_step(MoveStage::Retiring);
         let kept = in_step(MoveStage::Serving);
@@ -395,7 +403,8 @@ fn plans(status: &ClusterStatus, migrations: &Migrations) -> Line {
     Line::new("plans", &findings, pass_detail)
 }
 
-/// Counts the moves whose replicas were compared after the voter swap, or were not, according to `is_compared`.
+/// Counts the moves whose replicas were compared after the voter swap, or were not, according to
+/// `is_compared`.
 fn compared_after(plan: &PlanRecord, is_compared: bool) -> u64 {
     plan.moves.iter().filter(|moved| moved.after_swap.is_some() == is_compared).count() as u64
 }
@@ -403,7 +412,8 @@ fn compared_after(plan: &PlanRecord, is_compared: bool) -> u64 {
 fn digests(migrations: &Migrations) -> Line {
     let mut findings = Vec::new();
     let (mut compared, mut pending) = (0_u64, 0_u64);
-    // Plans are listed newest first. If a later plan took a move's old replica back, the move ends without a comparison, and the later plan covers the partition.
+    // Plans are listed newest first. If a later plan took a move's old replica back, the move ends
+    // without a comparison, and the later plan covers the partition.
     let mut covered = BTreeSet::new();
     for plan in &migrations.plans {
         // An aborted plan keeps the old voters, so it has nothing left to compare.

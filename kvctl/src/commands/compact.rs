@@ -13,7 +13,8 @@ use crate::interrupts::unless_interrupted;
 use crate::output::{self, Format, bytes, count};
 use crate::progress::Progress;
 
-/// The pause between two polls doubles from the first value to the second: every poll is written to the audit log.
+/// The pause between two polls doubles from the first value to the second: every poll is written to
+/// the audit log.
 const POLL_PAUSE_FIRST: Duration = Duration::from_millis(100);
 const POLL_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Stop waiting for a compacting node that has not responded for this many times `--timeout`.

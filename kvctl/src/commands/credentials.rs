@@ -22,8 +22,8 @@ enum Command {
     Init {
         #[command(flatten)]
         place: DirArg,
-        /// A node, as NAME=HOST[:PORT][,HOST...]: its name, its host, its client port if not 7400, and
-        /// any other names of the host. Repeat for each node.
+        /// A node, as NAME=HOST[:PORT][,HOST...]: its name, its host, its client port if not 7400,
+        /// and any other names of the host. Repeat for each node.
         #[arg(long = "node", required = true, value_name = "NAME=HOST")]
         nodes: Vec<NodeSpec>,
     },

@@ -22,11 +22,12 @@ use crate::interrupts::unless_interrupted;
 use crate::output::{self, Format, printable};
 use crate::progress::Progress;
 
-/// Keys in one batch, and batches in flight. Consecutive batches go to the same partition, so together they stay below
-/// its queue of 1024 writes and leave space for other clients.
+/// Keys in one batch, and batches in flight. Consecutive batches go to the same partition, so
+/// together they stay below its queue of 1024 writes and leave space for other clients.
 const BATCH_KEYS: usize = 200;
 const BATCHES_IN_FLIGHT: usize = 4;
-/// Rejected deletions are retried at least this long: mass deletion can itself cause overload until compactions catch up.
+/// Rejected deletions are retried at least this long: mass deletion can itself cause overload until
+/// compactions catch up.
 const RETRY_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 /// The pause before a retry doubles from the first value to the second.
 const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(20);
@@ -47,7 +48,8 @@ pub struct Args {
     /// Delete all keys with this prefix. Keys that are written during the deletion may remain.
     #[arg(long, conflicts_with_all = ["key", "key_base64", "if_version"])]
     prefix: Option<OsString>,
-    /// Delete all keys in the cluster, except the marker of a mirror or a restore. Keys that are written during the deletion may remain.
+    /// Delete all keys in the cluster, except the marker of a mirror or a restore. Keys that are
+    /// written during the deletion may remain.
     #[arg(long, conflicts_with_all = ["key", "key_base64", "if_version", "prefix"])]
     all: bool,
     /// Skip the confirmation prompt of --prefix and --all; required when there is no terminal.
@@ -79,11 +81,12 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// Deletes all keys with a prefix, which is empty for `--all`. Each delete is conditional on the listed version.
+/// Deletes all keys with a prefix, which is empty for `--all`. Each delete is conditional on the
+/// listed version.
 async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Result<(), Failure> {
     let client = globals.client();
-    // In key order every page would seek in every partition, and over the tombstones at its start. In partition order a
-    // page resumes after the last key, ahead of all deletions.
+    // In key order every page would seek in every partition, and over the tombstones at its start.
+    // In partition order a page resumes after the last key, ahead of all deletions.
     let order = ScanOrder::Partition;
     let options = ScanOptions { prefix, keys_only: true, order, ..ScanOptions::default() };
     let tally = Tally::default();
@@ -118,7 +121,8 @@ async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Re
     }
 }
 
-/// Returns whether `key` is a marker, and reports that it is kept. Without its marker, an incomplete mirror or restore would look complete.
+/// Returns whether `key` is a marker, and reports that it is kept. Without its marker, an
+/// incomplete mirror or restore would look complete.
 fn is_kept_marker(key: &[u8]) -> bool {
     let is_kept = is_marker(key);
     if is_kept {
@@ -130,7 +134,8 @@ fn is_kept_marker(key: &[u8]) -> bool {
     is_kept
 }
 
-/// Asks for confirmation, with the number of keys on the first page. Returns false if no key has the prefix.
+/// Asks for confirmation, with the number of keys on the first page. Returns false if no key has
+/// the prefix.
 async fn confirm(
     globals: &Globals,
     client: &Client,
@@ -159,13 +164,15 @@ async fn confirm(
 /// Running counts of the listed keys by outcome.
 #[derive(Debug, Default)]
 struct Tally {
-    /// Keys that no longer exist. After a retry it is unknown which client deleted a key, so all such keys count.
+    /// Keys that no longer exist. After a retry it is unknown which client deleted a key, so all
+    /// such keys count.
     deleted: Cell<u64>,
     /// Keys that were written after they were listed.
     kept: Cell<u64>,
 }
 
-/// Deletes a batch of keys. Temporary failures are retried until no key has succeeded for `timeout`.
+/// Deletes a batch of keys. Temporary failures are retried until no key has succeeded for
+/// `timeout`.
 async fn delete_batch(
     client: &Client,
     mut keys: Vec<ListedKey>,
@@ -203,7 +210,8 @@ async fn delete_batch(
     }
 }
 
-/// Returns whether a deletion may succeed on retry. That includes a disk too full even for deletions, because earlier deletions free space.
+/// Returns whether a deletion may succeed on retry. That includes a disk too full even for
+/// deletions, because earlier deletions free space.
 fn is_temporary(problem: &Problem) -> bool {
     is_for_now(problem.status) && problem.code != ProblemCode::ReadOnly
 }

@@ -220,9 +220,10 @@ async fn run_up(globals: &Globals, args: Up) -> Result<(), Failure> {
     up::run(&layout, &manifest, &binary, globals.output).await
 }
 
-/// Rejects flags that differ from those the cluster was created with. They cannot be changed, and probably mean that `--dir` is wrong.
+/// Rejects flags that differ from those the cluster was created with. They cannot be changed, and
+/// probably mean that `--dir` is wrong.
 fn reject_other_shape(manifest: &Manifest, args: &Up) -> Result<(), Failure> {
-    let initial_nodes = manifest.nodes.iter().filter(|node| node.is_founder).count();
+    let initial_nodes = manifest.nodes.iter().filter(|node| node.is_initial).count();
     let difference = |flag, requested: Option<u64>, actual: u64| match requested {
         Some(requested) if requested != actual => Some(format!("{flag} {actual}, not {requested}")),
         Some(_) | None => None,
@@ -242,7 +243,8 @@ fn reject_other_shape(manifest: &Manifest, args: &Up) -> Result<(), Failure> {
     Err(Failure::usage(message).with_hint("omit these flags, or use another --dir"))
 }
 
-/// Waits until a started node responds, and returns its pid. If the process exits first, the error explains why.
+/// Waits until a started node responds, and returns its pid. If the process exits first, the error
+/// explains why.
 async fn until_alive(layout: &Layout, node: &DevNode, mut child: Child) -> Result<u32, Failure> {
     let deadline = Instant::now() + wait::READY_TIMEOUT;
     let pid = child.id();

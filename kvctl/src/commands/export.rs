@@ -165,7 +165,8 @@ async fn list(
     Ok(Listing::begin(globals.client().pin().await?, options.into(), partial).await)
 }
 
-/// Calls `write` with each key's line and its number, and shows progress if `partitions` is given. The outer error comes from the cluster, the inner error from `write`.
+/// Calls `write` with each key's line and its number, and shows progress if `partitions` is given.
+/// The outer error comes from the cluster, the inner error from `write`.
 async fn each_line(
     mut keys: Listing,
     mut write: impl FnMut(&str, u64) -> io::Result<()>,
@@ -194,7 +195,8 @@ async fn each_line(
     Ok(Ok(count))
 }
 
-/// Returns the last key of an interrupted export, and truncates whatever follows it, such as an incomplete line.
+/// Returns the last key of an interrupted export, and truncates whatever follows it, such as an
+/// incomplete line.
 fn last_key(path: &Path) -> io::Result<Option<Bytes>> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -213,7 +215,8 @@ fn last_key(path: &Path) -> io::Result<Option<Bytes>> {
     Ok(last)
 }
 
-/// Returns the path that an export writes to until it is complete. The path depends on the ring and the prefix, so only an identical export resumes it.
+/// Returns the path that an export writes to until it is complete. The path depends on the ring and
+/// the prefix, so only an identical export resumes it.
 fn partial_path(path: &Path, ring: &str, prefix: &[u8]) -> PathBuf {
     let what = key_hash(format!("{ring} {}", paths::encode_key64(prefix)).as_bytes());
     path.with_added_extension(format!("{what:016x}.partial"))

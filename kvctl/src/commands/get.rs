@@ -67,7 +67,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// Returns the newline to append on a terminal, so that the prompt starts on its own line. Files and pipes get the exact value.
+/// Returns the newline to append on a terminal, so that the prompt starts on its own line. Files
+/// and pipes get the exact value.
 fn line_end(value: &[u8], is_terminal: bool) -> &'static [u8] {
     if is_terminal && !value.ends_with(b"\n") { b"\n" } else { b"" }
 }

@@ -1,6 +1,7 @@
 //! `kvctl import`: writes the keys in a file, or in a running Redis, to a cluster.
 //!
-//! A thread reads the source into chunks, so that a command that waits for its input can be interrupted.
+//! A thread reads the source into chunks, so that a command that waits for its input can be
+//! interrupted.
 
 mod columns;
 mod file;

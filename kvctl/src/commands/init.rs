@@ -1,4 +1,5 @@
-//! `kvctl init`: bootstraps a cluster from the nodes at the endpoints, and waits until it serves requests.
+//! `kvctl init`: bootstraps a cluster from the nodes at the endpoints, and waits until it serves
+//! requests.
 
 use std::time::Duration;
 
@@ -25,13 +26,13 @@ const PLANNED_BYTES_MIN: u64 = 1 << 20;
 pub struct Args {
     /// Comma-separated peer addresses of the initial nodes [default: the nodes at --endpoints].
     #[arg(
-        long = "initial-nodes",
+        long,
         alias = "founders",
         value_delimiter = ',',
         value_parser = trimmed,
         value_name = "ADDRESSES"
     )]
-    founders: Vec<String>,
+    initial_nodes: Vec<String>,
     #[command(flatten)]
     sizing: Sizing,
     /// Number of replicas per partition.
@@ -50,8 +51,8 @@ pub struct Args {
     /// Placement policy: balanced or random.
     #[arg(long, default_value = "balanced", hide_short_help = true, value_parser = parse_policy)]
     policy: TokenPolicy,
-    /// How long a replica waits for its leader before it starts an election, from 800ms to 20s. Raise
-    /// it for slow disks or distant zones [default: 800ms].
+    /// How long a replica waits for its leader before it starts an election, from 800ms to 20s.
+    /// Raise it for slow disks or distant zones [default: 800ms].
     #[arg(long, value_parser = throttle::parse_span, value_name = "DURATION")]
     election_timeout: Option<Duration>,
     /// Succeed without changes if the nodes already belong to a cluster.
@@ -68,8 +69,8 @@ struct Sizing {
     /// Largest number of nodes that you plan for; chooses the number of partitions.
     #[arg(long, value_name = "N", value_parser = parse_planned_nodes)]
     planned_nodes: Option<u32>,
-    /// Largest data size that you plan for, before replication, such as 10TiB; chooses the number of
-    /// partitions.
+    /// Largest data size that you plan for, before replication, such as 10TiB; chooses the number
+    /// of partitions.
     #[arg(long, value_name = "SIZE", value_parser = parse_planned_data_size)]
     planned_data_size: Option<u64>,
     /// Number of partitions, a power of two; cannot be changed later [default: 256, or enough for
@@ -100,9 +101,10 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         check_first_token(globals)?;
     }
     let client = globals.client();
-    let founders = if args.founders.is_empty() { peers_at(globals).await? } else { args.founders };
-    if founders.len() < usize::from(args.replication_factor) {
-        let count = founders.len();
+    let initial_nodes =
+        if args.initial_nodes.is_empty() { peers_at(globals).await? } else { args.initial_nodes };
+    if initial_nodes.len() < usize::from(args.replication_factor) {
+        let count = initial_nodes.len();
         let wanted = args.replication_factor;
         let warning = format!(
             "A replication factor of {wanted} needs {wanted} nodes, but the cluster starts with \
@@ -111,14 +113,14 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         );
         output::confirm_if_interactive(&warning, args.yes)?;
     }
-    let (partitions, explanation) = args.sizing.resolve(founders.len());
+    let (partitions, explanation) = args.sizing.resolve(initial_nodes.len());
     let request = InitRequest {
         partitions,
         replication_factor: args.replication_factor,
         vnodes_per_node: args.vnodes_per_node,
         policy: args.policy,
         election_timeout_ms: args.election_timeout.map(throttle::millis),
-        ..InitRequest::new(founders)
+        ..InitRequest::new(initial_nodes)
     };
     let response = match client.init(&request).await {
         Err(error) if args.if_needed && error.is_already_initialised() => {

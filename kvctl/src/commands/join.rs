@@ -36,7 +36,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
 }
 
 fn is_spare(node: &NodeStatus) -> bool {
-    // Either sign is enough: a restarted node responds before the others consider it up, and a newly registered node may not have been contacted yet.
+    // Either sign is enough: a restarted node responds before the others consider it up, and a
+    // newly registered node may not have been contacted yet.
     let is_up = node.info.is_some() || node.health == Health::Up;
     node.stage == NodeStage::Spare && node.state == NodeState::Spare && is_up
 }

@@ -1,4 +1,5 @@
-//! `kvctl mirror`: copies a live cluster to another cluster, and replicates changes until applications switch over.
+//! `kvctl mirror`: copies a live cluster to another cluster, and replicates changes until
+//! applications switch over.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::output::{self, Format, entry};
 /// Minimum request timeout, because the nodes' disks are busy during a mirror.
 const TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
-/// Arguments of `mirror`. Each cluster is given as comma-separated node addresses, or as a credentials directory created by `kvctl credentials`.
+/// Arguments of `mirror`. Each cluster is given as comma-separated node addresses, or as a
+/// credentials directory created by `kvctl credentials`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Source cluster: comma-separated node addresses, or its credentials directory.

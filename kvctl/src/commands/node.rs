@@ -40,7 +40,8 @@ enum Command {
         /// Name of the node.
         name: NodeName,
     },
-    /// Wait until a node is up and its replicas have caught up, so that the next node can be restarted.
+    /// Wait until a node is up and its replicas have caught up, so that the next node can be
+    /// restarted.
     Wait {
         /// Name of the node.
         name: NodeName,

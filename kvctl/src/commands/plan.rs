@@ -62,13 +62,15 @@ enum Command {
 /// Flags that override the rules for plans.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Overrides {
-    /// Accept a plan that is estimated not to fit on a disk. Transfers still stop at the disk reserve.
+    /// Accept a plan that is estimated not to fit on a disk. Transfers still stop at the disk
+    /// reserve.
     #[arg(long)]
     ignore_disk_space: bool,
 }
 
 impl Overrides {
-    /// Appends the overrides to `path`. Earlier releases reject the query, so it is sent only if needed.
+    /// Appends the overrides to `path`. Earlier releases reject the query, so it is sent only if
+    /// needed.
     pub fn path(self, path: &str) -> String {
         match self.ignore_disk_space {
             true => format!("{path}?{IGNORE_DISK_SPACE_QUERY}"),

@@ -1,4 +1,5 @@
-//! `kvctl remove`: evicts a dead node. A node in the ring is removed by a plan, any other node immediately.
+//! `kvctl remove`: evicts a dead node. A node in the ring is removed by a plan, any other node
+//! immediately.
 
 use kvapi::ClientError;
 use kvapi::plans::{ChangeRequest, Done, REMOVE_NODE_PATH, RemoveNodeRequest};

@@ -1,4 +1,5 @@
-//! `kvctl replace`: moves exactly one node's replicas to another node. A dead node can also be replaced by a new node started under its name, for example after losing its disk.
+//! `kvctl replace`: moves exactly one node's replicas to another node. A dead node can also be
+//! replaced by a new node started under its name, for example after losing its disk.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,8 @@ use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::output::note;
 
-/// How long to wait for the new node to register. It checks every five seconds whether the old node is down.
+/// How long to wait for the new node to register. It checks every five seconds whether the old node
+/// is down.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -45,7 +47,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// If the old node is dead, waits up to `REGISTRATION_TIMEOUT` for its replacement. A timeout is not an error here: the cluster reports what is missing when the change is staged.
+/// If the old node is dead, waits up to `REGISTRATION_TIMEOUT` for its replacement. A timeout is
+/// not an error here: the cluster reports what is missing when the change is staged.
 async fn await_replacement(client: &Client, name: &NodeName) -> Result<(), Failure> {
     let deadline = Instant::now() + REGISTRATION_TIMEOUT;
     let mut is_reported = false;

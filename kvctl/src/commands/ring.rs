@@ -1,4 +1,5 @@
-//! `kvctl ring`: shows the published ring, locates keys, and checks that all nodes use the same ring.
+//! `kvctl ring`: shows the published ring, locates keys, and checks that all nodes use the same
+//! ring.
 
 mod diff;
 mod history;

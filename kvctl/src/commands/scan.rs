@@ -44,7 +44,8 @@ pub struct Args {
     partial: bool,
 }
 
-/// JSON output for one key. Bytes are always given as base64url, and also as text if they are UTF-8.
+/// JSON output for one key. Bytes are always given as base64url, and also as text if they are
+/// UTF-8.
 #[derive(Debug, Serialize)]
 struct Document<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -65,7 +66,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let (flag, start) =
         if args.reverse { ("--before", &args.before) } else { ("--after", &args.after) };
     if args.unordered && start.is_some() && key_tag(args.prefix.as_bytes()).is_none() {
-        // The node would treat the key as a position in partition order, and list keys both above and below it.
+        // The node would treat the key as a position in partition order, and list keys both above
+        // and below it.
         let message =
             format!("an unordered scan cannot start at a key: omit {flag} or --unordered");
         return Err(Failure::usage(message));

@@ -24,12 +24,12 @@ pub struct Args {
     /// Interval between automatic scrubs, such as 168h; 0 disables them.
     #[arg(long, value_parser = throttle::parse_span, value_name = "DURATION")]
     scrub_every: Option<Duration>,
-    /// How long a replica waits for its leader before it starts an election, from 800ms to 20s. Raise
-    /// it for slow disks or distant zones.
+    /// How long a replica waits for its leader before it starts an election, from 800ms to 20s.
+    /// Raise it for slow disks or distant zones.
     #[arg(long, value_parser = throttle::parse_span, value_name = "DURATION")]
     election_timeout: Option<Duration>,
-    /// Enable the Redis databases 1 to 15 in an upgraded cluster. This cannot be undone, and fails if
-    /// a key already starts with `redis-db/N/`.
+    /// Enable the Redis databases 1 to 15 in an upgraded cluster. This cannot be undone, and fails
+    /// if a key already starts with `redis-db/N/`.
     #[arg(long)]
     enable_redis_databases: bool,
 }

@@ -1,4 +1,5 @@
-//! `kvctl simulate`: simulates placement under a generated workload, or with the statistics of a live cluster.
+//! `kvctl simulate`: simulates placement under a generated workload, or with the statistics of a
+//! live cluster.
 
 mod args;
 mod live;

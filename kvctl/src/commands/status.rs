@@ -1,4 +1,5 @@
-//! `kvctl status`: prints what is unavailable, what is at risk and the next step, followed by the details.
+//! `kvctl status`: prints what is unavailable, what is at risk and the next step, followed by the
+//! details.
 
 mod watch;
 
@@ -218,7 +219,8 @@ pub fn catching_up(status: &ClusterStatus) -> String {
     if parts.is_empty() { String::new() } else { format!(": {}", parts.join(", ")) }
 }
 
-/// Formats the minimum number of zones per partition: `3 zones`, or `2 of 3 zones` if more are possible.
+/// Formats the minimum number of zones per partition: `3 zones`, or `2 of 3 zones` if more are
+/// possible.
 pub fn zones_achieved(redundancy: &RedundancyStatus) -> String {
     let (achieved, possible) = (redundancy.zones_achieved_min, redundancy.zones_possible);
     match achieved < possible {

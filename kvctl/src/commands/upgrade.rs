@@ -44,7 +44,8 @@ pub async fn run(
         globals.client().order(FINISH_UPGRADE_PATH, &request).await?;
     let FinishUpgradeAnswer { before, feature_level } = response;
     if before == feature_level {
-        // An older node does not know of higher levels, so it responds that there is nothing to finish.
+        // An older node does not know of higher levels, so it responds that there is nothing to
+        // finish.
         let newer = upgraded_nodes(globals, feature_level).await?;
         if !newer.is_empty() {
             let message = format!(
@@ -65,7 +66,8 @@ pub async fn run(
     }
 }
 
-/// Requests each node's status, which makes the node fetch the new level, so that the next command can rely on it. A node that does not respond learns the level later.
+/// Requests each node's status, which makes the node fetch the new level, so that the next command
+/// can rely on it. A node that does not respond learns the level later.
 async fn refresh_nodes(globals: &Globals) {
     let Ok(status) = globals.client().status().await else { return };
     let endpoints = status.nodes.iter().filter_map(|node| node.client_address.parse().ok());

@@ -74,7 +74,8 @@ struct Warnings {
     status: WatchStatus,
     /// The problem that was last reported, and when.
     last: Option<(String, Instant)>,
-    /// Suppresses warnings until the first event, because a watch that cannot start fails with its own error.
+    /// Suppresses warnings until the first event, because a watch that cannot start fails with its
+    /// own error.
     has_begun: bool,
 }
 

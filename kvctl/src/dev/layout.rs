@@ -1,4 +1,5 @@
-//! The directory of a local cluster. `dev.json` lists the nodes, and each node has `DIR/<name>/pid`, `DIR/<name>/data` and `DIR/<name>/log`.
+//! The directory of a local cluster. `dev.json` lists the nodes, and each node has
+//! `DIR/<name>/pid`, `DIR/<name>/data` and `DIR/<name>/log`.
 
 use std::fs::{self, File, TryLockError};
 use std::io::Write;
@@ -15,7 +16,8 @@ const PORT_STEP: u16 = 10;
 const NODES_MAX: usize = 256;
 /// Maximum number of seeds passed to a node.
 const SEEDS_MAX: usize = 16;
-/// Maximum nodes per CPU with the default election timeout. More nodes need a longer timeout, or their heartbeats would saturate the CPU.
+/// Maximum nodes per CPU with the default election timeout. More nodes need a longer timeout, or
+/// their heartbeats would saturate the CPU.
 const NODES_PER_CPU: usize = 8;
 /// Version of `dev.json`.
 const FORMAT: u32 = 1;
@@ -56,7 +58,8 @@ pub struct DevNode {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis_port: Option<u16>,
     /// Whether this is an initial node. Later nodes register as spares.
-    pub is_founder: bool,
+    #[serde(rename = "is_founder")]
+    pub is_initial: bool,
 }
 
 /// The parameters of a new local cluster.
@@ -128,7 +131,7 @@ impl Manifest {
     }
 
     /// Adds a node in `zone`, or in the next zone round-robin.
-    pub fn add(&mut self, zone: Option<String>, is_founder: bool) -> Result<DevNode, Failure> {
+    pub fn add(&mut self, zone: Option<String>, is_initial: bool) -> Result<DevNode, Failure> {
         let index = self.nodes.len();
         if index >= NODES_MAX {
             let message = format!("a local cluster can have at most {NODES_MAX} nodes");
@@ -148,7 +151,7 @@ impl Manifest {
         })?;
         let redis_port = self.redis.then(|| client_port + 2);
         let node =
-            DevNode { name: format!("n{}", index + 1), zone, client_port, redis_port, is_founder };
+            DevNode { name: format!("n{}", index + 1), zone, client_port, redis_port, is_initial };
         self.nodes.push(node.clone());
         Ok(node)
     }
@@ -162,7 +165,8 @@ impl Manifest {
         })
     }
 
-    /// Returns the election timeout that the nodes need on `cpus` CPUs, or `None` if the default is enough.
+    /// Returns the election timeout that the nodes need on `cpus` CPUs, or `None` if the default is
+    /// enough.
     pub fn election_timeout_ms(&self, cpus: usize) -> Option<u64> {
         let per_cpu = self.nodes.len().div_ceil(cpus.max(1));
         (per_cpu > NODES_PER_CPU).then(|| (per_cpu as u64 * 200).min(20_000))
@@ -176,7 +180,7 @@ impl Manifest {
 
     /// Returns the peer addresses of the initial nodes.
     pub fn initial_peer_addresses(&self) -> Vec<String> {
-        let initial_nodes = self.nodes.iter().filter(|node| node.is_founder);
+        let initial_nodes = self.nodes.iter().filter(|node| node.is_initial);
         initial_nodes.map(DevNode::peer_address).collect()
     }
 }
@@ -280,7 +284,8 @@ impl Layout {
         self.node_dir(name).join("log")
     }
 
-    /// Takes the lock that allows one `dev up` per directory, or fails if it is held. Dropping the file releases it.
+    /// Takes the lock that allows one `dev up` per directory, or fails if it is held. Dropping the
+    /// file releases it.
     pub fn lock_for_up(&self) -> Result<File, Failure> {
         let path = self.root.join("up.lock");
         let file = lock_file(&path)?;

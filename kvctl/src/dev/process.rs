@@ -1,4 +1,5 @@
-//! Node processes. They are started detached, found through their pid files, and never confused with an unrelated process that reuses the pid.
+//! Node processes. They are started detached, found through their pid files, and never confused
+//! with an unrelated process that reuses the pid.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -20,7 +21,8 @@ use crate::exit::{Exit, Failure};
 const PORTS_FREE_TIMEOUT: Duration = Duration::from_secs(2);
 const PORTS_FREE_POLL: Duration = Duration::from_millis(50);
 
-/// Environment variable with the number of nodes that share the machine. Older nodes ignore an unknown variable, but reject an unknown flag.
+/// Environment variable with the number of nodes that share the machine. Older nodes ignore an
+/// unknown variable, but reject an unknown flag.
 const NODES_PER_MACHINE: &str = "KVNODE_NODES_PER_MACHINE";
 
 /// A process that was verified to run a node.
@@ -52,7 +54,9 @@ pub fn find_binary(named: Option<&Path>) -> Result<PathBuf, Failure> {
     })
 }
 
-/// Starts a node in its own process group, so that it outlives `kvctl` and its terminal, and writes its pid file. The caller must hold the change lock and have checked that the node is not running.
+/// Starts a node in its own process group, so that it outlives `kvctl` and its terminal, and writes
+/// its pid file. The caller must hold the change lock and have checked that the node is not
+/// running.
 pub async fn start(
     layout: &Layout,
     manifest: &Manifest,
@@ -103,7 +107,8 @@ pub async fn start(
     Ok(child)
 }
 
-/// Checks that a node's ports are free. Otherwise another process would respond to probes until the node exits. Retries briefly, because a process that was just killed may still hold the ports.
+/// Checks that a node's ports are free. Otherwise another process would respond to probes until the
+/// node exits. Retries briefly, because a process that was just killed may still hold the ports.
 async fn check_ports(layout: &Layout, node: &DevNode) -> Result<(), Failure> {
     let hint = match layout.manifest()? {
         Some(_) => {
@@ -237,7 +242,8 @@ pub fn exited_early(layout: &Layout, name: &str, how: &str) -> Failure {
         .with_hint(format!("see {}", log.display()))
 }
 
-/// Returns the log line that explains why a node exited. A graceful shutdown logs a few more lines after the error.
+/// Returns the log line that explains why a node exited. A graceful shutdown logs a few more lines
+/// after the error.
 fn cause(tail: &str) -> Option<&str> {
     let last = tail.lines().next_back()?;
     let error = tail.lines().rfind(|line| line.contains(" ERROR "));

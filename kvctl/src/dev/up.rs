@@ -1,4 +1,5 @@
-//! `dev up`: starts or restarts a local cluster, bootstraps it, and supervises it until interrupted.
+//! `dev up`: starts or restarts a local cluster, bootstraps it, and supervises it until
+//! interrupted.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -26,7 +27,8 @@ struct Exited {
     name: String,
     pid: u32,
     how: String,
-    /// Whether it exited with status 0. During startup, that means that the node was removed from the cluster.
+    /// Whether it exited with status 0. During startup, that means that the node was removed from
+    /// the cluster.
     has_left: bool,
 }
 
@@ -37,7 +39,8 @@ fn has_left(left: &DepartedNodes, node: &DevNode) -> bool {
     left.lock().unwrap_or_else(PoisonError::into_inner).contains(&node.name)
 }
 
-/// Runs the cluster in a directory until interrupted. Stops all nodes before it returns, also on failure.
+/// Runs the cluster in a directory until interrupted. Stops all nodes before it returns, also on
+/// failure.
 pub async fn run(
     layout: &Layout,
     manifest: &Manifest,
@@ -88,7 +91,8 @@ async fn bring_up(
     let has_left = |node: &DevNode| has_left(left, node);
     wait::until_all_ok(layout, &manifest.nodes, "/livez", deadline, has_left).await?;
     check_processes(layout, manifest, left).await?;
-    // Save the manifest only once the nodes are alive, so that a failed first start does not fix the directory's ports and sizes.
+    // Save the manifest only once the nodes are alive, so that a failed first start does not fix
+    // the directory's ports and sizes.
     if layout.manifest()?.is_none() {
         layout.save(manifest)?;
     }
@@ -102,7 +106,8 @@ async fn bring_up(
     Ok(())
 }
 
-/// Checks that every node's process is running, because another process that took its port may have responded to the probe.
+/// Checks that every node's process is running, because another process that took its port may have
+/// responded to the probe.
 async fn check_processes(
     layout: &Layout,
     manifest: &Manifest,
@@ -130,7 +135,7 @@ async fn bootstrap_if_needed(
     left: &DepartedNodes,
 ) -> Result<(), Failure> {
     let initial_nodes: Vec<&DevNode> =
-        manifest.nodes.iter().filter(|node| node.is_founder).collect();
+        manifest.nodes.iter().filter(|node| node.is_initial).collect();
     if initial_nodes.iter().any(|node| has_left(left, node)) {
         return Ok(());
     }
@@ -188,7 +193,8 @@ async fn reap(name: String, mut child: std::process::Child, report: mpsc::Sender
     let _ = report.send(Exited { name, pid, how, has_left }).await;
 }
 
-/// Waits for the first child that fails. Nodes that were removed from the cluster are recorded, and startup continues without them.
+/// Waits for the first child that fails. Nodes that were removed from the cluster are recorded, and
+/// startup continues without them.
 async fn first_failure(
     layout: &Layout,
     ended: &mut mpsc::Receiver<Exited>,
@@ -255,7 +261,7 @@ fn announce(layout: &Layout, manifest: &Manifest, format: Format) -> Result<(), 
     let mut columns = vec!["node", "zone", "client", "peer", "pid"];
     columns.extend(manifest.redis.then_some("redis"));
     output::text(&output::whole_table(&columns, rows.collect()))?;
-    let initial_nodes = manifest.nodes.iter().filter(|node| node.is_founder);
+    let initial_nodes = manifest.nodes.iter().filter(|node| node.is_initial);
     let endpoints: Vec<String> = initial_nodes.map(|node| layout.url(node)).collect();
     let variable = match layout.credentials() {
         Some(credentials) => format!("KVCTL_CREDENTIALS={}", credentials.root().display()),

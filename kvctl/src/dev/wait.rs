@@ -58,7 +58,8 @@ async fn poll_until_ok(
     }
 }
 
-/// Waits until the cluster reports a node as up, and returns whether it did in time. That takes longer while group 0 has no quorum, and never happens for a removed node.
+/// Waits until the cluster reports a node as up, and returns whether it did in time. That takes
+/// longer while group 0 has no quorum, and never happens for a removed node.
 pub async fn until_up(layout: &Layout, node: &DevNode) -> bool {
     let deadline = Instant::now() + UP_TIMEOUT;
     while Instant::now() < deadline {
@@ -73,7 +74,8 @@ pub async fn until_up(layout: &Layout, node: &DevNode) -> bool {
     false
 }
 
-/// Waits until all nodes return 200 for `path`, except those that have left the cluster. At the deadline, fails with the last errors.
+/// Waits until all nodes return 200 for `path`, except those that have left the cluster. At the
+/// deadline, fails with the last errors.
 pub async fn until_all_ok(
     layout: &Layout,
     nodes: &[DevNode],
@@ -105,7 +107,8 @@ pub async fn until_all_ok(
     Err(Failure::new(Exit::Unreachable, message).with_hint(format!("see {}", logs.display())))
 }
 
-/// Stops the nodes' processes with SIGTERM. Those still running after `SHUTDOWN_TIMEOUT`, or as soon as `force` completes, get SIGKILL.
+/// Stops the nodes' processes with SIGTERM. Those still running after `SHUTDOWN_TIMEOUT`, or as
+/// soon as `force` completes, get SIGKILL.
 pub async fn stop(layout: &Layout, names: &[String], force: impl Future<Output = ()>) {
     let mut remaining: Vec<(&String, Running)> = names
         .iter()
@@ -138,7 +141,8 @@ pub async fn stop_all(layout: &Layout, manifest: &Manifest, force: impl Future<O
     stop(layout, &names, force).await;
 }
 
-/// Sends one `GET` and returns the body on success. Otherwise returns the status and body, or the error.
+/// Sends one `GET` and returns the body on success. Otherwise returns the status and body, or the
+/// error.
 async fn probe(
     layout: &Layout,
     node: &DevNode,

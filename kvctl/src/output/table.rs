@@ -94,12 +94,14 @@ pub fn fitting_text_table(columns: &[&str], mut rows: Vec<Vec<Cell>>, width: usi
     fitting_table(columns, rows, width)
 }
 
-/// Renders a table whose last column holds sentences. They wrap on a terminal; otherwise each row stays on one line for scripts.
+/// Renders a table whose last column holds sentences. They wrap on a terminal; otherwise each row
+/// stays on one line for scripts.
 pub fn sentence_table(columns: &[&str], rows: Vec<Vec<Cell>>) -> String {
     let mut table = table(columns);
     table.add_rows(rows);
     if let Some(size) = terminal::size(io::stdout()) {
-        // Each cell is padded with a space on both sides, but `render` strips the padding at the line ends.
+        // Each cell is padded with a space on both sides, but `render` strips the padding at the
+        // line ends.
         let width = u16::try_from(size.columns + 2).unwrap_or(u16::MAX);
         table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
     }
@@ -109,7 +111,8 @@ pub fn sentence_table(columns: &[&str], rows: Vec<Vec<Cell>>) -> String {
 /// Returns the length of a table's longest line in characters.
 fn width_of(table: &Table) -> usize {
     let widths = table.column_max_content_widths();
-    // Each cell is padded with a space on both sides, but `render` strips the padding at the line ends.
+    // Each cell is padded with a space on both sides, but `render` strips the padding at the line
+    // ends.
     (widths.iter().map(|width| usize::from(*width) + 2).sum::<usize>()).saturating_sub(2)
 }
 

@@ -141,7 +141,7 @@ fn a_second_dev_up_is_rejected() {
 fn a_startup_failure_stops_all_nodes_and_reports_the_cause() {
     let mut up = DevUp::start(&["--nodes", "2", "--", "--fail"]);
     assert_eq!(up.wait(), Some(1));
-    assert!(up.stderr_text().contains("told to fail"), "{}", up.stderr_text());
+    assert!(up.stderr_text().contains("configured to fail"), "{}", up.stderr_text());
     assert!(up.pid("n1").is_none_or(|pid| !is_alive(pid)));
 }
 

@@ -15,21 +15,21 @@ impl Fake {
     pub fn new() -> Self {
         let up = DevUp::start(&["--nodes", "1"]);
         up.wait_ready();
-        fs::create_dir_all(up.dir.path().join("answers")).unwrap();
+        fs::create_dir_all(up.dir.path().join("responses")).unwrap();
         Self(up)
     }
 
     /// Sets the response to a call, such as `GET_v1_admin_plan`.
     pub fn respond(&self, call: &str, document: &Value) {
         // Renamed into place, because the node may be reading the previous response.
-        let next = self.0.dir.path().join("next-answer");
+        let next = self.0.dir.path().join("next-response");
         fs::write(&next, document.to_string()).unwrap();
-        fs::rename(next, self.0.dir.path().join("answers").join(call)).unwrap();
+        fs::rename(next, self.0.dir.path().join("responses").join(call)).unwrap();
     }
 
     /// Sets the response to `call` that takes effect once `trigger` has been posted.
     pub fn respond_after(&self, trigger: &str, call: &str, document: &Value) {
-        let dir = self.0.dir.path().join("answers").join(format!("after-{trigger}"));
+        let dir = self.0.dir.path().join("responses").join(format!("after-{trigger}"));
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join(call), document.to_string()).unwrap();
     }
@@ -40,13 +40,13 @@ impl Fake {
 
     /// Returns the body of the last POST to `call`.
     pub fn posted_body(&self, call: &str) -> Value {
-        let path = self.0.dir.path().join("answers").join(format!("asked-{call}"));
+        let path = self.0.dir.path().join("responses").join(format!("asked-{call}"));
         serde_json::from_slice(&fs::read(path).unwrap()).unwrap()
     }
 
     /// Returns the names of the calls that were posted so far.
     pub fn posted_calls(&self) -> Vec<String> {
-        let files = fs::read_dir(self.0.dir.path().join("answers")).unwrap();
+        let files = fs::read_dir(self.0.dir.path().join("responses")).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter_map(|name| name.strip_prefix("asked-").map(str::to_owned)).collect()
     }

@@ -244,7 +244,8 @@ fn one_node_one_zone_and_one_partition_produce_results() {
     }
 }
 
-/// Serves fixed pages by path, one connection at a time, until the process exits. Returns the address.
+/// Serves fixed pages by path, one connection at a time, until the process exits. Returns the
+/// address.
 fn serve(pages: Vec<(&'static str, String)>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     serve_on(&listener, pages);

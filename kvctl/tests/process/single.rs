@@ -250,16 +250,16 @@ fn an_uninitialized_cluster_suggests_init() {
     assert!(stderr(&early).contains("start kvnode at each endpoint first"), "{}", stderr(&early));
     assert!(stdout(&run(&["status"])).contains("not initialised"));
 
-    std::fs::create_dir_all(dir.path().join("answers")).unwrap();
+    std::fs::create_dir_all(dir.path().join("responses")).unwrap();
     let set_status = |status: serde_json::Value| {
-        let path = dir.path().join("answers/GET_v1_admin_status");
+        let path = dir.path().join("responses/GET_v1_admin_status");
         std::fs::write(path, status.to_string()).unwrap();
     };
     set_status(status_of(false));
     let init = run(&["init", "--replication-factor", "1", "--timeout", "500ms"]);
     assert!(init.status.success(), "{}", stderr(&init));
     assert!(stderr(&init).contains("some partitions have no leader"), "{}", stderr(&init));
-    std::fs::remove_file(dir.path().join("founded")).unwrap();
+    std::fs::remove_file(dir.path().join("bootstrapped")).unwrap();
     set_status(status_of(true));
     let init = run(&["init", "--replication-factor", "1"]);
     assert!(init.status.success(), "{}", stderr(&init));

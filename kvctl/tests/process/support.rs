@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-/// Returns a `kvctl` command without endpoints from the environment. Set `KVCTL` to test another binary.
+/// Returns a `kvctl` command without endpoints from the environment. Set `KVCTL` to test another
+/// binary.
 pub fn kvctl() -> Command {
     let binary = std::env::var_os("KVCTL").unwrap_or_else(|| env!("CARGO_BIN_EXE_kvctl").into());
     let mut command = Command::new(binary);
@@ -36,8 +37,8 @@ pub fn wait_for<T: Debug>(what: impl Fn() -> T, holds: impl Fn(&T) -> bool) -> T
 
 /// The first of 50 ports that are reserved until this process ends.
 ///
-/// A file lock excludes other test processes. The range lies between the ports that `integration-tests` reserves and the
-/// ephemeral ports.
+/// A file lock excludes other test processes. The range lies between the ports that
+/// `integration-tests` reserves and the ephemeral ports.
 pub fn free_port() -> u16 {
     const BLOCK: u16 = 50;
     let directory = std::env::temp_dir().join("ringkv-test-ports");
@@ -58,7 +59,8 @@ pub fn is_alive(pid: i32) -> bool {
     fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
 }
 
-/// Returns the status of a cluster without nodes, in which all partitions have a leader or none does.
+/// Returns the status of a cluster without nodes, in which all partitions have a leader or none
+/// does.
 pub fn status(has_leaders: bool) -> serde_json::Value {
     serde_json::json!({
         "cluster_id": "c1", "epoch": 1, "revision": 9, "view_age_ms": 3, "partitions": 4,

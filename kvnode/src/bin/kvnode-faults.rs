@@ -1,6 +1,10 @@
-//! A node binary with fault injection, used to show that tests detect these faults. It is not part of any release. Run it as `kvnode-faults --fault no-lease-check ...`, followed by the arguments of `kvnode`.
+//! A node binary with fault injection, used to show that tests detect these faults. It is not part
+//! of any release. Run it as `kvnode-faults --fault no-lease-check ...`, followed by the arguments
+//! of `kvnode`.
 //!
-//! `--hold FILE` pauses plans in the step that the file names, for as long as the file names it. `--fault corrupt-chunk=N` corrupts the first N snapshot chunks that the node serves, or every chunk without `=N`.
+//! `--hold FILE` pauses plans in the step that the file names, for as long as the file names it.
+//! `--fault corrupt-chunk=N` corrupts the first N snapshot chunks that the node serves, or every
+//! chunk without `=N`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

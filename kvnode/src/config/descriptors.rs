@@ -1,4 +1,5 @@
-//! Divides the file descriptor limit, so that clients cannot use up the descriptors that the store needs.
+//! Divides the file descriptor limit, so that clients cannot use up the descriptors that the store
+//! needs.
 
 use super::Config;
 
@@ -14,7 +15,8 @@ pub struct DescriptorShares {
 }
 
 impl Config {
-    /// Keeps a quarter of the limit for peers and other files. The store gets at most half, and clients get the rest.
+    /// Keeps a quarter of the limit for peers and other files. The store gets at most half, and
+    /// clients get the rest.
     #[must_use]
     pub fn descriptor_shares(&self, limit: u64) -> DescriptorShares {
         let store = self.open_files_max.min(u16::try_from(limit / 2).unwrap_or(u16::MAX)).max(1);

@@ -45,7 +45,8 @@ pub enum Invocation {
     Print(String),
 }
 
-/// Loads the configuration. The environment, file access and machine are parameters so that tests can substitute them.
+/// Loads the configuration. The environment, file access and machine are parameters so that tests
+/// can substitute them.
 ///
 /// # Errors
 /// [`ConfigError`] names the problem and its location.
@@ -90,7 +91,8 @@ pub fn load(
     Ok(Invocation::Run(Box::new(config)))
 }
 
-/// Expands a leading `~` in paths, unless the node already has its files in a directory literally named `~`.
+/// Expands a leading `~` in paths, unless the node already has its files in a directory literally
+/// named `~`.
 fn expand_home(
     config: &mut Config,
     home: Option<PathBuf>,
@@ -144,7 +146,8 @@ pub(super) fn command(machine: &Machine) -> Command {
             Some(summary) => setting.help(format!("{summary}{default}")),
             None => setting.hide_short_help(true),
         });
-        // A separate argument rather than a clap alias, so that errors name the flag that was given.
+        // A separate argument rather than a clap alias, so that errors name the flag that was
+        // given.
         if let Some(alias) = key.alias {
             command = command.arg(argument(alias, key.shape).hide(true));
         }
@@ -177,7 +180,8 @@ pub(super) fn variable(name: &str) -> String {
     format!("{PREFIX}{}", name.to_ascii_uppercase())
 }
 
-/// Formats a default for the help. Returns `None` for uninformative defaults: an empty list or `false`.
+/// Formats a default for the help. Returns `None` for uninformative defaults: an empty list or
+/// `false`.
 pub(super) fn display_default(default: &toml::Value) -> Option<String> {
     match default {
         toml::Value::String(text) => Some(text.clone()),
@@ -243,7 +247,8 @@ struct Sources<'a, E> {
 
 impl<E: Fn(&str) -> Option<OsString>> Source for Sources<'_, E> {
     fn value<T: Setting>(&self, key: &Key) -> Result<Option<T>, ConfigError> {
-        // Search all sources first, so that a conflict is reported even in a source that is overridden.
+        // Search all sources first, so that a conflict is reported even in a source that is
+        // overridden.
         let in_flags = find(key, "command line", flag, |name| {
             let values = self.matches.get_many::<String>(name)?;
             Some(values.cloned().collect::<Vec<_>>().join(","))
@@ -272,7 +277,8 @@ impl<E: Fn(&str) -> Option<OsString>> Source for Sources<'_, E> {
     }
 }
 
-/// Looks up a setting in one source, by name and by alias. Returns the spelling that was used, and the value.
+/// Looks up a setting in one source, by name and by alias. Returns the spelling that was used, and
+/// the value.
 fn find<V>(
     key: &Key,
     location: impl Display,

@@ -1,6 +1,8 @@
 //! Detects the resources available to this process: memory, CPUs and file descriptors.
 //!
-//! The memory limit is read here rather than with `sysinfo`, which does not see `memory.high`, nor a cgroup v1 limit above a container's mount, and reports no limit at all if one cgroup on the path has no memory controller.
+//! The memory limit is read here rather than with `sysinfo`, which does not see `memory.high`, nor
+//! a cgroup v1 limit above a container's mount, and reports no limit at all if one cgroup on the
+//! path has no memory controller.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -76,7 +78,8 @@ pub(super) fn memory(read: Read<'_>) -> (u64, MemorySource) {
     }
 }
 
-/// Returns the lowest memory limit of the process's cgroup and its ancestors, in any mounted hierarchy.
+/// Returns the lowest memory limit of the process's cgroup and its ancestors, in any mounted
+/// hierarchy.
 fn cgroup_limit(read: Read<'_>) -> Option<u64> {
     let memberships = read(Path::new("/proc/self/cgroup"))?;
     let mounts = read(Path::new("/proc/self/mountinfo"))?;
@@ -149,7 +152,8 @@ impl Mount {
         Some(Self { version, root: paths.next()?, point: paths.next()? })
     }
 
-    /// Returns the directory of a cgroup. In a container the cgroup's path may be the host's, which is not mounted: the container's own cgroup is then at the mount point.
+    /// Returns the directory of a cgroup. In a container the cgroup's path may be the host's, which
+    /// is not mounted: the container's own cgroup is then at the mount point.
     fn directory_of(&self, cgroup: &Path) -> PathBuf {
         match cgroup.strip_prefix(&self.root) {
             Ok(relative) if !relative.starts_with("..") => self.point.join(relative),

@@ -1,7 +1,7 @@
 //! Raises sizes and rates whose unit was forgotten, such as `40` for `40MiB`.
 //!
-//! With such a value the node would spin, hang or crawl. Earlier releases started with it, so it is not an error. Values
-//! from a setting's minimum up are used as they are.
+//! With such a value the node would spin, hang or crawl. Earlier releases started with it, so it is
+//! not an error. Values from a setting's minimum up are used as they are.
 
 use super::declare::Config;
 use super::value::ByteSize;

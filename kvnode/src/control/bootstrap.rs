@@ -135,7 +135,9 @@ async fn epoch_at(peers: &Peers, address: &str) -> Result<Epoch, InitError> {
     Err(InitError::Unreachable { address: address.to_owned(), reason })
 }
 
-/// Sends the state to the initial nodes that have not accepted it yet. The first node goes alone, which decides between concurrent bootstraps. The others follow in parallel, because a node that has accepted keeps dialing the nodes that have not.
+/// Sends the state to the initial nodes that have not accepted it yet. The first node goes alone,
+/// which decides between concurrent bootstraps. The others follow in parallel, because a node that
+/// has accepted keeps dialing the nodes that have not.
 async fn accept_on_all(
     peers: &Peers,
     candidates: &[Candidate],
@@ -171,7 +173,8 @@ async fn accept_at(
     let response = loop {
         let request = PeerRequest::AcceptBootstrap(Box::new(state.clone()));
         match peers.call_address(&address, request, deadline).await {
-            // The node has just responded, and may be busy with the nodes that have accepted. Accepting is idempotent.
+            // The node has just responded, and may be busy with the nodes that have accepted.
+            // Accepting is idempotent.
             Err(
                 AddressCallError::Connect(
                     ConnectError::TimedOut { .. } | ConnectError::Protocol { .. },
@@ -271,7 +274,8 @@ impl Acceptor {
                 return Err(Rejection::Storage { reason: interrupted.to_string() });
             }
         }
-        // The order matters. An initial node creates its replicas from the view that it accepted. Once the cluster ID is set, messages from peers get through, and may carry a later view.
+        // The order matters. An initial node creates its replicas from the view that it accepted.
+        // Once the cluster ID is set, messages from peers get through, and may carry a later view.
         let cluster = state.cluster;
         self.core.deliver(Event::AdoptView(state)).await;
         self.local.set_cluster(cluster);
@@ -311,7 +315,8 @@ mod tests {
                 || recorder.listen(TcpListener::from_std(socket.try_clone().unwrap()).unwrap());
             let first = listen();
             wait_for("the request", || !recorder.held.lock().unwrap().is_empty()).await;
-            // Keep holding the request: dropping it would reject it, possibly before the connection has closed.
+            // Keep holding the request: dropping it would reject it, possibly before the connection
+            // has closed.
             drop(first);
             let listener = listen();
             wait_for("the request again", || recorder.held.lock().unwrap().len() == 2).await;

@@ -1,7 +1,8 @@
-//! Evicts nodes automatically, on group 0's leader. The decisions are in [`kvcore::decisions::eviction`].
+//! Evicts nodes automatically, on group 0's leader. The decisions are in
+//! [`kvcore::decisions::eviction`].
 //!
-//! An eviction plan follows the same rules as an operator's plan. If the rules reject it, nothing changes and an alarm
-//! reports the reason.
+//! An eviction plan follows the same rules as an operator's plan. If the rules reject it, nothing
+//! changes and an alarm reports the reason.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -124,7 +125,8 @@ impl Evictor {
         }
     }
 
-    /// Raises and logs the alarm that a repair is blocked, or clears it. An unchanged alarm is not logged again.
+    /// Raises and logs the alarm that a repair is blocked, or clears it. An unchanged alarm is not
+    /// logged again.
     fn update_alarm(&self, view: &View, failure: Option<&EvictionFailure>) {
         let Some(EvictionFailure { nodes, reason, shortages }) = failure else {
             self.alarms.set_condition(AlarmCondition::Unrepaired, None);
@@ -150,7 +152,8 @@ impl Evictor {
                     disk_space_advice(view, shortage),
                     name_of(view, *node)
                 ),
-                // The reason is from the last attempt, which may have been before the replacement registered.
+                // The reason is from the last attempt, which may have been before the replacement
+                // registered.
                 None => format!(
                     "Its replacement has registered. If the repair does not start within a minute, \
                      run `kvctl replace {} --now`",
@@ -183,7 +186,8 @@ fn explain(rule: &str, reason: String) -> String {
     }
 }
 
-/// Finds a spare in the node's zone that is up, has enough disk space, and is not another node's replacement.
+/// Finds a spare in the node's zone that is up, has enough disk space, and is not another node's
+/// replacement.
 fn spare_in_zone(view: &View, node: NodeId, shortages: &[Shortage]) -> Option<NodeId> {
     let (state, zone) = (&view.state, &view.node(node)?.registration.zone);
     let is_spare =

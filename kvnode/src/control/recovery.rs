@@ -1,4 +1,5 @@
-//! Recovers groups that have lost their majority. The decisions are in [`kvcore::decisions::recovery`].
+//! Recovers groups that have lost their majority. The decisions are in
+//! [`kvcore::decisions::recovery`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,7 +52,9 @@ pub async fn find(
     }
 }
 
-/// Recovers every group without a majority from its surviving replicas, provided that exactly `lost_nodes` are missing. Of the partitions with no surviving replica, those in `restart_empty` restart without keys.
+/// Recovers every group without a majority from its surviving replicas, provided that exactly
+/// `lost_nodes` are missing. Of the partitions with no surviving replica, those in `restart_empty`
+/// restart without keys.
 ///
 /// # Errors
 /// Groups that were recovered before the error stay recovered, and the command can be repeated.
@@ -81,7 +84,8 @@ pub async fn recover(
     }
     let is_evicted =
         |node: &NodeId| service.view().is_some_and(|view| view.state.is_evicted(*node));
-    // A partition restarts empty on a node that the repair assigns, and the repair begins once the lost nodes are evicted.
+    // A partition restarts empty on a node that the repair assigns, and the repair begins once the
+    // lost nodes are evicted.
     let needs_repair = !restart_empty.is_empty() && !found.lost_nodes.iter().all(is_evicted);
     if needs_repair || found.partitions.values().any(Option::is_some) {
         let survivors = |now: &Findings| {
@@ -102,7 +106,8 @@ pub async fn recover(
     Ok((view, found))
 }
 
-/// Submits a recovery, and retries until group 0 agrees that it is needed. Logs may grow in the meantime, so each attempt collects fresh reports.
+/// Submits a recovery, and retries until group 0 agrees that it is needed. Logs may grow in the
+/// meantime, so each attempt collects fresh reports.
 async fn continue_from(
     service: &dyn AdminService,
     (reviewed, level): (&Findings, Level),
@@ -135,7 +140,8 @@ async fn continue_from(
         };
         sleep(RETRY_PAUSE).await;
         let now = partitions(&find(service, deadline).await?.1);
-        // The reports can take the rest of the time. A command sent now would be applied, but reported as unknown.
+        // The reports can take the rest of the time. A command sent now would be applied, but
+        // reported as unknown.
         if Instant::now() >= deadline {
             return Err(rejection.into());
         }

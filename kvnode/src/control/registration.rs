@@ -1,4 +1,5 @@
-//! Node registration: a new node registers through its seeds, and a member reports changes to its registration.
+//! Node registration: a new node registers through its seeds, and a member reports changes to its
+//! registration.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -149,7 +150,8 @@ impl Registrar {
 
     /// Derives the registration state from the current view.
     ///
-    /// A node that was a member while this process ran, and is missing from the view, has left. A node that starts after it has left registers again.
+    /// A node that was a member while this process ran, and is missing from the view, has left. A
+    /// node that starts after it has left registers again.
     fn state_from_view(&self, was_member: bool) -> RegistrationState {
         let local = &self.local;
         local.view().with(|view| match view {
@@ -199,7 +201,8 @@ impl Registrar {
                 RegistrationState::Rejected(rejection) => {
                     let reason = rejected.as_deref().unwrap_or_default();
                     match rejection {
-                        // Expected for a replacement that starts before its predecessor is marked down.
+                        // Expected for a replacement that starts before its predecessor is marked
+                        // down.
                         ClusterRejection::NameTaken { .. } => {
                             tracing::info!("not registered: {reason}")
                         }

@@ -42,10 +42,12 @@ pub async fn start(
     status(service).await
 }
 
-/// Replaces the divergent replicas on the named nodes with data from the other replicas. Returns the affected partitions.
+/// Replaces the divergent replicas on the named nodes with data from the other replicas. Returns
+/// the affected partitions.
 ///
 /// # Errors
-/// [`CommandError::Malformed`] if the nodes have no divergent replica, or if no other replica would be left.
+/// [`CommandError::Malformed`] if the nodes have no divergent replica, or if no other replica would
+/// be left.
 pub async fn repair(
     service: &dyn AdminService,
     names: &[NodeName],
@@ -83,7 +85,8 @@ fn leaders(reports: &Reports) -> BTreeMap<PartitionId, &RaftReport> {
     leaders
 }
 
-/// Lists the partitions whose replicas differ. A replica that was set aside counts as different without a comparison.
+/// Lists the partitions whose replicas differ. A replica that was set aside counts as different
+/// without a comparison.
 fn differences(reports: &Reports) -> impl Iterator<Item = (PartitionId, Difference)> {
     let mut set_aside: BTreeMap<PartitionId, Vec<NodeId>> = BTreeMap::new();
     for (node, report) in reports {

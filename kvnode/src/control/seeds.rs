@@ -1,7 +1,7 @@
 //! Checks whether an empty node's seeds belong to a cluster, which prevents a second bootstrap.
 //!
-//! A node that has lost its disk cannot register while its cluster has no majority. It looks like a new node then, but
-//! bootstrapping it would create a second cluster at the first one's addresses.
+//! A node that has lost its disk cannot register while its cluster has no majority. It looks like a
+//! new node then, but bootstrapping it would create a second cluster at the first one's addresses.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};

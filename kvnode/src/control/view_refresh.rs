@@ -1,7 +1,8 @@
-//! Refreshes the view: checks with group 0 that it is current, and fetches a newer view that a peer uses.
+//! Refreshes the view: checks with group 0 that it is current, and fetches a newer view that a peer
+//! uses.
 //!
-//! Cores also push and request views. This task covers what a core does not see: the epoch in a frame header, and the
-//! age of a view that has not changed.
+//! Cores also push and request views. This task covers what a core does not see: the epoch in a
+//! frame header, and the age of a view that has not changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -68,7 +69,8 @@ pub(crate) struct ViewRefresher {
     hints: mpsc::Receiver<EpochHint>,
 }
 
-/// The receiving end of the hint queue. It is a separate type because the notifier is needed before the refresher can be created.
+/// The receiving end of the hint queue. It is a separate type because the notifier is needed before
+/// the refresher can be created.
 pub(crate) struct EpochHints(mpsc::Receiver<EpochHint>);
 
 /// Creates the hint queue.
@@ -99,7 +101,8 @@ impl ViewRefresher {
 }
 
 impl ViewSource {
-    /// Queries group 0's leader for a newer view, and waits until that view is published locally. Returns whether the leader responded in time.
+    /// Queries group 0's leader for a newer view, and waits until that view is published locally.
+    /// Returns whether the leader responded in time.
     pub async fn refresh(&self, max_wait: Duration) -> bool {
         timeout(max_wait, self.confirm()).await.unwrap_or(false)
     }
@@ -111,7 +114,8 @@ impl ViewSource {
         }
     }
 
-    /// Queries the members of group 0 for a newer view until the leader responds. Returns whether it did.
+    /// Queries the members of group 0 for a newer view until the leader responds. Returns whether
+    /// it did.
     async fn confirm(&self) -> bool {
         let Some(view) = self.local.view().load() else { return false };
         let leader = self.router.known_leader(GroupId::CLUSTER);
@@ -129,14 +133,16 @@ impl ViewSource {
         false
     }
 
-    /// Queries all nodes at startup, so that a node that was evicted while down finds out before it takes part in anything.
+    /// Queries all nodes at startup, so that a node that was evicted while down finds out before it
+    /// takes part in anything.
     async fn query_all(&self) {
         let Some(view) = self.local.view().load() else { return };
         let others = view.state.nodes.keys().filter(|node| **node != self.local.id());
         join_all(others.map(|node| self.query(*node, view.state.revision))).await;
     }
 
-    /// Queries the next node in round-robin order, whichever node leads group 0. If the cluster was recovered without this node, only the nodes that took part have the new view.
+    /// Queries the next node in round-robin order, whichever node leads group 0. If the cluster was
+    /// recovered without this node, only the nodes that took part have the new view.
     async fn query_next_node(&self, round: usize) {
         let Some(view) = self.local.view().load() else { return };
         let others = view.state.nodes.keys().filter(|node| **node != self.local.id());
@@ -146,7 +152,8 @@ impl ViewSource {
         }
     }
 
-    /// Queries all seeds, and returns the nodes that responded. They may have moved to addresses that the local view lacks.
+    /// Queries all seeds, and returns the nodes that responded. They may have moved to addresses
+    /// that the local view lacks.
     pub async fn query_seeds(&self) -> BTreeSet<NodeId> {
         // The first view comes from the bootstrap or the registration.
         if self.local.view().load().is_none() {
@@ -159,7 +166,8 @@ impl ViewSource {
             .collect()
     }
 
-    /// Queries the next seed while any node is missing, because that node may have recovered the cluster at another address.
+    /// Queries the next seed while any node is missing, because that node may have recovered the
+    /// cluster at another address.
     async fn query_next_seed(&self, round: usize) {
         let Some(view) = self.local.view().load() else { return };
         let is_one_missing = !self.peers.unreachable().is_empty()
@@ -174,7 +182,8 @@ impl ViewSource {
         self.seeds.iter().filter(|seed| **seed != self.local.registration().peer_address)
     }
 
-    /// Queries the node at an address, and returns its ID. Does nothing until this node belongs to a cluster.
+    /// Queries the node at an address, and returns its ID. Does nothing until this node belongs to
+    /// a cluster.
     async fn query_address(&self, address: &str) -> Option<NodeId> {
         self.local.cluster()?;
         let request = PeerRequest::FetchView { newer_than: self.local.view().revision() };

@@ -1,8 +1,13 @@
-//! The write budget: limits the bytes of commands in flight through the core to what the node writes in half a second. A command beyond the limit is rejected immediately, because it would outlast its client's timeout and delay all other commands.
+//! The write budget: limits the bytes of commands in flight through the core to what the node
+//! writes in half a second. A command beyond the limit is rejected immediately, because it would
+//! outlast its client's timeout and delay all other commands.
 //!
-//! The limit adapts to the measured throughput: by Little's law, bytes in flight divided by latency is bytes written per second.
+//! The limit adapts to the measured throughput: by Little's law, bytes in flight divided by latency
+//! is bytes written per second.
 //!
-//! Only commands that were written count as throughput. One partition may take about half of the budget, so a partition that has lost its majority leaves the rest to the others until the core abandons its writes.
+//! Only commands that were written count as throughput. One partition may take about half of the
+//! budget, so a partition that has lost its majority leaves the rest to the others until the core
+//! abandons its writes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,7 +30,8 @@ const BYTES_MIN: usize = 4 << 20;
 const BYTES_INITIAL: usize = 16 << 20;
 /// Larger commands cannot use the last quarter of the budget, which is reserved for small commands.
 const SMALL_BYTES_MAX: usize = 64 << 10;
-/// A partition with nothing in flight may always start a command of up to this size, even if the budget is exhausted.
+/// A partition with nothing in flight may always start a command of up to this size, even if the
+/// budget is exhausted.
 const TINY_BYTES_MAX: usize = 4 << 10;
 /// The maximum number of partitions in a cluster.
 const PARTITION_SLOTS: usize = 4096;
@@ -55,7 +61,8 @@ struct Shared {
 #[derive(Debug, Default)]
 struct PartitionUse {
     used: AtomicUsize,
-    /// Whether a command was rejected at the partition's own limit. This indicates a slow disk only if the partition then completes another command.
+    /// Whether a command was rejected at the partition's own limit. This indicates a slow disk only
+    /// if the partition then completes another command.
     was_full: AtomicBool,
 }
 
@@ -65,7 +72,8 @@ pub struct Reservation {
     shared: Arc<Shared>,
     slot: usize,
     memory: Permit,
-    /// Bytes counted against the limit. Capped at half of the limit, so that a huge command is admitted occasionally and small commands still fit beside it.
+    /// Bytes counted against the limit. Capped at half of the limit, so that a huge command is
+    /// admitted occasionally and small commands still fit beside it.
     counted: usize,
     since: Time,
 }
@@ -100,7 +108,8 @@ impl Budget {
         &self.shared.pacer
     }
 
-    /// Reserves budget for a command whose client waits for `timeout`. Returns `None` if the command would have to wait longer.
+    /// Reserves budget for a command whose client waits for `timeout`. Returns `None` if the
+    /// command would have to wait longer.
     #[must_use]
     pub fn reserve(
         &self,
@@ -133,7 +142,8 @@ impl Budget {
     }
 }
 
-/// Returns the usage at which a partition's next command is rejected. The limit is higher for small commands, so that they fit beside a huge command.
+/// Returns the usage at which a partition's next command is rejected. The limit is higher for small
+/// commands, so that they fit beside a huge command.
 fn partition_limit(allowed: usize, bytes: usize) -> usize {
     if bytes > SMALL_BYTES_MAX { allowed / 2 } else { allowed / 8 * 5 }
 }
@@ -203,12 +213,14 @@ struct AdaptiveLimit {
     allowed: usize,
     bytes_max: usize,
     updated_at: Time,
-    /// Whether a command was rejected since the last update. Only then was the disk saturated, so that throughput shows its capacity.
+    /// Whether a command was rejected since the last update. Only then was the disk saturated, so
+    /// that throughput shows its capacity.
     was_full: bool,
 }
 
 impl AdaptiveLimit {
-    /// Restores at least the initial limit. Called when no write was slow: any rejection was then caused by a burst or by a partition without a majority, not by the disk.
+    /// Restores at least the initial limit. Called when no write was slow: any rejection was then
+    /// caused by a burst or by a partition without a majority, not by the disk.
     fn restore_initial(&mut self) {
         self.allowed = self.allowed.max(BYTES_INITIAL);
         self.was_full = false;

@@ -1,6 +1,7 @@
 //! The table of Raft groups for readers outside the core: each group's local read gate and leader.
 //!
-//! The core threads are the only writers. They modify a private table while they execute a turn's effects, then publish the whole table once if anything changed.
+//! The core threads are the only writers. They modify a private table while they execute a turn's
+//! effects, then publish the whole table once if anything changed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -11,7 +12,8 @@ use kvcore::read_gate::ReadGate;
 use placement::{NodeId, PartitionId};
 use tokio::sync::broadcast;
 
-/// Number of notifications that a subscriber may lag by. A subscriber that lags further checks all of its replicas.
+/// Number of notifications that a subscriber may lag by. A subscriber that lags further checks all
+/// of its replicas.
 const APPLIED_BACKLOG_MAX: usize = 1024;
 
 /// This node's state of one Raft group.
@@ -137,7 +139,8 @@ pub struct GroupTable {
 }
 
 impl GroupTable {
-    /// Subscribes to the partitions whose applied index advances after a call to [`ReadGate::watch_applied`].
+    /// Subscribes to the partitions whose applied index advances after a call to
+    /// [`ReadGate::watch_applied`].
     pub(crate) fn subscribe_applied(&self) -> broadcast::Receiver<PartitionId> {
         self.applied.get_or_init(|| broadcast::Sender::new(APPLIED_BACKLOG_MAX)).subscribe()
     }

@@ -1,6 +1,7 @@
 //! The input queue of a shard's thread.
 //!
-//! Waking a thread costs about as much as handling a write. So the thread drains the queue in batches, is woken only once per sleep, and does not spin before it sleeps.
+//! Waking a thread costs about as much as handling a write. So the thread drains the queue in
+//! batches, is woken only once per sleep, and does not spin before it sleeps.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -41,7 +42,8 @@ impl Inbox {
         None
     }
 
-    /// Blocks until the queue holds fewer than `inputs_max` inputs, then enqueues the input. Drops it if the queue is closed.
+    /// Blocks until the queue holds fewer than `inputs_max` inputs, then enqueues the input. Drops
+    /// it if the queue is closed.
     pub(super) fn put(&self, input: Input, inputs_max: usize) {
         let mut state = self.lock();
         while !state.is_closed && state.inputs.len() >= inputs_max {

@@ -1,6 +1,7 @@
 //! The entry point to the core: one bounded queue per shard.
 //!
-//! Client requests are rejected while a queue is at least half full. The other half is reserved for the events that keep Raft groups alive: peer messages, completed syncs and fetched entries.
+//! Client requests are rejected while a queue is at least half full. The other half is reserved for
+//! the events that keep Raft groups alive: peer messages, completed syncs and fetched entries.
 
 mod budget;
 pub mod groups;
@@ -112,7 +113,8 @@ impl CoreHandle {
         &self.inboxes[usize::from(shard)]
     }
 
-    /// Routes an event to its shards without blocking. Calls `rejected` for each shard whose queue is full or closed.
+    /// Routes an event to its shards without blocking. Calls `rejected` for each shard whose queue
+    /// is full or closed.
     fn offer(
         &self,
         event: Event<ReplyTo>,
@@ -145,17 +147,20 @@ impl CoreHandle {
         self.request(Event::Write { partition, command, reply });
     }
 
-    /// Submits a linearizable read. If the queue is full, `reply` immediately receives `Overloaded`.
+    /// Submits a linearizable read. If the queue is full, `reply` immediately receives
+    /// `Overloaded`.
     pub fn read(&self, partition: PartitionId, reply: ReplyTo) {
         self.request(Event::Read { partition, reply });
     }
 
-    /// Submits a command for group 0. If the queue is full, `reply` immediately receives `Overloaded`.
+    /// Submits a command for group 0. If the queue is full, `reply` immediately receives
+    /// `Overloaded`.
     pub fn cluster(&self, command: ClusterCommand, reply: ReplyTo) {
         self.request(Event::Cluster { command, reply });
     }
 
-    /// Submits any event that has a reply channel. If the queue is full, the channel immediately receives `Overloaded`.
+    /// Submits any event that has a reply channel. If the queue is full, the channel immediately
+    /// receives `Overloaded`.
     pub fn request(&self, event: Event<ReplyTo>) {
         self.offer(event, CLIENT_INPUTS_MAX, |_, event| {
             self.rejected.increment(1);
@@ -186,7 +191,8 @@ impl CoreHandle {
         self.offer(event, INPUTS_MAX, |_, _| {});
     }
 
-    /// Submits an event that must not be lost. Blocks while the queue is full, so call it only from a dedicated thread.
+    /// Submits an event that must not be lost. Blocks while the queue is full, so call it only from
+    /// a dedicated thread.
     pub fn deliver_blocking(&self, event: Event<ReplyTo>) {
         self.shards
             .route(event, |shard, event| self.inbox(shard).put(Input::Event(event), INPUTS_MAX));
@@ -207,7 +213,8 @@ impl CoreHandle {
         }
     }
 
-    /// Submits a message from another shard, even if the queue is full. Shards must never block on each other, and they send only a few messages per tick.
+    /// Submits a message from another shard, even if the queue is full. Shards must never block on
+    /// each other, and they send only a few messages per tick.
     pub(crate) fn send_to_shard(&self, shard: ShardId, message: ShardMessage) {
         self.inbox(shard).put(Input::Event(Event::ShardMessage { shard, message }), usize::MAX);
     }
@@ -229,7 +236,8 @@ impl CoreHandle {
         })
     }
 
-    /// Returns the snapshot transfers of the groups that this node leads. Empty if the core has stopped or is overloaded.
+    /// Returns the snapshot transfers of the groups that this node leads. Empty if the core has
+    /// stopped or is overloaded.
     pub async fn transfers(&self) -> Vec<(GroupId, ReplicaId, TransferState)> {
         let mut all: Vec<_> = self.query(Input::Transfers).await.into_iter().flatten().collect();
         all.sort_by_key(|(group, ..)| *group);

@@ -1,6 +1,8 @@
 //! Bounds the bytes of peer messages queued for the core.
 //!
-//! Backpressure is not an option, because votes and acknowledgements share the connection with appends. Instead, an append that does not fit is stripped of its entries, and the leader resends them.
+//! Backpressure is not an option, because votes and acknowledgements share the connection with
+//! appends. Instead, an append that does not fit is stripped of its entries, and the leader resends
+//! them.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -26,13 +28,15 @@ impl PeerInput {
         Self { pool, large_bytes: Arc::default(), dropped }
     }
 
-    /// Strips the entries that do not fit in the pool, and returns a permit for the remaining entries.
+    /// Strips the entries that do not fit in the pool, and returns a permit for the remaining
+    /// entries.
     pub fn admit(&self, messages: &mut [PeerMessage]) -> Option<Permit> {
         let (used, limit) = (self.pool.used(), self.pool.limit());
         let mut admitted = 0;
         for append in messages.iter_mut().filter_map(PeerMessage::as_data_append) {
             let bytes = entries_memory(append);
-            // One append of any size may exceed its limit. Even then, the last quarter is reserved for small appends.
+            // One append of any size may exceed its limit. Even then, the last quarter is reserved
+            // for small appends.
             let is_large = bytes > LARGE_APPEND_BYTES;
             let allowed =
                 if is_large { limit / 4 * 3 } else { limit + self.large_bytes.load(Relaxed) };

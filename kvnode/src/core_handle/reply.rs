@@ -42,7 +42,8 @@ impl ReplyTo {
 
     /// Delivers the reply, and releases the request's reservation.
     pub fn respond(self, reply: Reply, timings: Option<WriteTimings>) {
-        // Release the budget first, because the client may send its next write as soon as it has the reply.
+        // Release the budget first, because the client may send its next write as soon as it has
+        // the reply.
         match self.reservation {
             Some(reservation) if matches!(reply, Reply::Written(_)) => reservation.complete(),
             unwritten => drop(unwritten),

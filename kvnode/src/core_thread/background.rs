@@ -1,16 +1,19 @@
 //! Background threads for core work that may block on the disk.
 //!
-//! Each kind of work has its own thread, so that a lagging follower does not wait behind a snapshot, nor a move behind a scrub:
+//! Each kind of work has its own thread, so that a lagging follower does not wait behind a
+//! snapshot, nor a move behind a scrub:
 //!
 //! - `log-reader`: short reads.
 //! - `bulk`: measuring snapshots, sweeping old generations and reclaiming space.
 //! - `verify`: digests that something is waiting for.
 //! - `scrub`: deferred digests.
-//! - `compactor` and `log-compactor`: the compactions of data and of Raft logs that RocksDB does not start automatically.
+//! - `compactor` and `log-compactor`: the compactions of data and of Raft logs that RocksDB does
+//!   not start automatically.
 //!
 //! The pacer throttles the long jobs.
 //!
-//! The job queues need no bound. The core has at most one fetch and one snapshot build in progress per group, and one sweep per obsolete generation. Only each group's newest digest is computed.
+//! The job queues need no bound. The core has at most one fetch and one snapshot build in progress
+//! per group, and one sweep per obsolete generation. Only each group's newest digest is computed.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -59,7 +62,8 @@ pub(super) struct DigestRequest {
     pub is_deferred: bool,
 }
 
-/// The background threads. Dropping this cancels the work that can be canceled, and waits for the rest.
+/// The background threads. Dropping this cancels the work that can be canceled, and waits for the
+/// rest.
 #[derive(Debug)]
 pub(super) struct Background {
     stopping: Arc<AtomicBool>,
@@ -92,7 +96,9 @@ pub(super) struct WorkerContext {
     pub build_failures: LogOnce<()>,
 }
 
-/// The space of deleted data is reclaimed once the thread has been idle for this long. Partitions that are removed in succession share SST files, so the delay avoids rewriting a file several times.
+/// The space of deleted data is reclaimed once the thread has been idle for this long. Partitions
+/// that are removed in succession share SST files, so the delay avoids rewriting a file several
+/// times.
 const RECLAIM_AFTER: Duration = Duration::from_secs(2);
 /// The longest that reclamation is delayed.
 const RECLAIM_WITHIN: Duration = Duration::from_secs(30);
@@ -100,7 +106,8 @@ const RECLAIM_WITHIN: Duration = Duration::from_secs(30);
 const LOW_SPACE_RECLAIM_AFTER: Duration = Duration::from_millis(200);
 const LOW_SPACE_RECLAIM_WITHIN: Duration = Duration::from_secs(1);
 
-/// How often to check whether a compaction is due. `IDLE_POLL` applies while the store does not change.
+/// How often to check whether a compaction is due. `IDLE_POLL` applies while the store does not
+/// change.
 const COMPACTOR_POLL: Duration = Duration::from_millis(250);
 const IDLE_POLL: Duration = Duration::from_secs(1);
 
@@ -303,7 +310,8 @@ impl WorkerContext {
         }
     }
 
-    /// Computes a digest. Corrupt data fails this replica's verification but does not stop the node, because a snapshot can repair the replica.
+    /// Computes a digest. Corrupt data fails this replica's verification but does not stop the
+    /// node, because a snapshot can repair the replica.
     fn digest(&self, request: &DigestRequest) {
         let DigestRequest { group, index, partition, generation, ref state, bits, .. } = *request;
         let digest = match bits {

@@ -1,6 +1,7 @@
 //! Executes the effects of a core turn, in order.
 //!
-//! Nothing here blocks: messages go to outboxes, replies go to their channels, and disk work goes to other threads.
+//! Nothing here blocks: messages go to outboxes, replies go to their channels, and disk work goes
+//! to other threads.
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
@@ -46,7 +47,8 @@ pub(super) struct Executor {
     pub admissions: Admissions,
     pub transfers: TransferControl,
     pub database: Database,
-    /// The turn's outgoing messages, batched by recipient. Sending empties the lists but keeps the keys.
+    /// The turn's outgoing messages, batched by recipient. Sending empties the lists but keeps the
+    /// keys.
     pub outgoing: HashMap<NodeId, Vec<PeerMessage>>,
     /// Deduplicates the log lines of rejected messages, by sender and reason.
     pub rejected: LogOnce<(NodeId, Discriminant<InvalidMessage>)>,

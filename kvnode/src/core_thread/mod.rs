@@ -1,6 +1,7 @@
 //! The threads that drive the core, one per shard.
 //!
-//! Each thread drains its queue, runs a turn and executes the turn's effects. All shards share the store, the sync thread and the background threads.
+//! Each thread drains its queue, runs a turn and executes the turn's effects. All shards share the
+//! store, the sync thread and the background threads.
 
 mod background;
 mod effects;
@@ -55,7 +56,8 @@ pub(crate) struct CoreThread {
 /// The running threads.
 pub(crate) struct Started {
     pub threads: Vec<JoinHandle<()>>,
-    /// Fires after the first turn. By then, the view of an interrupted bootstrap has been published.
+    /// Fires after the first turn. By then, the view of an interrupted bootstrap has been
+    /// published.
     pub booted: oneshot::Receiver<()>,
     pub syncs: SyncWatch,
     /// Notified after every sync.
@@ -70,7 +72,9 @@ impl CoreThread {
     pub fn spawn(self) -> std::io::Result<Started> {
         let Self { config, boot, database, handle, view, groups, peers, alarms, .. } = self;
         let Self { disk, transfers, transfer_threads: threads, admissions, snapshots, .. } = self;
-        // A node that stopped between accepting a bootstrap and creating its replicas has an accepted view but no current view. Submit the accepted view to the core again, before any message.
+        // A node that stopped between accepting a bootstrap and creating its replicas has an
+        // accepted view but no current view. Submit the accepted view to the core again, before any
+        // message.
         let accepted = match &boot.view {
             Some(_) => None,
             None => database.accepted_view().map_err(std::io::Error::other)?,

@@ -1,6 +1,9 @@
-//! Reads rows from disk for partitions that need them to apply their next entry, and warms the cache for entries that are not committed yet.
+//! Reads rows from disk for partitions that need them to apply their next entry, and warms the
+//! cache for entries that are not committed yet.
 //!
-//! A cloud disk takes about a millisecond per read but serves many reads at a time, so rows are read in parallel. Threads start on demand and exit when idle. Requests need no bound, because the core has at most one per partition.
+//! A cloud disk takes about a millisecond per read but serves many reads at a time, so rows are
+//! read in parallel. Threads start on demand and exit when idle. Requests need no bound, because
+//! the core has at most one per partition.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,16 +21,20 @@ use crate::core_handle::CoreHandle;
 use crate::runtime::fatal::AbortOnPanic;
 use crate::runtime::threads::never_preempt;
 
-/// Limits on concurrent reads: for all prefetch requests of the node, for one request, and for cache warming.
+/// Limits on concurrent reads: for all prefetch requests of the node, for one request, and for
+/// cache warming.
 const READS_MAX: usize = 64;
 const READS_PER_REQUEST_MAX: usize = 16;
 const WARMERS_MAX: usize = 32;
-/// Queued rows per warming thread before another thread is woken. Waking a thread costs as much as a read.
+/// Queued rows per warming thread before another thread is woken. Waking a thread costs as much as
+/// a read.
 const ROWS_PER_WARMER: usize = 8;
-/// Rows beyond this queue length are not warmed, because their entries would commit before the rows are read.
+/// Rows beyond this queue length are not warmed, because their entries would commit before the rows
+/// are read.
 const WARM_ROWS_MAX: usize = 512;
 
-/// A shard's handle to the prefetch threads. Reads in progress still finish after the last clone is dropped.
+/// A shard's handle to the prefetch threads. Reads in progress still finish after the last clone is
+/// dropped.
 #[derive(Clone)]
 pub(super) struct Prefetcher {
     threads: Arc<Pool>,

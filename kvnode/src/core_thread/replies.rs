@@ -1,6 +1,7 @@
 //! Passes the replies of a turn to the network threads in one batch.
 //!
-//! Waking a task from outside its runtime costs a system call and often a context switch. Waking it from inside costs neither.
+//! Waking a task from outside its runtime costs a system call and often a context switch. Waking it
+//! from inside costs neither.
 
 use kvcore::Reply;
 use tokio::runtime::Handle;

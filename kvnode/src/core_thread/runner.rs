@@ -14,9 +14,11 @@ use crate::runtime::clock;
 use crate::runtime::fatal::AbortOnPanic;
 use crate::runtime::memory::{Permit, Purpose};
 
-/// Maximum inputs per turn: enough for many writes to share a sync, but few enough to keep turns short.
+/// Maximum inputs per turn: enough for many writes to share a sync, but few enough to keep turns
+/// short.
 const INPUTS_PER_TURN_MAX: usize = 4096;
-/// The wall clock is read at most this often. Until a backward step is noticed, new absolute expiry times are wrong.
+/// The wall clock is read at most this often. Until a backward step is noticed, new absolute expiry
+/// times are wrong.
 const WALL_CLOCK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The state owned by a shard's thread.
@@ -75,7 +77,8 @@ impl Runner {
         self.executor.core.inbox(self.shard).close();
     }
 
-    /// Waits for input or for the core's next timer, then drains the queue. Returns `false` if the thread must stop.
+    /// Waits for input or for the core's next timer, then drains the queue. Returns `false` if the
+    /// thread must stop.
     fn gather(
         &self,
         inputs: &mut Vec<Input>,

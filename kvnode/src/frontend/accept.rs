@@ -17,7 +17,8 @@ use crate::tls::ConnectionSecurity;
 /// Backoff after `accept` fails, most likely because the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Performs the TLS handshake if the node has credentials. Returns `None` if the handshake fails or times out.
+/// Performs the TLS handshake if the node has credentials. Returns `None` if the handshake fails or
+/// times out.
 pub(crate) async fn handshake(
     stream: TcpStream,
     frontend: &Frontend,
@@ -55,7 +56,8 @@ pub(crate) async fn pause_after(error: &io::Error, accept_errors: &LogOnce<()>) 
     }
 }
 
-/// Waits until `signal` is true. Also returns if the sender is dropped, because nothing needs the server then.
+/// Waits until `signal` is true. Also returns if the sender is dropped, because nothing needs the
+/// server then.
 pub(crate) async fn signaled(mut signal: watch::Receiver<bool>) {
     let _ = signal.wait_for(|signal| *signal).await;
 }

@@ -19,7 +19,8 @@ pub enum Caller {
     Anonymous,
     /// Any client of a node without credentials. Everything is allowed.
     Unrestricted,
-    /// An operator who holds the CA's key, or who sent the initial admin token before the cluster has imported it.
+    /// An operator who holds the CA's key, or who sent the initial admin token before the cluster
+    /// has imported it.
     Operator,
     /// A client with a token, which is stored in the view under this ID.
     TokenHolder(Arc<View>, AccessTokenId),
@@ -57,7 +58,8 @@ impl Caller {
         }
     }
 
-    /// Refreshes the view and looks the token up again, because the token may have just been created.
+    /// Refreshes the view and looks the token up again, because the token may have just been
+    /// created.
     async fn lookup_after_refresh(frontend: &Frontend, token: &Token) -> Result<Self, ApiError> {
         frontend.refresh_view().await;
         Self::lookup_local(frontend, token)?
@@ -118,7 +120,8 @@ impl Caller {
         ))
     }
 
-    /// Checks a permission again against the current view. The token may have been revoked or have expired since the request started.
+    /// Checks a permission again against the current view. The token may have been revoked or have
+    /// expired since the request started.
     pub fn is_still_allowed(&self, frontend: &Frontend, permission: Permission<'_>) -> bool {
         let Self::TokenHolder(_, id) = self else { return true };
         let Some(view) = frontend.service().view() else { return false };

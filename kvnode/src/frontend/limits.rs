@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use kvapi::VALUE_BYTES_MAX_DEFAULT;
 
-/// Maximum size of the request line and headers together. The longest key takes 12 KiB when fully percent-encoded. The rest is headroom for headers that proxies add.
+/// Maximum size of the request line and headers together. The longest key takes 12 KiB when fully
+/// percent-encoded. The rest is headroom for headers that proxies add.
 pub const HEAD_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of headers in a request. A parsed header takes several times its size in memory.
 pub const HEADERS_MAX: usize = 100;
 /// Maximum size of the JSON body of an admin request.
 pub const JSON_BYTES_MAX: usize = 1 << 20;
-/// Maximum bytes of a rejected request's body that are read and discarded. A client that sends the whole body before reading then sees the rejection instead of a broken pipe.
+/// Maximum bytes of a rejected request's body that are read and discarded. A client that sends the
+/// whole body before reading then sees the rejection instead of a broken pipe.
 pub const DRAIN_BYTES_MAX: u64 = 64 << 20;
 /// Maximum time spent discarding a rejected request's body.
 pub const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
@@ -18,10 +20,13 @@ pub const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 pub const POLL_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent requests on one HTTP/2 connection.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 256;
-/// Maximum number of connections over the limit that are being sent an error at the same time. Further connections are closed without a response.
+/// Maximum number of connections over the limit that are being sent an error at the same time.
+/// Further connections are closed without a response.
 pub const CONCURRENT_REJECTIONS_MAX: usize = 64;
 
-/// How long a stopping node keeps accepting requests. Each response in this period closes its connection, so busy clients disconnect without losing a request in flight. A client that has been silent for this long has no request in flight.
+/// How long a stopping node keeps accepting requests. Each response in this period closes its
+/// connection, so busy clients disconnect without losing a request in flight. A client that has
+/// been silent for this long has no request in flight.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 /// The configurable limits on clients.
@@ -37,13 +42,15 @@ pub struct ClientLimits {
     pub connections_max: usize,
     /// Maximum number of concurrent long polls.
     pub long_polls_max: usize,
-    /// Maximum number of concurrent watches. Detecting that a watcher has disconnected takes a few seconds.
+    /// Maximum number of concurrent watches. Detecting that a watcher has disconnected takes a few
+    /// seconds.
     pub watchers_max: usize,
     /// Maximum time from receiving a complete request to its response.
     pub request_timeout: Duration,
     /// A key request that takes longer than this is logged.
     pub slow_request: Duration,
-    /// Maximum time from a new connection, or the first byte of a request, to the end of the headers.
+    /// Maximum time from a new connection, or the first byte of a request, to the end of the
+    /// headers.
     pub head_timeout: Duration,
     /// Maximum time that a connection stays open between two requests.
     pub idle_timeout: Duration,
@@ -75,5 +82,6 @@ impl Default for ClientLimits {
     }
 }
 
-/// Values of at least this size count against the response buffer. Smaller values are bounded by the number of connections, and are not worth tracking.
+/// Values of at least this size count against the response buffer. Smaller values are bounded by
+/// the number of connections, and are not worth tracking.
 pub const LARGE_RESPONSE_BYTES: usize = 32 << 10;

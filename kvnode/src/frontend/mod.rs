@@ -1,4 +1,5 @@
-//! Code that the HTTP and Redis frontends share: accepting connections, authentication, limits and quotas.
+//! Code that the HTTP and Redis frontends share: accepting connections, authentication, limits and
+//! quotas.
 
 pub(crate) mod accept;
 pub(crate) mod auth;

@@ -1,8 +1,12 @@
 //! Quotas for client requests, mainly for memory.
 //!
-//! Quotas are nested: the node's quota contains one for each token, which contains one for each connection. Usage of a child counts against its parent too.
+//! Quotas are nested: the node's quota contains one for each token, which contains one for each
+//! connection. Usage of a child counts against its parent too.
 //!
-//! Only a request that holds no memory waits for memory, in arrival order, so requests cannot deadlock. A request that already holds memory, or has already taken effect, may overdraw the quota by half. Small requests do not wait behind large ones. Requests that are [read ahead](ReadAhead) use only memory that is free.
+//! Only a request that holds no memory waits for memory, in arrival order, so requests cannot
+//! deadlock. A request that already holds memory, or has already taken effect, may overdraw the
+//! quota by half. Small requests do not wait behind large ones. Requests that are [read
+//! ahead](ReadAhead) use only memory that is free.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,7 +29,8 @@ const CONNECTION_DIVISOR: usize = 8;
 #[derive(Debug)]
 pub struct Quota {
     used: AtomicUsize,
-    /// Total bytes of all [`ReadAhead`]s. Kept out of `used`, so that a request of any size is still admitted if it is the only one.
+    /// Total bytes of all [`ReadAhead`]s. Kept out of `used`, so that a request of any size is
+    /// still admitted if it is the only one.
     read_ahead: AtomicUsize,
     max: usize,
     /// The enclosing quota, which is also charged for everything used here.
@@ -164,7 +169,8 @@ impl Quota {
         share.try_resize(bytes).then_some(share)
     }
 
-    /// Reserves memory, waiting until the deadline if necessary. The caller must hold no other large share of this quota.
+    /// Reserves memory, waiting until the deadline if necessary. The caller must hold no other
+    /// large share of this quota.
     pub async fn reserve(self: &Arc<Self>, bytes: usize, deadline: Instant) -> Option<Share> {
         if let Some(share) = self.try_reserve(bytes) {
             return Some(share);
@@ -172,7 +178,8 @@ impl Quota {
         Box::pin(timeout_at(deadline.into(), self.wait(bytes))).await.ok()
     }
 
-    /// Queues at the innermost quota first, so that a client at its own limit does not block other clients.
+    /// Queues at the innermost quota first, so that a client at its own limit does not block other
+    /// clients.
     async fn wait(self: &Arc<Self>, bytes: usize) -> Share {
         let mut partials = Vec::new();
         let mut next: Option<&Self> = Some(&**self);
@@ -211,7 +218,8 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Bytes reserved in a child quota by a request that still waits for the parent. Released if the wait is canceled.
+/// Bytes reserved in a child quota by a request that still waits for the parent. Released if the
+/// wait is canceled.
 struct Partial<'a> {
     quota: &'a Quota,
     bytes: usize,
@@ -235,7 +243,8 @@ impl Share {
         self.quota.is_contended()
     }
 
-    /// Grows the share by `count`. Returns false, and changes nothing, if that would exceed the limit.
+    /// Grows the share by `count`. Returns false, and changes nothing, if that would exceed the
+    /// limit.
     pub fn grow(&mut self, count: usize) -> bool {
         self.resize(self.count.saturating_add(count), Admission::Strict)
     }
@@ -274,7 +283,8 @@ impl Drop for Share {
     }
 }
 
-/// The memory of a connection's pipelined requests that have been read but not yet executed. Released when dropped.
+/// The memory of a connection's pipelined requests that have been read but not yet executed.
+/// Released when dropped.
 #[derive(Debug)]
 pub struct ReadAhead {
     quota: Arc<Quota>,
@@ -284,7 +294,8 @@ pub struct ReadAhead {
 impl ReadAhead {
     /// Returns the size to which this reservation may currently grow.
     ///
-    /// The limit is 2/3 of what other users leave of 3/4 of the quota. A single connection therefore gets half of a quota, and the next connection always gets some.
+    /// The limit is 2/3 of what other users leave of 3/4 of the quota. A single connection
+    /// therefore gets half of a quota, and the next connection always gets some.
     #[must_use]
     pub fn limit(&self) -> usize {
         let limit = |quota: &Quota| {
@@ -341,7 +352,8 @@ impl Quotas {
         })
     }
 
-    /// Creates child quotas of `1 / divisor` of the node's limits. They always fit at least the largest request.
+    /// Creates child quotas of `1 / divisor` of the node's limits. They always fit at least the
+    /// largest request.
     fn child(&self, limits: &ClientLimits, divisor: usize) -> Arc<Self> {
         let bytes = |max: usize| (max / divisor).max(BATCH_BYTES_MAX);
         let slots = |max: usize| (max / divisor).max(1);
@@ -360,7 +372,8 @@ impl Quotas {
     }
 }
 
-/// The quotas of one connection. They are children of the quotas of the first token used on the connection.
+/// The quotas of one connection. They are children of the quotas of the first token used on the
+/// connection.
 #[derive(Debug, Default)]
 pub struct ConnectionQuotas(OnceLock<(Option<AccessTokenId>, Arc<Quotas>)>);
 
@@ -402,7 +415,8 @@ impl ClientQuotas {
         &self.node_wide
     }
 
-    /// Returns the quotas for a request: the connection's if `token` was the first one used on it, otherwise the token's.
+    /// Returns the quotas for a request: the connection's if `token` was the first one used on it,
+    /// otherwise the token's.
     pub fn of_request(
         &self,
         connection: &ConnectionQuotas,
@@ -413,7 +427,8 @@ impl ClientQuotas {
         if *owner == token { Arc::clone(child) } else { self.of_token(token) }
     }
 
-    /// Returns the quotas that all connections with this token share. Without a token, returns the node's quotas.
+    /// Returns the quotas that all connections with this token share. Without a token, returns the
+    /// node's quotas.
     pub fn of_token(&self, token: Option<AccessTokenId>) -> Arc<Quotas> {
         let Some(token) = token else { return Arc::clone(&self.node_wide) };
         let mut by_token = self.by_token.lock().unwrap_or_else(PoisonError::into_inner);

@@ -29,7 +29,8 @@ pub enum BodyError {
     Malformed,
 }
 
-/// Detects a transfer that has almost stopped. Such a transfer loses its memory if other requests wait for memory.
+/// Detects a transfer that has almost stopped. Such a transfer loses its memory if other requests
+/// wait for memory.
 #[derive(Debug)]
 pub struct Progress {
     bytes: u64,
@@ -47,7 +48,8 @@ impl Progress {
         Self { bytes, was_slow: false }
     }
 
-    /// Returns whether the last two intervals were slow. A single slow interval may be due to a pause of this process.
+    /// Returns whether the last two intervals were slow. A single slow interval may be due to a
+    /// pause of this process.
     pub fn is_stalled(&mut self, bytes: u64) -> bool {
         let is_slow = bytes - std::mem::replace(&mut self.bytes, bytes) < Self::BYTES_MIN;
         std::mem::replace(&mut self.was_slow, is_slow) && is_slow
@@ -79,13 +81,15 @@ impl ChunkTimer {
         }
     }
 
-    /// Returns the deadline for the next chunk. It grows with the bytes received, so that a body that only trickles in times out.
+    /// Returns the deadline for the next chunk. It grows with the bytes received, so that a body
+    /// that only trickles in times out.
     fn due_at(&self) -> Instant {
         let allowance = Duration::from_millis(self.bytes * 1000 / BYTES_PER_SECOND_MIN);
         self.deadline.min(self.started + self.pause_max + allowance)
     }
 
-    /// Waits for the next chunk. Returns `None` if the chunk is late, or if the transfer has stalled while other requests wait for its `memory`.
+    /// Waits for the next chunk. Returns `None` if the chunk is late, or if the transfer has
+    /// stalled while other requests wait for its `memory`.
     pub async fn next_chunk<T>(
         &mut self,
         chunk: impl Future<Output = T>,

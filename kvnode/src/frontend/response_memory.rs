@@ -1,6 +1,7 @@
 //! Admits the values of one response to the response buffer.
 //!
-//! A value's size is known only after it has been read. A value that does not fit is dropped, and read again once memory is available. A waiting request therefore holds no value.
+//! A value's size is known only after it has been read. A value that does not fit is dropped, and
+//! read again once memory is available. A waiting request therefore holds no value.
 //!
 //! A response that holds memory abandons its stalled reads while other requests wait for memory.
 
@@ -60,7 +61,9 @@ impl<'a> ResponseMemory<'a> {
 
     /// Reads a value and reserves memory for it.
     ///
-    /// `size` returns the value's size, or `None` if the read was rejected as overloaded and should be retried. This function returns `None` if no memory is available before the deadline, or if the read was abandoned.
+    /// `size` returns the value's size, or `None` if the read was rejected as overloaded and should
+    /// be retried. This function returns `None` if no memory is available before the deadline, or
+    /// if the read was abandoned.
     pub async fn read<T, F: Future<Output = T>>(
         &self,
         read: impl Fn() -> F,
@@ -110,7 +113,8 @@ impl<'a> ResponseMemory<'a> {
         Some(share)
     }
 
-    /// Returns once the response has stalled while holding memory that other requests wait for, for example on a key of an unavailable partition.
+    /// Returns once the response has stalled while holding memory that other requests wait for, for
+    /// example on a key of an unavailable partition.
     async fn stalled(&self) {
         if self.values <= 1 {
             return pending().await;
@@ -147,7 +151,8 @@ impl<'a> ResponseMemory<'a> {
         true
     }
 
-    /// Waits for a share, unless the response already has one. Returns whether the response has a share afterward.
+    /// Waits for a share, unless the response already has one. Returns whether the response has a
+    /// share afterward.
     async fn wait(&self, bytes: usize) -> bool {
         self.waited.get_or_init(|| self.reserve(bytes)).await;
         self.lock().share.is_some()
@@ -166,7 +171,8 @@ impl<'a> ResponseMemory<'a> {
         }
     }
 
-    /// Estimates the size of the whole response from the average size of the values so far, including the next one.
+    /// Estimates the size of the whole response from the average size of the values so far,
+    /// including the next one.
     fn estimate(&self, state: &State, next_bytes: usize) -> usize {
         let total = state.bytes + next_bytes;
         let average = total.div_ceil(state.values + 1);

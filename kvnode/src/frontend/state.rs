@@ -31,7 +31,8 @@ pub struct Frontend {
 }
 
 impl Frontend {
-    /// Creates a frontend without authentication. Once `stopping` is true, long polls end and `/readyz` fails.
+    /// Creates a frontend without authentication. Once `stopping` is true, long polls end and
+    /// `/readyz` fails.
     pub fn new(
         service: Arc<dyn KeyService>,
         limits: ClientLimits,
@@ -69,7 +70,8 @@ impl Frontend {
         Self { credentials, ..self }
     }
 
-    /// Refreshes the view from group 0's leader. Rate-limited, so that clients with invalid tokens cannot overload the cluster.
+    /// Refreshes the view from group 0's leader. Rate-limited, so that clients with invalid tokens
+    /// cannot overload the cluster.
     pub async fn refresh_view(&self) {
         const INTERVAL_MIN: Duration = Duration::from_millis(100);
         let mut view_refreshed_at = self.view_refreshed_at.lock().await;

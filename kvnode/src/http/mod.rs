@@ -1,6 +1,9 @@
-//! The HTTP frontend: parses each request once, calls the [service](crate::service), and formats the response.
+//! The HTTP frontend: parses each request once, calls the [service](crate::service), and formats
+//! the response.
 //!
-//! `server::connections` accepts connections and passes their requests to the [`HttpServer`], which authenticates the caller. Single-key requests, such as a put, are recognized by their raw path and handled in `kv::keys`. All other requests go through `server::routes`.
+//! `server::connections` accepts connections and passes their requests to the [`HttpServer`], which
+//! authenticates the caller. Single-key requests, such as a put, are recognized by their raw path
+//! and handled in `kv::keys`. All other requests go through `server::routes`.
 //!
 //! Invariants:
 //! - a key is the percent-decoded bytes of the path, with no other normalization;

@@ -1,6 +1,7 @@
 //! Tracks which incarnation of each peer this node admits, and whether this node is fenced.
 //!
-//! The decisions are in `kvcore::identity`. This module stores the records, closes connections and raises alarms. The exchange on a new connection is in `transport/admission.rs`.
+//! The decisions are in `kvcore::identity`. This module stores the records, closes connections and
+//! raises alarms. The exchange on a new connection is in `transport/admission.rs`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +24,8 @@ pub use super::fenced::{Fenced, describe_recovery};
 use crate::observability::alarms::{Alarms, Notice};
 use crate::view::{View, ViewHandle};
 
-/// How long a dial that timed out counts as a failed probe. This lasts until the next dial has ended.
+/// How long a dial that timed out counts as a failed probe. This lasts until the next dial has
+/// ended.
 const DIAL_TIMEOUT_TTL: Duration = Duration::from_secs(2);
 
 /// Notifies the core of admissions and fences.
@@ -62,7 +64,8 @@ struct Shared {
     incarnation: Incarnation,
     is_durable: OnceCell<()>,
     peers: Mutex<Peers>,
-    /// Held while a peer is being admitted, so that the core is notified before it receives any of the peer's messages.
+    /// Held while a peer is being admitted, so that the core is notified before it receives any of
+    /// the peer's messages.
     admitting: Mutex<()>,
     /// The contents of `PEERS`. Locked while the file is written.
     saved: Mutex<BTreeMap<NodeId, Admitted>>,
@@ -97,7 +100,8 @@ impl AdmissionPermit {
     }
 }
 
-/// Reads a note file. Peers reject a node that has lost its `STARTS`, so a corrupt file can be treated as missing.
+/// Reads a note file. Peers reject a node that has lost its `STARTS`, so a corrupt file can be
+/// treated as missing.
 pub(crate) fn read_note<T: DeserializeOwned + Default>(
     note: SidecarFile,
     directory: &Path,
@@ -165,14 +169,16 @@ impl Admissions {
         }
     }
 
-    /// Persists this incarnation, at most once. This must complete before the incarnation is sent to any peer.
+    /// Persists this incarnation, at most once. This must complete before the incarnation is sent
+    /// to any peer.
     pub(crate) async fn make_durable(&self) -> io::Result<()> {
         let shared = Arc::clone(&self.0);
         let write = move || match &shared.backing {
             Some(backing) => SidecarFile::Starts.write(&backing.directory, &shared.starts),
             None => Ok(()),
         };
-        // Detached, because the connection that waits for the write may be dropped while the file is being written.
+        // Detached, because the connection that waits for the write may be dropped while the file
+        // is being written.
         let this = self.clone();
         let written = tokio::spawn(async move {
             let write = async || tokio::task::spawn_blocking(write).await?;
@@ -181,7 +187,8 @@ impl Admissions {
         written.await?
     }
 
-    /// Returns the introduction to send to a peer, and the record of that peer's admitted incarnation.
+    /// Returns the introduction to send to a peer, and the record of that peer's admitted
+    /// incarnation.
     pub(crate) fn introduction(
         &self,
         here: NodeId,
@@ -207,7 +214,8 @@ impl Admissions {
         self.0.starts.lineage.includes(incarnation)
     }
 
-    /// Admits a peer that was checked against `before`. Returns `None` if another incarnation was admitted in the meantime.
+    /// Admits a peer that was checked against `before`. Returns `None` if another incarnation was
+    /// admitted in the meantime.
     pub(crate) async fn admit(
         &self,
         node: NodeId,
@@ -216,7 +224,8 @@ impl Admissions {
         view: &ViewHandle,
     ) -> Option<AdmissionPermit> {
         let (this, view, (admitted, permit)) = (self.clone(), view.load(), oneshot::channel());
-        // A blocking task cannot be canceled. The core must be notified of every recorded admission, even if the connection is dropped.
+        // A blocking task cannot be canceled. The core must be notified of every recorded
+        // admission, even if the connection is dropped.
         tokio::task::spawn_blocking(move || {
             let guard = this.0.admitting.lock();
             let incarnation = peer.incarnation;
@@ -233,7 +242,8 @@ impl Admissions {
         permit.await.ok()
     }
 
-    /// Records the peer's incarnation. Returns whether the record has changed, or `None` if it does not match `before`.
+    /// Records the peer's incarnation. Returns whether the record has changed, or `None` if it does
+    /// not match `before`.
     fn record(
         &self,
         node: NodeId,
@@ -253,14 +263,16 @@ impl Admissions {
         if current.is_some() {
             peers.connections.remove(&node);
         }
-        // Unknown nodes are not stored. A node is recorded once it is registered, when this node dials it.
+        // Unknown nodes are not stored. A node is recorded once it is registered, when this node
+        // dials it.
         let Some(state) = view.map(|view| &view.state) else { return Some(false) };
         peers.admitted.insert(node, peer);
         peers.admitted.retain(|node, _| state.nodes.contains_key(node) || state.is_evicted(*node));
         Some(peers.admitted.contains_key(&node))
     }
 
-    /// Writes `PEERS`. No connection waits for this: after a crash, the peer is checked against one of its earlier incarnations.
+    /// Writes `PEERS`. No connection waits for this: after a crash, the peer is checked against one
+    /// of its earlier incarnations.
     fn save(&self, directory: &Path) {
         let mut saved = self.0.saved.lock().unwrap_or_else(PoisonError::into_inner);
         let admitted = self.peers().admitted.clone();
@@ -289,7 +301,8 @@ impl Admissions {
         }
     }
 
-    /// Returns whether a dial to the admitted incarnation has just timed out. A node that has moved then need not wait for a probe.
+    /// Returns whether a dial to the admitted incarnation has just timed out. A node that has moved
+    /// then need not wait for a probe.
     pub(crate) fn has_recent_dial_timeout(&self, node: NodeId) -> bool {
         self.peers().dial_timeouts.get(&node).is_some_and(|at| at.elapsed() < DIAL_TIMEOUT_TTL)
     }
@@ -308,7 +321,8 @@ impl Admissions {
         self.0.alarms.notice(Notice::DuplicateNode, detail);
     }
 
-    /// Handles a peer's notice that it was fenced. This node is fenced too if it belongs to the same rival history.
+    /// Handles a peer's notice that it was fenced. This node is fenced too if it belongs to the
+    /// same rival history.
     pub(crate) fn peer_fenced(&self, fence: Fence, peer: &str, view: &ViewHandle) {
         let Some(state) = view.load().map(|view| Arc::clone(&view.state)) else { return };
         if self.0.starts.decisions.shares_fence(&fence, &state.group0_recoveries()) {

@@ -68,7 +68,8 @@ impl Fenced {
         Self { fence, reason }
     }
 
-    /// Reads the fence of a data directory, if it has one. A corrupt record still fences the directory.
+    /// Reads the fence of a data directory, if it has one. A corrupt record still fences the
+    /// directory.
     pub fn read(directory: &Path) -> io::Result<Option<Self>> {
         match SidecarFile::Fenced.read(directory) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {

@@ -94,7 +94,8 @@ impl LocalNode {
         &self.shared.registration
     }
 
-    /// Returns the cluster ID, or `None` until the node has accepted a cluster. Once set, it never changes.
+    /// Returns the cluster ID, or `None` until the node has accepted a cluster. Once set, it never
+    /// changes.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.shared.cluster.get().copied()
@@ -106,7 +107,8 @@ impl LocalNode {
         assert_eq!(*stored, cluster, "a node accepts only one cluster");
     }
 
-    /// Records the address that a member has announced. The cluster state cannot be updated while a majority of group 0 has moved.
+    /// Records the address that a member has announced. The cluster state cannot be updated while a
+    /// majority of group 0 has moved.
     pub(crate) fn note_address(&self, node: NodeId, address: &str) {
         let Some(view) = self.view.load() else { return };
         let mut claimed = self.shared.claimed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -116,7 +118,8 @@ impl LocalNode {
         });
     }
 
-    /// Returns the address that a member has announced, if it differed from the registered address at the time.
+    /// Returns the address that a member has announced, if it differed from the registered address
+    /// at the time.
     pub(crate) fn claimed_address(&self, node: NodeId) -> Option<String> {
         self.shared.claimed.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }

@@ -9,7 +9,8 @@ use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 
 impl Node {
-    /// Executes a compaction call on `node`, which may be this node. The caller has checked the feature level.
+    /// Executes a compaction call on `node`, which may be this node. The caller has checked the
+    /// feature level.
     ///
     /// # Errors
     /// Returns a message for the operator.

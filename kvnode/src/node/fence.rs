@@ -1,4 +1,5 @@
-//! Fencing at startup and at run time: a fenced data directory does not start, and a fenced node stops.
+//! Fencing at startup and at run time: a fenced data directory does not start, and a fenced node
+//! stops.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -71,7 +72,8 @@ impl Node {
         self.local.admissions().fenced().await
     }
 
-    /// Persists the fence, so that the data directory does not start again, and notifies the affected nodes.
+    /// Persists the fence, so that the data directory does not start again, and notifies the
+    /// affected nodes.
     pub async fn record_fence(&self, fenced: &Fenced) {
         self.router.close();
         if let Err(error) = SidecarFile::Fenced.write(self.database.path(), fenced) {

@@ -37,7 +37,8 @@ pub(super) async fn await_readiness(router: Arc<Router>) {
     }
 }
 
-/// Reports the free disk space to the core. If it is scarce, flushes the memtables and drops idle snapshots.
+/// Reports the free disk space to the core. If it is scarce, flushes the memtables and drops idle
+/// snapshots.
 pub(super) async fn watch_disk(
     disk: Arc<DiskGuard>,
     database: Database,
@@ -108,7 +109,8 @@ async fn report_headroom(headroom: DiskHeadroom, reported: &mut Option<u64>, cor
     }
 }
 
-/// Reports to the core how close the store is to stalling writes. Paces space reclamation while there is no write or disk pressure.
+/// Reports to the core how close the store is to stalling writes. Paces space reclamation while
+/// there is no write or disk pressure.
 pub(super) async fn watch_pressure(
     disk: Arc<DiskGuard>,
     database: Database,
@@ -141,7 +143,8 @@ pub(super) async fn watch_pressure(
     }
 }
 
-/// Waits until the next check of the store: up to a second while the store is healthy and nothing is written.
+/// Waits until the next check of the store: up to a second while the store is healthy and nothing
+/// is written.
 async fn pause(synced: &mut watch::Receiver<()>, is_healthy: bool) {
     if is_healthy && synced.has_changed().is_ok_and(|has_changed| !has_changed) {
         tokio::select! {
@@ -153,7 +156,8 @@ async fn pause(synced: &mut watch::Receiver<()>, is_healthy: bool) {
     tokio::time::sleep(DISK_POLL).await;
 }
 
-/// Publishes metrics, refreshes replica summaries and expires idle transfers and listings, once a second.
+/// Publishes metrics, refreshes replica summaries and expires idle transfers and listings, once a
+/// second.
 pub(super) async fn run_housekeeping(
     router: Arc<Router>,
     reporter: Reporter,

@@ -17,7 +17,8 @@ use crate::runtime::clock;
 use crate::transport::CallError;
 
 impl Node {
-    /// Collects the disk and replica reports of the nodes that respond in time. Without `others`, returns only this node's report.
+    /// Collects the disk and replica reports of the nodes that respond in time. Without `others`,
+    /// returns only this node's report.
     pub async fn reports(&self, others: bool, deadline: Instant) -> BTreeMap<NodeId, NodeReport> {
         match self.local.view().load() {
             Some(view) if others => self.reporter.all(&view, deadline).await,
@@ -25,7 +26,8 @@ impl Node {
         }
     }
 
-    /// Collects the hottest keys of the nodes that respond in time. Without `others`, returns only this node's keys.
+    /// Collects the hottest keys of the nodes that respond in time. Without `others`, returns only
+    /// this node's keys.
     pub async fn hot_keys(&self, others: bool, deadline: Instant) -> BTreeMap<NodeId, HottestKeys> {
         let own = (self.id(), self.router.store().hot_keys.hottest());
         let view = self
@@ -47,7 +49,8 @@ impl Node {
         responses.into_iter().flatten().chain([own]).collect()
     }
 
-    /// Sums the recent request counts of all nodes. For a node that does not respond in time, uses the counts that it reported earlier.
+    /// Sums the recent request counts of all nodes. For a node that does not respond in time, uses
+    /// the counts that it reported earlier.
     pub async fn recent_traffic(&self, deadline: Instant) -> RecentTraffic {
         let view = self.local.view().load();
         let nodes = view.iter().flat_map(|view| view.state.nodes.keys().copied());
@@ -70,7 +73,8 @@ impl Node {
         RecentTraffic { steps: self.traffic.aggregate(clock::wall_ms()), unresponsive }
     }
 
-    /// Collects the newest feature level that each node supports, from the nodes that respond in time.
+    /// Collects the newest feature level that each node supports, from the nodes that respond in
+    /// time.
     pub async fn supported_levels(&self, deadline: Instant) -> BTreeMap<NodeId, Level> {
         let Some(view) = self.local.view().load() else { return BTreeMap::new() };
         let query = async |node: NodeId| {

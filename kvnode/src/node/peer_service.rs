@@ -1,4 +1,5 @@
-//! Handles requests from peers: executes operations on the groups that this node leads, and serves its identity, views and snapshot chunks.
+//! Handles requests from peers: executes operations on the groups that this node leads, and serves
+//! its identity, views and snapshot chunks.
 //!
 //! A peer's request is never forwarded, except a registration, which goes to group 0's leader.
 

@@ -33,7 +33,8 @@ use crate::status::nodes::ReportingNode;
 use crate::view::{View, ViewHandle};
 use crate::watch::{Position, Subscription, WatchError, WatchHandle};
 
-/// Timeout for fetching the newest view from group 0's leader. It is short because an operator is waiting. Without a leader, the local view is used.
+/// Timeout for fetching the newest view from group 0's leader. It is short because an operator is
+/// waiting. Without a leader, the local view is used.
 const NEWEST_VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A running node, as the frontends use it.
@@ -99,7 +100,8 @@ impl KeyService for NodeService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<KeyPage, RequestError>> {
         Box::pin(async move {
-            // Each page counts against the limits of its prefix, and each key against any further limits that match it.
+            // Each page counts against the limits of its prefix, and each key against any further
+            // limits that match it.
             let (limiter, prefix) = (self.node.limiter(), range.prefix.clone());
             limiter.admit([(&prefix[..], Access::Read)].into_iter())?;
             let page = self.node.router().scan(range, order, &skipped, deadline).await?;

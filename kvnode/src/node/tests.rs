@@ -116,7 +116,8 @@ async fn cluster_with(settings: &Settings, faults: Faults) -> Cluster {
     Cluster { dir, nodes }
 }
 
-/// Stops nodes at the end of a test: threads that still use their stores must not outlive the process's last test.
+/// Stops nodes at the end of a test: threads that still use their stores must not outlive the
+/// process's last test.
 async fn stop_all(nodes: impl IntoIterator<Item = Node>) {
     futures_util::future::join_all(nodes.into_iter().map(Node::stop)).await;
 }
@@ -319,7 +320,7 @@ async fn a_node_with_seeds_registers_as_a_spare_and_serves_by_forwarding() {
     let mut twin_config = NodeConfig { seeds, ..config("n4", cluster.dir.path()) };
     twin_config.data_dir = cluster.dir.path().join("twin");
     let twin = Node::start(twin_config).await.unwrap();
-    wait_for("the twin is refused", async || match twin.info().registration_state {
+    wait_for("the duplicate is rejected", async || match twin.info().registration_state {
         RegistrationState::Rejected(rejection) => Ok(rejection),
         other => Err(other),
     })
@@ -435,7 +436,8 @@ async fn a_resumed_bootstrap_adds_the_initial_node_that_was_missed() {
     for name in ["n1", "n2", "n3"] {
         nodes.push(Node::start(config(name, dir.path())).await.unwrap());
     }
-    // A bootstrap is interrupted before it reaches the last node. The others continue without that node.
+    // A bootstrap is interrupted before it reaches the last node. The others continue without that
+    // node.
     let initial_nodes: Vec<_> = nodes.iter().map(|node| node.info().registration).collect();
     let initial_state = kvcore::cluster::bootstrap_state(&kvcore::cluster::BootstrapSpec {
         cluster: kvcore::ClusterId(77),

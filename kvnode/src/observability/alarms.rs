@@ -1,4 +1,5 @@
-//! The node's alarms for operators: alarms raised by the core, ongoing conditions, and recent events.
+//! The node's alarms for operators: alarms raised by the core, ongoing conditions, and recent
+//! events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -91,7 +92,8 @@ impl Alarms {
         last.retain(|alarm| !is_of(alarm));
     }
 
-    /// Clears the `ReplicasDiffer` alarms of a partition, because its replicas match again or another node has taken over reporting them.
+    /// Clears the `ReplicasDiffer` alarms of a partition, because its replicas match again or
+    /// another node has taken over reporting them.
     pub(crate) fn clear_replicas_differ(&self, resolved: GroupId) {
         let mut last = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         last.retain(|it| !matches!(it, Alarm::ReplicasDiffer { group, .. } if *group == resolved));

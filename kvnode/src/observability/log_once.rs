@@ -17,7 +17,8 @@ impl<K> Default for LogOnce<K> {
 }
 
 impl<K: Eq + Hash> LogOnce<K> {
-    /// Records a failure. Returns whether to log it: it is the first failure, or differs from the previous one.
+    /// Records a failure. Returns whether to log it: it is the first failure, or differs from the
+    /// previous one.
     pub fn failed(&self, subject: K, error: &str) -> bool {
         let mut logged = self.lock();
         let is_new = logged.get(&subject).is_none_or(|last| last != error);

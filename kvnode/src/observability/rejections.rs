@@ -1,4 +1,5 @@
-//! Counts the Redis commands that this process has rejected as unsupported. Libraries often hide these errors.
+//! Counts the Redis commands that this process has rejected as unsupported. Libraries often hide
+//! these errors.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

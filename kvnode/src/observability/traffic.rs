@@ -1,6 +1,8 @@
-//! Recent client traffic. Each node keeps its own history, and the node that serves a query sums the histories of all nodes.
+//! Recent client traffic. Each node keeps its own history, and the node that serves a query sums
+//! the histories of all nodes.
 //!
-//! Steps are aligned to multiples of 10 seconds of wall-clock time, so that the steps of different nodes match. A step's traffic is the difference between two samples of the [totals](Totals).
+//! Steps are aligned to multiples of 10 seconds of wall-clock time, so that the steps of different
+//! nodes match. A step's traffic is the difference between two samples of the [totals](Totals).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -70,7 +72,8 @@ impl Traffic {
                 continue;
             }
             let totals = metrics.totals();
-            // If the process was paused or the clock was set, the requests cannot be attributed to a step.
+            // If the process was paused or the clock was set, the requests cannot be attributed to
+            // a step.
             if let Some((step, before)) = started
                 && step + 1 == now
             {

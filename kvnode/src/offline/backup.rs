@@ -1,6 +1,7 @@
 //! `kvnode backup`: writes an ordinary backup from the data directories of stopped nodes.
 //!
-//! Every partition is read twice. The first pass finds the most advanced readable replica, so that missing partitions are known before anything is written.
+//! Every partition is read twice. The first pass finds the most advanced readable replica, so that
+//! missing partitions are known before anything is written.
 
 use std::io;
 use std::path::PathBuf;
@@ -17,8 +18,8 @@ use crate::runtime::clock;
 
 /// Write a backup from the data directories of stopped nodes
 ///
-/// The directories are not changed, and may be of any version of ringkv. Each partition is taken from its most advanced
-/// replica. Restore the result with `kvctl restore`.
+/// The directories are not changed, and may be of any version of ringkv. Each partition is taken
+/// from its most advanced replica. Restore the result with `kvctl restore`.
 #[derive(Debug, Parser)]
 #[command(name = "kvnode backup", bin_name = "kvnode backup")]
 pub(super) struct Args {
@@ -124,7 +125,8 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
     Ok(())
 }
 
-/// Opens the directories. A corrupt directory is skipped, because other directories may have its partitions.
+/// Opens the directories. A corrupt directory is skipped, because other directories may have its
+/// partitions.
 fn open(directories: &[PathBuf]) -> Result<Vec<StoppedStore>, Error> {
     let mut stores: Vec<StoppedStore> = Vec::new();
     for directory in directories {

@@ -73,7 +73,8 @@ impl<'a> Member<'a> {
 }
 
 impl<'a> History<'a> {
-    /// Chooses the history of the directory `named`. Without `named`, all directories must have the same history.
+    /// Chooses the history of the directory `named`. Without `named`, all directories must have the
+    /// same history.
     pub fn choose(stores: &'a [StoppedStore], named: Option<&Path>) -> Result<Self, Error> {
         let mut members: Vec<_> = stores.iter().filter_map(Member::of).collect();
         let first = *members.first().ok_or(Error::NoData)?;
@@ -141,7 +142,8 @@ impl<'a> History<'a> {
         found
     }
 
-    /// Returns the directories that hold a replica of `partition` which no recovery of this history has replaced.
+    /// Returns the directories that hold a replica of `partition` which no recovery of this history
+    /// has replaced.
     fn holders(&self, partition: PartitionId) -> impl Iterator<Item = &'a StoppedStore> {
         self.members.iter().filter_map(move |member| {
             let (record, _) = member.store.replicas.get(&partition)?;
@@ -157,7 +159,8 @@ impl<'a> History<'a> {
             replays.filter(|it| it.surviving_replica().rank().is_some()).collect();
         replays
             .sort_by_key(|replay| Reverse((replay.surviving_replica().rank(), replay.is_intact)));
-        // A replica with a corrupt log may claim entries whose writes it has lost. Prefer intact replicas if they form a majority.
+        // A replica with a corrupt log may claim entries whose writes it has lost. Prefer intact
+        // replicas if they form a majority.
         if replays.iter().find(|it| it.is_intact).is_some_and(|it| has_majority(it, replays.iter()))
         {
             replays.sort_by_key(|replay| !replay.is_intact);
@@ -186,7 +189,8 @@ impl<'a> History<'a> {
     }
 }
 
-/// Whether the replicas in two directories have applied different writes, as after a restore from disk snapshots.
+/// Whether the replicas in two directories have applied different writes, as after a restore from
+/// disk snapshots.
 fn have_diverged(one: &StoppedStore, other: &StoppedStore, partition: PartitionId) -> bool {
     let replicas = one.replicas.get(&partition).zip(other.replicas.get(&partition));
     replicas.is_some_and(|((one, one_progress), (other, other_progress))| {
@@ -197,7 +201,8 @@ fn have_diverged(one: &StoppedStore, other: &StoppedStore, partition: PartitionI
     })
 }
 
-/// Whether a majority of the voters still have every entry that they acknowledged. If so, the most advanced log has every committed write.
+/// Whether a majority of the voters still have every entry that they acknowledged. If so, the most
+/// advanced log has every committed write.
 fn has_majority<'a, 'b: 'a>(
     best: &'a Replay<'b>,
     others: impl Iterator<Item = &'a Replay<'b>>,

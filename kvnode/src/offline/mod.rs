@@ -39,7 +39,8 @@ pub(crate) enum Error {
     AmbiguousHistory(String),
 }
 
-/// Runs the offline command named by the first argument. Returns `None` if there is no such command.
+/// Runs the offline command named by the first argument. Returns `None` if there is no such
+/// command.
 pub(crate) fn run(arguments: &[OsString]) -> Option<Result<(), Error>> {
     Some(match arguments.first()?.to_str()? {
         "backup" => parse_and_run(arguments, backup::run),

@@ -16,9 +16,9 @@ use crate::transport::FORGOTTEN_DOMAIN;
 
 /// Turn copied data directories into a separate cluster
 ///
-/// Gives the directories a new cluster ID and makes them forget all addresses, so that they never talk to the cluster
-/// that they were copied from. Run it on every copy before you start it. Then start the nodes with --seeds that name
-/// each other.
+/// Gives the directories a new cluster ID and makes them forget all addresses, so that they never
+/// talk to the cluster that they were copied from. Run it on every copy before you start it. Then
+/// start the nodes with --seeds that name each other.
 #[derive(Debug, Parser)]
 #[command(name = "kvnode new-cluster-id", bin_name = "kvnode new-cluster-id")]
 pub(super) struct Args {
@@ -70,7 +70,8 @@ fn change(directory: &Path, id: ClusterId) -> Result<(), Error> {
     let (database, boot, _) =
         Database::open(directory, StorageSettings::default()).map_err(Error::Open)?;
     let change_failed = change_error(directory);
-    // Update the notes first, because a second run skips a directory that has the new ID. With its record of starts cleared, a directory that still has the old ID is rejected by its old peers.
+    // Update the notes first, because a second run skips a directory that has the new ID. With its
+    // record of starts cleared, a directory that still has the old ID is rejected by its old peers.
     let Starts { decisions, .. } =
         read_note(SidecarFile::Starts, directory).map_err(&change_failed)?;
     SidecarFile::Starts

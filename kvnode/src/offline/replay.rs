@@ -34,7 +34,8 @@ pub(super) struct Replay<'a> {
 }
 
 impl<'a> Replay<'a> {
-    /// Replays the store's replica of `partition`, if there is one. The replay stops before the first entry that fails.
+    /// Replays the store's replica of `partition`, if there is one. The replay stops before the
+    /// first entry that fails.
     pub fn of(store: &'a StoppedStore, partition: PartitionId) -> Option<Self> {
         let (record, progress) = store.replicas.get(&partition)?;
         let (mut entries, error) = store.entries_after(partition, progress.applied.index);
@@ -75,7 +76,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Calls `emit` for every live record. The outer error comes from `emit`. The inner error names the key after which the stored records cannot be read, and the reason.
+    /// Calls `emit` for every live record. The outer error comes from `emit`. The inner error names
+    /// the key after which the stored records cannot be read, and the reason.
     pub fn items(
         &self,
         mut emit: impl FnMut(Item) -> io::Result<()>,
@@ -99,7 +101,8 @@ impl<'a> Replay<'a> {
         Ok(Err(format!("{}: {reason}", describe_position(&last))))
     }
 
-    /// Calls `emit` for every readable live record, with one lookup per key, and warns about the skipped keys.
+    /// Calls `emit` for every readable live record, with one lookup per key, and warns about the
+    /// skipped keys.
     pub fn salvage(&self, mut emit: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
         self.changed_items(&mut emit)?;
         let (partition, generation, mut last) =
@@ -178,7 +181,8 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// Describes where reading stopped, given the last key that was read. Keys are never empty, so an empty `last` means that no key was read.
+/// Describes where reading stopped, given the last key that was read. Keys are never empty, so an
+/// empty `last` means that no key was read.
 fn describe_position(last: &[u8]) -> String {
     match last.is_empty() {
         true => "from its first key".to_owned(),

@@ -12,8 +12,9 @@ use crate::runtime::clock;
 
 /// Let a fenced node start again
 ///
-/// A node is fenced when another process has its identity, or when the cluster has a history that lacks its data. This
-/// command declares that this directory is the right one. Without --yes, it only shows what that would mean.
+/// A node is fenced when another process has its identity, or when the cluster has a history that
+/// lacks its data. This command declares that this directory is the right one. Without --yes, it
+/// only shows what that would mean.
 #[derive(Debug, Parser)]
 #[command(name = "kvnode unfence", bin_name = "kvnode unfence")]
 pub(super) struct Args {

@@ -23,7 +23,8 @@ pub(super) struct Writer {
     ranges: Vec<RangeEntry>,
 }
 
-/// Checks that the target is empty and outside the data directories. In a shared target, a concurrent `kvctl backup prune` could delete the new chunks.
+/// Checks that the target is empty and outside the data directories. In a shared target, a
+/// concurrent `kvctl backup prune` could delete the new chunks.
 pub(super) fn check_target(target: &Path, sources: &[PathBuf]) -> Result<(), Error> {
     let target_text = target.display();
     let absolute =
@@ -68,7 +69,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the remaining records, and then the manifest once all chunks are durable. Returns the backup's name.
+    /// Writes the remaining records, and then the manifest once all chunks are durable. Returns the
+    /// backup's name.
     pub fn finish(mut self, manifest: &mut Manifest) -> io::Result<String> {
         self.write_sorted()?;
         let Self { directory, cutter, ranges, .. } = self;

@@ -1,6 +1,9 @@
-//! The pacer's control algorithm: background work may make 1% of requests clearly slower than the baseline 99th percentile.
+//! The pacer's control algorithm: background work may make 1% of requests clearly slower than the
+//! baseline 99th percentile.
 //!
-//! The rate grows a little after each window with fewer slow requests, and falls by up to half after each window with more. The baseline is learned while no background work runs, or while it runs at the floor rate.
+//! The rate grows a little after each window with fewer slow requests, and falls by up to half
+//! after each window with more. The baseline is learned while no background work runs, or while it
+//! runs at the floor rate.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -8,12 +11,14 @@ use std::time::{Duration, Instant};
 use super::latencies::Latencies;
 
 const MIB: f64 = 1024.0 * 1024.0;
-/// The minimum rate of background work in bytes per second. `URGENT_FLOOR` applies while replicas move, so that a repair finishes soon under any load.
+/// The minimum rate of background work in bytes per second. `URGENT_FLOOR` applies while replicas
+/// move, so that a repair finishes soon under any load.
 const FLOOR: f64 = 12.0 * MIB;
 const URGENT_FLOOR: f64 = 32.0 * MIB;
 /// The initial rate while there are clients. Above it, the rate grows only if the work uses it.
 const START: f64 = 64.0 * MIB;
-/// The most unused time that work is credited for. Without it, time spent working or waiting for a CPU would lower the effective rate.
+/// The most unused time that work is credited for. Without it, time spent working or waiting for a
+/// CPU would lower the effective rate.
 const CATCH_UP: Duration = Duration::from_millis(100);
 /// The share of requests that may be slow.
 const SLOW_SHARE: f64 = 0.01;
@@ -52,7 +57,8 @@ pub(super) struct Controller {
     /// Bytes per second, or `None` while there is no work.
     rate: Option<f64>,
     baseline: [Baseline; 2],
-    /// The baseline from before the work became urgent. Latencies at the higher floor must not stay in the baseline afterward.
+    /// The baseline from before the work became urgent. Latencies at the higher floor must not stay
+    /// in the baseline afterward.
     saved_baseline: Option<[Baseline; 2]>,
     clients_until: Option<Instant>,
     urgent_until: Option<Instant>,
@@ -93,7 +99,8 @@ impl Controller {
         paid_at.saturating_duration_since(now)
     }
 
-    /// Like `charge`, for a snapshot chunk. Transfers keep their floor rate however much other work is waiting.
+    /// Like `charge`, for a snapshot chunk. Transfers keep their floor rate however much other work
+    /// is waiting.
     pub fn charge_transfer(&mut self, bytes: u64, now: Instant) -> Duration {
         let at_floor = after(self.transfer_paid_at, bytes, URGENT_FLOOR, now);
         let in_turn = self.due(bytes, now);
@@ -104,12 +111,15 @@ impl Controller {
         paid_at.saturating_duration_since(now)
     }
 
-    /// Like `charge`, for a digest that a cut-over waits for. A single thread computes digests, and would get only one turn among many transfers. So digests get half of the rate and the same floor, and verification keeps up with the transfers.
+    /// Like `charge`, for a digest that a cut-over waits for. A single thread computes digests, and
+    /// would get only one turn among many transfers. So digests get half of the rate and the same
+    /// floor, and verification keeps up with the transfers.
     pub fn charge_digest(&mut self, bytes: u64, now: Instant) -> Duration {
         let own_rate = (self.rate.unwrap_or(START) / 2.0).max(URGENT_FLOOR);
         let at_own_rate = after(self.digest_paid_at, bytes, own_rate, now);
         let in_turn = self.due(bytes, now);
-        // Transfers and reclaiming can take the whole rate without waiting. Charging more would pile up debt.
+        // Transfers and reclaiming can take the whole rate without waiting. Charging more would
+        // pile up debt.
         self.charge(if at_own_rate < in_turn { 0 } else { bytes }, now);
         let paid_at = at_own_rate.min(in_turn);
         self.digest_paid_at = Some(paid_at);
@@ -225,7 +235,8 @@ mod tests {
             self.control.adjust(&window, now);
         }
 
-        /// Runs background work for `windows` windows, with latency as a function of the rate in MiB/s. Returns the final rate.
+        /// Runs background work for `windows` windows, with latency as a function of the rate in
+        /// MiB/s. Returns the final rate.
         fn work(&mut self, windows: usize, millis: impl Fn(f64, u32) -> u64) -> f64 {
             for _ in 0..windows {
                 let mut at = self.now;

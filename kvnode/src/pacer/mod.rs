@@ -1,6 +1,8 @@
 //! The pacer: one rate limit for all background work of a node, which adapts to client latency.
 //!
-//! Transfers, digests, scrubs, backups, long listings and space reclamation charge the bytes that they have processed, and wait for the delay that the pacer returns. Without clients they do not wait. [`control`] has the algorithm.
+//! Transfers, digests, scrubs, backups, long listings and space reclamation charge the bytes that
+//! they have processed, and wait for the delay that the pacer returns. Without clients they do not
+//! wait. [`control`] has the algorithm.
 
 mod control;
 mod latencies;
@@ -17,9 +19,11 @@ use self::control::{Controller, SlowCount, Window};
 use self::latencies::Recorder;
 use crate::runtime::clock::next_second;
 
-/// How often the rate is adjusted during background work. Otherwise latencies are collected every second.
+/// How often the rate is adjusted during background work. Otherwise latencies are collected every
+/// second.
 const WINDOW: Duration = Duration::from_millis(100);
-/// Reads from memory wait only for a CPU, which cannot be measured inside the request. The pacer detects it with a timer of `PROBE` that fires more than `PROBE_LATE` late.
+/// Reads from memory wait only for a CPU, which cannot be measured inside the request. The pacer
+/// detects it with a timer of `PROBE` that fires more than `PROBE_LATE` late.
 const PROBE: Duration = Duration::from_millis(4);
 const PROBE_LATE: Duration = Duration::from_millis(4);
 /// The longest single sleep of a paced thread, so that it notices when the node stops.
@@ -66,7 +70,9 @@ impl Pacer {
         self.control_for_work().charge(bytes, Instant::now())
     }
 
-    /// Returns the rate in bytes per second for work that throttles itself and is charged afterward, or `None` without clients. It is half of the total rate, so that other work still progresses.
+    /// Returns the rate in bytes per second for work that throttles itself and is charged
+    /// afterward, or `None` without clients. It is half of the total rate, so that other work still
+    /// progresses.
     #[must_use]
     pub fn share(&self) -> Option<u64> {
         self.control().limit(Instant::now()).map(|rate| (rate / 2.0) as u64)
@@ -99,7 +105,8 @@ impl Pacer {
         block(self.charge(bytes), wanted);
     }
 
-    /// Like `pace_thread`, for a digest that a move waits for. The digest is urgent before the cut-over.
+    /// Like `pace_thread`, for a digest that a move waits for. The digest is urgent before the
+    /// cut-over.
     pub fn pace_digest(&self, bytes: u64, wanted: impl Fn() -> bool) {
         let pause = match self.0.is_moving.load(Ordering::Relaxed) {
             true => self.control_for_work().charge_digest(bytes, Instant::now()),

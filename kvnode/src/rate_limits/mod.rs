@@ -1,6 +1,8 @@
 //! Cluster-wide rate limits on key prefixes.
 //!
-//! Each node enforces its share of each limit with a token bucket, and counts the demand from its clients. Once a second it reports that demand to group 0's leader, which responds with the node's new shares. While group 0 has no leader, the last shares stay in effect.
+//! Each node enforces its share of each limit with a token bucket, and counts the demand from its
+//! clients. Once a second it reports that demand to group 0's leader, which responds with the
+//! node's new shares. While group 0 has no leader, the last shares stay in effect.
 
 mod shares;
 
@@ -147,7 +149,9 @@ impl Limiter {
 
     /// Like [`Limiter::admit`], for the keys on one page of a scan.
     ///
-    /// The scan was already admitted as one read of `prefix`. The limits that cover `prefix` are therefore only charged for the remaining keys. Limits on longer prefixes can still reject the page.
+    /// The scan was already admitted as one read of `prefix`. The limits that cover `prefix` are
+    /// therefore only charged for the remaining keys. Limits on longer prefixes can still reject
+    /// the page.
     pub fn admit_listed<'a>(
         &self,
         prefix: &[u8],
@@ -177,7 +181,8 @@ impl Limiter {
         Ok(())
     }
 
-    /// On group 0's leader, records a node's demand and returns that node's shares. Returns `None` while a new leader is still collecting the demand of all nodes.
+    /// On group 0's leader, records a node's demand and returns that node's shares. Returns `None`
+    /// while a new leader is still collecting the demand of all nodes.
     pub fn assign_shares(
         &self,
         node: NodeId,
@@ -193,7 +198,8 @@ impl Limiter {
         )
     }
 
-    /// Returns the recent demand on this node and starts a new measurement. Returns `None` if there are no limits.
+    /// Returns the recent demand on this node and starts a new measurement. Returns `None` if there
+    /// are no limits.
     pub fn demand(&self) -> Option<RatesByPrefix> {
         Some(self.table.load().as_deref()?.demand(Instant::now()))
     }
@@ -278,7 +284,8 @@ impl Bucket {
         Self { limit, state: Mutex::new(state) }
     }
 
-    /// Counts one request and refills the bucket, without consuming a token. Returns the limit if the bucket is empty.
+    /// Counts one request and refills the bucket, without consuming a token. Returns the limit if
+    /// the bucket is empty.
     fn check(&self, now: Instant) -> Option<u64> {
         let limit = self.limit?;
         let mut state = lock(&self.state);
@@ -296,7 +303,8 @@ impl Bucket {
         }
     }
 
-    /// Returns the recent demand in thousandths of a request per second, and starts a new measurement.
+    /// Returns the recent demand in thousandths of a request per second, and starts a new
+    /// measurement.
     fn demand(&self, now: Instant) -> u64 {
         let mut state = lock(&self.state);
         let span = now.saturating_duration_since(state.counted_from).as_secs_f64().max(0.001);

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// How long a node's reported demand stays valid. This tolerates a few lost reports.
 const DEMAND_TTL: Duration = Duration::from_secs(4);
-/// A new leader collects reports for this long before it assigns shares, so that every node has reported.
+/// A new leader collects reports for this long before it assigns shares, so that every node has
+/// reported.
 const WARM_UP: Duration = Duration::from_secs(2);
 
 /// The read and write rates for a prefix, in thousandths of a request per second.
@@ -65,7 +66,8 @@ impl Shares {
 
 /// Computes a node's share of a limit: its demand, plus an equal part of the surplus.
 ///
-/// If the total demand exceeds the limit, the shares are max-min fair: the nodes with the least demand get all of it, and the other nodes split the rest equally.
+/// If the total demand exceeds the limit, the shares are max-min fair: the nodes with the least
+/// demand get all of it, and the other nodes split the rest equally.
 fn share(limit: u64, own: u64, others: &[u64], nodes: usize) -> u64 {
     let total = others.iter().fold(own, |sum, rate| sum.saturating_add(*rate));
     if total <= limit {

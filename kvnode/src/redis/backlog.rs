@@ -9,13 +9,16 @@ use crate::frontend::quotas::ReadAhead;
 
 /// The unit in which memory is allocated and counted.
 pub const CHUNK_BYTES: usize = 16 << 10;
-/// The rate at which the second half of a backlog fills. A blocked sender wakes up once it can write a third of its
-/// socket buffer, which on Linux is up to 1.4 MB. At this rate, that takes less than three seconds.
+/// The rate at which the second half of a backlog fills. A blocked sender wakes up once it can
+/// write a third of its socket buffer, which on Linux is up to 1.4 MB. At this rate, that takes
+/// less than three seconds.
 const PACED_BYTES_PER_SECOND: f64 = (512 << 10) as f64;
 
 /// A FIFO queue of unparsed input.
 ///
-/// The backlog fills to half of its limit immediately. The second half is paced: it fills just fast enough that the client's send does not time out. That leaves time to send enough replies to detect whether the client reads them.
+/// The backlog fills to half of its limit immediately. The second half is paced: it fills just fast
+/// enough that the client's send does not time out. That leaves time to send enough replies to
+/// detect whether the client reads them.
 #[derive(Debug, Default)]
 pub struct Backlog {
     chunks: VecDeque<BytesMut>,
@@ -73,7 +76,8 @@ impl Backlog {
         }
     }
 
-    /// Moves the oldest bytes into the spare capacity of `input`. Returns the number of bytes moved.
+    /// Moves the oldest bytes into the spare capacity of `input`. Returns the number of bytes
+    /// moved.
     pub fn pop_into(&mut self, input: &mut BytesMut) -> usize {
         input.reserve(1);
         let before = input.len();

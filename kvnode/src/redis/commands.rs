@@ -1,4 +1,5 @@
-//! Decides how each command is executed: as plain reads and writes, as a transaction, or by the connection.
+//! Decides how each command is executed: as plain reads and writes, as a transaction, or by the
+//! connection.
 
 use bytes::Bytes;
 use kvredis::operation::OperationKind;
@@ -41,13 +42,15 @@ impl Transactions<'_> {
         quotas: &Quotas,
     ) -> Result<Reply, Reply> {
         let frontend = &self.server.frontend;
-        // Check for reply memory first, because a write cannot be executed again to recover its reply.
+        // Check for reply memory first, because a write cannot be executed again to recover its
+        // reply.
         let has_reply_memory =
             || quotas.responses.empty_share().overdraw_to(frontend.limits().value_bytes_max);
         if operation.writes() && operation.reads() && !has_reply_memory() {
             return Err(no_reply_memory());
         }
-        // Below the feature level that introduces transactions, hashes cannot exist, so string commands need no type check.
+        // Below the feature level that introduces transactions, hashes cannot exist, so string
+        // commands need no type check.
         let is_hash_write = matches!(operation.kind, OperationKind::WriteHash(_));
         if is_hash_write || (operation.writes_by_type() && self.require_level().is_ok()) {
             return Box::pin(self.run_one(Call::Key(operation), step)).await;
@@ -65,7 +68,8 @@ impl<'a> Commands<'a> {
         Transactions { server: self.server, caller: self.caller }
     }
 
-    /// Executes a command. The futures are boxed so that frequent commands do not pay for the size of the largest.
+    /// Executes a command. The futures are boxed so that frequent commands do not pay for the size
+    /// of the largest.
     pub async fn execute(&mut self, call: Call, words: Vec<Bytes>) -> Result<Reply, Reply> {
         let (server, database) = (self.server, self.session.database);
         let (step, keyspace) =

@@ -33,15 +33,18 @@ use crate::frontend::rejection::body_rejection;
 use crate::observability::metrics::RedisOperation;
 use crate::observability::rejections;
 
-/// Allowance for the parts of a request other than its value, so that a value of the maximum size still fits.
+/// Allowance for the parts of a request other than its value, so that a value of the maximum size
+/// still fits.
 const REQUEST_OVERHEAD_BYTES: usize = 64 << 10;
 /// The maximum number of pipelined commands in a `Run`.
 const RUN_COMMANDS_MAX: usize = 256;
 /// A `Run` accepts no more commands once its requests reach this size.
 const RUN_BYTES_MAX: usize = 1 << 20;
-/// Clients send pipelines of at least this length in pieces, so the input can be empty in the middle of a pipeline.
+/// Clients send pipelines of at least this length in pieces, so the input can be empty in the
+/// middle of a pipeline.
 const LONG_PIPELINE_COMMANDS: usize = 64;
-/// For this long after a pipeline was split within a command, assume that it may also be split between two commands.
+/// For this long after a pipeline was split within a command, assume that it may also be split
+/// between two commands.
 const SPLIT_WINDOW: Duration = Duration::from_secs(1);
 
 /// The next request, or `None` if it is incomplete.
@@ -65,8 +68,8 @@ pub struct Connection {
     socket: Socket,
     session: Session,
     parser: Parser,
-    /// Whether the client has ever pipelined a write. A pipeline can arrive in pieces, so any later request may be part
-    /// of one.
+    /// Whether the client has ever pipelined a write. A pipeline can arrive in pieces, so any later
+    /// request may be part of one.
     pipelines_writes: bool,
     /// The number of replies since the connection was last idle.
     replies_since_idle: usize,
@@ -115,7 +118,8 @@ impl Connection {
         }
     }
 
-    /// Serves the connection until it ends. Once `closing` is true, an idle connection ends immediately.
+    /// Serves the connection until it ends. Once `closing` is true, an idle connection ends
+    /// immediately.
     pub async fn run(mut self, closing: watch::Receiver<bool>) {
         self.apply_caller_limits();
         let drain_timeout = self.server.frontend.limits().drain_timeout;
@@ -180,7 +184,8 @@ impl Connection {
         rest.reject(cause, expects_more, &mut socket, &server).await;
     }
 
-    /// Whether the client may send more before it reads, although all of its input has been executed.
+    /// Whether the client may send more before it reads, although all of its input has been
+    /// executed.
     fn may_be_mid_pipeline(&self) -> bool {
         let was_split = self.split_at.is_some_and(|at| at.elapsed() < SPLIT_WINDOW);
         self.pipelines_writes && (self.replies_since_idle >= LONG_PIPELINE_COMMANDS || was_split)

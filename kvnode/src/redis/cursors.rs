@@ -1,4 +1,5 @@
-//! The cursors of `SCAN`. Clients expect a numeric cursor, but a scan resumes after a key, so the node maps numbers to keys.
+//! The cursors of `SCAN`. Clients expect a numeric cursor, but a scan resumes after a key, so the
+//! node maps numbers to keys.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -7,7 +8,8 @@ use bytes::Bytes;
 
 /// The maximum number of stored cursors. The oldest is dropped first.
 const CURSORS_MAX: usize = 4096;
-/// The first cursor is a random multiple of `2^SPACING_BITS`. JavaScript clients parse cursors as floating-point numbers, which are exact up to 2^53.
+/// The first cursor is a random multiple of `2^SPACING_BITS`. JavaScript clients parse cursors as
+/// floating-point numbers, which are exact up to 2^53.
 const SPACING_BITS: u32 = 20;
 
 /// The cursors that this node has issued.
@@ -30,14 +32,16 @@ struct Position {
 
 impl Default for Cursors {
     fn default() -> Self {
-        // Start at random, so that a cursor from another node or from before a restart is unknown instead of resuming at the wrong key.
+        // Start at random, so that a cursor from another node or from before a restart is unknown
+        // instead of resuming at the wrong key.
         let last = u64::from(rand::random::<u32>()) << SPACING_BITS;
         Self(Mutex::new(Table { last, positions: BTreeMap::new() }))
     }
 }
 
 impl Cursors {
-    /// Issues a cursor that resumes after the key `after`. `previous` is the cursor of the page that ended there.
+    /// Issues a cursor that resumes after the key `after`. `previous` is the cursor of the page
+    /// that ended there.
     pub fn add(&self, after: Bytes, previous: u64) -> u64 {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         table.last += 1;
@@ -49,7 +53,8 @@ impl Cursors {
         cursor
     }
 
-    /// Returns the key after which a cursor resumes, or `None` if the cursor is unknown. Invalidates the previous cursor.
+    /// Returns the key after which a cursor resumes, or `None` if the cursor is unknown.
+    /// Invalidates the previous cursor.
     pub fn find(&self, cursor: u64) -> Option<Bytes> {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Position { after, previous } = table.positions.get(&cursor)?;

@@ -12,7 +12,8 @@ use crate::rpc::error::RequestError;
 /// The error for a client that has not authenticated.
 pub const NOAUTH: &str = "NOAUTH Authentication required.";
 
-/// The error code on which clients wait briefly and resend the command. Used only when a retry is safe.
+/// The error code on which clients wait briefly and resend the command. Used only when a retry is
+/// safe.
 const RETRYABLE: &str = "LOADING";
 /// Replaces `LOADING` in a pipeline, because `LOADING` makes clients resend the whole pipeline.
 const NOT_EXECUTED: &str = "ERR not executed:";
@@ -53,7 +54,8 @@ pub fn abandoned() -> Reply {
     ))
 }
 
-/// Returns the results of all parts of a split command, or a single error that reports how many parts were applied.
+/// Returns the results of all parts of a split command, or a single error that reports how many
+/// parts were applied.
 pub fn merge_parts<T>(results: Vec<Result<T, Reply>>) -> Result<Vec<T>, Reply> {
     let is_unknown =
         |error: &&Reply| matches!(error, Reply::Error(text) if text.starts_with(UNKNOWN));

@@ -1,4 +1,5 @@
-//! Executes commands on keys by passing the reads and writes that `kvredis` requests to the service.
+//! Executes commands on keys by passing the reads and writes that `kvredis` requests to the
+//! service.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -49,7 +50,8 @@ impl<'a> Keys<'a> {
         Context { now_ms, value_bytes_max, level: level.unwrap_or_default() }
     }
 
-    /// Checks the caller's permissions, and that the cluster's feature level supports the Redis protocol.
+    /// Checks the caller's permissions, and that the cluster's feature level supports the Redis
+    /// protocol.
     pub fn require<'b>(
         &self,
         needs: impl IntoIterator<Item = Permission<'b>>,
@@ -74,7 +76,8 @@ impl<'a> Keys<'a> {
         self.execute_unchecked(operation).await
     }
 
-    /// Like [`Keys::execute_one`], for a read-only operation. Stores the memory reserved for a large reply in `reserved`.
+    /// Like [`Keys::execute_one`], for a read-only operation. Stores the memory reserved for a
+    /// large reply in `reserved`.
     pub async fn read_one(
         &self,
         operation: Operation,

@@ -1,6 +1,7 @@
 //! `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
 //!
-//! A command between `MULTI` and `EXEC` is never executed outside the transaction, even after an error.
+//! A command between `MULTI` and `EXEC` is never executed outside the transaction, even after an
+//! error.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -22,7 +23,8 @@ use crate::frontend::quotas::Share;
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::body_rejection;
 
-/// An open transaction that holds more than `HELD_BYTES_MAX` for longer than `HOLD_TIMEOUT` is aborted if other requests are waiting for memory.
+/// An open transaction that holds more than `HELD_BYTES_MAX` for longer than `HOLD_TIMEOUT` is
+/// aborted if other requests are waiting for memory.
 const HELD_BYTES_MAX: usize = 4 << 10;
 const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -31,7 +33,8 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Multi {
     queue: Option<Queue>,
     watched: BTreeMap<Bytes, Condition>,
-    /// Whether a `WATCH` has failed. `EXEC` then aborts, because the client may have ignored the error.
+    /// Whether a `WATCH` has failed. `EXEC` then aborts, because the client may have ignored the
+    /// error.
     has_lost_watch: bool,
     /// The memory of the queued commands and the watched keys.
     memory: Option<Share>,
@@ -55,7 +58,8 @@ impl Multi {
         self.queue.is_some()
     }
 
-    /// Returns the transaction's memory if it is large enough for [`Multi::abort_if_contended`] to reclaim.
+    /// Returns the transaction's memory if it is large enough for [`Multi::abort_if_contended`] to
+    /// reclaim.
     pub fn large_memory(&self) -> Option<&Share> {
         self.large_since.and(self.memory.as_ref())
     }
@@ -79,7 +83,8 @@ impl Multi {
 }
 
 impl Commands<'_> {
-    /// Queues a request if a transaction is open. Returns `None` if the request must be executed immediately.
+    /// Queues a request if a transaction is open. Returns `None` if the request must be executed
+    /// immediately.
     pub fn queue(&mut self, words: &[Bytes]) -> Option<Reply> {
         let database = self.session.multi.queue.as_ref()?.database;
         // Copy the arguments, which may share the connection's input buffer.

@@ -1,4 +1,5 @@
-//! `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK`: executes the atomic [parts](kvredis::multi_key) of a command.
+//! `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK`: executes the atomic [parts](kvredis::multi_key)
+//! of a command.
 
 use futures_util::{StreamExt, stream};
 use kvapi::batch::BATCH_BYTES_MAX;

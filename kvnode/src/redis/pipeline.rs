@@ -17,7 +17,8 @@ use super::unexecuted::Cause;
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
 use crate::frontend::quotas::{Quotas, Share};
 
-/// A tag starts no more commands after this time in a round, so that a round never lasts for several request timeouts.
+/// A tag starts no more commands after this time in a round, so that a round never lasts for
+/// several request timeouts.
 const ROUND_TIME: Duration = Duration::from_millis(100);
 /// The maximum total size of large read replies that are buffered behind an earlier command.
 const EARLY_BYTES_MAX: usize = 2 << 20;
@@ -48,9 +49,11 @@ fn share_entry(one: &Operation, other: &Operation) -> bool {
     one.is_one_write() && other.is_one_write() && one.key == other.key
 }
 
-/// Pipelined commands that are executed together. The commands of a tag run in order, and different tags run concurrently.
+/// Pipelined commands that are executed together. The commands of a tag run in order, and different
+/// tags run concurrently.
 ///
-/// Execution proceeds in rounds. No command is in flight between rounds, so the connection can wait for its client there.
+/// Execution proceeds in rounds. No command is in flight between rounds, so the connection can wait
+/// for its client there.
 pub struct Run {
     tags: Vec<Tag>,
     /// The replies that have not been taken yet, keyed by the position of their command.
@@ -63,7 +66,8 @@ pub struct Run {
 #[derive(Default)]
 struct Tag {
     commands: VecDeque<(usize, PipelinedCommand)>,
-    /// Whether the first command is a read that is postponed until all earlier replies have been taken.
+    /// Whether the first command is a read that is postponed until all earlier replies have been
+    /// taken.
     is_postponed: bool,
 }
 
@@ -71,7 +75,8 @@ struct Round<'a> {
     client: Transactions<'a>,
     quotas: &'a Quotas,
     next: usize,
-    /// Whether later replies hold memory, which is released only after the next reply has been sent.
+    /// Whether later replies hold memory, which is released only after the next reply has been
+    /// sent.
     holds_memory: bool,
     ends_at: Instant,
     early_bytes: AtomicUsize,
@@ -94,7 +99,8 @@ impl Run {
         let (next, holds_memory, early_bytes) = (self.next, held > 0, AtomicUsize::new(held));
         let ends_at = Instant::now() + ROUND_TIME;
         let round = Round { client, quotas, next, holds_memory, ends_at, early_bytes };
-        // Each postponed read needs its own round. Skip the other tags, so that a slow tag cannot prolong it.
+        // Each postponed read needs its own round. Skip the other tags, so that a slow tag cannot
+        // prolong it.
         let resumes = |tag: &Tag| tag.is_postponed && tag.commands[0].0 == next;
         let is_resuming = self.tags.iter().any(resumes);
         let tags = self.tags.iter_mut().filter(|tag| !is_resuming || resumes(tag));
@@ -150,7 +156,8 @@ impl Round<'_> {
         replies
     }
 
-    /// Executes a read. Only the read whose reply is due next may wait for memory. Any other read returns `None` if its reply is too large to buffer.
+    /// Executes a read. Only the read whose reply is due next may wait for memory. Any other read
+    /// returns `None` if its reply is too large to buffer.
     async fn read(&self, position: usize, read: Operation) -> Option<CountedReply> {
         if position == self.next && !self.holds_memory {
             let mut reserved = None;
@@ -177,7 +184,8 @@ impl Round<'_> {
     }
 }
 
-/// Reserves memory for a large reply, extending `reserved` if given. Replaces the reply with an error if the memory is unavailable.
+/// Reserves memory for a large reply, extending `reserved` if given. Replaces the reply with an
+/// error if the memory is unavailable.
 pub fn reserve_reply_memory(
     reply: Reply,
     has_written: bool,

@@ -32,11 +32,14 @@ use crate::observability::metrics::resident_bytes;
 use crate::service::TransactionService;
 use crate::tls::ConnectionSecurity;
 
-/// `1 / RESERVE_DIVISOR` of the connection slots is kept free, by closing idle connections if necessary.
+/// `1 / RESERVE_DIVISOR` of the connection slots is kept free, by closing idle connections if
+/// necessary.
 const RESERVE_DIVISOR: usize = 16;
-/// The idle time before TCP keepalive probes start. Clients may keep idle connections open indefinitely.
+/// The idle time before TCP keepalive probes start. Clients may keep idle connections open
+/// indefinitely.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
-/// How long clients have to read their replies at shutdown, unless `drain_timeout` is longer. The node must exit within ten seconds.
+/// How long clients have to read their replies at shutdown, unless `drain_timeout` is longer. The
+/// node must exit within ten seconds.
 const REPLIES_TIMEOUT: Duration = Duration::from_secs(6);
 /// The time allowed for replying to commands that did not finish within `drain_timeout`.
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_millis(500);
@@ -49,7 +52,8 @@ pub struct RedisOptions {
     pub pipeline: Pipeline,
     /// Whether database 0 can be flushed.
     pub allows_flush: bool,
-    /// The host and port advertised to Redis Cluster clients. `None` advertises the address that the client connected to.
+    /// The host and port advertised to Redis Cluster clients. `None` advertises the address that
+    /// the client connected to.
     pub advertised: Option<(String, u16)>,
 }
 
@@ -112,7 +116,8 @@ impl RedisServer {
         }
     }
 
-    /// Whether shutdown has progressed too far to start a command. Short pipelines can finish during the first third of `drain_timeout`.
+    /// Whether shutdown has progressed too far to start a command. Short pipelines can finish
+    /// during the first third of `drain_timeout`.
     pub(super) fn is_past_drain_cutoff(&self) -> bool {
         self.closed.get().is_some_and(|at| at.elapsed() >= self.frontend.limits().drain_timeout / 3)
     }
@@ -122,7 +127,8 @@ impl RedisServer {
         self.frontend.service().view().is_some_and(|view| view.state.settings.redis_databases)
     }
 
-    /// Returns the data for `INFO`, `CLUSTER` and `CONFIG GET`. `local` is the address that the client connected to.
+    /// Returns the data for `INFO`, `CLUSTER` and `CONFIG GET`. `local` is the address that the
+    /// client connected to.
     pub fn server_info(&self, local: Option<SocketAddr>) -> ServerInfo {
         let local =
             || local.map(|address| (address.ip().to_canonical().to_string(), address.port()));
@@ -145,7 +151,8 @@ impl RedisServer {
     }
 }
 
-/// Accepts connections until `stop` is true, then gives commands in progress a bounded time to finish.
+/// Accepts connections until `stop` is true, then gives commands in progress a bounded time to
+/// finish.
 ///
 /// Returns when all connections are closed.
 pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Receiver<bool>) {
@@ -171,7 +178,8 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
                     server.slots.close_longest_idle();
                 }
                 let Some(share) = server.connections.take(1) else {
-                    // Reject inline, because a burst of spawned tasks could hold an unbounded number of file descriptors. The short reply does not block on a new socket.
+                    // Reject inline, because a burst of spawned tasks could hold an unbounded
+                    // number of file descriptors. The short reply does not block on a new socket.
                     reject_connection(Stream::Plain(stream), ConnectionSecurity::Open).await;
                     continue;
                 };

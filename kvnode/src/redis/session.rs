@@ -1,4 +1,5 @@
-//! Per-connection client state: the identity, the name, the protocol version and the selected database.
+//! Per-connection client state: the identity, the name, the protocol version and the selected
+//! database.
 
 use std::net::SocketAddr;
 
@@ -53,7 +54,8 @@ impl Session {
         Self { id, address, local, entrance, token, name, protocol, database, multi }
     }
 
-    /// Resolves the client's current identity. Its token may have been changed or revoked, or may have expired.
+    /// Resolves the client's current identity. Its token may have been changed or revoked, or may
+    /// have expired.
     pub fn caller(&self, frontend: &Frontend) -> Caller {
         match (self.entrance, &self.token) {
             (ConnectionSecurity::Open, _) => Caller::Unrestricted,
@@ -192,7 +194,8 @@ pub fn require_enabled(server: &RedisServer, database: Database) -> Result<Datab
     ))
 }
 
-/// Parses a token from a user name (its ID) and a password (its secret). The password may also be the whole token.
+/// Parses a token from a user name (its ID) and a password (its secret). The password may also be
+/// the whole token.
 fn token_of(user: &str, password: &str) -> Option<Token> {
     let id = user.strip_prefix("rk_").unwrap_or(user);
     match Token::parse(password) {
@@ -204,7 +207,8 @@ fn token_of(user: &str, password: &str) -> Option<Token> {
     }
 }
 
-/// Finds a token by its secret alone. On a miss, waits for the view to catch up, because the token may have just been created.
+/// Finds a token by its secret alone. On a miss, waits for the view to catch up, because the token
+/// may have just been created.
 async fn token_by_secret(frontend: &Frontend, secret: &str) -> Option<Token> {
     let with_id = |AccessTokenId(id)| Token::parse(&format!("rk_{id:016x}_{secret}"));
     let hash = with_id(AccessTokenId(0))?.hash();

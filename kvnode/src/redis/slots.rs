@@ -1,4 +1,5 @@
-//! Tracks open connections, so that the longest-idle connection can be closed when the limit is near.
+//! Tracks open connections, so that the longest-idle connection can be closed when the limit is
+//! near.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

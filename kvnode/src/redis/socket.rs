@@ -1,4 +1,5 @@
-//! Buffered I/O for a connection. Replies are sent and requests are read ahead while a command executes.
+//! Buffered I/O for a connection. Replies are sent and requests are read ahead while a command
+//! executes.
 
 use std::future::poll_fn;
 use std::io;
@@ -18,7 +19,8 @@ use super::backlog::{Backlog, CHUNK_BYTES};
 use crate::frontend::quotas::{ReadAhead, Share};
 use crate::frontend::reading::Progress;
 
-/// How long a reply may be delayed to coalesce it with later replies, so that a pipeline needs few system calls.
+/// How long a reply may be delayed to coalesce it with later replies, so that a pipeline needs few
+/// system calls.
 const SEND_DELAY: Duration = Duration::from_millis(10);
 /// How often a waiting connection rechecks its limits.
 pub const CHECK_EVERY: Duration = Duration::from_millis(100);
@@ -26,13 +28,18 @@ pub const CHECK_EVERY: Duration = Duration::from_millis(100);
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 /// A larger output buffer is released once it has been sent.
 const KEPT_OUTPUT_BYTES_MAX: usize = 16 << 10;
-/// A client with a full backlog that reads no reply for this long is assumed to be blocked in its own send. Common send timeouts start at three seconds.
+/// A client with a full backlog that reads no reply for this long is assumed to be blocked in its
+/// own send. Common send timeouts start at three seconds.
 const DEADLOCK_AFTER: Duration = Duration::from_secs(2);
-/// The limit on unsent bytes in the kernel while the backlog is paced. By default the kernel buffers megabytes, which hides that the client is not reading.
+/// The limit on unsent bytes in the kernel while the backlog is paced. By default the kernel
+/// buffers megabytes, which hides that the client is not reading.
 const UNSENT_BYTES_MAX: u32 = 16 << 10;
-/// The backlog that is still executed after the client disconnects, since a client may send a short pipeline without waiting. The rest is dropped, because the client has probably timed out and is resending it.
+/// The backlog that is still executed after the client disconnects, since a client may send a short
+/// pipeline without waiting. The rest is dropped, because the client has probably timed out and is
+/// resending it.
 const ORPHANED_BYTES_MAX: usize = 64 << 10;
-/// How long input is still read after the last reply. Closing with unread input would reset the connection.
+/// How long input is still read after the last reply. Closing with unread input would reset the
+/// connection.
 pub const LINGER: Duration = Duration::from_millis(200);
 
 /// A client's stream, with its read-ahead backlog and its unsent replies.
@@ -98,7 +105,8 @@ impl Socket {
         !self.output.is_empty() || self.needs_flush
     }
 
-    /// Whether the output must be sent before the next command starts. That command may wait for memory, so earlier replies must not hold any.
+    /// Whether the output must be sent before the next command starts. That command may wait for
+    /// memory, so earlier replies must not hold any.
     pub fn is_output_full(&self) -> bool {
         self.output.len() >= OUTPUT_BYTES_MAX || !self.reply_memory.is_empty()
     }
@@ -120,12 +128,14 @@ impl Socket {
         self.received_at.elapsed()
     }
 
-    /// Returns how long replies have been blocked while the client has neither read nor sent anything.
+    /// Returns how long replies have been blocked while the client has neither read nor sent
+    /// anything.
     pub fn stalled_for(&self) -> Duration {
         self.blocked_since.map_or(Duration::ZERO, |since| since.max(self.received_at).elapsed())
     }
 
-    /// Whether the client has nearly stopped reading large replies while other requests are waiting for their memory.
+    /// Whether the client has nearly stopped reading large replies while other requests are waiting
+    /// for their memory.
     pub fn is_blocking_others(&mut self) -> bool {
         if self.progress_checked_at.elapsed() < Progress::CHECK_EVERY {
             return false;
@@ -149,8 +159,8 @@ impl Socket {
         self.is_output_large |= self.output.capacity() > KEPT_OUTPUT_BYTES_MAX;
     }
 
-    /// Fills the spare capacity of `input`, from the backlog if there is one. Returns 0 at the end of the input. Cancel
-    /// safe.
+    /// Fills the spare capacity of `input`, from the backlog if there is one. Returns 0 at the end
+    /// of the input. Cancel safe.
     pub async fn read(&mut self, input: &mut BytesMut) -> io::Result<usize> {
         if self.has_backlog() {
             return Ok(self.take_backlog(input));
@@ -196,7 +206,8 @@ impl Socket {
         .await
     }
 
-    /// Sends the output for up to [`CHECK_EVERY`], and reads ahead while the send is blocked. Returns whether all output was sent.
+    /// Sends the output for up to [`CHECK_EVERY`], and reads ahead while the send is blocked.
+    /// Returns whether all output was sent.
     pub async fn send(&mut self) -> bool {
         let send = poll_fn(|context| {
             let sent = self.poll_send(context);
@@ -208,7 +219,8 @@ impl Socket {
         timeout(CHECK_EVERY, send).await.is_ok()
     }
 
-    /// Sends and reads ahead until there is a backlog or the pending output has been sent, for at most [`CHECK_EVERY`].
+    /// Sends and reads ahead until there is a backlog or the pending output has been sent, for at
+    /// most [`CHECK_EVERY`].
     pub async fn transfer(&mut self) {
         let had_output = self.has_output();
         let transfer = poll_fn(|context| {
@@ -221,7 +233,8 @@ impl Socket {
         let _ = timeout(CHECK_EVERY, transfer).await;
     }
 
-    /// Sends the output, giving up if the client reads nothing for `pause_max`. Then closes the connection gracefully, so that the client can still read what was sent.
+    /// Sends the output, giving up if the client reads nothing for `pause_max`. Then closes the
+    /// connection gracefully, so that the client can still read what was sent.
     pub async fn finish(&mut self, pause_max: Duration) {
         while !self.send().await {
             let is_stalled = self.blocked_since.is_some_and(|since| since.elapsed() >= pause_max);
@@ -248,7 +261,8 @@ impl Socket {
         let now = Instant::now();
         self.polled_at = now;
         let mut buffer = [MaybeUninit::uninit(); CHUNK_BYTES];
-        // Pacing only serves to detect whether the client reads, so it does not apply once the output is blocked.
+        // Pacing only serves to detect whether the client reads, so it does not apply once the
+        // output is blocked.
         while !self.has_input_ended
             && !self.backlog.is_full()
             && (self.blocked_since.is_some() || self.backlog.is_within_pace(now))

@@ -32,7 +32,8 @@ impl Transactions<'_> {
         })
     }
 
-    /// Checks the keys that a call names, and the caller's access to them. The leader checks the keys that a script uses.
+    /// Checks the keys that a call names, and the caller's access to them. The leader checks the
+    /// keys that a script uses.
     pub fn check(self, call: &Call) -> Result<(), Reply> {
         let token = self.caller.token();
         for used in call.key_uses() {
@@ -60,7 +61,8 @@ impl Transactions<'_> {
         admitted.map_err(|error| request_error_reply(&self.server.frontend, error))
     }
 
-    /// Caches the script of an `EVAL`, or turns an `EVALSHA` into an `EVAL`, because the leader may not have the script.
+    /// Caches the script of an `EVAL`, or turns an `EVALSHA` into an `EVAL`, because the leader may
+    /// not have the script.
     pub async fn resolve(self, call: &Call, step: &mut Step) -> Result<(), Reply> {
         let scripts = &self.server.transactions;
         let eval = match call {
@@ -97,7 +99,8 @@ impl Transactions<'_> {
             .ok_or_else(unexpected_result)
     }
 
-    /// Runs the parts of a `MULTI` concurrently. Returns the replies of each part, or `None` if a watched key has changed.
+    /// Runs the parts of a `MULTI` concurrently. Returns the replies of each part, or `None` if a
+    /// watched key has changed.
     pub async fn run_all(self, parts: Vec<Transaction>) -> Result<Option<Vec<Vec<Reply>>>, Reply> {
         let results = stream::iter(parts.into_iter().map(|part| self.run(part)));
         Ok(merge_parts(results.buffered(CONCURRENT_PARTS_MAX).collect().await)?
@@ -107,7 +110,8 @@ impl Transactions<'_> {
 
     async fn run(self, mut transaction: Transaction) -> Result<Option<Vec<Reply>>, Reply> {
         let (frontend, service) = (&self.server.frontend, &self.server.transactions);
-        // Reject a revoked token here: it has no scopes, and a transaction without scopes is unrestricted.
+        // Reject a revoked token here: it has no scopes, and a transaction without scopes is
+        // unrestricted.
         self.caller.require(Permission::AnyToken).map_err(api_error_reply)?;
         transaction.scopes = self.caller.token().map(|(_, token)| token.scopes.clone());
         let options = Keys::new(frontend, self.caller).options;

@@ -1,6 +1,7 @@
 //! Ends a pipeline early, with an error for each remaining command.
 //!
-//! Many clients resend a whole pipeline when its connection breaks. Replying to every command prevents that.
+//! Many clients resend a whole pipeline when its connection breaks. Replying to every command
+//! prevents that.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,9 @@ use super::socket::Socket;
 const INPUT_BYTES: usize = 64 << 10;
 /// A client that sends nothing for this long is assumed to have sent its whole pipeline.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
-/// A multiplexing client never stops sending. It is disconnected once its replies have flowed unblocked for `SENDING_MAX`, unless it appears to be uploading a pipeline: it has sent `UPLOAD_BYTES_MIN` in that time, or its input ends within a command.
+/// A multiplexing client never stops sending. It is disconnected once its replies have flowed
+/// unblocked for `SENDING_MAX`, unless it appears to be uploading a pipeline: it has sent
+/// `UPLOAD_BYTES_MIN` in that time, or its input ends within a command.
 const SENDING_MAX: Duration = Duration::from_secs(2);
 const UPLOAD_BYTES_MIN: usize = 128 << 10;
 
@@ -32,7 +35,8 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// Returns the reply to each remaining command. The reply is short, because there can be millions of commands.
+    /// Returns the reply to each remaining command. The reply is short, because there can be
+    /// millions of commands.
     pub fn reply(self) -> Reply {
         not_executed(match self {
             Self::Overflow => "the pipeline exceeds the node's buffer",
@@ -51,7 +55,8 @@ pub struct Unexecuted {
 }
 
 impl Unexecuted {
-    /// Starts with `count` already parsed requests, and adds those that remain in `parser` and `input`.
+    /// Starts with `count` already parsed requests, and adds those that remain in `parser` and
+    /// `input`.
     pub fn new(mut parser: Parser, input: BytesMut, count: u64) -> Self {
         parser.drop_all_requests();
         let mut this = Self { parser: Some(parser), input, count };
@@ -61,7 +66,8 @@ impl Unexecuted {
         this
     }
 
-    /// Replies to all remaining requests, including those still arriving on `socket`, and closes the connection. With `expects_more`, waits for requests even if none is pending.
+    /// Replies to all remaining requests, including those still arriving on `socket`, and closes
+    /// the connection. With `expects_more`, waits for requests even if none is pending.
     pub async fn reject(
         mut self,
         cause: Cause,
@@ -79,7 +85,8 @@ impl Unexecuted {
                 self.parse();
                 yield_now().await;
             }
-            // Hold back the last reply until the connection closes. A client that received it would send its next command.
+            // Hold back the last reply until the connection closes. A client that received it would
+            // send its next command.
             while self.count > 1 && !socket.is_output_full() {
                 self.reply(&reply, socket, server);
             }

@@ -1,6 +1,8 @@
 //! Scan cursors, which cache read-ahead rows between the pages of a scan.
 //!
-//! A page may take only a key or two from each of thousands of partitions, and a seek costs far more than reading the next row. Cached rows are reused only if their partition has applied nothing since, so every page is as fresh as an uncached read.
+//! A page may take only a key or two from each of thousands of partitions, and a seek costs far
+//! more than reading the next row. Cached rows are reused only if their partition has applied
+//! nothing since, so every page is as fresh as an uncached read.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -18,7 +20,8 @@ use storage::{PageRequest, ReadPoint, StorageError};
 use crate::rpc::scan::{KeyRange, ScanResult};
 use crate::runtime::memory::{Permit, Pool};
 
-/// Larger records are read only once they are known to be on the page, because there may be thousands of partitions.
+/// Larger records are read only once they are known to be on the page, because there may be
+/// thousands of partitions.
 const SHORT_RECORD_BYTES: usize = 4 << 10;
 /// Minimum records per read of a partition, since the seek to the first record dominates the cost.
 const RECORDS_MIN: usize = 2;
@@ -28,7 +31,8 @@ const ROW_BYTES: usize = 128;
 const CURSORS_MAX: usize = 4;
 const CURSOR_TTL: Duration = Duration::from_secs(5);
 
-/// Returns the record bytes that a cursor may read ahead across all of its partitions. Row overhead may add the same amount.
+/// Returns the record bytes that a cursor may read ahead across all of its partitions. Row overhead
+/// may add the same amount.
 pub(super) fn read_ahead_bytes_max(pool: &Pool) -> usize {
     (pool.limit() / 8).min(8 << 20)
 }
@@ -40,7 +44,8 @@ pub(super) struct PartitionInfo {
     pub generation: Generation,
     /// The applied index from before the read point was taken.
     pub applied: LogIndex,
-    /// The leader's clock when the request arrived. `logged_ms` is the partition's time according to its log.
+    /// The leader's clock when the request arrived. `logged_ms` is the partition's time according
+    /// to its log.
     pub clock_ms: u64,
     pub logged_ms: u64,
     pub offset: ClockOffset,
@@ -49,7 +54,8 @@ pub(super) struct PartitionInfo {
 /// The result of reading a page at one read point.
 pub(super) enum PageResult {
     Page(ScanResult),
-    /// These partitions have keys that have expired by the leader's clock, but not yet according to their logs.
+    /// These partitions have keys that have expired by the leader's clock, but not yet according to
+    /// their logs.
     NeedsTick(BTreeSet<PartitionId>),
     TimedOut,
 }
@@ -100,11 +106,13 @@ struct Row {
 #[derive(Debug)]
 struct Lane {
     partition: PartitionId,
-    /// The generation and applied index at which the rows were read. `None` if they must be read again.
+    /// The generation and applied index at which the rows were read. `None` if they must be read
+    /// again.
     read_at: Option<(Generation, LogIndex)>,
     /// The keys of the partition's cached rows, in scan order.
     keys: VecDeque<Bytes>,
-    /// Number of records for the next read. It doubles with each read while the partition does not change.
+    /// Number of records for the next read. It doubles with each read while the partition does not
+    /// change.
     records: usize,
 }
 
@@ -138,7 +146,8 @@ impl Cursors {
         })
     }
 
-    /// Caches a cursor for the next page. A single-partition scan is never cached, so that each page reflects one state.
+    /// Caches a cursor for the next page. A single-partition scan is never cached, so that each
+    /// page reflects one state.
     ///
     /// Cached cursors use at most half of the pool. The oldest are evicted first.
     pub fn cache(&self, cursor: Cursor, pool: &Pool) {
@@ -178,7 +187,8 @@ pub(super) struct ReadContext<'a> {
 }
 
 impl ReadContext<'_> {
-    /// Returns the page's key and byte limits, capped at the most that a well-behaved peer requests.
+    /// Returns the page's key and byte limits, capped at the most that a well-behaved peer
+    /// requests.
     fn limits(&self) -> (usize, usize) {
         let KeyRange { keys_max, bytes_max, .. } = *self.range;
         (keys_max.min(PAGE_KEYS_MAX) as usize, bytes_max.min(PAGE_BYTES_MAX) as usize)
@@ -219,7 +229,8 @@ impl Cursor {
                 let part = &parts[row.lane];
                 last = Some(key.clone());
                 if row.head.is_some_and(|head| !head.is_live(part.clock_ms.max(part.logged_ms))) {
-                    // The scan restarts once the log has the current time, so skip the rest of this partition.
+                    // The scan restarts once the log has the current time, so skip the rest of this
+                    // partition.
                     needs_tick.insert(part.partition);
                     continue;
                 }

@@ -1,6 +1,8 @@
 //! Reads the events of watched partitions from local replicas.
 //!
-//! Any replica serves the events that it has applied, and reports if it may be missing newer events. Retention of events is proposed by the leader. A request that finds no events waits until the core reports that one of its replicas has advanced.
+//! Any replica serves the events that it has applied, and reports if it may be missing newer
+//! events. Retention of events is proposed by the leader. A request that finds no events waits
+//! until the core reports that one of its replicas has advanced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +33,8 @@ const PARTITION_EVENTS_MAX: usize = 1000;
 const EVENTS_PER_STEP: usize = 50;
 /// Memory of an event, excluding its key.
 const EVENT_BYTES: usize = 64;
-/// Maximum concurrent page reads, for this node and its peers. Together they use an eighth of the watch pool.
+/// Maximum concurrent page reads, for this node and its peers. Together they use an eighth of the
+/// watch pool.
 const PAGES_MAX: usize = 4;
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
@@ -132,7 +135,8 @@ impl LocalStore {
         replica.is_some_and(|it| it.gate.keeps_up(clock::now(), self.view.scaled(SILENCE_MAX)))
     }
 
-    /// Returns the events after these cursors. Waits until there is something to report, or until the deadline.
+    /// Returns the events after these cursors. Waits until there is something to report, or until
+    /// the deadline.
     pub async fn events(&self, mut cursors: Vec<EventCursor>, deadline: Instant) -> EventsFound {
         let arrived_at = clock::now();
         cursors.sort_by_key(|cursor| cursor.partition);
@@ -161,7 +165,8 @@ impl LocalStore {
         };
         found.confirmations =
             Some(cursors.iter().zip(complete_at).filter_map(confirmation).collect());
-        // Report the applied index of partitions without events, so that the next request skips those entries.
+        // Report the applied index of partitions without events, so that the next request skips
+        // those entries.
         for update in &found.updates {
             quiet.remove(&update.partition);
         }
@@ -176,7 +181,8 @@ impl LocalStore {
         found
     }
 
-    /// Returns the replicas that are ahead of the cursors at `indexes`, and requests a notification when a replica advances.
+    /// Returns the replicas that are ahead of the cursors at `indexes`, and requests a notification
+    /// when a replica advances.
     fn candidates(
         &self,
         cursors: &[EventCursor],
@@ -218,7 +224,8 @@ impl LocalStore {
         candidates
     }
 
-    /// Reads one page. Returns the cursor index and applied index of each current replica that had no events.
+    /// Reads one page. Returns the cursor index and applied index of each current replica that had
+    /// no events.
     async fn read_page(
         &self,
         mut candidates: Vec<Candidate>,
@@ -281,7 +288,8 @@ impl LocalStore {
     }
 }
 
-/// Waits until the replica of any cursor may have advanced, and returns the indexes of those cursors. `cursors` must be sorted by partition.
+/// Waits until the replica of any cursor may have advanced, and returns the indexes of those
+/// cursors. `cursors` must be sorted by partition.
 async fn advanced(
     applied: &mut broadcast::Receiver<PartitionId>,
     cursors: &[EventCursor],

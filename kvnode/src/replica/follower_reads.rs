@@ -1,4 +1,5 @@
-//! The replica side of follower reads: the leader returns a read index, and the follower reads at that index.
+//! The replica side of follower reads: the leader returns a read index, and the follower reads at
+//! that index.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -12,7 +13,8 @@ use super::store::{LocalStore, expires_ms};
 use crate::runtime::clock;
 
 impl LocalStore {
-    /// Returns the leader's applied index, which covers everything committed before this call. Returns `None` without a valid lease.
+    /// Returns the leader's applied index, which covers everything committed before this call.
+    /// Returns `None` without a valid lease.
     pub fn read_index_under_lease(&self, partition: PartitionId) -> Option<LogIndex> {
         let gate = self.replica(partition)?.gate;
         let ticket = self.begin_lease_read(&gate, partition)?;
@@ -40,7 +42,8 @@ impl LocalStore {
 
     /// Reads a key from the local replica, which must have applied `index`.
     ///
-    /// Returns `None` if the read must go to the leader. That includes any key with an expiry time, because only the leader's clock decides expiry.
+    /// Returns `None` if the read must go to the leader. That includes any key with an expiry time,
+    /// because only the leader's clock decides expiry.
     pub async fn read_as_follower(
         &self,
         partition: PartitionId,

@@ -1,4 +1,5 @@
-//! Serves requests from the replicas on this node. The [router](crate::router) decides which node serves a request.
+//! Serves requests from the replicas on this node. The [router](crate::router) decides which node
+//! serves a request.
 
 mod counters;
 mod cursors;

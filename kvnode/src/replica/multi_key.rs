@@ -1,4 +1,5 @@
-//! Reads several keys with the same tag atomically, from one snapshot of the store taken while this node leads.
+//! Reads several keys with the same tag atomically, from one snapshot of the store taken while this
+//! node leads.
 //!
 //! Like a single-key read, this writes to the log only to record that a value has expired.
 
@@ -21,7 +22,8 @@ use super::store::LocalStore;
 use crate::core_handle::groups::LocalReplica;
 use crate::runtime::clock;
 
-/// Maximum attempts of a read. A read restarts if the replica's data was replaced or a value has expired.
+/// Maximum attempts of a read. A read restarts if the replica's data was replaced or a value has
+/// expired.
 const ATTEMPTS_MAX: usize = 8;
 /// A larger read runs on a blocking thread, and takes enough permits for the largest reply.
 const SMALL_BYTES_MAX: usize = 1 << 20;
@@ -33,7 +35,8 @@ struct Snapshot {
     generation: Generation,
     /// The partition's time according to its log, read just before the read point was taken.
     logged_ms: u64,
-    /// The partition's time according to the leader's clock, read just after the read point was taken.
+    /// The partition's time according to the leader's clock, read just after the read point was
+    /// taken.
     clock_ms: u64,
     deadline: Instant,
 }
@@ -46,7 +49,8 @@ struct Found {
 }
 
 impl LocalStore {
-    /// Reads keys of a partition that this node leads. Returns `None` if the values exceed the reply size limit.
+    /// Reads keys of a partition that this node leads. Returns `None` if the values exceed the
+    /// reply size limit.
     pub async fn read_keys(
         &self,
         partition: PartitionId,
@@ -58,7 +62,8 @@ impl LocalStore {
         for _ in 0..ATTEMPTS_MAX {
             let (replica, snapshot) = self.snapshot(partition, &read, deadline).await?;
             let generation = snapshot.generation;
-            // After a tick, only the log's time decides expiry. Skip the cached path, because only the disk path reads that time from the snapshot.
+            // After a tick, only the log's time decides expiry. Skip the cached path, because only
+            // the disk path reads that time from the snapshot.
             let cached = match has_ticked {
                 false => self.read_snapshot(&snapshot, &read, SMALL_BYTES_MAX, false)?,
                 true => None,
@@ -134,7 +139,8 @@ impl LocalStore {
     ) -> Result<Option<Found>, Rejection> {
         self.counters.disk.increment(1);
         let snapshot = Arc::new(snapshot);
-        // Try the small limit first. Most reads are small, and must not wait for the permits of a large read.
+        // Try the small limit first. Most reads are small, and must not wait for the permits of a
+        // large read.
         for bytes_max in [SMALL_BYTES_MAX, REPLY_BYTES_MAX] {
             let permit = self.disk_read_permit(bytes_max + self.value_bytes_max);
             let permit = timeout_at(snapshot.deadline.into(), permit).await;
@@ -151,7 +157,8 @@ impl LocalStore {
         Ok(None)
     }
 
-    /// Returns `None` if the values exceed `bytes_max`, or if a value is not in memory and `may_wait` is false.
+    /// Returns `None` if the values exceed `bytes_max`, or if a value is not in memory and
+    /// `may_wait` is false.
     fn read_snapshot(
         &self,
         snapshot: &Snapshot,

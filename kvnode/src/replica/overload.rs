@@ -1,6 +1,7 @@
 //! Admission control: rejects a command as overloaded if the core cannot write it in time.
 //!
-//! A command is charged for the bytes that it causes to be written, not only for its own size. A command of a few bytes may rewrite a megabyte value.
+//! A command is charged for the bytes that it causes to be written, not only for its own size. A
+//! command of a few bytes may rewrite a megabyte value.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -96,7 +97,8 @@ impl LocalStore {
         let groups = self.groups.load();
         let group = groups.of_partition(partition);
         let bytes = command.size() + rewritten;
-        // Clients keep retrying a partition that has no leader. Large retries must not use up the budget.
+        // Clients keep retrying a partition that has no leader. Large retries must not use up the
+        // budget.
         if let Some(group) = group.filter(|it| it.replica.is_some() && !it.is_leader)
             && bytes >= LARGE_COMMAND_BYTES
         {
@@ -115,7 +117,8 @@ impl LocalStore {
         Ok(reserved)
     }
 
-    /// Returns the size of the values that a command rewrites. Returns 0 on a follower, because the command will be sent to the leader.
+    /// Returns the size of the values that a command rewrites. Returns 0 on a follower, because the
+    /// command will be sent to the leader.
     fn rewritten(&self, partition: PartitionId, command: &Command) -> Rewritten {
         let keys = command.rewritten_keys();
         if keys.is_empty() {
@@ -137,7 +140,8 @@ impl LocalStore {
         }
     }
 
-    /// Reads the sizes from disk. This also caches the values, so that the core does not have to wait for them.
+    /// Reads the sizes from disk. This also caches the values, so that the core does not have to
+    /// wait for them.
     async fn rewritten_on_disk(
         &self,
         partition: PartitionId,

@@ -1,4 +1,5 @@
-//! Scans the partitions that this node leads, at one read point of the store and under their leases.
+//! Scans the partitions that this node leads, at one read point of the store and under their
+//! leases.
 //!
 //! Sleeping partitions have no lease. Their leadership is confirmed in one batch per shard.
 
@@ -32,7 +33,8 @@ const ATTEMPTS_MAX: usize = 8;
 /// Maximum concurrent leadership confirmations for partitions without a lease.
 const CONFIRMATIONS_MAX: usize = 256;
 
-/// Maximum concurrent scans. Further scans wait, because each holds a page in memory and keeps the disk busy.
+/// Maximum concurrent scans. Further scans wait, because each holds a page in memory and keeps the
+/// disk busy.
 const SCANS_MAX: usize = 8;
 
 /// The permits, threads and cursors for scans on this node. Cheap to clone.
@@ -73,7 +75,8 @@ struct LedPartition<'a> {
 impl LedPartition<'_> {
     fn part(&self) -> PartitionInfo {
         let gate = &self.replica.gate;
-        // Read the clock before the data. Otherwise a key whose TTL is extended in between could look expired.
+        // Read the clock before the data. Otherwise a key whose TTL is extended in between could
+        // look expired.
         let logged_ms = gate.applied_clock_ms();
         let (partition, generation, clock_ms) = (self.partition, gate.generation(), self.clock_ms);
         PartitionInfo {
@@ -88,7 +91,8 @@ impl LedPartition<'_> {
 }
 
 impl LocalStore {
-    /// Scans a key range in the given partitions. Partitions that this node does not lead are returned as `unserved`.
+    /// Scans a key range in the given partitions. Partitions that this node does not lead are
+    /// returned as `unserved`.
     pub async fn scan(
         &self,
         partitions: Vec<PartitionId>,
@@ -153,7 +157,8 @@ impl LocalStore {
             };
             let mut lost: BTreeSet<_> =
                 led.iter().filter(has_lapsed).map(|led| led.partition).collect();
-            // Hold the permit only for the read, not while waiting for a partition without a majority.
+            // Hold the permit only for the read, not while waiting for a partition without a
+            // majority.
             let permit = self.scan_permit(range, parts.len(), deadline).await?;
             let (found, is_continued) = {
                 let (parts, range) = (Arc::clone(&parts), range.clone());
@@ -204,7 +209,8 @@ impl LocalStore {
                 }
                 Ok(PageResult::NeedsTick(needs_tick)) => {
                     drop(permit);
-                    // Commit the current time, so that no later leader can return the expired values.
+                    // Commit the current time, so that no later leader can return the expired
+                    // values.
                     let ticks = needs_tick.iter().map(|partition| self.tick(*partition, deadline));
                     join_all(ticks).await.into_iter().collect::<Result<Vec<()>, _>>()?;
                     let ticked = led.iter_mut().filter(|led| needs_tick.contains(&led.partition));
@@ -233,7 +239,8 @@ impl LocalStore {
     }
 }
 
-/// Reads a page, and caches the cursor if there may be more. Also returns whether the page continues an earlier page.
+/// Reads a page, and caches the cursor if there may be more. Also returns whether the page
+/// continues an earlier page.
 fn read(cursors: &Cursors, context: &ReadContext<'_>) -> (Result<PageResult, Unreadable>, bool) {
     let mut cursor = cursors.take(context.parts, context.range);
     let is_continued = cursor.is_continued();

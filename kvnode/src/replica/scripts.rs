@@ -16,11 +16,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::runtime::memory::Pool;
 
-/// Maximum size of the script cache. A client that gets `NOSCRIPT` for an evicted script loads it again.
+/// Maximum size of the script cache. A client that gets `NOSCRIPT` for an evicted script loads it
+/// again.
 const CACHE_BYTES_MAX: usize = 32 << 20;
 /// Maximum concurrent scripts. Each takes a thread, and may use memory up to its limit.
 const RUNNING_MAX: usize = 4;
-/// One less than the node's limit, so that one partition's slow scripts leave an interpreter for the other partitions.
+/// One less than the node's limit, so that one partition's slow scripts leave an interpreter for
+/// the other partitions.
 const RUNNING_PER_PARTITION_MAX: usize = RUNNING_MAX - 1;
 
 /// A node's script cache and interpreter pool. Cheap to clone.
@@ -51,7 +53,8 @@ impl Scripts {
     /// Creates an empty cache of up to a quarter of the transaction pool's size.
     pub fn new(pool: &Pool) -> Self {
         let cache_bytes = (pool.limit() / 4).min(CACHE_BYTES_MAX) as u64;
-        // A low item estimate gives the cache few shards, so that each shard can hold the longest scripts.
+        // A low item estimate gives the cache few shards, so that each shard can hold the longest
+        // scripts.
         let cache = Arc::new(Cache::with_weighter(128, cache_bytes, ByLength));
         let permits = Arc::new(Semaphore::new(RUNNING_MAX));
         Self { cache, idle: Arc::default(), permits, partition_permits: Arc::default() }
@@ -83,9 +86,11 @@ impl Scripts {
         Ok(())
     }
 
-    /// Waits until a partition may run another script. Scripts without keys count as one extra partition.
+    /// Waits until a partition may run another script. Scripts without keys count as one extra
+    /// partition.
     ///
-    /// Acquire this permit before any resource that partitions share, so that a partition's backlog queues here.
+    /// Acquire this permit before any resource that partitions share, so that a partition's backlog
+    /// queues here.
     pub async fn partition_permit(
         &self,
         partition: Option<PartitionId>,
@@ -99,7 +104,8 @@ impl Scripts {
         semaphore.acquire_owned().await.ok()
     }
 
-    /// Returns an interpreter for use on a blocking thread. Waits for a permit if `will_run` is set.
+    /// Returns an interpreter for use on a blocking thread. Waits for a permit if `will_run` is
+    /// set.
     pub async fn interpreter(&self, will_run: bool) -> PooledInterpreter {
         let permit = match will_run {
             true => Arc::clone(&self.permits).acquire_owned().await.ok(),
@@ -134,7 +140,8 @@ impl PooledInterpreter {
         self.memory_bytes_max = bytes.min(MEMORY_BYTES_MAX);
     }
 
-    /// Whether a script was halted at a lowered memory limit. The script must run again with the full limit.
+    /// Whether a script was halted at a lowered memory limit. The script must run again with the
+    /// full limit.
     pub fn needs_more_memory(&self) -> bool {
         self.needs_more_memory
     }

@@ -13,7 +13,8 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), RequestError> {
     }
 }
 
-/// Checks a command's sizes and returns the key to route it by. Returns `None` for an internal, empty or malformed command.
+/// Checks a command's sizes and returns the key to route it by. Returns `None` for an internal,
+/// empty or malformed command.
 pub(crate) fn check_command(
     command: &Command,
     value_bytes_max: usize,

@@ -16,7 +16,8 @@ pub(super) struct StalenessBound {
 }
 
 impl StalenessBound {
-    /// Returns an upper bound on the value's staleness in milliseconds. Call it after reading the value.
+    /// Returns an upper bound on the value's staleness in milliseconds. Call it after reading the
+    /// value.
     pub fn age_ms(&self) -> Option<u64> {
         let now = clock::now();
         if self.ticket.as_ref().is_some_and(|ticket| self.gate.still_held(ticket, now)) {

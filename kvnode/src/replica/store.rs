@@ -1,8 +1,11 @@
 //! Executes reads and writes on this node's replicas, and rejects requests that need another node.
 //!
-//! A write passes admission control and is submitted to the core, which replies once the write is applied.
+//! A write passes admission control and is submitted to the core, which replies once the write is
+//! applied.
 //!
-//! A linearizable read under the leader's lease needs no other thread. The lease is checked when the read arrives, and again after the value is read. Without a valid lease, the core confirms leadership first.
+//! A linearizable read under the leader's lease needs no other thread. The lease is checked when
+//! the read arrives, and again after the value is read. Without a valid lease, the core confirms
+//! leadership first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -91,7 +94,8 @@ pub(crate) struct WriteResponse {
 }
 
 impl WriteResponse {
-    /// Builds the response from an applied command's outcome. A `ReadOnly` outcome becomes a rejection.
+    /// Builds the response from an applied command's outcome. A `ReadOnly` outcome becomes a
+    /// rejection.
     pub fn of(outcome: WriteOutcome, timings: Option<WriteTimings>) -> Result<Self, Rejection> {
         match outcome {
             WriteOutcome::ReadOnly { until_ms } => Err(Rejection::ReadOnly { until_ms }),
@@ -115,11 +119,13 @@ enum FastRead {
     Value(Option<Bytes>),
     /// The lease is valid, but the value is not in memory.
     Disk,
-    /// The lease is not valid, or the value has expired by the leader's clock but not yet according to the log.
+    /// The lease is not valid, or the value has expired by the leader's clock but not yet according
+    /// to the log.
     NoLease,
 }
 
-/// Returns a record's expiry time in Unix milliseconds, or `u64::MAX` if it has none. A corrupt record also yields `u64::MAX`, and is reported when it is decoded in full.
+/// Returns a record's expiry time in Unix milliseconds, or `u64::MAX` if it has none. A corrupt
+/// record also yields `u64::MAX`, and is reported when it is decoded in full.
 pub(crate) fn expires_ms(record: &Bytes) -> u64 {
     RecordHead::decode(record).ok().and_then(|head| head.expires_at_ms).unwrap_or(u64::MAX)
 }
@@ -196,7 +202,8 @@ impl LocalStore {
         }
     }
 
-    /// Reads a key's record. Try [`LocalStore::read_fast`] first, because this may use another thread even for a cached key.
+    /// Reads a key's record. Try [`LocalStore::read_fast`] first, because this may use another
+    /// thread even for a cached key.
     pub async fn read(
         &self,
         partition: PartitionId,
@@ -209,7 +216,8 @@ impl LocalStore {
             Consistency::Linearizable => {
                 let mut record = self.read_linearizable(partition, key, deadline).await?;
                 if record.as_ref().is_some_and(|record| self.has_expired(partition, record)) {
-                    // Commit the current time, so that no later leader can return the expired value.
+                    // Commit the current time, so that no later leader can return the expired
+                    // value.
                     self.tick(partition, deadline).await?;
                     record = self.read_linearizable(partition, key, deadline).await?;
                 }
@@ -230,7 +238,8 @@ impl LocalStore {
         Ok(ReadResponse { record, staleness_ms })
     }
 
-    /// Reads a key's record without blocking. Returns `None` if the read needs the core or the disk.
+    /// Reads a key's record without blocking. Returns `None` if the read needs the core or the
+    /// disk.
     pub fn read_fast(
         &self,
         partition: PartitionId,
@@ -353,7 +362,8 @@ impl LocalStore {
         }
     }
 
-    /// Returns a node's shares of the rate limits, given its clients' demand. Only group 0's leader serves this.
+    /// Returns a node's shares of the rate limits, given its clients' demand. Only group 0's leader
+    /// serves this.
     pub fn rate_shares(
         &self,
         node: NodeId,
@@ -398,13 +408,15 @@ impl LocalStore {
         let groups = self.groups.load();
         let replica = groups.of_partition(partition)?.replica.as_ref()?;
         replica.gate.note_reader();
-        // A replica that is waiting for its first snapshot has applied nothing and cannot serve reads.
+        // A replica that is waiting for its first snapshot has applied nothing and cannot serve
+        // reads.
         (replica.gate.applied().get() > 0).then(|| replica.clone())
     }
 
     /// Whether this node is an owner of the partition.
     ///
-    /// A non-owner replica, during its transfer or the grace period, receives heartbeats more often than entries. It therefore cannot bound its staleness.
+    /// A non-owner replica, during its transfer or the grace period, receives heartbeats more often
+    /// than entries. It therefore cannot bound its staleness.
     fn owns(&self, partition: PartitionId) -> bool {
         self.view.with(|view| {
             view.is_some_and(|view| view.owners(partition).any(|owner| owner == self.node))
@@ -435,7 +447,8 @@ impl LocalStore {
                 return Ok(FastRead::NoLease);
             };
             let generation = gate.generation();
-            // Read the clock before the value. Otherwise a key whose TTL is extended in between could look expired.
+            // Read the clock before the value. Otherwise a key whose TTL is extended in between
+            // could look expired.
             let clock_ms = gate.applied_clock_ms();
             let record = match self.database.get_cached(partition, generation, key)? {
                 CacheLookup::Hit(record) => live_at(clock_ms, record),
@@ -455,7 +468,8 @@ impl LocalStore {
         Ok(FastRead::NoLease)
     }
 
-    /// Performs a linearizable read: from disk under the lease, or else after the core has confirmed leadership.
+    /// Performs a linearizable read: from disk under the lease, or else after the core has
+    /// confirmed leadership.
     async fn read_linearizable(
         &self,
         partition: PartitionId,
@@ -477,7 +491,8 @@ impl LocalStore {
         self.read_applied(partition, key).await
     }
 
-    /// Waits until the core confirms that this replica is the leader and has applied everything committed before this call.
+    /// Waits until the core confirms that this replica is the leader and has applied everything
+    /// committed before this call.
     pub(crate) async fn confirm_leadership(
         &self,
         partition: PartitionId,
@@ -493,7 +508,8 @@ impl LocalStore {
         }
     }
 
-    /// Reads a key from the replica's applied state, from memory or disk. Does not check leadership.
+    /// Reads a key from the replica's applied state, from memory or disk. Does not check
+    /// leadership.
     async fn read_applied(
         &self,
         partition: PartitionId,
@@ -516,7 +532,8 @@ impl LocalStore {
         Err(Rejection::Overloaded)
     }
 
-    /// Like [`LocalStore::read_applied`], but returns `None` unless the read can be served from memory.
+    /// Like [`LocalStore::read_applied`], but returns `None` unless the read can be served from
+    /// memory.
     fn read_in_memory(
         &self,
         partition: PartitionId,
@@ -532,7 +549,8 @@ impl LocalStore {
         Ok(current.then_some(FastRead::Value(record)))
     }
 
-    /// Whether the replica and its generation are still current. Call it after a read, because the data of a removed replica or a replaced generation may be swept during the read.
+    /// Whether the replica and its generation are still current. Call it after a read, because the
+    /// data of a removed replica or a replaced generation may be swept during the read.
     pub(crate) fn is_current(
         &self,
         partition: PartitionId,
@@ -555,7 +573,8 @@ impl LocalStore {
         let (pacer, began) = (self.core.pacer().clone(), Instant::now());
         let read = move || {
             let record = database.get(partition, generation, &key);
-            // Return the permit with the record, so that the record stays accounted for until the task has received it.
+            // Return the permit with the record, so that the record stays accounted for until the
+            // task has received it.
             (record.inspect(|_| pacer.note_disk_read(began.elapsed())), permit)
         };
         match tokio::task::spawn_blocking(read).await {
@@ -570,7 +589,9 @@ impl LocalStore {
         Arc::clone(&self.disk_reads.0).acquire_many_owned(permits).await.ok()
     }
 
-    /// Returns how many of a semaphore's permits a read of up to `bytes_max` bytes takes. All permits together represent twice the scan pool, because few reads reach their maximum size. Two reads always fit.
+    /// Returns how many of a semaphore's permits a read of up to `bytes_max` bytes takes. All
+    /// permits together represent twice the scan pool, because few reads reach their maximum size.
+    /// Two reads always fit.
     pub(super) fn permits_for(&self, bytes_max: usize, permits_total: usize) -> u32 {
         let budget = 2 * self.core.memory().pool(Purpose::Scans).limit();
         let permits = (permits_total * bytes_max).div_ceil(budget.max(1));
@@ -588,7 +609,8 @@ impl LocalStore {
         Rejection::Storage { reason }
     }
 
-    /// Returns the local replica's freshness for a stale read that starts now. Returns `None` if this node does not own the partition, or has not caught up since the process started.
+    /// Returns the local replica's freshness for a stale read that starts now. Returns `None` if
+    /// this node does not own the partition, or has not caught up since the process started.
     fn staleness_bound(&self, partition: PartitionId) -> Option<StalenessBound> {
         let replica = self.replica(partition).filter(|_| self.owns(partition))?;
         let gate = Arc::clone(&replica.gate);

@@ -3,9 +3,11 @@
 //! Each tag with waiting transactions has one task, which repeats these steps:
 //! 1. Run the waiting transactions on a blocking thread.
 //! 2. Propose their batch, followed by the plain writes to the tag that arrived in the meantime.
-//! 3. Wait until all of that is applied. Then reply, or rerun the transactions if a condition failed.
+//! 3. Wait until all of that is applied. Then reply, or rerun the transactions if a condition
+//!    failed.
 //!
-//! Plain writes are held back only so that they cannot starve transactions. Safety depends on the batch's conditions.
+//! Plain writes are held back only so that they cannot starve transactions. Safety depends on the
+//! batch's conditions.
 
 mod queues;
 
@@ -34,10 +36,12 @@ use crate::runtime::clock;
 pub(crate) use queues::TransactionQueues;
 use queues::{QueuedTransaction, cutoff};
 
-/// A round starts no further transaction after this time, so that a slow script delays few other transactions.
+/// A round starts no further transaction after this time, so that a slow script delays few other
+/// transactions.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(20);
 
-/// The longest that a round's thread waits for a majority to confirm a read. Scaled with the election timeout.
+/// The longest that a round's thread waits for a majority to confirm a read. Scaled with the
+/// election timeout.
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A round that has run, but is not committed yet.
@@ -75,7 +79,8 @@ impl LocalStore {
         verdict.ok().and_then(Result::ok).unwrap_or(Err(Rejection::OutcomeUnknown))
     }
 
-    /// Runs a script that declares no keys. The verdict is [`Verdict::Elsewhere`] if the script accesses a key.
+    /// Runs a script that declares no keys. The verdict is [`Verdict::Elsewhere`] if the script
+    /// accesses a key.
     pub async fn transact_without_keys(
         &self,
         transaction: Transaction,
@@ -109,7 +114,8 @@ impl LocalStore {
         None
     }
 
-    /// Submits an admitted write to the core. If its tag has a transaction round in progress, the write is held until after that round.
+    /// Submits an admitted write to the core. If its tag has a transaction round in progress, the
+    /// write is held until after that round.
     pub(super) fn submit(&self, partition: PartitionId, command: Command, reply: ReplyTo) {
         if let Some((command, reply)) = self.transactions.hold(command, reply) {
             self.core.write(partition, command, reply);
@@ -162,7 +168,8 @@ impl LocalStore {
             match &committed {
                 Ok(true) => waiting.respond(Ok(verdict)),
                 Err(rejection) if has_written => waiting.respond(Err(rejection.clone())),
-                // This transaction wrote nothing, so it is safe to retry whatever the batch's outcome.
+                // This transaction wrote nothing, so it is safe to retry whatever the batch's
+                // outcome.
                 Err(Rejection::OutcomeUnknown) => waiting.respond(Err(Rejection::NotNow)),
                 Err(rejection) if !has_writer => waiting.respond(Err(rejection.clone())),
                 Ok(false) | Err(_) => retries.push_back(waiting),
@@ -190,7 +197,8 @@ impl LocalStore {
         };
         let (mut round, began) = (Round::new(self.context(), &mut source), Instant::now());
         let mut ran = Vec::with_capacity(rest.len());
-        // The earliest cutoff among the transactions that have run. Later transactions must leave them time to commit.
+        // The earliest cutoff among the transactions that have run. Later transactions must leave
+        // them time to commit.
         let mut commit_by: Option<Instant> = None;
         while let Some(mut waiting) = rest.pop_front() {
             let until = commit_by.map_or(waiting.cutoff, |it| it.min(waiting.cutoff));
@@ -205,7 +213,8 @@ impl LocalStore {
                 || read_bytes.get() > read_bytes_max
                 || interpreter.needs_more_memory()
             {
-                // The transaction was stopped and left no writes in the round. Rerun it in a large round.
+                // The transaction was stopped and left no writes in the round. Rerun it in a large
+                // round.
                 waiting.is_large = true;
                 rest.push_front(waiting);
                 break;
@@ -261,14 +270,16 @@ impl LocalStore {
             receiver.recv().unwrap_or(Err(Rejection::ShuttingDown))
         });
         let record = match stored {
-            // The unknown outcome is that of the read's clock tick. The transaction itself has changed nothing.
+            // The unknown outcome is that of the read's clock tick. The transaction itself has
+            // changed nothing.
             Err(Rejection::OutcomeUnknown) => return Err(Rejection::NotNow),
             stored => stored?.record.map(Record::decode).transpose(),
         };
         record.map_err(|error| Rejection::Storage { reason: error.to_string() })
     }
 
-    /// Commits a round's batch, then the plain writes that were held. Returns `false` if a condition failed.
+    /// Commits a round's batch, then the plain writes that were held. Returns `false` if a
+    /// condition failed.
     async fn commit(
         &self,
         partition: PartitionId,
@@ -290,7 +301,8 @@ impl LocalStore {
         let held = self.transactions.take_held(tag);
         if !held.is_empty() {
             self.release(partition, held);
-            // The next round must see these writes. If the tick fails, that round's conditions may fail too.
+            // The next round must see these writes. If the tick fails, that round's conditions may
+            // fail too.
             let _ = self.tick(partition, deadline).await;
         }
         let Some(receiver) = proposed.transpose()? else { return Ok(true) };
@@ -316,7 +328,8 @@ impl LocalStore {
     }
 }
 
-/// Returns the verdict for a transaction that was stopped at its [`cutoff`]. Clients do not retry this error automatically.
+/// Returns the verdict for a transaction that was stopped at its [`cutoff`]. Clients do not retry
+/// this error automatically.
 fn timed_out() -> Verdict {
     Verdict::Rejected(kvredis::Reply::error(
         "not executed: the transaction or script did not finish within the request timeout; nothing was changed",

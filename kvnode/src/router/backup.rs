@@ -1,6 +1,8 @@
-//! Exports whole partitions as point-in-time snapshots from any replica, and restores partitions from a backup.
+//! Exports whole partitions as point-in-time snapshots from any replica, and restores partitions
+//! from a backup.
 //!
-//! A reader holds a snapshot of the store, so writes continue. It runs on its own thread, limited by the requested rate and by the pacer.
+//! A reader holds a snapshot of the store, so writes continue. It runs on its own thread, limited
+//! by the requested rate and by the pacer.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,7 +31,8 @@ use crate::runtime::memory::Purpose;
 
 /// Maximum partitions read concurrently.
 pub(super) const READERS_MAX: usize = 4;
-/// Maximum snapshots held for digests. Snapshots beyond `READERS_MAX` wait to be read, so a client can request digests of the whole cluster at one instant.
+/// Maximum snapshots held for digests. Snapshots beyond `READERS_MAX` wait to be read, so a client
+/// can request digests of the whole cluster at one instant.
 pub(super) const SNAPSHOTS_MAX: usize = 1024;
 /// Target size of a chunk.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -39,7 +42,8 @@ const CHUNKS_MAX: usize = 4;
 const STALL_MAX: Duration = Duration::from_secs(60);
 /// The client receives a chunk or a keepalive at least this often.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval for polling a lagging replica or a missing leader. Also the shortest sleep of a throttled reader.
+/// Interval for polling a lagging replica or a missing leader. Also the shortest sleep of a
+/// throttled reader.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum record bytes in one restore entry. A larger record gets an entry of its own.
@@ -51,7 +55,8 @@ impl Router {
     /// Streams all records of a partition from the local replica.
     ///
     /// # Errors
-    /// [`RequestError::NotLeader`] if this node has no replica. [`RequestError::NoLeader`] if no leader returns a read index.
+    /// [`RequestError::NotLeader`] if this node has no replica. [`RequestError::NoLeader`] if no
+    /// leader returns a read index.
     pub async fn contents(
         &self,
         request: ContentsRequest,
@@ -75,7 +80,8 @@ impl Router {
         }
         // Acquire the permit only here, so that it is not held while waiting for a leader.
         let semaphore = if request.is_digest_only { &self.snapshots } else { &self.readers };
-        // Wait instead of failing. A reader releases its permit only after its last chunk, when its client may already have sent the next request.
+        // Wait instead of failing. A reader releases its permit only after its last chunk, when its
+        // client may already have sent the next request.
         let permit = timeout_at(deadline.into(), Arc::clone(semaphore).acquire_owned()).await;
         let Ok(Ok(permit)) = permit else { return Err(RequestError::Overloaded) };
         let (database, group) = (self.store.database.clone(), GroupId::of_partition(partition));
@@ -148,7 +154,9 @@ impl Router {
         RequestError::NotLeader { partition, leader, owners, epoch: view.epoch() }
     }
 
-    /// Writes the records of a backup to their partitions in this cluster, with versions higher than `above`. If `records` is empty, raises the version of every partition instead. Idempotent.
+    /// Writes the records of a backup to their partitions in this cluster, with versions higher
+    /// than `above`. If `records` is empty, raises the version of every partition instead.
+    /// Idempotent.
     ///
     /// # Errors
     /// After an error, some of the records may have been written.
@@ -182,7 +190,8 @@ impl Router {
     }
 }
 
-/// Forwards chunks until the client disconnects or stalls. The reader then finds its channel closed.
+/// Forwards chunks until the client disconnects or stalls. The reader then finds its channel
+/// closed.
 async fn forward(mut chunks: mpsc::Receiver<Bytes>, client: mpsc::Sender<Bytes>) {
     loop {
         let chunk = tokio::select! {
@@ -225,7 +234,8 @@ struct Reader {
 }
 
 impl Reader {
-    /// Waits for a read permit while sending keepalives, then starts reading. Stops if the client disconnects.
+    /// Waits for a read permit while sending keepalives, then starts reading. Stops if the client
+    /// disconnects.
     async fn wait_and_start(self, readers: Arc<Semaphore>) {
         loop {
             if let Ok(read_permit) =
@@ -305,7 +315,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Sends a chunk. A large record is sent in slices, so that the queue cannot hold several such records.
+    /// Sends a chunk. A large record is sent in slices, so that the queue cannot hold several such
+    /// records.
     fn send_chunk(&self, chunk: &mut BytesMut) -> ControlFlow<()> {
         let mut rest = chunk.split().freeze();
         let _memory = self.store.core.memory().pool(Purpose::Scans).charge(rest.len());

@@ -1,6 +1,8 @@
-//! Coalesces concurrent identical requests: one caller sends the request, and the others share its response.
+//! Coalesces concurrent identical requests: one caller sends the request, and the others share its
+//! response.
 //!
-//! A caller joins only a request that has not been sent yet, so the response is as fresh as if the caller had sent its own request.
+//! A caller joins only a request that has not been sent yet, so the response is as fresh as if the
+//! caller had sent its own request.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -10,7 +12,8 @@ use std::time::Duration;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
-/// A request is sent when the previous request completes, or after this long, since the previous request may hang.
+/// A request is sent when the previous request completes, or after this long, since the previous
+/// request may hang.
 const IN_FLIGHT_WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// Requests that callers can join, by key.
@@ -42,7 +45,8 @@ impl<K, V> Default for Coalesced<K, V> {
 }
 
 impl<K: Hash + Eq + Clone, V: Clone> Coalesced<K, V> {
-    /// Returns the response to `request`, or to an identical request that is sent after this call starts.
+    /// Returns the response to `request`, or to an identical request that is sent after this call
+    /// starts.
     pub async fn call(&self, key: &K, request: impl Future<Output = V>) -> V {
         let guard = self.enter(key);
         let lane = &guard.lane;

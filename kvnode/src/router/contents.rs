@@ -9,7 +9,8 @@ use tokio::sync::mpsc::Receiver;
 #[derive(Clone, Copy, Debug)]
 pub struct ContentsRequest {
     pub partition: PartitionId,
-    /// Whether to get a read index from the leader first, so that the export includes every committed write.
+    /// Whether to get a read index from the leader first, so that the export includes every
+    /// committed write.
     pub is_linearizable: bool,
     /// Whether to return only the record count and the digest.
     pub is_digest_only: bool,
@@ -27,6 +28,7 @@ pub struct Contents {
     pub version: Version,
     /// The partition's time, in Unix milliseconds.
     pub clock_ms: u64,
-    /// The records in the `backup` encoding. The stream ends with their digest, unless the read failed.
+    /// The records in the `backup` encoding. The stream ends with their digest, unless the read
+    /// failed.
     pub chunks: Receiver<Bytes>,
 }

@@ -1,6 +1,8 @@
-//! Routing metrics: the latency of ring lookups, and the number of forwarded and misrouted requests.
+//! Routing metrics: the latency of ring lookups, and the number of forwarded and misrouted
+//! requests.
 //!
-//! A request is misrouted if it first goes to a node that is not the leader. That is rare unless routes are outdated.
+//! A request is misrouted if it first goes to a node that is not the leader. That is rare unless
+//! routes are outdated.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,14 +13,16 @@ use metrics::{Counter, Histogram, counter, histogram};
 /// With fewer requests than this, the misrouted share is not meaningful.
 const ROUTED_MIN: u64 = 50;
 
-/// Only one in this many ring lookups is timed, because reading the clock costs as much as a lookup.
+/// Only one in this many ring lookups is timed, because reading the clock costs as much as a
+/// lookup.
 const SAMPLE_EVERY: u32 = 64;
 
 thread_local! {
     static LOOKUPS: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Metrics for ring lookups and for routed requests. Reads served on the local fast path are not counted.
+/// Metrics for ring lookups and for routed requests. Reads served on the local fast path are not
+/// counted.
 #[derive(Debug)]
 pub(super) struct RouteCounts {
     routed: AtomicU64,

@@ -61,7 +61,8 @@ impl Router {
         self.route(GroupId::of_partition(partition), KeepEvents { partition }, options).await
     }
 
-    /// Requests events from a node, which waits for new events until `wait_until`. If a peer has not responded `grace` after that, all partitions are returned as `unserved`.
+    /// Requests events from a node, which waits for new events until `wait_until`. If a peer has
+    /// not responded `grace` after that, all partitions are returned as `unserved`.
     pub(crate) async fn events(
         &self,
         node: NodeId,
@@ -112,7 +113,9 @@ impl Router {
         responses.into_iter().flatten().collect()
     }
 
-    /// Returns the node to poll for a partition's events: this node if its replica is current, else `last`, the node that served them last, else another replica. Returns `None` once all replicas are in `failed`.
+    /// Returns the node to poll for a partition's events: this node if its replica is current, else
+    /// `last`, the node that served them last, else another replica. Returns `None` once all
+    /// replicas are in `failed`.
     pub(crate) fn event_source(
         &self,
         partition: PartitionId,
@@ -149,7 +152,8 @@ impl Router {
         probe
     }
 
-    /// Reads a key's record from one node's replica, as a stale read. Returns `None` if that node cannot serve it.
+    /// Reads a key's record from one node's replica, as a stale read. Returns `None` if that node
+    /// cannot serve it.
     pub(crate) async fn read_replica(
         &self,
         node: NodeId,

@@ -1,6 +1,9 @@
 //! Linearizable reads of partitions that another node leads.
 //!
-//! A lone read is forwarded to the leader. Reads that arrive while another read of the same partition is waiting use a follower read instead: the follower requests one read index for all of them, waits until it has applied that index, and reads locally. If that is not possible, as on a node without a replica, reads of the same key share one forwarded request.
+//! A lone read is forwarded to the leader. Reads that arrive while another read of the same
+//! partition is waiting use a follower read instead: the follower requests one read index for all
+//! of them, waits until it has applied that index, and reads locally. If that is not possible, as
+//! on a node without a replica, reads of the same key share one forwarded request.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +19,8 @@ use crate::replica::store::ReadResponse;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 
-/// Timeout for a read index. After it, the read is routed as usual: to the leader, then to other nodes. Scaled with the election timeout.
+/// Timeout for a read index. After it, the read is routed as usual: to the leader, then to other
+/// nodes. Scaled with the election timeout.
 const INDEX_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The longest that a follower waits to apply the read index before it forwards the read.
@@ -55,13 +59,15 @@ impl Router {
         // Boxed, because the future is large and is moved several times.
         let routed = Box::pin(self.route(group, request.clone(), options));
         match self.reads.call(&key, routed).await {
-            // The sender of the shared request may have had an earlier deadline, so retry with this caller's.
+            // The sender of the shared request may have had an earlier deadline, so retry with this
+            // caller's.
             Err(RequestError::NoLeader { .. }) => self.route(group, request, options).await,
             response => response,
         }
     }
 
-    /// Reads from the local replica once it has applied the leader's read index. Returns `None` if the read must go to the leader.
+    /// Reads from the local replica once it has applied the leader's read index. Returns `None` if
+    /// the read must go to the leader.
     async fn read_as_follower(
         &self,
         partition: PartitionId,
@@ -92,7 +98,8 @@ impl Router {
             sleep(POLL_INTERVAL).await;
         }
         let record = self.store.read_as_follower(partition, key, index).await?;
-        // The read index is valid only for this leader's log, so check that the replica still follows it.
+        // The read index is valid only for this leader's log, so check that the replica still
+        // follows it.
         (self.store.remote_leader(partition) == Some(leader)).then_some(record)
     }
 

@@ -24,7 +24,8 @@ impl LeaderHints {
         if self.get(group) == leader {
             return;
         }
-        // Leaders rarely change, so copying the table on a change is cheaper than locking on every read.
+        // Leaders rarely change, so copying the table on a change is cheaper than locking on every
+        // read.
         self.hints.rcu(|hints| {
             let mut hints = HashMap::clone(hints);
             match leader {

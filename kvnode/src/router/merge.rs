@@ -40,7 +40,8 @@ impl<S, T> Merge<S, T> {
         Self { reverse, lists: Vec::new(), heads: BTreeSet::new(), exhausted: Vec::new() }
     }
 
-    /// Adds a list. If its source has more keys, `rest` is the source and the key to continue after.
+    /// Adds a list. If its source has more keys, `rest` is the source and the key to continue
+    /// after.
     pub fn add(&mut self, items: Vec<(Bytes, T)>, rest: Option<(S, Option<Bytes>)>) {
         match items.first() {
             Some((key, _)) => {

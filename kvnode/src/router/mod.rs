@@ -1,8 +1,10 @@
-//! Routes each request to the node that executes it: this node, or the leader of the request's Raft group.
+//! Routes each request to the node that executes it: this node, or the leader of the request's Raft
+//! group.
 //!
 //! Invariants:
 //! - A request from another node is executed or rejected here, and never forwarded again.
-//! - A write that is not idempotent is retried only after an explicit "not applied" response, or if it was never sent.
+//! - A write that is not idempotent is retried only after an explicit "not applied" response, or if
+//!   it was never sent.
 //! - The view decides which node to try. Raft decides whether that node may serve the request.
 
 mod backup;
@@ -73,7 +75,8 @@ pub struct Served<T> {
     pub served_by: NodeName,
     /// This node's epoch at the time of the response.
     pub epoch: Epoch,
-    /// For a stale read: milliseconds since the serving replica last had every committed entry, or 0 on the leader. Later writes may be missing.
+    /// For a stale read: milliseconds since the serving replica last had every committed entry, or
+    /// 0 on the leader. Later writes may be missing.
     pub staleness_ms: Option<u64>,
     /// The latency breakdown of a slow write.
     pub timings: Option<WriteTimings>,
@@ -103,7 +106,8 @@ pub struct Router {
     large_scans: Semaphore,
     /// Limits concurrent reads of whole partitions.
     readers: Arc<Semaphore>,
-    /// Limits the store snapshots held for partition digests, including those still waiting to be read.
+    /// Limits the store snapshots held for partition digests, including those still waiting to be
+    /// read.
     snapshots: Arc<Semaphore>,
     /// Coalesces concurrent forwarded reads of the same key.
     reads: Coalesced<Bytes, Result<(ReadResponse, NodeId), RequestError>>,
@@ -194,7 +198,8 @@ impl Router {
         Ok(outcome)
     }
 
-    /// Requests this node's shares of the rate limits from group 0's leader, given its clients' demand.
+    /// Requests this node's shares of the rate limits from group 0's leader, given its clients'
+    /// demand.
     pub(crate) async fn rate_shares(
         &self,
         demand: RatesByPrefix,
@@ -205,10 +210,12 @@ impl Router {
         Ok(self.route(GroupId::CLUSTER, request, options).await?.0)
     }
 
-    /// Transfers a partition's leadership to another of its nodes, and waits until the transfer is complete.
+    /// Transfers a partition's leadership to another of its nodes, and waits until the transfer is
+    /// complete.
     ///
     /// # Errors
-    /// [`RequestError::NoLeader`] if no leader performed the transfer in time. After [`RequestError::OutcomeUnknown`], the transfer may still happen.
+    /// [`RequestError::NoLeader`] if no leader performed the transfer in time. After
+    /// [`RequestError::OutcomeUnknown`], the transfer may still happen.
     pub async fn transfer_leadership(
         &self,
         partition: PartitionId,
@@ -248,7 +255,8 @@ impl Router {
     /// The reasons why the node is not ready.
     pub fn ready(&self) -> Result<(), Vec<String>> {
         let view = self.view().ok_or_else(|| vec!["the cluster is not initialised".to_owned()])?;
-        // The core is blocked while the store waits for space, so the leaders in the group table are outdated.
+        // The core is blocked while the store waits for space, so the leaders in the group table
+        // are outdated.
         if self.store.database.is_waiting_for_space() {
             return Err(vec!["the disk has no free space: waiting for space".to_owned()]);
         }
@@ -272,7 +280,8 @@ impl Router {
         Some(Located { placement, leader })
     }
 
-    /// Returns a group's leader according to the local replica, or the cached hint if there is no local replica.
+    /// Returns a group's leader according to the local replica, or the cached hint if there is no
+    /// local replica.
     #[must_use]
     pub fn known_leader(&self, group: GroupId) -> Option<NodeId> {
         let groups = self.store.groups.load();
@@ -301,7 +310,8 @@ impl Router {
         self.routed.time(lookup).ok_or(RequestError::NotInitialised)
     }
 
-    /// Tries to serve a read locally: a linearizable read from memory under the lease, or a stale read.
+    /// Tries to serve a read locally: a linearizable read from memory under the lease, or a stale
+    /// read.
     async fn read_local(
         &self,
         partition: PartitionId,

@@ -49,7 +49,8 @@ impl Request for ReadKeys {
 }
 
 impl Router {
-    /// Reads keys with the same tag atomically. Returns `None` if the values exceed the reply size limit.
+    /// Reads keys with the same tag atomically. Returns `None` if the values exceed the reply size
+    /// limit.
     pub(crate) async fn read_keys(
         &self,
         read: KeysRead,

@@ -1,6 +1,9 @@
 //! Bounds the memory of requests that wait for a partition without a leader.
 //!
-//! Any request may wait for an election. Once a partition has failed all requests for longer than an election takes, its requests need memory from a small pool to keep waiting. If the pool is full, a request fails with `no-leader`, but only after a probe that started after the request has also found no leader.
+//! Any request may wait for an election. Once a partition has failed all requests for longer than
+//! an election takes, its requests need memory from a small pool to keep waiting. If the pool is
+//! full, a request fails with `no-leader`, but only after a probe that started after the request
+//! has also found no leader.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -24,11 +27,14 @@ use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
 use crate::transport::CallError;
 
-/// A partition is unavailable after it has failed all requests for this long, which is more than two election timeouts. Scaled with the election timeout.
+/// A partition is unavailable after it has failed all requests for this long, which is more than
+/// two election timeouts. Scaled with the election timeout.
 const UNAVAILABLE_AFTER: Duration = Duration::from_secs(2);
-/// Failures further apart than this belong to different outages. Longer than any attempt. Scaled with the election timeout.
+/// Failures further apart than this belong to different outages. Longer than any attempt. Scaled
+/// with the election timeout.
 const OUTAGE_RESET_AFTER: Duration = Duration::from_secs(10);
-/// How long a probe waits for a node that is up, and for a node that is down. Scaled with the election timeout.
+/// How long a probe waits for a node that is up, and for a node that is down. Scaled with the
+/// election timeout.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_TIMEOUT_DOWN: Duration = Duration::from_millis(50);
 /// Estimated memory of a waiting request, excluding its payload.
@@ -96,7 +102,8 @@ impl Router {
         self.outages.count.store(outages.len(), Ordering::Relaxed);
     }
 
-    /// Returns the first of these partitions that has failed all requests for longer than an election takes.
+    /// Returns the first of these partitions that has failed all requests for longer than an
+    /// election takes.
     pub(super) fn first_unavailable(&self, partitions: &[PartitionId]) -> Option<PartitionId> {
         self.find_outage(partitions, |outage| {
             outage.first_failure.elapsed() >= self.node.view().scaled(UNAVAILABLE_AFTER)
@@ -116,7 +123,8 @@ impl Router {
         partitions.iter().copied().find(|it| outages.get(it).copied().is_some_and(&is_wanted))
     }
 
-    /// Admits a request for an unavailable partition. Returns a permit to wait, or `None` if the pool is full but a probe has found a leader.
+    /// Admits a request for an unavailable partition. Returns a permit to wait, or `None` if the
+    /// pool is full but a probe has found a leader.
     pub(super) async fn admit_in_outage(
         &self,
         partition: PartitionId,
@@ -196,7 +204,8 @@ impl Router {
         }
     }
 
-    /// Forwards a large request. Abandons the call, with an unknown outcome, if the node stops confirming its leadership and the pool for waiting requests is full.
+    /// Forwards a large request. Abandons the call, with an unknown outcome, if the node stops
+    /// confirming its leadership and the pool for waiting requests is full.
     pub(super) async fn forward_large(
         &self,
         node: NodeId,

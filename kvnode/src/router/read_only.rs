@@ -1,6 +1,8 @@
 //! Switches the cluster's read-only mode on and off.
 //!
-//! The mode is decided by each partition's log, not by the nodes' views. Once a partition has applied the command, no further write takes effect there under any leader. A full read after that therefore misses no write.
+//! The mode is decided by each partition's log, not by the nodes' views. Once a partition has
+//! applied the command, no further write takes effect there under any leader. A full read after
+//! that therefore misses no write.
 
 use std::time::Instant;
 
@@ -16,7 +18,8 @@ use crate::rpc::error::RequestError;
 const CONCURRENCY_MAX: usize = 256;
 
 impl Router {
-    /// Makes all partitions reject client writes for `millis` milliseconds. 0 makes them writable again. Returns each partition's version at the switch.
+    /// Makes all partitions reject client writes for `millis` milliseconds. 0 makes them writable
+    /// again. Returns each partition's version at the switch.
     ///
     /// # Errors
     /// After an error, some partitions may have switched.

@@ -22,13 +22,18 @@ pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(5);
 /// Maximum backoff: shorter than an election, but long enough for a leadership transfer.
 pub(super) const BACKOFF_MAX: Duration = Duration::from_millis(80);
 
-/// Initial timeout for one attempt of an idempotent request. The request then goes to another node, because the first may be hung or may lead without a quorum. Longer than the election timeout, so that a new leader can be elected meanwhile. Scaled with the election timeout.
+/// Initial timeout for one attempt of an idempotent request. The request then goes to another node,
+/// because the first may be hung or may lead without a quorum. Longer than the election timeout, so
+/// that a new leader can be elected meanwhile. Scaled with the election timeout.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum timeout for one attempt of an idempotent request. Scaled with the election timeout.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
-/// How long to avoid unhealthy nodes after the first `NotLeader` response, unless they are reported as the leader. A write sent to a hung node would time out with an unknown outcome. After this time, the responding replicas may themselves be cut off. Scaled with the election timeout, and capped at half of the request's remaining time.
+/// How long to avoid unhealthy nodes after the first `NotLeader` response, unless they are reported
+/// as the leader. A write sent to a hung node would time out with an unknown outcome. After this
+/// time, the responding replicas may themselves be cut off. Scaled with the election timeout, and
+/// capped at half of the request's remaining time.
 const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What to do after a failed attempt.
@@ -54,7 +59,8 @@ impl Router {
             .map_err(|error| if is_outcome_unknown { RequestError::OutcomeUnknown } else { error })
     }
 
-    /// The loop of [`Router::route`]. Sets `is_outcome_unknown` if any attempt may have applied a write without confirming it.
+    /// The loop of [`Router::route`]. Sets `is_outcome_unknown` if any attempt may have applied a
+    /// write without confirming it.
     async fn try_candidates<Q: Request>(
         &self,
         group: GroupId,
@@ -90,7 +96,8 @@ impl Router {
                     && ![hint, self.known_leader(group)].contains(&Some(*to))
             };
             let Some(to) = to.filter(|to| !should_skip(to)) else {
-                // Every candidate has been tried: an election is in progress, or no node is reachable.
+                // Every candidate has been tried: an election is in progress, or no node is
+                // reachable.
                 if Instant::now() + backoff >= deadline {
                     return Err(storage_error.unwrap_or_else(|| no_leader(group)));
                 }
@@ -124,7 +131,9 @@ impl Router {
             *is_outcome_unknown |= may_have_written;
             let has_timed_out =
                 !matches!(response, Ok(Ok(_))) && Instant::now() >= attempt_deadline;
-            // Double the attempt timeout. A write may be slow only because of write load, which each retry adds to. And a leader that times out twice is slow or distant, because a hung leader would have been replaced by then.
+            // Double the attempt timeout. A write may be slow only because of write load, which
+            // each retry adds to. And a leader that times out twice is slow or distant, because a
+            // hung leader would have been replaced by then.
             if may_have_written || (has_timed_out && mem::replace(&mut has_timed_out_before, true))
             {
                 attempt_timeout =
@@ -142,7 +151,8 @@ impl Router {
                 leader_change_deadline.get_or_insert(now + timeout.min(remaining / 2));
             }
             let next = match response {
-                // A node that cannot read its store is about to hand over leadership, so try another replica.
+                // A node that cannot read its store is about to hand over leadership, so try
+                // another replica.
                 Ok(Err(Rejection::Storage { reason }))
                     if Q::IS_READ && view.state.members(group).len() > 1 =>
                 {
@@ -154,7 +164,8 @@ impl Router {
                     self.note_leader(group, Some(to));
                     self.note_successes(tracked.as_slice());
                     if group.partition().is_some() {
-                        // Trying the known leader last, because it was unresponsive, does not count as misrouting.
+                        // Trying the known leader last, because it was unresponsive, does not count
+                        // as misrouting.
                         let is_misrouted = tried.len() > 1 && expected != Some(to);
                         self.routed.note(is_misrouted, to != local);
                     }
@@ -177,7 +188,8 @@ impl Router {
         }
     }
 
-    /// Picks the next untried node: the `hint`, then the known leader, then the group's members in order. Unresponsive nodes and nodes that are not up come last.
+    /// Picks the next untried node: the `hint`, then the known leader, then the group's members in
+    /// order. Unresponsive nodes and nodes that are not up come last.
     pub(super) fn choose(
         &self,
         view: &View,
@@ -239,7 +251,9 @@ impl Router {
         }
     }
 
-    /// Returns the client error for a request that passed this node's limits but exceeds the leader's. Either the leader's value limit is lower, or the batch rewrites values whose sizes only the leader knows.
+    /// Returns the client error for a request that passed this node's limits but exceeds the
+    /// leader's. Either the leader's value limit is lower, or the batch rewrites values whose sizes
+    /// only the leader knows.
     fn out_of_limits<Q: Request>(&self, request: &Q) -> RequestError {
         let request = request.clone().to_peer();
         if let PeerRequest::Write { command: command @ Command::Batch(_), .. } = &request

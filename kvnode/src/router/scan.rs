@@ -1,8 +1,11 @@
 //! Scans across partitions in either direction: in key order, or one partition after another.
 //!
-//! Each leader merges the keys of its own partitions, and the coordinating node merges the leaders' responses. It requests a small share of the page from each leader, and requests more only where a share is exhausted. The cost of a page is therefore roughly proportional to its size.
+//! Each leader merges the keys of its own partitions, and the coordinating node merges the leaders'
+//! responses. It requests a small share of the page from each leader, and requests more only where
+//! a share is exhausted. The cost of a page is therefore roughly proportional to its size.
 //!
-//! Responses are charged to the scan pool as they arrive. A scan that does not fit drops its results, and restarts with one of the few permits for large scans.
+//! Responses are charged to the scan pool as they arrive. A scan that does not fit drops its
+//! results, and restarts with one of the few permits for large scans.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -25,17 +28,20 @@ use crate::rpc::scan::{KeyRange, ScanResult};
 use crate::runtime::memory::{Permit, Pool, Purpose};
 use crate::transport::{CallError, NotSent};
 
-/// Maximum scans that a node coordinates concurrently. Further scans wait, because each holds several pages in memory.
+/// Maximum scans that a node coordinates concurrently. Further scans wait, because each holds
+/// several pages in memory.
 pub(super) const SCANS_MAX: usize = 32;
 /// Maximum concurrent scans that may exceed the scan pool.
 pub(super) const LARGE_SCANS_MAX: usize = 2;
 /// A scan may hold this much even if the pool is full.
 const SMALL_SCAN_BYTES: usize = 128 << 10;
-/// The most that a large scan fetches from several partitions concurrently, assuming that each returns a value of the maximum size.
+/// The most that a large scan fetches from several partitions concurrently, assuming that each
+/// returns a value of the maximum size.
 const LARGE_FETCH_BYTES_MAX: usize = 16 << 20;
 /// Maximum concurrent scans that may wait for unavailable partitions.
 const WAITING_SCANS_MAX: usize = SCANS_MAX / 4;
-/// Maximum partitions queried concurrently. The concurrency doubles up to this limit while the page is not full.
+/// Maximum partitions queried concurrently. The concurrency doubles up to this limit while the page
+/// is not full.
 const CONCURRENCY_MAX: usize = 32;
 
 /// Maximum timeout for one node's response. It is long because a share of a large scan can be slow.
@@ -77,7 +83,8 @@ impl Scan<'_> {
 }
 
 impl Router {
-    /// Returns one page of keys with their records. Each partition's part is as fresh as a linearizable read, but there is no snapshot across partitions.
+    /// Returns one page of keys with their records. Each partition's part is as fresh as a
+    /// linearizable read, but there is no snapshot across partitions.
     ///
     /// # Errors
     /// An unavailable partition fails the scan, unless it is in `skipped`.
@@ -97,7 +104,8 @@ impl Router {
             let scan = Scan { deadline, is_large, pool, memory: Mutex::new(pool.charge(0)) };
             match self.try_scan(range.clone(), order, skipped, &scan).await {
                 Err(RequestError::Overloaded) if Instant::now() < deadline => {}
-                // The scan spent its time queuing, so the timeout does not imply that the leader is missing.
+                // The scan spent its time queuing, so the timeout does not imply that the leader is
+                // missing.
                 Err(RequestError::NoLeader { partition })
                     if is_contended && self.first_unavailable(&[partition]).is_none() =>
                 {
@@ -228,7 +236,8 @@ impl Router {
         Ok(results.pop().map(|(_, result)| result).unwrap_or_default())
     }
 
-    /// Fetches a share of the range from the leaders of these partitions, and retries until every partition is covered.
+    /// Fetches a share of the range from the leaders of these partitions, and retries until every
+    /// partition is covered.
     async fn fetch(
         &self,
         mut partitions: Vec<PartitionId>,
@@ -256,7 +265,8 @@ impl Router {
             let mut needs_backoff = false;
             let groups = self.store.groups.load_full();
             for partition in partitions.drain(..) {
-                // Fast path: thousands of partitions share a few leaders, so reuse a leader that was already chosen.
+                // Fast path: thousands of partitions share a few leaders, so reuse a leader that
+                // was already chosen.
                 let leader = groups.of_partition(partition).and_then(|group| group.leader);
                 if let Some(chosen) =
                     leader.filter(|_| attempts.is_empty()).and_then(|it| by_node.get_mut(&it))
@@ -269,7 +279,8 @@ impl Router {
                 };
                 let node =
                     choose(attempts.get(&partition).map_or(&[], Vec::as_slice)).or_else(|| {
-                        // Every candidate has been tried: an election is in progress, or no node is reachable.
+                        // Every candidate has been tried: an election is in progress, or no node is
+                        // reachable.
                         needs_backoff = true;
                         attempts.remove(&partition);
                         choose(&[])
@@ -281,7 +292,8 @@ impl Router {
                 backoff = (backoff * 2).min(BACKOFF_MAX);
             }
             let share = share_of(range, by_node.len());
-            // Sort the partitions, so that each node can match them to its cursor from the previous page.
+            // Sort the partitions, so that each node can match them to its cursor from the previous
+            // page.
             by_node.values_mut().for_each(|partitions| partitions.sort_unstable());
             let attempt_deadline = deadline.min(Instant::now() + attempt_timeout);
             attempt_timeout = (attempt_timeout * 2).min(RESPONSE_TIMEOUT_MAX);
@@ -308,7 +320,8 @@ impl Router {
         Ok(results)
     }
 
-    /// Admits a scan of an unavailable partition. Only a few scans may keep their permits while they wait, and no large scan may.
+    /// Admits a scan of an unavailable partition. Only a few scans may keep their permits while
+    /// they wait, and no large scan may.
     async fn admit_scan_in_outage(
         &self,
         partition: PartitionId,
@@ -321,7 +334,8 @@ impl Router {
         self.admit_in_outage(partition, bytes, scan.deadline).await
     }
 
-    /// Scans partitions on one node. If the node does not respond, all of them are returned as `unserved`.
+    /// Scans partitions on one node. If the node does not respond, all of them are returned as
+    /// `unserved`.
     async fn fetch_from(
         &self,
         node: NodeId,
@@ -358,7 +372,8 @@ impl Router {
     }
 }
 
-/// Returns the range to request from each of `nodes` nodes: 1.5 times an even share, because keys are unevenly distributed.
+/// Returns the range to request from each of `nodes` nodes: 1.5 times an even share, because keys
+/// are unevenly distributed.
 fn share_of(range: &KeyRange, nodes: usize) -> KeyRange {
     /// Minimum shares. Below these sizes, a second request costs more than the extra keys.
     const KEYS_MIN: u32 = 16;
@@ -400,7 +415,8 @@ impl PageBuilder {
         KeyRange { keys_max: self.keys_left, bytes_max: self.bytes_left, ..range.clone() }
     }
 
-    /// Adds a record. A record that does not fit ends the page, except that the first record is always added.
+    /// Adds a record. A record that does not fit ends the page, except that the first record is
+    /// always added.
     fn add(&mut self, key: Bytes, record: Bytes) -> Result<(), RequestError> {
         let bytes = u32::try_from(key.len() + record.len()).unwrap_or(u32::MAX);
         if bytes > self.bytes_left && !self.records.is_empty() {

@@ -1,6 +1,7 @@
 //! Tracks nodes that accept requests but do not respond, such as hung processes.
 //!
-//! The router tries these nodes last for a while. Otherwise every write would wait for them and end with an unknown outcome.
+//! The router tries these nodes last for a while. Otherwise every write would wait for them and end
+//! with an unknown outcome.
 
 use std::collections::HashMap;
 use std::sync::{PoisonError, RwLock};

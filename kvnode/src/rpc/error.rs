@@ -44,7 +44,8 @@ pub enum RequestError {
     /// Flow control rejected the write, because too few of the partition's nodes keep up.
     #[error("writes are arriving faster than the nodes can store them: {0}")]
     Throttled(kvcore::flow::Limit),
-    /// The deadline passed, or the leader or its connection was lost, while the write was in flight.
+    /// The deadline passed, or the leader or its connection was lost, while the write was in
+    /// flight.
     #[error("the outcome of the write is unknown")]
     OutcomeUnknown,
     /// The key is empty or too long.
@@ -74,7 +75,8 @@ pub enum RequestError {
     /// The cluster is in read-only mode.
     #[error("the cluster is read-only{}", until_suffix(*until_ms))]
     ReadOnly {
-        /// The end of read-only mode in Unix milliseconds, or [`u64::MAX`] if it lasts until it is switched off.
+        /// The end of read-only mode in Unix milliseconds, or [`u64::MAX`] if it lasts until it is
+        /// switched off.
         until_ms: u64,
     },
     /// The local store could not be read.

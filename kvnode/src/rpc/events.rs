@@ -9,10 +9,12 @@ use kvcore::{LogIndex, Time, Version};
 use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
-/// Time allowed for a response to reach the requester. A long poll responds this long before the requester's deadline.
+/// Time allowed for a response to reach the requester. A long poll responds this long before the
+/// requester's deadline.
 pub const RESPONSE_MARGIN: Duration = Duration::from_millis(1500);
 
-/// A replica without leader contact for longer than this may be missing events, and reports that. Scaled with the election timeout.
+/// A replica without leader contact for longer than this may be missing events, and reports that.
+/// Scaled with the election timeout.
 pub const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Maximum partitions in one `FindLeaders` request.
 pub const LEADER_SEARCHES_MAX: usize = 16;
@@ -34,7 +36,8 @@ pub struct EventCursor {
     pub partition: PartitionId,
     /// Return the events after this version.
     pub after: Version,
-    /// The version at which retention started. A replica below this version has not applied the retention command yet.
+    /// The version at which retention started. A replica below this version has not applied the
+    /// retention command yet.
     pub kept_since: Version,
     /// Log entries up to this index contain no new events.
     pub seen: LogIndex,
@@ -47,12 +50,15 @@ pub struct EventsFound {
     pub updates: Vec<PartitionUpdate>,
     /// The partitions that have discarded some of the requested events.
     pub truncated: Vec<PartitionId>,
-    /// The partitions whose replica on this node is missing or has no leader. Such a replica may still appear in `updates`.
+    /// The partitions whose replica on this node is missing or has no leader. Such a replica may
+    /// still appear in `updates`.
     pub unserved: Vec<PartitionId>,
-    /// For partitions in `updates`, a log entry at least as new as their events. Encoded separately on the wire.
+    /// For partitions in `updates`, a log entry at least as new as their events. Encoded separately
+    /// on the wire.
     #[serde(skip)]
     pub anchors: BTreeMap<PartitionId, Anchor>,
-    /// For each partition, the time up to which this response is complete. Encoded separately on the wire. Peers send confirmations since feature level 14.
+    /// For each partition, the time up to which this response is complete. Encoded separately on
+    /// the wire. Peers send confirmations since feature level 14.
     #[serde(skip)]
     pub confirmations: Option<Vec<Confirmation>>,
 }
@@ -61,7 +67,8 @@ pub struct EventsFound {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confirmation {
     pub partition: PartitionId,
-    /// The time in milliseconds relative to the request's arrival, negative if earlier. It is relative so that a delayed response cannot make it look later.
+    /// The time in milliseconds relative to the request's arrival, negative if earlier. It is
+    /// relative so that a delayed response cannot make it look later.
     pub offset_ms: i32,
 }
 
@@ -103,7 +110,9 @@ pub struct Probe {
 }
 
 impl EventCursor {
-    /// Creates a cursor that requests only a replica's version, as an update without events. No replica can reach this `kept_since`, so a node that does not support probes returns no update.
+    /// Creates a cursor that requests only a replica's version, as an update without events. No
+    /// replica can reach this `kept_since`, so a node that does not support probes returns no
+    /// update.
     #[must_use]
     pub fn probe(partition: PartitionId) -> Self {
         Self { partition, after: Version(0), kept_since: Version(u64::MAX), seen: LogIndex(0) }

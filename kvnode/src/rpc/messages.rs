@@ -1,6 +1,8 @@
-//! The RPC requests and responses between nodes. Raft and other core-to-core messages are not defined here.
+//! The RPC requests and responses between nodes. Raft and other core-to-core messages are not
+//! defined here.
 //!
-//! Variants are encoded by position, so add new variants at the end. A node rejects a request with an unknown variant as malformed, and continues.
+//! Variants are encoded by position, so add new variants at the end. A node rejects a request with
+//! an unknown variant as malformed, and continues.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +29,8 @@ use crate::observability::hot_keys::HottestKeys;
 use crate::observability::traffic::{History, StepNumber};
 use crate::rate_limits::RatesByPrefix;
 
-/// A request from one node to another. The receiver never forwards a request, except for [`PeerRequest::Register`], which it sends to group 0's leader as [`PeerRequest::Cluster`].
+/// A request from one node to another. The receiver never forwards a request, except for
+/// [`PeerRequest::Register`], which it sends to group 0's leader as [`PeerRequest::Cluster`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerRequest {
     /// A client write. The receiver must lead the partition.
@@ -73,31 +76,39 @@ pub enum PeerRequest {
     FetchBootstrap,
     /// Return the receiver's report on its disk and replicas.
     Report,
-    /// Return the newest feature level that the receiver supports. A node that rejects this request as malformed supports only level 1.
+    /// Return the newest feature level that the receiver supports. A node that rejects this request
+    /// as malformed supports only level 1.
     SupportedLevel,
-    /// Recover group 0, which has lost its majority, from the receiver's replica alone. Since feature level 2.
+    /// Recover group 0, which has lost its majority, from the receiver's replica alone. Since
+    /// feature level 2.
     RecoverGroup0 {
         /// The nodes that the recovery evicts.
         evicted: BTreeSet<NodeId>,
     },
-    /// Replace the receiver's replicas of these partitions with data from other nodes. Since feature level 3.
+    /// Replace the receiver's replicas of these partitions with data from other nodes. Since
+    /// feature level 3.
     ReplaceData { partitions: Vec<PartitionId> },
     /// Scan those of the given partitions that the receiver leads. Since feature level 4.
     Scan { partitions: Vec<PartitionId>, range: ForwardRange },
-    /// Start or renew the retention of a partition's events. The receiver must lead the partition. Since feature level 4.
+    /// Start or renew the retention of a partition's events. The receiver must lead the partition.
+    /// Since feature level 4.
     KeepEvents { partition: PartitionId },
     /// Return the events after these cursors, or wait for new events. Since feature level 4.
     Events { cursors: Vec<EventCursor> },
     /// Return the receiver's most frequently read and written keys. Since feature level 4.
     HotKeys,
-    /// Return the applied index of the receiver, which must lead the partition. A replica that has applied this index has everything that was committed when the request was sent. Since feature level 4.
+    /// Return the applied index of the receiver, which must lead the partition. A replica that has
+    /// applied this index has everything that was committed when the request was sent. Since
+    /// feature level 4.
     ReadIndex { partition: PartitionId },
-    /// Return the sender's shares of the rate limits. The receiver must lead group 0. Since feature level 4.
+    /// Return the sender's shares of the rate limits. The receiver must lead group 0. Since feature
+    /// level 4.
     RateShares {
         /// The request rates of the sender's clients.
         demand: RatesByPrefix,
     },
-    /// Return how many client requests the receiver served in each time step after `after`. Since feature level 5.
+    /// Return how many client requests the receiver served in each time step after `after`. Since
+    /// feature level 5.
     Traffic {
         /// The last step that the sender has.
         after: StepNumber,
@@ -121,11 +132,13 @@ pub enum PeerRequest {
     FindScript(ScriptId),
     /// Empty the receiver's script cache. Since feature level 11.
     FlushScripts,
-    /// Return which of these partitions have a leader that the receiver can reach. Since feature level 14.
+    /// Return which of these partitions have a leader that the receiver can reach. Since feature
+    /// level 14.
     FindLeaders { partitions: Vec<PartitionId> },
     /// Like [`PeerRequest::Scan`], but in reverse or with an upper bound. Since feature level 14.
     ScanRange { partitions: Vec<PartitionId>, range: KeyRange },
-    /// Read several keys from one snapshot. The receiver must lead the partition. Since feature level 14.
+    /// Read several keys from one snapshot. The receiver must lead the partition. Since feature
+    /// level 14.
     ReadKeys {
         /// The tag's partition according to the sender's ring.
         partition: PartitionId,
@@ -151,13 +164,15 @@ pub enum PeerResponse {
     BootstrapAccepted,
     /// The command for group 0 was applied, with this outcome.
     Cluster(ClusterOutcome),
-    /// The node was added to the node directory. Contains the state of the cluster that it has joined.
+    /// The node was added to the node directory. Contains the state of the cluster that it has
+    /// joined.
     Registered(Box<ClusterState>),
     /// The responder's view of the cluster.
     View {
         /// The view, if it is newer than the requester's.
         newer: Option<Box<ClusterState>>,
-        /// Whether the responder leads group 0 or is in contact with its leader, so that its view is up to date.
+        /// Whether the responder leads group 0 or is in contact with its leader, so that its view
+        /// is up to date.
         confirmed: bool,
     },
     /// A chunk of a snapshot.
@@ -170,7 +185,8 @@ pub enum PeerResponse {
     Bootstrap(Option<Box<ClusterState>>),
     /// The responder's report on its disk and replicas.
     Report(Box<NodeReport>),
-    /// The newest feature level that the responder supports. It is a raw number, because it may be newer than any level that this binary knows.
+    /// The newest feature level that the responder supports. It is a raw number, because it may be
+    /// newer than any level that this binary knows.
     SupportedLevel(u8),
     /// The command was applied, but slowly. Since feature level 2.
     WrittenSlowly { outcome: WriteOutcome, timings: WriteTimings },
@@ -184,7 +200,8 @@ pub enum PeerResponse {
     HotKeys(HottestKeys),
     /// The leader's applied index. Since feature level 4.
     ReadIndex(LogIndex),
-    /// The requester's shares of the rate limits. Empty if they are unchanged. Since feature level 4.
+    /// The requester's shares of the rate limits. Empty if they are unchanged. Since feature
+    /// level 4.
     RateShares(RatesByPrefix),
     /// The counts of served client requests. Since feature level 5.
     Traffic(History),
@@ -198,11 +215,13 @@ pub enum PeerResponse {
     Transacted(Verdict),
     /// The text of a script, if it is cached. Since feature level 11.
     Script(Option<Bytes>),
-    /// Events, with [`EventsFound::anchors`] and [`EventsFound::confirmations`]. Since feature level 14.
+    /// Events, with [`EventsFound::anchors`] and [`EventsFound::confirmations`]. Since feature
+    /// level 14.
     ConfirmedEvents(EventsFound, BTreeMap<PartitionId, Anchor>, Vec<Confirmation>),
     /// The partitions that have a reachable leader. Since feature level 14.
     Leaders(Vec<PartitionId>),
-    /// One reply per key, or `None` if the values exceed the reply size limit. Since feature level 14.
+    /// One reply per key, or `None` if the values exceed the reply size limit. Since feature
+    /// level 14.
     Replies(Option<Vec<Reply>>),
 }
 
@@ -279,13 +298,16 @@ impl From<EventsFound> for PeerResponse {
 }
 
 impl PeerResponse {
-    /// Converts an unexpected response to a rejection. Any response other than `Rejected` becomes `OutcomeUnknown`.
+    /// Converts an unexpected response to a rejection. Any response other than `Rejected` becomes
+    /// `OutcomeUnknown`.
     #[must_use]
     pub fn into_rejection(self) -> Rejection {
         if let Self::Rejected(rejection) = self { rejection } else { Rejection::OutcomeUnknown }
     }
 
-    /// Returns the newest feature level that both nodes support, given the response to [`PeerRequest::SupportedLevel`]. A binary that does not know that request supports only level 1.
+    /// Returns the newest feature level that both nodes support, given the response to
+    /// [`PeerRequest::SupportedLevel`]. A binary that does not know that request supports only
+    /// level 1.
     #[must_use]
     pub fn supported_level(&self) -> Level {
         match self {

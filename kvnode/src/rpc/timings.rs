@@ -12,7 +12,8 @@ const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(100);
 /// The phases of a write, in milliseconds. The rest of its latency was spent queuing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteTimings {
-    /// From the proposal until the entry was durable on the leader, or committed if that came first.
+    /// From the proposal until the entry was durable on the leader, or committed if that came
+    /// first.
     pub syncing_ms: u32,
     /// From then until the entry was committed.
     pub replicating_ms: u32,

@@ -1,5 +1,5 @@
-//! Keeps the allocators from holding much more memory than is in use. RocksDB allocates with the C library, Rust code
-//! with mimalloc.
+//! Keeps the allocators from holding much more memory than is in use. RocksDB allocates with the C
+//! library, Rust code with mimalloc.
 
 /// Applies the settings that do not depend on the configuration. Call it first.
 pub(crate) fn tune() {
@@ -7,7 +7,8 @@ pub(crate) fn tune() {
     disable_huge_pages();
 }
 
-/// Returns the free memory of the C allocator to the system. It may block allocations for some milliseconds.
+/// Returns the free memory of the C allocator to the system. It may block allocations for some
+/// milliseconds.
 #[cfg_attr(
     all(target_os = "linux", target_env = "gnu"),
     expect(unsafe_code, reason = "no safe wrapper exists for malloc_trim")
@@ -22,8 +23,8 @@ pub(crate) fn trim() {
 
 /// Disables transparent huge pages for this process.
 ///
-/// mimalloc requests them, and then one live allocation keeps 2 MiB resident. With values of mixed sizes, that nearly
-/// triples its heap.
+/// mimalloc requests them, and then one live allocation keeps 2 MiB resident. With values of mixed
+/// sizes, that nearly triples its heap.
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "no safe wrapper of prctl is in use")]
 fn disable_huge_pages() {
@@ -32,11 +33,12 @@ fn disable_huge_pages() {
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, on, unused, unused, unused) };
 }
 
-/// Limits the number of glibc's arenas, unless `MALLOC_ARENA_MAX` is set. The last call before a second thread starts
-/// takes effect.
+/// Limits the number of glibc's arenas, unless `MALLOC_ARENA_MAX` is set. The last call before a
+/// second thread starts takes effect.
 ///
-/// By default threads have separate arenas, and memory that is freed in one cannot be reused in another. Reads, listings
-/// and prefetches fill the block cache from different threads, so the process would grow to several times the cache.
+/// By default threads have separate arenas, and memory that is freed in one cannot be reused in
+/// another. Reads, listings and prefetches fill the block cache from different threads, so the
+/// process would grow to several times the cache.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "no safe wrapper exists for mallopt")]
 pub(crate) fn limit_arenas(arenas: usize) {

@@ -30,7 +30,8 @@ pub fn wall_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Waits for the next full second. Tasks that run every second share this tick, so that an idle node wakes only once.
+/// Waits for the next full second. Tasks that run every second share this tick, so that an idle
+/// node wakes only once.
 pub async fn next_second() {
     const SECOND: Duration = Duration::from_secs(1);
     static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);

@@ -1,4 +1,5 @@
-//! Sockets that are bound at startup, but listen only once the node can respond. Until then, clients get "connection refused" immediately, and try another node.
+//! Sockets that are bound at startup, but listen only once the node can respond. Until then,
+//! clients get "connection refused" immediately, and try another node.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,8 +1,9 @@
-//! The node's memory budget, divided into pools. `docs/sizing.md` lists the same shares for operators.
+//! The node's memory budget, divided into pools. `docs/sizing.md` lists the same shares for
+//! operators.
 //!
-//! A pool bounds the bytes that one kind of work holds on the whole node. An empty pool admits a request of any size, so
-//! the largest value always makes progress. The block cache, the memtables and the client buffers have settings of
-//! their own, and take the first half of the memory.
+//! A pool bounds the bytes that one kind of work holds on the whole node. An empty pool admits a
+//! request of any size, so the largest value always makes progress. The block cache, the memtables
+//! and the client buffers have settings of their own, and take the first half of the memory.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -114,7 +115,8 @@ pub struct Pool {
 struct Shared {
     limit: usize,
     used: AtomicUsize,
-    /// The number of tasks in [`Pool::reserve`]. If it is zero, a release skips the notification and its lock.
+    /// The number of tasks in [`Pool::reserve`]. If it is zero, a release skips the notification
+    /// and its lock.
     waiting: AtomicUsize,
     released: Notify,
 }
@@ -157,7 +159,8 @@ impl Pool {
         Some(Permit { shared: Arc::clone(&self.shared), bytes })
     }
 
-    /// Waits until [`Pool::try_reserve`] succeeds. Small requests can overtake large ones, so set a deadline.
+    /// Waits until [`Pool::try_reserve`] succeeds. Small requests can overtake large ones, so set a
+    /// deadline.
     pub async fn reserve(&self, bytes: usize) -> Permit {
         let _waiting = Waiting::begin(&self.shared);
         loop {

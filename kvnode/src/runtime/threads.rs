@@ -1,6 +1,9 @@
-//! Thread pools for long-running work, separate from the threads that single-key reads and writes depend on.
+//! Thread pools for long-running work, separate from the threads that single-key reads and writes
+//! depend on.
 //!
-//! No thread of a node has a low priority. Any thread that uses the store takes locks that client requests need, and on a busy CPU it would hold them while it waits to be scheduled. The pacer limits background work instead.
+//! No thread of a node has a low priority. Any thread that uses the store takes locks that client
+//! requests need, and on a busy CPU it would hold them while it waits to be scheduled. The pacer
+//! limits background work instead.
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use thiserror::Error;
@@ -54,11 +57,14 @@ impl Threads {
     }
 }
 
-/// Stops the calling thread from preempting other threads when it wakes up. Its CPU share is unchanged. Use it for threads that wake thousands of times a second, and would interrupt a core thread each time.
+/// Stops the calling thread from preempting other threads when it wakes up. Its CPU share is
+/// unchanged. Use it for threads that wake thousands of times a second, and would interrupt a core
+/// thread each time.
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "no safe wrapper exists for sched_setscheduler")]
 pub(crate) fn never_preempt() {
-    // SAFETY: all zeros are valid parameters, and they outlive the call. If it fails, nothing has changed.
+    // SAFETY: all zeros are valid parameters, and they outlive the call. If it fails, nothing has
+    // changed.
     unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &std::mem::zeroed()) };
 }
 

@@ -1,6 +1,9 @@
-//! Reserves disk space for incoming snapshots, so that together they stay clear of the disk reserve.
+//! Reserves disk space for incoming snapshots, so that together they stay clear of the disk
+//! reserve.
 //!
-//! A returning node installs each snapshot beside the old data of its partition, which is freed afterward. So transfers advance no faster than space is reclaimed, and leave headroom for the compactions that reclaim it.
+//! A returning node installs each snapshot beside the old data of its partition, which is freed
+//! afterward. So transfers advance no faster than space is reclaimed, and leave headroom for the
+//! compactions that reclaim it.
 
 use std::io;
 use std::sync::Arc;
@@ -15,11 +18,15 @@ use crate::runtime::threads::Threads;
 
 /// Transfers leave an extra 1/16 of the reserve free, for concurrent writes.
 const MARGIN_SHARE: u64 = 16;
-/// While space is being reclaimed, a new transfer leaves 1/4 of the data's size free for compactions, capped at the size of the reserve. A disk of the recommended size has twice as much.
+/// While space is being reclaimed, a new transfer leaves 1/4 of the data's size free for
+/// compactions, capped at the size of the reserve. A disk of the recommended size has twice as
+/// much.
 const COMPACTION_SHARE: u64 = 4;
-/// Larger than any disk. Keeps the sum of the claims from overflowing, whatever size a peer announces.
+/// Larger than any disk. Keeps the sum of the claims from overflowing, whatever size a peer
+/// announces.
 const CLAIM_BYTES_MAX: u64 = 1 << 50;
-/// How long a transfer waits for disk space that is being reclaimed. After that, the leader retries it.
+/// How long a transfer waits for disk space that is being reclaimed. After that, the leader retries
+/// it.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 const SPACE_POLL: Duration = Duration::from_millis(200);
 
@@ -57,7 +64,9 @@ impl DiskClaims {
         Claim { claims: self.clone(), bytes: 0 }
     }
 
-    /// Waits until a snapshot with `bytes` of uncompressed data may start. The snapshot is expected to take as much space as the old data of its partition. The source can drop a snapshot that waits here, but not a snapshot that is being read.
+    /// Waits until a snapshot with `bytes` of uncompressed data may start. The snapshot is expected
+    /// to take as much space as the old data of its partition. The source can drop a snapshot that
+    /// waits here, but not a snapshot that is being read.
     pub async fn admit(
         &self,
         partition: PartitionId,
@@ -80,7 +89,8 @@ impl DiskClaims {
 }
 
 impl Claim {
-    /// Resizes the claim. If it does not fit, waits while space is being reclaimed, up to `SPACE_TIMEOUT`.
+    /// Resizes the claim. If it does not fit, waits while space is being reclaimed, up to
+    /// `SPACE_TIMEOUT`.
     pub async fn wait_for(self, bytes: u64, threads: &Threads) -> Result<Self, ReceiveError> {
         self.wait_until(bytes, Instant::now() + SPACE_TIMEOUT, threads).await
     }
@@ -107,7 +117,8 @@ impl Claim {
         }
     }
 
-    /// Resizes the claim, or releases it if it does not fit. Queries the file system, and may flush the memtables.
+    /// Resizes the claim, or releases it if it does not fit. Queries the file system, and may flush
+    /// the memtables.
     pub fn resize(&mut self, bytes: u64, may_wait: bool) -> io::Result<Fit> {
         let DiskClaims { database, disk, total } = &self.claims;
         let bytes = bytes.min(CLAIM_BYTES_MAX);
@@ -135,7 +146,8 @@ impl Claim {
         if can_improve {
             return Ok(Fit::Later);
         }
-        // An idle node never flushes, so its WAL and its memtables would also block the next attempt.
+        // An idle node never flushes, so its WAL and its memtables would also block the next
+        // attempt.
         database.free_log_files(disk.reserve() / 8, disk.space()?.available);
         Ok(Fit::No)
     }
@@ -147,7 +159,8 @@ impl Drop for Claim {
     }
 }
 
-/// Estimates the disk space for the rest of a snapshot of `total` bytes, assuming that it compresses like the `received` bytes, which took `on_disk`.
+/// Estimates the disk space for the rest of a snapshot of `total` bytes, assuming that it
+/// compresses like the `received` bytes, which took `on_disk`.
 pub(super) fn disk_bytes_left(total: u64, received: u64, on_disk: u64) -> u64 {
     let ratio = (on_disk as f64 / received.max(1) as f64).min(1.0);
     (total.saturating_sub(received) as f64 * ratio) as u64

@@ -22,7 +22,8 @@ impl TransferControl {
         Self { limits: Arc::new(watch::Sender::new(TransferLimits::default())), core }
     }
 
-    /// Applies new limits immediately, including to running transfers. If a limit was raised, transfers that are backing off after a failure are retried immediately.
+    /// Applies new limits immediately, including to running transfers. If a limit was raised,
+    /// transfers that are backing off after a failure are retried immediately.
     pub fn set(&self, limits: TransferLimits) {
         let mut is_raised = false;
         self.limits.send_if_modified(|current| {
@@ -45,7 +46,8 @@ impl TransferControl {
     }
 }
 
-/// Returns the limits for transfers that restore a voter. A pause or a rate of 0 does not affect them: until the voter has caught up, the next failure may make its partition unavailable.
+/// Returns the limits for transfers that restore a voter. A pause or a rate of 0 does not affect
+/// them: until the voter has caught up, the next failure may make its partition unavailable.
 #[must_use]
 pub(crate) fn voter_limits() -> watch::Receiver<TransferLimits> {
     // These limits never change, so the sender is dropped.

@@ -1,6 +1,8 @@
 //! Bounds the memory of snapshot chunks by the pool [`Purpose::Transfers`].
 //!
-//! Serving, receiving for moves and receiving for voters each have a third of the pool. With a single queue, two nodes that receive from each other could use up the memory that they need for serving, and a paused move would block a voter.
+//! Serving, receiving for moves and receiving for voters each have a third of the pool. With a
+//! single queue, two nodes that receive from each other could use up the memory that they need for
+//! serving, and a paused move would block a voter.
 
 use std::sync::Arc;
 
@@ -10,7 +12,8 @@ use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
 
 const SHARES: usize = 3;
 
-/// One share of the pool. Reservations are granted in order, so a large one is not overtaken. Cheap to clone.
+/// One share of the pool. Reservations are granted in order, so a large one is not overtaken. Cheap
+/// to clone.
 #[derive(Clone, Debug)]
 pub(super) struct ChunkMemory {
     pool: Pool,

@@ -1,6 +1,10 @@
 //! Snapshot transfers between nodes: receiving, serving and their resource limits.
 //!
-//! The receiver pulls: it requests a few chunks ahead and holds only those in memory. The rate in each direction and the number of concurrent transfers are limited, and both limits can change during a transfer. Within these limits, each side's pacer sets the rate. Disk work runs on dedicated threads. A transfer that waits for its budget reports that, so it does not count as stalled.
+//! The receiver pulls: it requests a few chunks ahead and holds only those in memory. The rate in
+//! each direction and the number of concurrent transfers are limited, and both limits can change
+//! during a transfer. Within these limits, each side's pacer sets the rate. Disk work runs on
+//! dedicated threads. A transfer that waits for its budget reports that, so it does not count as
+//! stalled.
 
 mod disk;
 mod limits;

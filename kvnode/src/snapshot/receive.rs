@@ -1,10 +1,10 @@
 //! Receives snapshots from other nodes.
 //!
-//! A broken connection loses only the chunks in flight. If the source is unreachable for too long, the attempt ends and
-//! the core decides what happens next. The chunks received so far are kept.
+//! A broken connection loses only the chunks in flight. If the source is unreachable for too long,
+//! the attempt ends and the core decides what happens next. The chunks received so far are kept.
 //!
-//! A transfer proceeds in short rounds. Before each round it waits for disk space, then for memory. It never waits for
-//! either while it holds memory, so transfers take turns and cannot deadlock.
+//! A transfer proceeds in short rounds. Before each round it waits for disk space, then for memory.
+//! It never waits for either while it holds memory, so transfers take turns and cannot deadlock.
 
 use std::collections::HashMap;
 use std::io;
@@ -46,9 +46,11 @@ const ROUND: Duration = Duration::from_millis(500);
 /// Bounds on the memory that is reserved for a chunk, whatever size the source announces.
 const CHUNK_BYTES_MIN: usize = 64 << 10;
 const CHUNK_BYTES_MAX: usize = 32 << 20;
-/// An attempt ends if a chunk takes longer. Time in which this node or the source waits for its budget does not count.
+/// An attempt ends if a chunk takes longer. Time in which this node or the source waits for its
+/// budget does not count.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// A source that is unreachable for this long is considered down, not restarting. Another source takes over.
+/// A source that is unreachable for this long is considered down, not restarting. Another source
+/// takes over.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between attempts to fetch a chunk.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -92,7 +94,8 @@ struct Budget {
     slots: Slots,
     memory: ChunkMemory,
     throttle: Arc<Throttle>,
-    /// Each kind has its own probes, because a paused move would hold a shared probe and block voters.
+    /// Each kind has its own probes, because a paused move would hold a shared probe and block
+    /// voters.
     stalled: StalledSources,
 }
 
@@ -310,8 +313,8 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Reserves memory, and installs chunks until [`ROUND`] has passed, a chunk outgrows the forecast, or the source is
-    /// busy.
+    /// Reserves memory, and installs chunks until [`ROUND`] has passed, a chunk outgrows the
+    /// forecast, or the source is busy.
     async fn round(
         &self,
         transfer: &Transfer,
@@ -360,7 +363,8 @@ impl Fetcher {
         Ok(installer)
     }
 
-    /// Logs a failed transfer. Repeats of the same failure from the same source are logged at debug level.
+    /// Logs a failed transfer. Repeats of the same failure from the same source are logged at debug
+    /// level.
     fn log_result(&self, group: GroupId, source: NodeId, error: Option<&ReceiveError>) {
         let Some(error) = error else {
             self.failures.succeeded(&source);
@@ -428,7 +432,8 @@ impl Fetcher {
         }
     }
 
-    /// Fetches one chunk, and retries across reconnections. Returns `None` if the source has no budget for it now.
+    /// Fetches one chunk, and retries across reconnections. Returns `None` if the source has no
+    /// budget for it now.
     async fn fetch(&self, transfer: &Transfer, number: u32) -> Result<Option<Bytes>, ReceiveError> {
         let Transfer { group, source, id, chunk_bytes, .. } = *transfer;
         let Budget { throttle, stalled, .. } = &transfer.budget;

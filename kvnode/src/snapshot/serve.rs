@@ -27,9 +27,11 @@ use crate::view::ViewHandle;
 const SERVED_MAX: usize = 4;
 /// The size of a chunk without a large value.
 const TYPICAL_CHUNK_BYTES: usize = 1 << 20;
-/// A receiver that has requested nothing for this long stops counting toward the concurrency limit. It also stops counting once it has fetched the last chunk.
+/// A receiver that has requested nothing for this long stops counting toward the concurrency limit.
+/// It also stops counting once it has fetched the last chunk.
 const RECEIVER_IDLE_MAX: Duration = Duration::from_secs(5);
-/// How long a request waits for the budget before it is rejected as throttled. Shorter than the receiver's chunk timeout.
+/// How long a request waits for the budget before it is rejected as throttled. Shorter than the
+/// receiver's chunk timeout.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fault injection for tests: flips a bit in each of the first N chunks that are served.
@@ -121,7 +123,8 @@ impl SnapshotSource {
             return;
         }
         let reservation = async {
-            // Throttle first: a request that waits for its rate limit must not hold memory that other reads need.
+            // Throttle first: a request that waits for its rate limit must not hold memory that
+            // other reads need.
             budget.throttle.acquire(0).await;
             let least = TYPICAL_CHUNK_BYTES.max(self.memory.limit() / SERVED_MAX);
             self.memory.reserve(least.max(self.chunk_bytes.load(Ordering::Relaxed))).await
@@ -165,7 +168,8 @@ impl SnapshotSource {
         }
     }
 
-    /// Forgets idle receivers, and updates the gauge of running transfers. Otherwise only a request would do that.
+    /// Forgets idle receivers, and updates the gauge of running transfers. Otherwise only a request
+    /// would do that.
     pub fn expire_idle(&self) {
         let count = |budget: &Budget| budget.with_receivers(|receivers| receivers.len());
         let running = count(&self.moves) + count(&self.voters);

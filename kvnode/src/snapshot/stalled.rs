@@ -1,7 +1,7 @@
 //! Keeps a source that sends nothing from occupying the receiver's slots.
 //!
-//! Once a chunk has timed out, only one transfer from that node runs at a time, as a probe. The others wait without a
-//! slot until a chunk arrives.
+//! Once a chunk has timed out, only one transfer from that node runs at a time, as a probe. The
+//! others wait without a slot until a chunk arrives.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +16,8 @@ use super::limits::{Slot, Slots};
 pub(super) struct StalledSources(Arc<Mutex<HashMap<NodeId, Arc<Semaphore>>>>);
 
 impl StalledSources {
-    /// Waits for a slot for a transfer from a source. Also returns a permit if the transfer is the probe.
+    /// Waits for a slot for a transfer from a source. Also returns a permit if the transfer is the
+    /// probe.
     pub async fn admit(
         &self,
         source: NodeId,

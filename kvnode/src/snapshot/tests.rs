@@ -19,7 +19,8 @@ use crate::runtime::memory::{Memory, Purpose};
 const CHUNK: u64 = 1 << 20;
 const STEP: Duration = Duration::from_millis(1);
 
-/// Returns the bytes that pass the bucket in `steps` steps, with `rate` giving the rate at each step.
+/// Returns the bytes that pass the bucket in `steps` steps, with `rate` giving the rate at each
+/// step.
 fn moved(mut bucket: Bucket, start: Instant, steps: u32, rate: impl Fn(u32) -> u64) -> u64 {
     let mut moved = 0;
     for step in 0..steps {

@@ -1,7 +1,7 @@
 //! Limits the rate of snapshot transfers in one direction.
 //!
-//! The token bucket is our own, because `governor` fixes its rate at construction and has no rate of zero. Here the
-//! rate changes, to zero and back, while a transfer waits.
+//! The token bucket is our own, because `governor` fixes its rate at construction and has no rate
+//! of zero. Here the rate changes, to zero and back, while a transfer waits.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -28,7 +28,8 @@ impl Direction {
     }
 }
 
-/// A token bucket that tracks debt. A caller waits until the debt is zero, and then adds its bytes to the debt. So a burst is at most one request, and the long-term rate is exact.
+/// A token bucket that tracks debt. A caller waits until the debt is zero, and then adds its bytes
+/// to the debt. So a burst is at most one request, and the long-term rate is exact.
 #[derive(Debug)]
 pub(super) struct Bucket {
     /// In bytes times 10^9, so that a nanosecond pays off a whole number of units.
@@ -56,7 +57,8 @@ impl Bucket {
         Self { debt: 0, at: now, rate }
     }
 
-    /// Tries to acquire `bytes` at `rate`. The bytes are charged only if the result is [`Verdict::Proceed`].
+    /// Tries to acquire `bytes` at `rate`. The bytes are charged only if the result is
+    /// [`Verdict::Proceed`].
     pub fn try_acquire(&mut self, now: Instant, rate: u64, bytes: u64) -> Verdict {
         let paid = now.saturating_duration_since(self.at).as_nanos() * u128::from(self.rate);
         self.debt = self.debt.saturating_sub(paid);

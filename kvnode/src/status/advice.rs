@@ -1,4 +1,5 @@
-//! Suggests the operator's next step. The cluster must accept every suggested command in the state for which it is suggested. The simulator checks this.
+//! Suggests the operator's next step. The cluster must accept every suggested command in the state
+//! for which it is suggested. The simulator checks this.
 
 use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
 use kvapi::upkeep::TimingStatus;
@@ -23,7 +24,8 @@ pub const APPLY_STAGED: &str = "changes are staged: `kvctl plan show`, then `kvc
 /// The flag that overrides the rule `disk-space`.
 pub const IGNORE_DISK_SPACE: &str = "--ignore-disk-space";
 
-/// Returns advice for a disk that is too small. The caller appends the command that overrides the rule.
+/// Returns advice for a disk that is too small. The caller appends the command that overrides the
+/// rule.
 #[must_use]
 pub fn disk_space_advice(view: &View, shortage: Shortage) -> String {
     let shortage = with_names(&shortage, view);
@@ -105,7 +107,8 @@ fn fix_slowness(timing: &TimingStatus) -> Option<String> {
     Some(format!("{}: fix that, or run `{}`", timing.slow.first()?, timing.recommended_command()?))
 }
 
-/// Advice for nodes that are down, unless they are being evicted. It has high priority because such nodes block other steps.
+/// Advice for nodes that are down, unless they are being evicted. It has high priority because such
+/// nodes block other steps.
 fn restart(
     view: &View,
     nodes: &[NodeStatus],
@@ -264,7 +267,8 @@ fn is_in_grace(view: &View, plan: &Plan) -> bool {
     plan.is_serving() && grace_ends_at(view, plan).is_some()
 }
 
-/// Advice during the grace period. No action is required, and the two possible actions have opposite effects.
+/// Advice during the grace period. No action is required, and the two possible actions have
+/// opposite effects.
 fn grace(view: &View, plan: &Plan) -> Option<String> {
     let until = grace_ends_at(view, plan).filter(|_| plan.is_serving()).map(kvapi::moment::utc)?;
     let rollback = match plan.kind {
@@ -299,7 +303,8 @@ fn staged(view: &View) -> Option<String> {
     is_staged.then(|| APPLY_STAGED.to_owned())
 }
 
-/// Returns the first alarm with `code` as advice. Used for members started with invalid settings or with data of another history.
+/// Returns the first alarm with `code` as advice. Used for members started with invalid settings or
+/// with data of another history.
 fn alarm_advice(nodes: &[NodeStatus], code: &str) -> Option<String> {
     nodes.iter().find_map(|node| {
         let alarms = &node.info.as_ref()?.alarms;

@@ -1,6 +1,7 @@
 //! The task that logs changes of the cluster state.
 //!
-//! It polls the node's state and logs the differences from the previous poll. Nothing waits for this task or reports to it.
+//! It polls the node's state and logs the differences from the previous poll. Nothing waits for
+//! this task or reports to it.
 
 mod cluster;
 mod disk;

@@ -52,7 +52,8 @@ pub enum DraftRejection {
         /// A node that still receives its heartbeats.
         witness: NodeId,
     },
-    /// A node that would enter the ring cannot return, because a node with another data directory has its address.
+    /// A node that would enter the ring cannot return, because a node with another data directory
+    /// has its address.
     #[error("node {node} was restarted without its data, and must be removed before it can join")]
     Displaced { node: NodeId },
 }
@@ -90,7 +91,8 @@ impl Prepared {
     }
 }
 
-/// Computes the plan for `draft`. This is slow on a large ring, so do not call it on an async thread.
+/// Computes the plan for `draft`. This is slow on a large ring, so do not call it on an async
+/// thread.
 pub fn prepare(
     view: &View,
     draft: &[Change],

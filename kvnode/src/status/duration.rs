@@ -1,6 +1,10 @@
-//! Estimates how long a plan will take until its ring is in use, before there is any progress to measure.
+//! Estimates how long a plan will take until its ring is in use, before there is any progress to
+//! measure.
 //!
-//! The busiest node determines the duration. It sends or receives snapshots, and reads each moved partition that it holds to verify it. The pacer limits all of this work to one rate, which depends on the client load. The constants were measured with four nodes on one machine with two cores.
+//! The busiest node determines the duration. It sends or receives snapshots, and reads each moved
+//! partition that it holds to verify it. The pacer limits all of this work to one rate, which
+//! depends on the client load. The constants were measured with four nodes on one machine with two
+//! cores.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +15,15 @@ use placement::NodeId;
 use super::draft::Prepared;
 use crate::view::View;
 
-/// Bytes per second that a node transfers and verifies: without clients, with clients, and at the pacer's floor.
+/// Bytes per second that a node transfers and verifies: without clients, with clients, and at the
+/// pacer's floor.
 const IDLE_RATE: u64 = 240 << 20;
 const LOADED_RATE: u64 = 56 << 20;
 const LOWEST_RATE: u64 = 32 << 20;
 /// With fewer requests per second, the clients do not slow the plan.
 const LOADED_REQUESTS_MIN: u64 = 20;
-/// Overhead of the round trips between the start of a transfer and the start of the next transfer in its slot.
+/// Overhead of the round trips between the start of a transfer and the start of the next transfer
+/// in its slot.
 const TRANSFER_OVERHEAD_MS: u64 = 400;
 /// Time from the last verification until all partitions have their new voters.
 const PUBLICATION_MS: u64 = 1500;

@@ -17,7 +17,8 @@ use crate::observability::hot_keys::HottestKeys;
 use crate::observability::metrics::gauge;
 use crate::view::View;
 
-/// The cluster state is confirmed every two seconds. A view older than this means that group 0 is unreachable from this node, even if hung nodes still accept connections.
+/// The cluster state is confirmed every two seconds. A view older than this means that group 0 is
+/// unreachable from this node, even if hung nodes still accept connections.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Renders the gauges in the Prometheus text format. `own` holds only this node's report.
@@ -37,7 +38,8 @@ pub fn render(view: &View, here: NodeId, own: &Reports, view_age: Duration) -> S
     text
 }
 
-/// Renders the rates of the node's hottest keys. The keys are not used as labels, because they may be private and have high cardinality.
+/// Renders the rates of the node's hottest keys. The keys are not used as labels, because they may
+/// be private and have high cardinality.
 pub fn hottest_keys(keys: &HottestKeys) -> String {
     let per_second = 1000.0 / keys.span_ms.max(1) as f64;
     let kinds = [("reads", &keys.reads), ("writes", &keys.writes), ("bytes", &keys.bytes)];
@@ -145,7 +147,8 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
         let labels = format!("node=\"{}\",zone=\"{}\"", node.name, node.zone);
         gauge(text, "ringkv_node_info", "Name and zone of this node.", &[(labels, 1.0)]);
     }
-    // Skip evicted nodes. A node that lost its disk shares its name with its replacement, and counts as down until the replacement has taken over.
+    // Skip evicted nodes. A node that lost its disk shares its name with its replacement, and
+    // counts as down until the replacement has taken over.
     let mut up: BTreeMap<String, f64> = BTreeMap::new();
     let mut in_maintenance = Vec::new();
     for (id, record) in view.state.nodes.iter().filter(|(id, _)| !view.state.is_evicted(**id)) {

@@ -1,4 +1,5 @@
-//! The cluster's health in two sentences: what is unavailable, and what the next failure would stop.
+//! The cluster's health in two sentences: what is unavailable, and what the next failure would
+//! stop.
 //!
 //! Both count live replicas, never configured replicas.
 
@@ -12,10 +13,12 @@ use super::plans::name_of;
 use super::words::{all_of, any_of, count, sorted};
 use crate::view::View;
 
-/// Above this many nodes, the risk sentence gives a count instead of names, so that it fits on one line.
+/// Above this many nodes, the risk sentence gives a count instead of names, so that it fits on one
+/// line.
 const NAMED_MAX: usize = 4;
 
-/// Returns the cluster's availability, as numbers and sentences. `nodes` must be sorted by zone and name.
+/// Returns the cluster's availability, as numbers and sentences. `nodes` must be sorted by zone and
+/// name.
 pub fn availability(
     view: &View,
     nodes: &[NodeStatus],
@@ -50,7 +53,8 @@ pub fn availability(
     }
 }
 
-/// Whether a node is reported as down. Evicted nodes are not, nor is a node that has just registered and may not have been reached yet.
+/// Whether a node is reported as down. Evicted nodes are not, nor is a node that has just
+/// registered and may not have been reached yet.
 pub fn is_down(node: &&NodeStatus) -> bool {
     let is_new = node.stage != NodeStage::Member && node.health == kvapi::Health::Up;
     node.info.is_none() && node.state != NodeState::Removed && !is_new

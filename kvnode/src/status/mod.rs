@@ -1,6 +1,7 @@
 //! Cluster status for operators and clients: API responses, hints and status pages.
 //!
-//! The API's types are distinct from the core's types. This module converts the core's state to the API's types.
+//! The API's types are distinct from the core's types. This module converts the core's state to the
+//! API's types.
 
 pub mod advice;
 pub(crate) mod changes;
@@ -55,7 +56,8 @@ pub fn leader(view: &View, node: NodeId) -> Option<LeaderHint> {
     })
 }
 
-/// Returns hints for a partition's owners, primary first. Owners that are not in the directory are omitted.
+/// Returns hints for a partition's owners, primary first. Owners that are not in the directory are
+/// omitted.
 #[must_use]
 pub fn owners(view: &View, owners: impl IntoIterator<Item = NodeId>) -> Vec<OwnerHint> {
     let hint = |(rank, node)| {
@@ -160,12 +162,13 @@ pub fn bootstrapped(bootstrapped: &BootstrapSummary) -> InitAnswer {
     InitAnswer {
         cluster_id: bootstrapped.cluster.to_string(),
         epoch: bootstrapped.epoch,
-        nodes: bootstrapped.initial_nodes.iter().map(|founder| founder.name.clone()).collect(),
+        nodes: bootstrapped.initial_nodes.iter().map(|node| node.name.clone()).collect(),
         redundancy: redundancy_status(bootstrapped.partition_bits, &bootstrapped.redundancy),
     }
 }
 
-/// The response to `GET /v1/admin/status`. A node that is missing from `reports` did not respond in time.
+/// The response to `GET /v1/admin/status`. A node that is missing from `reports` did not respond in
+/// time.
 #[must_use]
 pub fn status(
     view: &View,
@@ -241,7 +244,8 @@ fn redis_rejected(reports: &Reports) -> BTreeMap<String, u64> {
     sums
 }
 
-/// Returns the latest time until which a partition leader reports being read-only, in Unix milliseconds.
+/// Returns the latest time until which a partition leader reports being read-only, in Unix
+/// milliseconds.
 fn read_only_until(reports: &Reports) -> Option<u64> {
     let until = |report: &NodeReport| {
         let leading =
@@ -252,7 +256,8 @@ fn read_only_until(reports: &Reports) -> Option<u64> {
     reports.values().filter_map(until).max()
 }
 
-/// Returns the names of the nodes in maintenance. Skips nodes that have left, which earlier releases keep on the list.
+/// Returns the names of the nodes in maintenance. Skips nodes that have left, which earlier
+/// releases keep on the list.
 fn in_maintenance(view: &View) -> Vec<NodeName> {
     let names = view.state.maintenance.iter().filter_map(|node| view.name_of(*node).cloned());
     let mut names: Vec<_> = names.collect();
@@ -260,7 +265,8 @@ fn in_maintenance(view: &View) -> Vec<NodeName> {
     names
 }
 
-/// Replaces the hint to apply the staged changes with the reason why they are rejected. Changes can become invalid after they are staged.
+/// Replaces the hint to apply the staged changes with the reason why they are rejected. Changes can
+/// become invalid after they are staged.
 pub fn add_rejection(status: &mut ClusterStatus, view: &View, rejection: &draft::DraftRejection) {
     if status.hint.as_deref() == Some(advice::APPLY_STAGED) {
         let why = plans::with_names(rejection, view);
@@ -269,7 +275,8 @@ pub fn add_rejection(status: &mut ClusterStatus, view: &View, rejection: &draft:
     }
 }
 
-/// Adds the upgrade status, for when the responding node supports a newer feature level than the cluster uses.
+/// Adds the upgrade status, for when the responding node supports a newer feature level than the
+/// cluster uses.
 pub fn add_upgrade(status: &mut ClusterStatus, view: &View, not_upgraded: &[NodeId]) {
     let names = not_upgraded.iter().filter_map(|node| view.name_of(*node).cloned());
     let mut waiting_for: Vec<NodeName> = names.collect();

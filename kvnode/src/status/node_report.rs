@@ -24,7 +24,8 @@ use crate::runtime::clock;
 use crate::transport::Peers;
 use crate::view::View;
 
-/// Number of request count samples from which rates are computed. Housekeeping takes one per second.
+/// Number of request count samples from which rates are computed. Housekeeping takes one per
+/// second.
 const SAMPLES_MAX: usize = 10;
 
 /// Builds this node's report and collects the reports of other nodes. Cheap to clone.
@@ -160,7 +161,8 @@ impl Reporter {
         }
     }
 
-    /// Returns the alarms for replicas whose logs conflict with their leaders', and for recent identity and recovery events.
+    /// Returns the alarms for replicas whose logs conflict with their leaders', and for recent
+    /// identity and recovery events.
     fn history_alarms(&self, summaries: &[GroupSummary]) -> Vec<AlarmReport> {
         let groups = |is_affected: fn(&GroupSummary) -> bool| {
             let affected = summaries.iter().filter(|it| is_affected(it));

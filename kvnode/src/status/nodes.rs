@@ -24,7 +24,8 @@ pub struct ReportingNode<'a> {
     pub report: &'a NodeReport,
 }
 
-/// Converts a node's report to `NodeInfo`. Node names are resolved through the view, if there is one.
+/// Converts a node's report to `NodeInfo`. Node names are resolved through the view, if there is
+/// one.
 pub fn info(node: &ReportingNode<'_>, view: Option<&View>, with_replicas: bool) -> NodeInfo {
     let ReportingNode { registration, cluster, stage, report } = node;
     let leaders = report.replicas.iter().filter(|it| it.raft.role == RaftRole::Leader).count();
@@ -60,12 +61,14 @@ pub fn info(node: &ReportingNode<'_>, view: Option<&View>, with_replicas: bool) 
     }
 }
 
-/// Returns a node's weight. A member has its weight in the ring; the registered weight applies only until the node joins.
+/// Returns a node's weight. A member has its weight in the ring; the registered weight applies only
+/// until the node joins.
 pub fn weight(state: &ClusterState, registration: &Registration) -> u32 {
     state.ring.topology().get(registration.id).map_or(registration.weight, |it| it.weight).get()
 }
 
-/// Returns the node's data size. Table files alone omit data that is only in the write-ahead log so far, which may be all of it.
+/// Returns the node's data size. Table files alone omit data that is only in the write-ahead log so
+/// far, which may be all of it.
 fn data_bytes(report: &NodeReport) -> u64 {
     let live = sizes_on_disk(report).fold(0, |sum, (_, bytes)| bytes.saturating_add(sum));
     live.max(report.data_bytes)
@@ -125,7 +128,8 @@ fn relayed_through(view: &View, relay: NodeId) -> String {
     format!("no direct connection; traffic is relayed through {}", name_of(view, relay))
 }
 
-/// Returns the cluster's alarms, deduplicated: a down node is one alarm, however many peers cannot reach it.
+/// Returns the cluster's alarms, deduplicated: a down node is one alarm, however many peers cannot
+/// reach it.
 pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     let reason = |node: NodeId| reports.values().find_map(|report| report.unreachable.get(&node));
@@ -150,7 +154,8 @@ pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> V
     alarms
 }
 
-/// Returns one alarm for each node that responds to this node but that other nodes cannot reach directly.
+/// Returns one alarm for each node that responds to this node but that other nodes cannot reach
+/// directly.
 fn broken_links(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Vec<Alarm> {
     let mut unreachable_from: BTreeMap<NodeId, (Vec<&str>, String)> = BTreeMap::new();
     for node in nodes {

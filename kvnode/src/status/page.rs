@@ -145,7 +145,8 @@ impl PageInput<'_> {
         })
     }
 
-    /// Returns each node's replica count before and after a plan. The current ring gives one side, and the moves give the difference.
+    /// Returns each node's replica count before and after a plan. The current ring gives one side,
+    /// and the moves give the difference.
     fn loads(&self, plan: &PlanRecord) -> Vec<Load> {
         let (mut gained, mut lost): (BTreeMap<&str, u32>, BTreeMap<&str, u32>) = Default::default();
         for moved in plan.moves.iter().filter(|it| it.stage != MoveStage::Aborted) {

@@ -9,10 +9,12 @@ use placement::NodeName;
 use super::nodes::role;
 use crate::view::View;
 
-/// Maximum number of replicas with their own metric series; the busiest are chosen. A node of the largest planned cluster holds about a hundred.
+/// Maximum number of replicas with their own metric series; the busiest are chosen. A node of the
+/// largest planned cluster holds about a hundred.
 const SERIES_MAX: usize = 256;
 
-/// The response to `GET /v1/admin/partitions`. Lists the leaders, or every replica if `all` is set. With `everywhere`, it also names the nodes that did not report.
+/// The response to `GET /v1/admin/partitions`. Lists the leaders, or every replica if `all` is set.
+/// With `everywhere`, it also names the nodes that did not report.
 pub fn partitions(view: &View, reports: &Reports, all: bool, everywhere: bool) -> PartitionReport {
     let mut response = PartitionReport::default();
     for (node, record) in &view.state.nodes {

@@ -24,7 +24,8 @@ use crate::view::View;
 /// Maximum number of partitions listed per cause.
 const CAUSE_PARTITIONS_MAX: usize = 8;
 
-/// Returns the name of a node, even if it has left, or its ID if the node is unknown. If two nodes share a name, a suffix tells them apart.
+/// Returns the name of a node, even if it has left, or its ID if the node is unknown. If two nodes
+/// share a name, a suffix tells them apart.
 pub fn name_of(view: &View, node: NodeId) -> String {
     let state = &view.state;
     let left = || state.departed.get(&node).map(|departure| &departure.name);
@@ -178,7 +179,8 @@ pub fn kind(plan: &Plan) -> String {
     }
 }
 
-/// Returns until when old replicas are kept for a rollback, in Unix milliseconds. Returns `None` if there are no old replicas or they are being deleted.
+/// Returns until when old replicas are kept for a rollback, in Unix milliseconds. Returns `None` if
+/// there are no old replicas or they are being deleted.
 pub fn grace_ends_at(view: &View, plan: &Plan) -> Option<u64> {
     let Phase::Published { at_ms, .. } = plan.phase else { return None };
     let has_old_replicas = plan.moves.iter().any(|moved| moved.lose.is_some() && !moved.is_over());
@@ -187,8 +189,8 @@ pub fn grace_ends_at(view: &View, plan: &Plan) -> Option<u64> {
     is_kept.then(|| at_ms.saturating_add(grace_ms))
 }
 
-/// The plan that the status reports on. A plan that is in progress comes before a newer one that was aborted and is
-/// only deleting its replicas.
+/// The plan that the status reports on. A plan that is in progress comes before a newer one that
+/// was aborted and is only deleting its replicas.
 pub fn unfinished(view: &View) -> Option<&Plan> {
     let current = view.state.current_plan().filter(|plan| !plan.is_over());
     current.or_else(|| view.state.plans.iter().rfind(|plan| !plan.is_over()))
@@ -297,7 +299,8 @@ fn gate(gate: Gate) -> GateRecord {
     GateRecord { index: gate.index.get(), digest: format!("{:032x}", gate.digest) }
 }
 
-/// The response to `GET /v1/admin/migrations/why?partition=P`: the partition's moves in one plan or in all plans.
+/// The response to `GET /v1/admin/migrations/why?partition=P`: the partition's moves in one plan or
+/// in all plans.
 pub fn why_partition(
     view: &View,
     partition: PartitionId,
@@ -376,7 +379,8 @@ fn explain(view: &View, plan: &Plan, it: &Move, reports: &Reports) -> migration:
     set_aside(view, it, reports).unwrap_or_else(|| why_move(view, plan, it))
 }
 
-/// Verification and the swap wait for every owner that stays, and a replica that is set aside never catches up.
+/// Verification and the swap wait for every owner that stays, and a replica that is set aside never
+/// catches up.
 fn set_aside(view: &View, moved: &Move, reports: &Reports) -> Option<migration::Explanation> {
     let is_set_aside = |node: &NodeId| {
         let mut replicas = reports.get(node).into_iter().flat_map(|report| &report.replicas);
@@ -394,7 +398,8 @@ fn set_aside(view: &View, moved: &Move, reports: &Reports) -> Option<migration::
     })
 }
 
-/// Explains from the cluster state what a move is waiting for. Suggests only commands that would be accepted.
+/// Explains from the cluster state what a move is waiting for. Suggests only commands that would be
+/// accepted.
 pub fn why_move(view: &View, plan: &Plan, moved: &Move) -> migration::Explanation {
     let target = moved.gain.filter(|_| !moved.stage.is_ended());
     if let Some(name) = target.and_then(|gain| must_join_again(view, gain.node)) {

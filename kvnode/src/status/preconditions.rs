@@ -11,14 +11,16 @@ pub fn can_cancel(plan: &Plan) -> bool {
     plan.is_moving() && plan.kind != PlanKind::Repair
 }
 
-/// Returns the name of a node that lost its disk while it was joining, if `migrate cancel` would let its successor join.
+/// Returns the name of a node that lost its disk while it was joining, if `migrate cancel` would
+/// let its successor join.
 pub fn must_join_again(view: &View, node: NodeId) -> Option<&NodeName> {
     view.state.restarted_empty(node)?;
     let joins = |plan: &Plan| can_cancel(plan) && plan.topology.get(node).is_some();
     view.name_of(node).filter(|_| view.state.plans.iter().any(joins))
 }
 
-/// Whether `migrate rollback` would currently undo a plan. A ring with removed nodes cannot be restored, and a rollback to old replicas that are down or being deleted would only block.
+/// Whether `migrate rollback` would currently undo a plan. A ring with removed nodes cannot be
+/// restored, and a rollback to old replicas that are down or being deleted would only block.
 pub fn can_roll_back(view: &View, plan: &Plan) -> bool {
     let is_current = view.state.current_plan().is_some_and(|current| current.id == plan.id);
     let is_kept = |moved: &Move| {

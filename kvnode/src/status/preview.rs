@@ -1,4 +1,5 @@
-//! The preview of staged changes: the plan, its disk space and duration, and what may fail while it runs.
+//! The preview of staged changes: the plan, its disk space and duration, and what may fail while it
+//! runs.
 
 use std::collections::BTreeMap;
 
@@ -66,7 +67,8 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
     }
 }
 
-/// Returns the plan that `migrate rollback` could currently undo without transferring data. Applying another plan ends its grace period, which makes that rollback impossible.
+/// Returns the plan that `migrate rollback` could currently undo without transferring data.
+/// Applying another plan ends its grace period, which makes that rollback impossible.
 fn rollback_candidate(view: &View) -> Option<PlanId> {
     let last = view.state.current_plan()?;
     let is_grace_over = last.is_grace_over(view.state.settings.grace_ms, clock::wall_ms());
@@ -79,7 +81,8 @@ fn cancelled_by(view: &View, plan: &RingPlan) -> Option<PlanId> {
     cluster::is_repair(&plan.changes).then_some(moving.id)
 }
 
-/// Returns the transfers by source and target. A target's bytes are divided evenly among its transfers.
+/// Returns the transfers by source and target. A target's bytes are divided evenly among its
+/// transfers.
 fn flows(view: &View, prepared: &Prepared) -> Vec<Flow> {
     let Prepared { plan, sizes, .. } = prepared;
     let mut replicas: BTreeMap<NodeId, u32> = BTreeMap::new();

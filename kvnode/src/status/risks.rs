@@ -1,4 +1,5 @@
-//! Describes the effect of failures during a plan. Every sentence is computed from the replicas that respond, and the simulator injects the failures that the sentences call harmless.
+//! Describes the effect of failures during a plan. Every sentence is computed from the replicas
+//! that respond, and the simulator injects the failures that the sentences call harmless.
 
 use kvcore::cluster;
 use kvcore::decisions::survey::{PlanImpact, Survey};
@@ -76,7 +77,8 @@ impl<'a> Risks<'a> {
                 risks.push(format!("a rollback is possible only if {names} can be restarted"));
             }
         }
-        // The new ring is published only when every owner of each moved partition is up and current.
+        // The new ring is published only when every owner of each moved partition is up and
+        // current.
         let (mut down, mut set_aside) = (Vec::new(), Vec::new());
         for moved in self
             .plan
@@ -110,7 +112,8 @@ impl<'a> Risks<'a> {
         risks
     }
 
-    /// Names the targets whose failure would only stall the plan. Other targets also hold replicas that partitions need for a majority.
+    /// Names the targets whose failure would only stall the plan. Other targets also hold replicas
+    /// that partitions need for a majority.
     fn targets(&self) -> Vec<String> {
         let PlanImpact { before, during, .. } = &self.outlook;
         let targets = self.plan.nodes.iter().filter(|it| it.copies_gained > 0).map(|it| it.node);

@@ -1,6 +1,7 @@
 //! Computes the bytes that a change moves, and whether they fit on the disks.
 //!
-//! Sizes are on-disk sizes: compressed, and without garbage. They come from the replicas that respond, so a dead node's data is measured on the other nodes.
+//! Sizes are on-disk sizes: compressed, and without garbage. They come from the replicas that
+//! respond, so a dead node's data is measured on the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -144,7 +145,8 @@ impl Shortage {
 
     /// Returns the shortage that joining these spares would cause.
     ///
-    /// Planning is slow on a large ring, so it is skipped if each spare has space for the data of the fullest member, times the spare's weight.
+    /// Planning is slow on a large ring, so it is skipped if each spare has space for the data of
+    /// the fullest member, times the spare's weight.
     #[must_use]
     pub fn of_joining(view: &View, reports: &Reports, spares: &[NodeId]) -> Option<Self> {
         if spares.is_empty() {
@@ -190,7 +192,8 @@ impl Partitions {
         held
     }
 
-    /// Returns the free space that a node needs for these partitions. The node may already have some of them from an earlier plan.
+    /// Returns the free space that a node needs for these partitions. The node may already have
+    /// some of them from an earlier plan.
     fn needed(&self, report: &NodeReport, partitions: &BTreeSet<PartitionId>) -> u64 {
         let present = sizes_on_disk(report).filter(|(it, _)| partitions.contains(&it.partition));
         let all = sum(partitions.iter().map(|it| self.get(*it).on_disk));
@@ -200,7 +203,9 @@ impl Partitions {
 
 /// Returns a node's replicas, each with the bytes that it would take on another disk.
 ///
-/// Below feature level 14, a node reports only the total size of its files. That gives the compression ratio, unless nothing is flushed yet. Any excess over the uncompressed size is garbage.
+/// Below feature level 14, a node reports only the total size of its files. That gives the
+/// compression ratio, unless nothing is flushed yet. Any excess over the uncompressed size is
+/// garbage.
 pub(super) fn sizes_on_disk(report: &NodeReport) -> impl Iterator<Item = (&ReplicaReport, u64)> {
     let uncompressed = sum(report.replicas.iter().map(|it| it.bytes));
     let estimate = move |bytes: u64| match (1..uncompressed).contains(&report.data_bytes) {

@@ -13,7 +13,8 @@ use super::plans::name_of;
 use super::words::{all_of, count, sorted};
 use crate::view::View;
 
-/// A sync waits for the one before it, and the two must end within half the timeout, or the disk counts as stalled.
+/// A sync waits for the one before it, and the two must end within half the timeout, or the disk
+/// counts as stalled.
 const SYNCS_PER_TIMEOUT: u32 = 4;
 /// A round trip should take less than a Raft tick.
 const ROUND_TRIPS_PER_TIMEOUT: u32 = 8;

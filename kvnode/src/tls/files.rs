@@ -1,4 +1,5 @@
-//! A node's credential files: `ca.crt`, `node.crt`, `node.key`, and the fingerprint of the initial admin token. They may be replaced one at a time while the node runs.
+//! A node's credential files: `ca.crt`, `node.crt`, `node.key`, and the fingerprint of the initial
+//! admin token. They may be replaced one at a time while the node runs.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

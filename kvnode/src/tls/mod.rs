@@ -1,6 +1,9 @@
 //! TLS for peers and clients, with certificates from files that may change while the node runs.
 //!
-//! Nodes use mutual TLS with certificates from the cluster's CA. A certificate is valid only for the node name in it. Clients see the same certificate, which also lists the node's addresses, and authenticate with tokens. An operator who holds the CA key can present a client certificate instead.
+//! Nodes use mutual TLS with certificates from the cluster's CA. A certificate is valid only for
+//! the node name in it. Clients see the same certificate, which also lists the node's addresses,
+//! and authenticate with tokens. An operator who holds the CA key can present a client certificate
+//! instead.
 
 mod certificate;
 mod files;
@@ -91,7 +94,9 @@ impl Credentials {
         Ok(Self { shared: Arc::new(Shared { directory, node, is_optional, loaded }) })
     }
 
-    /// Reloads the files, and returns whether they have changed. Invalid files leave the current credentials in use, and so do the files of another cluster: the new CA bundle must include a CA that is already trusted.
+    /// Reloads the files, and returns whether they have changed. Invalid files leave the current
+    /// credentials in use, and so do the files of another cluster: the new CA bundle must include a
+    /// CA that is already trusted.
     ///
     /// # Errors
     /// [`CredentialsError`] names the invalid file.
@@ -159,7 +164,8 @@ impl Credentials {
         Ok((Stream::Encrypted(Box::new(stream)), security))
     }
 
-    /// Accepts a peer connection, and returns the node name in its certificate. The name is `None` for a permitted plaintext connection.
+    /// Accepts a peer connection, and returns the node name in its certificate. The name is `None`
+    /// for a permitted plaintext connection.
     pub(crate) async fn accept_node(
         &self,
         stream: TcpStream,
@@ -284,7 +290,8 @@ impl Loaded {
         let mut for_clients = server(ALL_VERSIONS, client).map_err(with_key)?;
         for_clients.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let mut for_nodes = server(&[&TLS13], node).map_err(|error| fails(&error))?;
-        // No session resumption: peer connections are long-lived, and each new connection must be verified against the current certificates.
+        // No session resumption: peer connections are long-lived, and each new connection must be
+        // verified against the current certificates.
         for_nodes.session_storage = Arc::new(NoServerSessionStorage {});
         for_nodes.send_tls13_tickets = 0;
         let to_nodes = to_nodes(&provider, roots, chain, key).map_err(|error| fails(&error))?;
@@ -310,7 +317,8 @@ impl Loaded {
     }
 }
 
-/// Returns the crypto provider, without the P-384 key exchange. Every client supports a cheaper group, and with P-384 a few clients that keep reconnecting would saturate a node.
+/// Returns the crypto provider, without the P-384 key exchange. Every client supports a cheaper
+/// group, and with P-384 a few clients that keep reconnecting would saturate a node.
 fn provider() -> CryptoProvider {
     let mut provider = default_provider();
     provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);

@@ -1,4 +1,5 @@
-//! The admission exchange, which follows the handshake from feature level 8. Each end decides whether the other is the node that it claims to be.
+//! The admission exchange, which follows the handshake from feature level 8. Each end decides
+//! whether the other is the node that it claims to be.
 //!
 //! Each end sends three frames, each without waiting for the other end's matching frame:
 //!
@@ -76,7 +77,8 @@ impl FramedConnection {
         let (remote, address): (Introduction, String) = self.exchange(local, &sent).await?;
         let peer = format!("{} at {address}", self.name);
         if self.node == local.id() {
-            // A seed may point to this process itself, or to a clone. Only a common peer can decide which clone is the real node.
+            // A seed may point to this process itself, or to a clone. Only a common peer can decide
+            // which clone is the real node.
             if remote.incarnation == own.incarnation {
                 return Ok(admissions.permit(self.node));
             }
@@ -139,7 +141,8 @@ impl FramedConnection {
     }
 }
 
-/// Probes whether an incarnation is still running. It must introduce itself on a new connection, because a paused process still has open sockets.
+/// Probes whether an incarnation is still running. It must introduce itself on a new connection,
+/// because a paused process still has open sockets.
 async fn is_running(local: &LocalNode, node: NodeId, predecessor: &Admitted) -> bool {
     let probe = async {
         let mut framed =

@@ -1,6 +1,7 @@
 //! Accounts for the bytes that are queued for one connection, as a part of the node's pool.
 //!
-//! A connection may hold twice as much as the pool has left. So any number of peers that read nothing never exhaust the pool, and a single busy connection can use most of it.
+//! A connection may hold twice as much as the pool has left. So any number of peers that read
+//! nothing never exhaust the pool, and a single busy connection can use most of it.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;

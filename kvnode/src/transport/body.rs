@@ -24,10 +24,12 @@ use super::fast_path;
 use super::scan::count_entries;
 use crate::rpc::messages::{PeerRequest, PeerResponse, state_size};
 
-/// The most items in one frame: messages and their entries, requests, or responses. A few bytes on the wire take a hundred in memory, so this bounds the memory that a hostile frame can use.
+/// The most items in one frame: messages and their entries, requests, or responses. A few bytes on
+/// the wire take a hundred in memory, so this bounds the memory that a hostile frame can use.
 pub const ITEMS_PER_FRAME_MAX: usize = 1 << 17;
 
-/// The encoded size of an acknowledgment. The parser preallocates for as many as fit in the body, up to `MESSAGES_EXPECTED_MAX`.
+/// The encoded size of an acknowledgment. The parser preallocates for as many as fit in the body,
+/// up to `MESSAGES_EXPECTED_MAX`.
 const SHORT_MESSAGE_BYTES: usize = 24;
 const MESSAGES_EXPECTED_MAX: usize = 32;
 
@@ -361,7 +363,8 @@ pub fn append_response(body: &mut Vec<u8>, id: u64, response: &PeerResponse) {
     append_sized(body, |body| codec::append(body, Level::INITIAL, response));
 }
 
-/// Parses a body of responses. A response that cannot be decoded yields an error for its ID, because its request was sent regardless.
+/// Parses a body of responses. A response that cannot be decoded yields an error for its ID,
+/// because its request was sent regardless.
 ///
 /// # Errors
 /// After an error, the connection must be closed.

@@ -1,6 +1,7 @@
 //! Requests to one peer, multiplexed on one connection and matched to their responses by ID.
 //!
-//! If a request is taken back from the queue, no byte of it was sent. Once the writer has taken a request, it counts as sent, even if the write fails.
+//! If a request is taken back from the queue, no byte of it was sent. Once the writer has taken a
+//! request, it counts as sent, even if the write fails.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -63,7 +64,8 @@ pub enum NotSent {
 
 type CallResult = Result<PeerResponse, CallError>;
 
-/// Holds a request until the writer or the caller takes it, so that a stuck queue keeps no abandoned values in memory.
+/// Holds a request until the writer or the caller takes it, so that a stuck queue keeps no
+/// abandoned values in memory.
 #[derive(Debug)]
 struct Unsent(Mutex<Option<PeerRequest>>);
 
@@ -89,7 +91,8 @@ struct QueuedCall {
 #[derive(Debug, Default)]
 struct Shared {
     queued_bytes: AtomicUsize,
-    /// The last connection attempt failed, and no retry has succeeded or been triggered by the peer.
+    /// The last connection attempt failed, and no retry has succeeded or been triggered by the
+    /// peer.
     is_unreachable: AtomicBool,
 }
 
@@ -187,7 +190,9 @@ impl CallsTask {
         }
     }
 
-    /// Uses a connection until it closes. Requests that have no response by then are lost. If a better connection supersedes it, returns that connection, and keeps reading the outstanding responses in the background.
+    /// Uses a connection until it closes. Requests that have no response by then are lost. If a
+    /// better connection supersedes it, returns that connection, and keeps reading the outstanding
+    /// responses in the background.
     async fn drive(
         &mut self,
         link: &Link,
@@ -239,7 +244,8 @@ impl CallsTask {
                     return Ok(None);
                 }
             }
-            // tokio runs a woken task right after its waker. Other tasks that are ready go first, to share the frame.
+            // tokio runs a woken task right after its waker. Other tasks that are ready go first,
+            // to share the frame.
             tokio::task::yield_now().await;
             queued.extend(std::iter::from_fn(|| self.queue.try_recv().ok()).take(QUEUE_MAX));
             let bytes = queued.iter().map(|call: &QueuedCall| call.bytes).sum();
@@ -302,7 +308,8 @@ fn reject(call: QueuedCall, why: NotSent) {
     }
 }
 
-/// Appends a request to a frame body, unless it has expired, was abandoned or exceeds a limit. Returns whether it was appended.
+/// Appends a request to a frame body, unless it has expired, was abandoned or exceeds a limit.
+/// Returns whether it was appended.
 fn take(call: QueuedCall, id: u64, now: Instant, body: &mut Vec<u8>, pending: &Pending) -> bool {
     let Some(remaining) = call.deadline.checked_duration_since(now).filter(|left| !left.is_zero())
     else {

@@ -1,6 +1,8 @@
-//! A fast path for encoding and decoding the Raft messages of every write: appends of commands, heartbeats, and their responses.
+//! A fast path for encoding and decoding the Raft messages of every write: appends of commands,
+//! heartbeats, and their responses.
 //!
-//! The bytes are identical to those of the protobuf library, which handles all other messages. The library needs two passes to write a message, and two to read one safely.
+//! The bytes are identical to those of the protobuf library, which handles all other messages. The
+//! library needs two passes to write a message, and two to read one safely.
 
 use bytes::Bytes;
 use protobuf::ProtobufEnum as _;

@@ -1,10 +1,15 @@
 //! The frame format of the peer protocol.
 //!
-//! Layout of the header, little-endian: magic (4), feature level (2), kind (1), zero (1), cluster ID (16, zero before the bootstrap), sender's node ID (16), sender's epoch (8), length of the body (4), checksum (8). The checksum is xxh3-64 over the body, seeded with xxh3-64 of the header bytes before it, so that it covers both.
+//! Layout of the header, little-endian: magic (4), feature level (2), kind (1), zero (1), cluster
+//! ID (16, zero before the bootstrap), sender's node ID (16), sender's epoch (8), length of the
+//! body (4), checksum (8). The checksum is xxh3-64 over the body, seeded with xxh3-64 of the header
+//! bytes before it, so that it covers both.
 //!
-//! The level is the sender's current feature level. A binary that does not support that level cannot complete a handshake with the sender, in either direction.
+//! The level is the sender's current feature level. A binary that does not support that level
+//! cannot complete a handshake with the sender, in either direction.
 //!
-//! An invalid frame closes its connection, because nothing after it can be trusted. Memory grows with the bytes received, never with the declared length alone.
+//! An invalid frame closes its connection, because nothing after it can be trusted. Memory grows
+//! with the bytes received, never with the declared length alone.
 
 use std::time::Duration;
 
@@ -150,7 +155,8 @@ pub enum FrameError {
 /// Appends a frame to `buffer`. `write_body` appends the body.
 ///
 /// # Errors
-/// [`FrameError::TooLong`] if the body exceeds the limit for its kind. The buffer is then unchanged.
+/// [`FrameError::TooLong`] if the body exceeds the limit for its kind. The buffer is then
+/// unchanged.
 pub fn append_frame<T>(
     buffer: &mut Vec<u8>,
     kind: FrameKind,

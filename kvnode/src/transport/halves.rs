@@ -24,7 +24,8 @@ pub fn split(stream: Stream) -> (ReadHalf, WriteHalf) {
     }
 }
 
-/// Reunites the halves, and returns the underlying socket. Neither half may have unread or unflushed bytes.
+/// Reunites the halves, and returns the underlying socket. Neither half may have unread or
+/// unflushed bytes.
 pub fn socket_of(read: ReadHalf, write: WriteHalf) -> TcpStream {
     match (read, write) {
         (Either::Left(read), Either::Left(write)) => {

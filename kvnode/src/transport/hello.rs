@@ -1,6 +1,8 @@
 //! The handshake: both ends of a connection identify themselves before anything else is sent.
 //!
-//! The dialing node names the node that it expects, and the accepting node rejects a mismatch. A wiped disk is a new node, so a process with another ID at a known address is not the registered node.
+//! The dialing node names the node that it expects, and the accepting node rejects a mismatch. A
+//! wiped disk is a new node, so a process with another ID at a known address is not the registered
+//! node.
 
 use std::time::Duration;
 
@@ -28,7 +30,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the handshake, under the default election timeout.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The suffix of the host names with which `kvnode new-cluster-id` replaces old addresses. They are never resolved.
+/// The suffix of the host names with which `kvnode new-cluster-id` replaces old addresses. They are
+/// never resolved.
 pub const FORGOTTEN_DOMAIN: &str = ".forgotten.invalid";
 
 /// The purpose of a connection.
@@ -101,7 +104,8 @@ pub enum ConnectError {
     /// The connection attempt or the handshake timed out.
     #[error("{address} is not responding")]
     TimedOut { address: String },
-    /// The other end failed to authenticate as the expected node, or rejected this node's certificate.
+    /// The other end failed to authenticate as the expected node, or rejected this node's
+    /// certificate.
     #[error("{address} is not trusted: {reason}")]
     Untrusted { address: String, reason: String },
     /// The other end closed the connection, or did not follow the peer protocol.
@@ -248,7 +252,8 @@ pub(super) async fn handshake_over<F: Future<Output = Result<TcpStream, ConnectE
     })
 }
 
-/// Connects to an address. If this node has credentials, sets up TLS and also returns the name in the peer's certificate.
+/// Connects to an address. If this node has credentials, sets up TLS and also returns the name in
+/// the peer's certificate.
 async fn open<F: Future<Output = Result<TcpStream, ConnectError>>>(
     local: &LocalNode,
     address: &str,
@@ -286,7 +291,8 @@ pub(super) async fn connect(address: &str) -> Result<TcpStream, ConnectError> {
     Ok(stream)
 }
 
-/// Checks that the name that a node claims matches its certificate, and the name under which its ID is registered.
+/// Checks that the name that a node claims matches its certificate, and the name under which its ID
+/// is registered.
 pub(super) fn check_name(
     local: &LocalNode,
     cert_name: Option<&NodeName>,

@@ -17,7 +17,8 @@ use super::socket::BackOff;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
 
-/// The head start of a direct attempt over a relayed attempt. Like `DIRECT_EVERY`, it scales with the election timeout.
+/// The head start of a direct attempt over a relayed attempt. Like `DIRECT_EVERY`, it scales with
+/// the election timeout.
 const RELAY_AFTER: Duration = Duration::from_millis(250);
 /// Interval for retrying a direct connection while a relayed connection is in use.
 const DIRECT_EVERY: Duration = Duration::from_secs(2);
@@ -31,9 +32,11 @@ pub(super) struct Link {
     back_off: BackOff,
     /// Changes when the peer connects to this node.
     handshakes: watch::Receiver<()>,
-    /// The relay of the newest connection of any link to this peer, or `None` if that connection is direct.
+    /// The relay of the newest connection of any link to this peer, or `None` if that connection is
+    /// direct.
     relay: watch::Sender<Option<NodeId>>,
-    /// At most one attempt through a relay. It runs beside the direct attempts, and never delays them.
+    /// At most one attempt through a relay. It runs beside the direct attempts, and never delays
+    /// them.
     relay_attempt: JoinSet<Result<AdmittedConnection, ConnectError>>,
     /// A relayed connection that was made during a pause.
     waiting: Option<AdmittedConnection>,
@@ -58,8 +61,9 @@ impl Link {
         })
     }
 
-    /// Waits before the next dial. Returns `true` early if a relay has reached the peer, or if the peer has connected to
-    /// this node since the last dial began: a restarted peer must not count as unreachable for the rest of the back-off.
+    /// Waits before the next dial. Returns `true` early if a relay has reached the peer, or if the
+    /// peer has connected to this node since the last dial began: a restarted peer must not count
+    /// as unreachable for the rest of the back-off.
     pub async fn pause(&mut self, pause: Duration) -> bool {
         tokio::select! {
             () = sleep(pause) => false,
@@ -113,13 +117,17 @@ impl Link {
                 }
                 counter!("ringkv_peer_connects_total", "result" => error.label()).increment(1);
                 self.reachability.note_failure(node, error.to_string());
-                // A peer that connects to this node ends the pause, so a long one does not delay its return.
+                // A peer that connects to this node ends the pause, so a long one does not delay
+                // its return.
                 Err(self.local.view().scaled(self.back_off.next()))
             }
         }
     }
 
-    /// Waits until a connection should be replaced. For a relayed connection, returns a direct connection once there is one. For a direct connection, returns `None` when another link has switched to a relay: an idle connection would lose a request before it detected the broken route.
+    /// Waits until a connection should be replaced. For a relayed connection, returns a direct
+    /// connection once there is one. For a direct connection, returns `None` when another link has
+    /// switched to a relay: an idle connection would lose a request before it detected the broken
+    /// route.
     pub async fn superseded(
         &self,
         relay: Option<NodeId>,

@@ -1,6 +1,8 @@
 //! Accepts connections from peers.
 //!
-//! A new connection has a limited time for its handshake, and occupies a [slot](super::slots). A connection that violates the protocol is closed. The reason is logged once per address for as long as it keeps recurring.
+//! A new connection has a limited time for its handshake, and occupies a [slot](super::slots). A
+//! connection that violates the protocol is closed. The reason is logged once per address for as
+//! long as it keeps recurring.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -37,7 +39,8 @@ use crate::observability::log_once::LogOnce;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::memory::Purpose;
 
-/// The same reason for the same address is logged again only after it has not occurred for this long.
+/// The same reason for the same address is logged again only after it has not occurred for this
+/// long.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The most pairs of address and reason that are tracked.
 const LOGGED_MAX: usize = 1024;
@@ -116,7 +119,9 @@ enum Closed {
 }
 
 impl Closed {
-    /// Returns whether this close is expected, and not worth logging. During a bootstrap, nodes that have accepted the cluster dial nodes that have not. If a data directory was replaced, the dialing node reports it.
+    /// Returns whether this close is expected, and not worth logging. During a bootstrap, nodes
+    /// that have accepted the cluster dial nodes that have not. If a data directory was replaced,
+    /// the dialing node reports it.
     fn is_ordinary(&self) -> bool {
         if let Self::FromNode(_, closed) = self {
             return closed.is_ordinary();
@@ -187,7 +192,8 @@ async fn accept(socket: TcpListener, local: LocalNode, service: Arc<dyn PeerServ
     }
 }
 
-/// Returns the ID of a finished connection, and its result. The result is `None` if the connection was evicted.
+/// Returns the ID of a finished connection, and its result. The result is `None` if the connection
+/// was evicted.
 fn id_and_result(
     ended: Result<(Id, Result<(), Closed>), JoinError>,
 ) -> (Id, Option<Result<(), Closed>>) {
@@ -235,7 +241,8 @@ struct Remote {
 }
 
 impl Remote {
-    /// Returns the address at which to call back an unregistered node. It uses the source IP, so that a peer cannot make this node dial a third host.
+    /// Returns the address at which to call back an unregistered node. It uses the source IP, so
+    /// that a peer cannot make this node dial a third host.
     fn callback_address(&self) -> Option<String> {
         let (_, port) = self.peer_address.rsplit_once(':')?;
         Some(SocketAddr::new(self.address?, port.parse().ok()?).to_string())
@@ -285,7 +292,8 @@ impl Connection {
         let mut framed = FramedConnection { node: first.sender.node, name, level, reader, writer };
         let mut permit = framed.admit(&self.local, false).await?;
         if let Channel::Relay(target) = hello.channel {
-            // A separate task, so that the tunnel uses none of the peer's slots. It ends with the listener.
+            // A separate task, so that the tunnel uses none of the peer's slots. It ends with the
+            // listener.
             tokio::spawn(async move {
                 tokio::select! {
                     () = self.handshakes.closed() => {}
@@ -400,7 +408,8 @@ impl Connection {
         }
     }
 
-    /// Checks that a frame's kind, sender and cluster match the connection, and reports a newer epoch.
+    /// Checks that a frame's kind, sender and cluster match the connection, and reports a newer
+    /// epoch.
     fn check(&self, frame: &Frame, kind: FrameKind, remote: &Remote) -> Result<(), Closed> {
         if frame.kind != kind {
             return Err(Closed::UnexpectedKind(frame.kind));

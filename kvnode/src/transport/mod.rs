@@ -1,11 +1,16 @@
-//! The peer transport: frames over TCP. Each node opens one connection for messages and one for requests to every other node. Snapshot chunks use a third.
+//! The peer transport: frames over TCP. Each node opens one connection for messages and one for
+//! requests to every other node. Snapshot chunks use a third.
 //!
 //! Invariants:
 //!
-//! - Nothing passes until both ends have identified themselves in a handshake and accepted each other. With credentials, both ends are also authenticated.
-//! - From feature level 8, connections to two incarnations of a node are never open at the same time.
+//! - Nothing passes until both ends have identified themselves in a handshake and accepted each
+//!   other. With credentials, both ends are also authenticated.
+//! - From feature level 8, connections to two incarnations of a node are never open at the same
+//!   time.
 //! - A relayed connection is authenticated and admitted end to end, like a direct connection.
-//! - Queued messages and responses for all peers share one memory pool. When a peer has used its share, appends to it are dropped and its requests are not read. A queued request counts as its caller's memory, and is freed when the caller is dropped.
+//! - Queued messages and responses for all peers share one memory pool. When a peer has used its
+//!   share, appends to it are dropped and its requests are not read. A queued request counts as its
+//!   caller's memory, and is freed when the caller is dropped.
 //! - If a request is reported as not sent, no byte of it was written to the socket.
 
 mod admission;

@@ -1,6 +1,8 @@
 //! Outgoing messages to one peer: a bounded outbox and the task that drains it.
 //!
-//! Messages may be lost, but the sender must never wait for a slow peer. Messages that do not fit are dropped and counted. Everything that is queued when the connection becomes free is sent in one write.
+//! Messages may be lost, but the sender must never wait for a slow peer. Messages that do not fit
+//! are dropped and counted. Everything that is queued when the connection becomes free is sent in
+//! one write.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -79,7 +81,9 @@ pub(super) fn outbox(pool: Pool) -> (Outbox, OutboxTask) {
 }
 
 impl Outbox {
-    /// Queues messages without blocking. A peer that has used its share of the memory gets only a few small appends until it has caught up, so that one large value does not cause the appends of other partitions to be dropped.
+    /// Queues messages without blocking. A peer that has used its share of the memory gets only a
+    /// few small appends until it has caught up, so that one large value does not cause the appends
+    /// of other partitions to be dropped.
     pub fn send(&self, mut messages: Vec<PeerMessage>) {
         let is_full = self.backlog.is_full();
         if is_full {
@@ -126,7 +130,8 @@ impl OutboxTask {
         }
     }
 
-    /// Uses a connection until it closes. If a better connection supersedes it, returns that connection.
+    /// Uses a connection until it closes. If a better connection supersedes it, returns that
+    /// connection.
     async fn drive(
         &mut self,
         link: &Link,
@@ -142,7 +147,8 @@ impl OutboxTask {
             tokio::select! {
                 biased;
                 () = permit.revoked() => return Err(FrameError::Truncated),
-                // The peer sends nothing on this connection, so a read only detects that it has closed.
+                // The peer sends nothing on this connection, so a read only detects that it has
+                // closed.
                 ended = reader.next() => return ended.and(Err(FrameError::Truncated)),
                 next = &mut superseded => return Ok(next),
                 count = self.batches.recv_many(&mut batches, BATCHES_MAX) => if count == 0 {

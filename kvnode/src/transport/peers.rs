@@ -28,7 +28,8 @@ use crate::identity::local::LocalNode;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::memory::Purpose;
 
-/// Sends messages and requests to other nodes. Cheap to clone. The connections close when the last clone is dropped.
+/// Sends messages and requests to other nodes. Cheap to clone. The connections close when the last
+/// clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Peers {
     shared: Arc<Shared>,
@@ -43,7 +44,8 @@ struct Shared {
     reachability: Reachability,
 }
 
-/// The connections to one peer: one for messages, one for requests, and one for snapshot chunks that is opened on first use.
+/// The connections to one peer: one for messages, one for requests, and one for snapshot chunks
+/// that is opened on first use.
 #[derive(Debug)]
 struct Peer {
     outbox: Outbox,
@@ -91,7 +93,8 @@ impl Peers {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Sends messages to a node, from any thread and without blocking. Messages that do not fit in the outbox are dropped.
+    /// Sends messages to a node, from any thread and without blocking. Messages that do not fit in
+    /// the outbox are dropped.
     pub fn send(&self, to: NodeId, messages: Vec<PeerMessage>) {
         match self.peer(to) {
             Some(peer) => peer.outbox.send(messages),
@@ -115,7 +118,8 @@ impl Peers {
         peer.calls.call(request, deadline).await
     }
 
-    /// Like [`Peers::call`], but on a separate connection, so that no client request waits behind a large response.
+    /// Like [`Peers::call`], but on a separate connection, so that no client request waits behind a
+    /// large response.
     ///
     /// # Errors
     /// [`CallError`] indicates whether the request may have been executed.
@@ -203,7 +207,8 @@ impl Peers {
         self.shared.reachability.relayed()
     }
 
-    /// Returns every dialed peer, with how long its connection attempts have been failing. The duration is zero for a reachable peer.
+    /// Returns every dialed peer, with how long its connection attempts have been failing. The
+    /// duration is zero for a reachable peer.
     #[must_use]
     pub fn failing_for(&self) -> BTreeMap<NodeId, Duration> {
         self.shared

@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use placement::NodeId;
 use tokio::sync::Semaphore;
 
-/// The most concurrent attempts through relays. Each takes several handshakes, and a lost zone may have dozens of nodes.
+/// The most concurrent attempts through relays. Each takes several handshakes, and a lost zone may
+/// have dozens of nodes.
 const RELAY_ATTEMPTS_MAX: usize = 8;
 
-/// The result of the last connection attempt to each peer, unless it made a direct connection. Cheap to clone.
+/// The result of the last connection attempt to each peer, unless it made a direct connection.
+/// Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Reachability {
     by_node: Arc<Mutex<BTreeMap<NodeId, PeerStatus>>>,

@@ -1,6 +1,9 @@
 //! Connections through a third node, for two nodes that cannot reach each other.
 //!
-//! The dialing node connects to a relay and names the target. The relay connects to the target, confirms, and from then on forwards bytes both ways. The two ends then run TLS, the handshake and the admission exchange as on a direct connection. So with TLS a relay can neither read nor forge the traffic. Relaying is invisible above the transport.
+//! The dialing node connects to a relay and names the target. The relay connects to the target,
+//! confirms, and from then on forwards bytes both ways. The two ends then run TLS, the handshake
+//! and the admission exchange as on a direct connection. So with TLS a relay can neither read nor
+//! forge the traffic. Relaying is invisible above the transport.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -23,14 +26,17 @@ use crate::identity::admission::AdmissionPermit;
 use crate::identity::local::LocalNode;
 use crate::view::View;
 
-/// The most connections that a node relays. If two of three zones of 40 nodes are partitioned from each other, each relay has 160.
+/// The most connections that a node relays. If two of three zones of 40 nodes are partitioned from
+/// each other, each relay has 160.
 const RELAYED_MAX: usize = 512;
 /// The most relays that are tried in parallel.
 const CANDIDATES_MAX: usize = 4;
 /// Bytes that are copied at a time, in each direction.
 const BUFFER_BYTES: usize = 32 << 10;
 
-/// Chooses relays for `target` among the nodes that this node `reaches` directly. Prefers the relay that worked `last`, and a node in a third zone, because links tend to fail between zones. The rest are random.
+/// Chooses relays for `target` among the nodes that this node `reaches` directly. Prefers the relay
+/// that worked `last`, and a node in a third zone, because links tend to fail between zones. The
+/// rest are random.
 pub(super) fn choose(
     local: &LocalNode,
     target: NodeId,
@@ -38,7 +44,8 @@ pub(super) fn choose(
     last: Option<NodeId>,
 ) -> Option<Vec<NodeId>> {
     let view = local.view().load().filter(|view| view.state.level >= Level::RELAYS)?;
-    // Skip a target that is down. A broken link gets at most one of its two nodes marked down, and that node dials first.
+    // Skip a target that is down. A broken link gets at most one of its two nodes marked down, and
+    // that node dials first.
     let target = &view.node(target).filter(|it| it.health != Health::Down)?.registration;
     let may_relay = |it: &&NodeRecord| {
         let id = it.registration.id;
@@ -97,7 +104,8 @@ impl Relays {
         Self(Arc::new(Semaphore::new(share.unwrap_or(usize::MAX).min(RELAYED_MAX))))
     }
 
-    /// Relays a connection between two registered nodes until it closes. Closes the connection if it cannot be relayed.
+    /// Relays a connection between two registered nodes until it closes. Closes the connection if
+    /// it cannot be relayed.
     pub async fn serve(
         self,
         local: LocalNode,

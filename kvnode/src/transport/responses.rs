@@ -1,6 +1,7 @@
 //! The queue of responses to one peer.
 //!
-//! Responding never blocks. The number of requests in flight bounds the queue, and no more requests are read from a peer that does not read its responses.
+//! Responding never blocks. The number of requests in flight bounds the queue, and no more requests
+//! are read from a peer that does not read its responses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

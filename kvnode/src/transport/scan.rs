@@ -1,10 +1,13 @@
 //! Validates an encoded Raft message before protobuf decodes it.
 //!
-//! Protobuf's decoder recurses for every nested group that it skips, and allocates a hundred bytes for an entry that takes two on the wire. raft's schema has no groups, so the scan rejects them. It also counts the entries before any memory is allocated for them.
+//! Protobuf's decoder recurses for every nested group that it skips, and allocates a hundred bytes
+//! for an entry that takes two on the wire. raft's schema has no groups, so the scan rejects them.
+//! It also counts the entries before any memory is allocated for them.
 
 use super::body::BodyError;
 
-/// The maximum size of an encoded configuration. It fits thousands of replicas, while groups have only a few.
+/// The maximum size of an encoded configuration. It fits thousands of replicas, while groups have
+/// only a few.
 const CONFIGURATION_BYTES_MAX: usize = 64 << 10;
 
 /// The messages of raft's `eraftpb.proto` that can occur within a Raft message.

@@ -1,19 +1,23 @@
 //! Connection limits for the peer port.
 //!
-//! Connections that have not completed the handshake share a few slots, and the oldest is evicted to admit a new connection. After the handshake, each node has a few slots of its own, which its newest connections keep.
+//! Connections that have not completed the handshake share a few slots, and the oldest is evicted
+//! to admit a new connection. After the handshake, each node has a few slots of its own, which its
+//! newest connections keep.
 
 use std::collections::{HashMap, VecDeque};
 
 use placement::NodeId;
 use tokio::task::{AbortHandle, Id};
 
-/// The most connections that have not completed the handshake. A node completes it within milliseconds.
+/// The most connections that have not completed the handshake. A node completes it within
+/// milliseconds.
 const PENDING_MAX: usize = 256;
 /// The most connections from one node: three, plus the connections that they replace.
 const PER_NODE_MAX: usize = 8;
 /// The most established connections from all nodes together.
 const ESTABLISHED_MAX: usize = 2048;
-/// Evicted connections that are still open. An aborted task keeps its socket until the runtime drops the task.
+/// Evicted connections that are still open. An aborted task keeps its socket until the runtime
+/// drops the task.
 const CLOSING_MAX: usize = 16;
 
 /// The open connections, oldest first.
@@ -35,7 +39,8 @@ impl Slots {
         Self { pending_max, pending, by_node, established: 0, closing: 0 }
     }
 
-    /// Returns whether to accept another connection, or to wait until evicted connections have released their descriptors.
+    /// Returns whether to accept another connection, or to wait until evicted connections have
+    /// released their descriptors.
     pub fn can_accept(&self) -> bool {
         self.closing < CLOSING_MAX
     }
@@ -51,7 +56,8 @@ impl Slots {
         self.pending.push_back(connection);
     }
 
-    /// Moves a connection that has completed the handshake to the slots of `node`. Returns whether there was a slot for it.
+    /// Moves a connection that has completed the handshake to the slots of `node`. Returns whether
+    /// there was a slot for it.
     pub fn established(&mut self, connection: Id, node: NodeId) -> bool {
         let position = self.pending.iter().position(|handle| handle.id() == connection);
         let Some(connection) = position.and_then(|position| self.pending.remove(position)) else {

@@ -6,7 +6,9 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
-/// A connection is considered dead if bytes stay unacknowledged for this long. After a network partition heals, a new connection reaches the peer immediately, while the old connection might wait a minute for its next retransmission.
+/// A connection is considered dead if bytes stay unacknowledged for this long. After a network
+/// partition heals, a new connection reaches the peer immediately, while the old connection might
+/// wait a minute for its next retransmission.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(3);
 /// An idle connection is probed after this long.
@@ -25,7 +27,8 @@ pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Exponential back-off between connection attempts. It starts short, so that a restarted peer is found soon. It stays short, because an attempt costs only one refused connection.
+/// Exponential back-off between connection attempts. It starts short, so that a restarted peer is
+/// found soon. It stays short, because an attempt costs only one refused connection.
 #[derive(Debug)]
 pub(super) struct BackOff {
     next: Duration,
@@ -39,7 +42,8 @@ impl BackOff {
         Self { next: Self::FIRST }
     }
 
-    /// Returns the next pause, shortened by a jitter of up to 25% so that nodes do not retry in step.
+    /// Returns the next pause, shortened by a jitter of up to 25% so that nodes do not retry in
+    /// step.
     pub(super) fn next(&mut self) -> Duration {
         let pause = self.next;
         self.next = (self.next * 2).min(Self::MAX);

@@ -1,4 +1,5 @@
-//! Detects that the cluster has lost writes that a watcher has already seen, for example after a restore from disk snapshots.
+//! Detects that the cluster has lost writes that a watcher has already seen, for example after a
+//! restore from disk snapshots.
 
 use std::cmp::Reverse;
 use std::time::Instant;
@@ -43,7 +44,8 @@ impl AnchorState {
         self.newest = Some((newest.unwrap_or(anchor), Instant::now()));
     }
 
-    /// Checks an anchor. Only a log that was read after the anchor arrived can prove that the entry is lost.
+    /// Checks an anchor. Only a log that was read after the anchor arrived can prove that the entry
+    /// is lost.
     pub fn check(&self, anchor: Anchor, is_log_current: bool) -> Verdict {
         let is_confirmed = self.newest.is_some_and(|(newest, _)| newest.implies(anchor))
             || self.log.as_ref().map_or(is_log_current, |log| log.includes(anchor));
@@ -67,7 +69,8 @@ impl State {
             .collect()
     }
 
-    /// Removes the confirmed anchors of a token that arrived at `since`. Returns whether any anchor's entry is lost.
+    /// Removes the confirmed anchors of a token that arrived at `since`. Returns whether any
+    /// anchor's entry is lost.
     pub(super) fn check_anchors(
         &mut self,
         anchors: &mut Vec<(PartitionId, Anchor)>,

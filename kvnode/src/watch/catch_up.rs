@@ -1,6 +1,8 @@
 //! Reads stored events for a watcher that is behind, because it has resumed or was too slow.
 //!
-//! When its queue is empty, the watcher requests a page from each origin. Each read runs in its own task and puts the page into the queue. There the page is charged and can be dropped, even if the watcher stops reading.
+//! When its queue is empty, the watcher requests a page from each origin. Each read runs in its own
+//! task and puts the page into the queue. There the page is charged and can be dropped, even if the
+//! watcher stops reading.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +21,8 @@ use crate::rpc::events::{EventCursor, EventsFound, RESPONSE_MARGIN};
 /// Delay before a failed read is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Identifies the partitions that one request reads. Failed partitions are read separately from the others.
+/// Identifies the partitions that one request reads. Failed partitions are read separately from the
+/// others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Source {
     node: NodeId,

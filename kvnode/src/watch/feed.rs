@@ -1,4 +1,5 @@
-//! The state of one followed partition. All retry and backoff state is per feed, so a failure affects only its own partition.
+//! The state of one followed partition. All retry and backoff state is per feed, so a failure
+//! affects only its own partition.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(210);
 const RENEW_SPACING: Duration = Duration::from_millis(8);
 /// The initial backoff. It doubles with each failure.
 const BACKOFF: Duration = Duration::from_millis(50);
-/// Kept short, because writes between a partition's recovery and the next renewal may not be recorded as events.
+/// Kept short, because writes between a partition's recovery and the next renewal may not be
+/// recorded as events.
 const POLL_BACKOFF_MAX: Duration = Duration::from_millis(400);
 const RENEW_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
@@ -31,7 +33,8 @@ pub(super) struct Feed {
     pub through: Version,
     /// Log entries up to this index contain no events after `through`.
     pub seen: LogIndex,
-    /// The version at which replicas apply the retention command. 0 if the feed started without a leader.
+    /// The version at which replicas apply the retention command. 0 if the feed started without a
+    /// leader.
     kept_since: Version,
     /// Positions before this version have expired.
     pub kept_after: Version,
@@ -68,7 +71,8 @@ pub(super) struct Renewal {
     pub error: Option<RequestError>,
     /// Consecutive failures.
     pub failures: u32,
-    /// Whether a watcher of only this partition is waiting. The renewal then does not queue behind others.
+    /// Whether a watcher of only this partition is waiting. The renewal then does not queue behind
+    /// others.
     pub is_urgent: bool,
     due_at: Instant,
 }
@@ -102,7 +106,8 @@ impl Feed {
         self.poll.failed_passes > 0
     }
 
-    /// Whether a leader has confirmed event retention, and the partition is not known to be unavailable.
+    /// Whether a leader has confirmed event retention, and the partition is not known to be
+    /// unavailable.
     pub fn is_available(&self) -> bool {
         self.renewal.succeeded_at.is_some() && !self.is_unavailable()
     }
@@ -134,7 +139,8 @@ impl Feed {
         self.poll.failed_passes = self.poll.failed_passes.saturating_add(1);
     }
 
-    /// Whether to renew retention now. An unavailable partition is not renewed, because polls detect its recovery more cheaply.
+    /// Whether to renew retention now. An unavailable partition is not renewed, because polls
+    /// detect its recovery more cheaply.
     pub fn is_renewal_due(&self, now: Instant) -> bool {
         self.renewal.running_since.is_none()
             && self.renewal.due_at <= now
@@ -173,18 +179,23 @@ impl Feed {
         renewal.failures = renewal.failures.saturating_add(1);
     }
 
-    /// Starts the feed of an unavailable partition at the newest version that a replica has reported, or at 0.
+    /// Starts the feed of an unavailable partition at the newest version that a replica has
+    /// reported, or at 0.
     ///
-    /// Every later write has a higher version. If such a write is applied before the partition retains events, the replicas report a gap, and the watchers are notified that history was lost.
+    /// Every later write has a higher version. If such a write is applied before the partition
+    /// retains events, the replicas report a gap, and the watchers are notified that history was
+    /// lost.
     pub fn start_unavailable(&mut self, newest: Option<(Version, NodeId)>, now: Instant) {
         (self.through, self.origin) = newest.unwrap_or((Version(0), self.origin));
         self.is_started = true;
         self.back_off(now);
     }
 
-    /// Checks the anchor of a token that arrived at `since`, and requests the leader's log if needed.
+    /// Checks the anchor of a token that arrived at `since`, and requests the leader's log if
+    /// needed.
     pub fn check_anchor(&mut self, anchor: Anchor, since: Instant) -> Verdict {
-        // The token may come from a node that was ahead of this node. A leader that has committed a renewal since the token arrived cannot be behind it.
+        // The token may come from a node that was ahead of this node. A leader that has committed a
+        // renewal since the token arrived cannot be behind it.
         let is_log_current = self.renewal.succeeded_at.is_some_and(|at| at >= since);
         let verdict = self.anchors.check(anchor, is_log_current);
         if verdict == Verdict::Unknown {

@@ -1,6 +1,7 @@
 //! Reads the value that an event wrote.
 //!
-//! The version identifies the value, so any replica that has applied the event can serve it without a quorum.
+//! The version identifies the value, so any replica that has applied the event can serve it without
+//! a quorum.
 
 use std::cmp::Ordering;
 use std::time::{Duration, Instant};

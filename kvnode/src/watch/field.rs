@@ -1,6 +1,7 @@
 //! Encodes a value as a field of an event's JSON object, in chunks.
 //!
-//! Each chunk is a separate allocation, so a stalled connection keeps only one chunk alive instead of the whole value.
+//! Each chunk is a separate allocation, so a stalled connection keeps only one chunk alive instead
+//! of the whole value.
 
 use std::io::{self, Write};
 
@@ -31,7 +32,8 @@ enum Content<'a> {
 }
 
 impl<'a> Field<'a> {
-    /// Chooses the encoding. Plain text is sent as text, unless escaping would more than double a large value. Other values use base64.
+    /// Chooses the encoding. Plain text is sent as text, unless escaping would more than double a
+    /// large value. Other values use base64.
     pub fn new(value: Option<&'a [u8]>) -> Self {
         let Some(value) = value else { return Self { content: Content::Absent, bytes: 0 } };
         if let Ok(text) = std::str::from_utf8(value)

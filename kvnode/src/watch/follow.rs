@@ -1,6 +1,8 @@
 //! The task that follows partitions: it polls replicas for events, and renews event retention.
 //!
-//! Each round sends the requests that are due, with one poll per node. No request waits for or cancels another. A failing partition is polled separately, so it never cuts short the long poll of the other partitions.
+//! Each round sends the requests that are due, with one poll per node. No request waits for or
+//! cancels another. A failing partition is polled separately, so it never cuts short the long poll
+//! of the other partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,9 +26,11 @@ use crate::rpc::events::{
 };
 use crate::runtime::clock;
 
-/// The long poll duration: a replica without events responds after this long. It bounds the time to detect a paused node.
+/// The long poll duration: a replica without events responds after this long. It bounds the time to
+/// detect a paused node.
 const LONG_POLL_TIME: Duration = Duration::from_millis(500);
-/// If a node's response is this late, the poll fails over to another replica. Scaled with the election timeout.
+/// If a node's response is this late, the poll fails over to another replica. Scaled with the
+/// election timeout.
 const GRACE: Duration = Duration::from_millis(300);
 /// Minimum time between two rounds, so that a stream of writes is read in batches.
 const ROUND_SPACING: Duration = Duration::from_millis(10);
@@ -34,18 +38,23 @@ const ROUND_SPACING: Duration = Duration::from_millis(10);
 const BACKLOG_EVENTS: usize = 1000;
 /// The tick interval, which bounds the delay between an event and the next token.
 const TICK: Duration = Duration::from_millis(250);
-/// The interval and timeout for querying peers about the leaders of unavailable partitions. Scaled with the election timeout.
+/// The interval and timeout for querying peers about the leaders of unavailable partitions. Scaled
+/// with the election timeout.
 const LEADER_SEARCH_TIME: Duration = Duration::from_secs(1);
-/// A response below both sizes cannot have been truncated, whatever its sender's release and memory budget.
+/// A response below both sizes cannot have been truncated, whatever its sender's release and memory
+/// budget.
 const WHOLE_RESPONSE_EVENTS: usize = 200;
 const WHOLE_RESPONSE_BYTES: usize = 16 << 10;
-/// A partition is still followed for this long after its last watcher leaves, in case the watcher reconnects.
+/// A partition is still followed for this long after its last watcher leaves, in case the watcher
+/// reconnects.
 const LINGER: Duration = Duration::from_secs(60);
 /// Maximum concurrent renewals.
 const RENEWALS_MAX: usize = 64;
-/// A renewal stops counting toward `RENEWALS_MAX` after this long, since its partition may have no leader.
+/// A renewal stops counting toward `RENEWALS_MAX` after this long, since its partition may have no
+/// leader.
 const RENEWAL_SLOT_TIME: Duration = Duration::from_millis(50);
-/// The first renewal attempts use a short timeout, so that a new watch detects an unavailable partition quickly. That timeout is scaled with the election timeout.
+/// The first renewal attempts use a short timeout, so that a new watch detects an unavailable
+/// partition quickly. That timeout is scaled with the election timeout.
 const QUICK_RENEWALS: u32 = 5;
 const QUICK_RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -94,7 +103,8 @@ struct Polled {
 struct Requests {
     running: FuturesUnordered<BoxFuture<'static, Response>>,
     last_poll: u64,
-    /// When the regular polls end. The shared deadline lets a node's partitions merge into one poll again.
+    /// When the regular polls end. The shared deadline lets a node's partitions merge into one poll
+    /// again.
     wait_until: Instant,
     next_leader_search: Instant,
 }
@@ -137,7 +147,8 @@ pub(super) async fn follow(shared: Arc<Shared>) {
 }
 
 impl Requests {
-    /// Sends the requests that are due. Returns whether renewals are still pending, or `None` if no feed is left.
+    /// Sends the requests that are due. Returns whether renewals are still pending, or `None` if no
+    /// feed is left.
     fn round(&mut self, shared: &Arc<Shared>) -> Option<bool> {
         let mut state = shared.state();
         if state.feeds.is_empty() {
@@ -184,7 +195,8 @@ impl Requests {
         }
     }
 
-    /// Queries peers about unavailable partitions, to distinguish an outage from this node being cut off.
+    /// Queries peers about unavailable partitions, to distinguish an outage from this node being
+    /// cut off.
     fn search_leaders(&mut self, shared: &Shared) {
         let now = Instant::now();
         if now < self.next_leader_search {
@@ -243,7 +255,8 @@ impl Requests {
 }
 
 impl Polled {
-    /// Derives confirmations for an older peer that sends none: its current replicas were in contact with a leader within `silence_max`.
+    /// Derives confirmations for an older peer that sends none: its current replicas were in
+    /// contact with a leader within `silence_max`.
     fn implied_confirmations(&self, silence_max: Duration) -> Vec<Confirmation> {
         let events: usize = self.found.updates.iter().map(|update| update.events.len()).sum();
         if events >= WHOLE_RESPONSE_EVENTS || self.found.size() >= WHOLE_RESPONSE_BYTES {
@@ -300,7 +313,8 @@ impl Shared {
             Response::NotRenewed { partition, began, error, probe } => {
                 if let Some(feed) = state.renewing(partition, began) {
                     feed.renewal_failed(error, now);
-                    // Start without retention only if there is no leader. A partition that is merely slow accepts writes, and would not record their events.
+                    // Start without retention only if there is no leader. A partition that is
+                    // merely slow accepts writes, and would not record their events.
                     if let Some(probe) = probe.filter(|probe| !probe.has_leader) {
                         feed.start_unavailable(probe.newest, now);
                     }
@@ -323,7 +337,8 @@ impl Shared {
 }
 
 impl State {
-    /// Returns the feed if it is still waiting for this renewal. The feed may have been dropped and recreated.
+    /// Returns the feed if it is still waiting for this renewal. The feed may have been dropped and
+    /// recreated.
     fn renewing(&mut self, partition: PartitionId, began: Instant) -> Option<&mut Feed> {
         self.feeds.get_mut(&partition).filter(|feed| feed.renewal.running_since == Some(began))
     }

@@ -1,6 +1,8 @@
 //! Tracks how fresh the feeds are, and whether watchers should move to another node.
 //!
-//! Silence proves nothing. A feed is only as fresh as the last time for which a leader has confirmed that the feed has every committed event (see `crates/kvcore/src/group/read/freshness.rs`).
+//! Silence proves nothing. A feed is only as fresh as the last time for which a leader has
+//! confirmed that the feed has every committed event (see
+//! `crates/kvcore/src/group/read/freshness.rs`).
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -21,7 +23,8 @@ const CONTACTS: usize = 3;
 pub(super) struct Limits {
     /// A new watch needs a confirmation more recent than this, or a response from a leader.
     recent: Duration,
-    /// A feed whose confirmation is older than this is behind. Longer than an election, and than the bound that older peers imply.
+    /// A feed whose confirmation is older than this is behind. Longer than an election, and than
+    /// the bound that older peers imply.
     behind: Duration,
     /// A feed is lost when no current replica has responded for this long.
     lost: Duration,
@@ -131,7 +134,9 @@ impl State {
         freshness
     }
 
-    /// Returns an affected partition if watchers of this scope should use another node. That is the case if this node can follow none of the scope's partitions, or cannot follow a partition whose leader a peer reaches.
+    /// Returns an affected partition if watchers of this scope should use another node. That is the
+    /// case if this node can follow none of the scope's partitions, or cannot follow a partition
+    /// whose leader a peer reaches.
     pub(super) fn cut_off_from(
         &self,
         scope: Scope,
@@ -148,7 +153,8 @@ impl State {
         (!follows_any).then_some(PartitionId::new(scope.first))
     }
 
-    /// Whether any leader in the scope has been in contact recently, or since the request arrived at `since`. If not, requests renewals to find out.
+    /// Whether any leader in the scope has been in contact recently, or since the request arrived
+    /// at `since`. If not, requests renewals to find out.
     pub(super) fn has_contact(
         &mut self,
         scope: Scope,
@@ -169,7 +175,8 @@ impl State {
         false
     }
 
-    /// Returns a sample of unavailable partitions to query peers about. Partitions for which a peer has already reported a leader come first.
+    /// Returns a sample of unavailable partitions to query peers about. Partitions for which a peer
+    /// has already reported a leader come first.
     pub(super) fn leaderless_sample(&self) -> Vec<PartitionId> {
         let unavailable = self.feeds.iter().filter(|(_, feed)| feed.is_unavailable());
         let mut sample: Vec<_> = unavailable.collect();

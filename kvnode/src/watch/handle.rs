@@ -20,14 +20,16 @@ pub struct WatchHandle {
     guard: ScopeGuard,
     watcher: Arc<Watcher>,
     history: History,
-    /// The first token of a new watch. It is kept outside the queue, because the queue can be dropped.
+    /// The first token of a new watch. It is kept outside the queue, because the queue can be
+    /// dropped.
     first_token: Option<Arc<Progress>>,
     /// The catch-up reads in progress, and their sources.
     reads: JoinSet<Source>,
     sources: BTreeSet<Source>,
 }
 
-/// The value of a `put` event, encoded as a JSON field with a leading comma. It is empty if the key has changed.
+/// The value of a `put` event, encoded as a JSON field with a leading comma. It is empty if the key
+/// has changed.
 #[derive(Debug)]
 pub struct ValueField {
     item: Item,
@@ -65,7 +67,8 @@ impl WatchHandle {
         }
     }
 
-    /// Returns the next notification, or `None` once the client must resume with its last token. Cancel-safe.
+    /// Returns the next notification, or `None` once the client must resume with its last token.
+    /// Cancel-safe.
     pub async fn next(&mut self) -> Option<Notification> {
         if let Some(token) = self.first_token.take() {
             return Some(Notification::Progress(token));
@@ -107,17 +110,20 @@ impl WatchHandle {
         ValueField { item: item.clone(), id, offset: Offset::default() }
     }
 
-    /// Returns the next chunk of an incomplete value. Other watchers may be waiting on this call, so poll it to completion.
+    /// Returns the next chunk of an incomplete value. Other watchers may be waiting on this call,
+    /// so poll it to completion.
     ///
     /// # Errors
-    /// If the first chunk fails, [`WatchHandle::postpone`] the event. If a later chunk fails, end the stream.
+    /// If the first chunk fails, [`WatchHandle::postpone`] the event. If a later chunk fails, end
+    /// the stream.
     pub async fn next_chunk(&self, value: &mut ValueField) -> Result<Bytes, Unavailable> {
         let (shared, item) = (&*self.guard.shared, &value.item);
         let read = move || shared.read_value(item);
         shared.values.next_chunk(&value.id, &mut value.offset, read).await
     }
 
-    /// Puts back the last event. It is returned again later, and other partitions continue in the meantime.
+    /// Puts back the last event. It is returned again later, and other partitions continue in the
+    /// meantime.
     pub fn postpone(&self, item: &Item) {
         self.watcher.update(|queue| queue.postpone(item));
     }

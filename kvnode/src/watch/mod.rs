@@ -1,10 +1,15 @@
-//! Watches. A node follows each watched partition with a single feed, and fans its events out to all watchers.
+//! Watches. A node follows each watched partition with a single feed, and fans its events out to
+//! all watchers.
 //!
-//! Partitions are independent: an unavailable partition keeps its version in resume tokens while the others continue. Watchers are independent too: the memory held by a slow watcher is reclaimed, and that watcher reads stored events instead.
+//! Partitions are independent: an unavailable partition keeps its version in resume tokens while
+//! the others continue. Watchers are independent too: the memory held by a slow watcher is
+//! reclaimed, and that watcher reads stored events instead.
 //!
 //! - `open` registers a watcher, and `handle` is its connection's interface to it.
-//! - `follow` drives each `feed`, and passes a `batch` of events to each `watcher`. `catch_up` reads the events that a watcher has missed.
-//! - `freshness` tracks how fresh the feeds are, and decides when watchers should move to another node.
+//! - `follow` drives each `feed`, and passes a `batch` of events to each `watcher`. `catch_up`
+//!   reads the events that a watcher has missed.
+//! - `freshness` tracks how fresh the feeds are, and decides when watchers should move to another
+//!   node.
 //! - `values` caches the values that `fetch` reads and `field` encodes.
 //! - `budget` divides the memory, `watchers` evicts, and `window` bounds what connections buffer.
 
@@ -56,7 +61,8 @@ pub use window::Window;
 
 /// Maximum concurrent reads of missed events per source node.
 const PAGE_READS_MAX: usize = 4;
-/// Maximum concurrent value reads per source node. The limit is lower unless this many values of the maximum size fit in half of the pool.
+/// Maximum concurrent value reads per source node. The limit is lower unless this many values of
+/// the maximum size fit in half of the pool.
 const VALUE_READS_MAX: usize = 64;
 
 /// Why a watch could not be opened.
@@ -242,7 +248,8 @@ impl Shared {
 }
 
 impl State {
-    /// Sets the history that versions refer to. If the history has changed, drops all feeds and ends all watches.
+    /// Sets the history that versions refer to. If the history has changed, drops all feeds and
+    /// ends all watches.
     fn set_history(&mut self, history: History) {
         if self.history.replace(history).is_some_and(|before| before != history) {
             self.feeds.clear();
@@ -250,7 +257,8 @@ impl State {
         }
     }
 
-    /// Drops the feed of a partition whose events were discarded, and ends the watches that include it.
+    /// Drops the feed of a partition whose events were discarded, and ends the watches that include
+    /// it.
     fn drop_truncated_feed(&mut self, partition: PartitionId) {
         self.feeds.remove(&partition);
         let watchers = self.watchers.values().filter(|watcher| watcher.scope.contains(partition));

@@ -18,10 +18,12 @@ use super::{Scope, ScopeGuard, Shared, State, WatchError, WatchHandle, Watches, 
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 
-/// How long a resumed watch waits to learn whether its token has expired. If that is discovered later, the stream ends instead.
+/// How long a resumed watch waits to learn whether its token has expired. If that is discovered
+/// later, the stream ends instead.
 const FIRST_PAGES_WAIT: Duration = Duration::from_millis(500);
 
-/// How long a watch waits for contact with any leader before its client is sent to another node. Longer than an election. Scaled with the election timeout.
+/// How long a watch waits for contact with any leader before its client is sent to another node.
+/// Longer than an election. Scaled with the election timeout.
 const CONTACT_WAIT: Duration = Duration::from_millis(2500);
 
 /// A watch that is being opened.
@@ -56,7 +58,8 @@ enum Step {
 }
 
 impl Watches {
-    /// Opens a watch, starting at the resume token's position `from`, or else at the current position.
+    /// Opens a watch, starting at the resume token's position `from`, or else at the current
+    /// position.
     pub async fn open(
         &self,
         subscription: Subscription,
@@ -66,7 +69,8 @@ impl Watches {
         let (shared, from) = (&self.shared, from.as_ref());
         let view = shared.router.view().ok_or(RequestError::NotInitialised)?;
         let (scope, history) = (Scope::of(&view, &subscription.prefix), History::of(&view));
-        // A token from another history is too old whatever its scope, because a restored cluster may have different partitions.
+        // A token from another history is too old whatever its scope, because a restored cluster
+        // may have different partitions.
         let known = from.filter(|from| from.history == history);
         if known.is_some_and(|from| !scope.matches(from)) {
             return Err(WatchError::OtherKeys);
@@ -114,7 +118,8 @@ impl Watches {
 }
 
 impl Shared {
-    /// Limits how many watches resume concurrently, for example after a node failure, so that their cursors fit in memory.
+    /// Limits how many watches resume concurrently, for example after a node failure, so that their
+    /// cursors fit in memory.
     async fn resume_slot(
         &self,
         scope: Scope,
@@ -217,14 +222,16 @@ impl Shared {
 }
 
 impl State {
-    /// Returns the reason why a watch cannot be registered yet, if any. All of its feeds must exist.
+    /// Returns the reason why a watch cannot be registered yet, if any. All of its feeds must
+    /// exist.
     fn obstacle(&mut self, opening: &mut Opening<'_>, limits: Limits) -> Option<Step> {
         let scope = opening.scope;
         // Feeds start in order, so waiting for the last feed saves repeated checks.
         if let Some(partition) = scope.partitions().rfind(|it| !self.feeds[it].is_started) {
             return Some(Step::Wait(partition, Awaited::Start));
         }
-        // Check this before the token, because a node that is cut off cannot know whether the token has expired.
+        // Check this before the token, because a node that is cut off cannot know whether the token
+        // has expired.
         let now = clock::now();
         if let Some(partition) = self.cut_off_from(scope, now, limits) {
             return Some(Step::Reject(WatchError::CutOff { partition }));
@@ -261,7 +268,8 @@ impl State {
                 after < self.feeds.get(&partition).filter(|it| it.is_started)?.kept_after;
         }
         has_expired.then(|| match opening.anchors.first() {
-            // A 410 also states whether writes were lost, which is unknown until that partition is available.
+            // A 410 also states whether writes were lost, which is unknown until that partition is
+            // available.
             Some(&(partition, _)) => RequestError::NoLeader { partition }.into(),
             None => self.too_old(opening.scope, false),
         })
@@ -272,7 +280,8 @@ impl State {
     }
 }
 
-/// Returns the maximum number of cursors for concurrently resuming watches: half of what fits in `limit` bytes.
+/// Returns the maximum number of cursors for concurrently resuming watches: half of what fits in
+/// `limit` bytes.
 pub(super) fn resuming_cursors_max(limit: usize) -> u32 {
     u32::try_from(limit / 2 / CURSOR_BYTES).unwrap_or(u32::MAX).max(1)
 }

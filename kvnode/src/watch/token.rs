@@ -1,8 +1,12 @@
 //! Resume tokens: a watcher's position, encoded for the client to store and send back.
 //!
-//! A token is valid for a cluster until a partition is recovered without a majority. After that, the same versions may denote different writes. Numbers are encoded as varints, since there is one per partition.
+//! A token is valid for a cluster until a partition is recovered without a majority. After that,
+//! the same versions may denote different writes. Numbers are encoded as varints, since there is
+//! one per partition.
 //!
-//! A restore from disk snapshots also repeats versions, but leaves no trace in the view. So a token also contains anchors: the log entries that the node learned of most recently. If a restore lost any entry that the watcher has seen, it also lost these.
+//! A restore from disk snapshots also repeats versions, but leaves no trace in the view. So a token
+//! also contains anchors: the log entries that the node learned of most recently. If a restore lost
+//! any entry that the watcher has seen, it also lost these.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,7 +17,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::view::View;
 
-/// One anchor is enough if all disk snapshots were taken at the same instant. The others cover partitions whose snapshots are older.
+/// One anchor is enough if all disk snapshots were taken at the same instant. The others cover
+/// partitions whose snapshots are older.
 pub(super) const ANCHORS_MAX: usize = 16;
 
 const FORMAT: u8 = 1;
@@ -71,7 +76,8 @@ impl Position {
         seal(bytes)
     }
 
-    /// Decodes a token, optionally followed by a dot and the anchor of a later event. Returns `None` if either is invalid.
+    /// Decodes a token, optionally followed by a dot and the anchor of a later event. Returns
+    /// `None` if either is invalid.
     #[must_use]
     pub fn decode(text: &str) -> Option<Self> {
         let Some((token, anchor)) = text.split_once('.') else { return Self::decode_token(text) };
@@ -103,7 +109,8 @@ impl Position {
     }
 }
 
-/// Encodes an event's anchor. The anchor covers the events after the last token, because the next token is sent slightly later.
+/// Encodes an event's anchor. The anchor covers the events after the last token, because the next
+/// token is sent slightly later.
 #[must_use]
 pub fn encode_anchor(partition: PartitionId, anchor: Anchor) -> String {
     let mut bytes = Vec::new();

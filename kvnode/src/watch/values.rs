@@ -1,8 +1,12 @@
 //! The cache of encoded values, shared by all watchers of a node.
 //!
-//! A value is read and encoded once, and watchers take it one chunk at a time. No watcher can pin a value: when another value needs the memory, the value of a stalled or slow watcher is evicted, and is read again if that watcher continues.
+//! A value is read and encoded once, and watchers take it one chunk at a time. No watcher can pin a
+//! value: when another value needs the memory, the value of a stalled or slow watcher is evicted,
+//! and is read again if that watcher continues.
 //!
-//! Values are admitted in three lanes, so that smaller values do not wait for larger values. Small values never wait. Values too large for the budget are admitted one at a time, in addition to the budget.
+//! Values are admitted in three lanes, so that smaller values do not wait for larger values. Small
+//! values never wait. Values too large for the budget are admitted one at a time, in addition to
+//! the budget.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,8 +24,8 @@ use crate::runtime::memory::{Permit, Pool};
 
 /// How long an unused value is kept for watchers that are a little behind.
 pub(super) const UNUSED_TTL: Duration = Duration::from_secs(2);
-/// How long a value in use may be idle while one other value waits. The time is divided by the number of waiting
-/// values, so that many stalled watchers delay others little more than one does.
+/// How long a value in use may be idle while one other value waits. The time is divided by the
+/// number of waiting values, so that many stalled watchers delay others little more than one does.
 const IDLE_MAX: Duration = Duration::from_millis(500);
 const IDLE_MIN: Duration = Duration::from_millis(10);
 /// A value that is read slowly is evicted after this many times the idle limit.
@@ -62,7 +66,8 @@ pub(super) struct Values {
     pool: Pool,
     lanes: [Lane; 3],
     cache: Mutex<Cache>,
-    /// Evicted values queue here before they reload, so that at most one of them is ahead of a new value.
+    /// Evicted values queue here before they reload, so that at most one of them is ahead of a new
+    /// value.
     reloading: tokio::sync::Mutex<()>,
 }
 
@@ -130,7 +135,8 @@ impl Values {
         Self { pool: budget.pool.clone(), lanes, cache, reloading }
     }
 
-    /// Returns the next chunk of a value's field. `read` returns the value, or `None` if the key has changed. In that case the field is one empty chunk.
+    /// Returns the next chunk of a value's field. `read` returns the value, or `None` if the key
+    /// has changed. In that case the field is one empty chunk.
     pub async fn next_chunk<F>(
         &self,
         id: &ValueId,
@@ -179,9 +185,11 @@ impl Values {
         by_id.retain(|_, entry| Arc::strong_count(entry) > 1);
     }
 
-    /// Reads and caches a value, and returns its encoded size. `known` is that size if the value was evicted earlier.
+    /// Reads and caches a value, and returns its encoded size. `known` is that size if the value
+    /// was evicted earlier.
     ///
-    /// A value that must wait for capacity is dropped and read again later, so waiting takes no memory.
+    /// A value that must wait for capacity is dropped and read again later, so waiting takes no
+    /// memory.
     async fn load<F>(
         &self,
         entry: &Arc<Entry>,
@@ -263,7 +271,8 @@ impl Values {
         }
     }
 
-    /// Reserves `bytes` in a lane. Evicts unused values, then the values of stalled or slow watchers, until the bytes fit.
+    /// Reserves `bytes` in a lane. Evicts unused values, then the values of stalled or slow
+    /// watchers, until the bytes fit.
     fn evict_and_reserve(&self, lane: usize, bytes: usize) -> Option<Permit> {
         let waiting = u32::try_from(self.lanes[lane].waiting()).unwrap_or(u32::MAX);
         let idle = (IDLE_MAX / waiting.max(1)).max(IDLE_MIN);

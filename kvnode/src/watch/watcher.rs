@@ -1,8 +1,11 @@
 //! The queue and position of one watcher.
 //!
-//! A watcher is normally at the head of each feed, and its queue shares the node's batches. In a partition where it is behind or ahead of the head, it has a cursor: every matching event up to the cursor has been sent or queued, and no later event has.
+//! A watcher is normally at the head of each feed, and its queue shares the node's batches. In a
+//! partition where it is behind or ahead of the head, it has a cursor: every matching event up to
+//! the cursor has been sent or queued, and no later event has.
 //!
-//! A watcher that is behind skips live events and reads from the replicas instead. A queue can therefore be dropped at any time without losing an event, by converting it into cursors.
+//! A watcher that is behind skips live events and reads from the replicas instead. A queue can
+//! therefore be dropped at any time without losing an event, by converting it into cursors.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
@@ -23,7 +26,8 @@ use super::token::{ANCHORS_MAX, Position};
 
 /// Memory of one cursor in a half-full B-tree.
 pub(super) const CURSOR_BYTES: usize = 64;
-/// The intervals between `progress` events that a watcher may request. The maximum is also the interval between tokens.
+/// The intervals between `progress` events that a watcher may request. The maximum is also the
+/// interval between tokens.
 pub const PROGRESS_INTERVALS: RangeInclusive<Duration> =
     Duration::from_millis(250)..=Duration::from_secs(10);
 /// The capacity that an empty queue keeps.
@@ -50,9 +54,11 @@ pub struct Subscription {
     pub prefix: Bytes,
     /// Whether to also send touch events, which change only the expiry time, and read-only events.
     pub all: bool,
-    /// Whether the watch resumes only when all of its partitions are available, and sends its first token only after all missed events.
+    /// Whether the watch resumes only when all of its partitions are available, and sends its first
+    /// token only after all missed events.
     pub needs_full_resume: bool,
-    /// The maximum time between two freshness reports, if it is shorter than the interval between tokens.
+    /// The maximum time between two freshness reports, if it is shorter than the interval between
+    /// tokens.
     pub progress_interval: Option<Duration>,
 }
 
@@ -103,14 +109,16 @@ pub(super) struct Queue {
     subscription: Subscription,
     entries: VecDeque<Entry>,
     pub cursors: BTreeMap<PartitionId, Cursor>,
-    /// The resume token's anchors in unavailable partitions. New tokens repeat these anchors until they are checked.
+    /// The resume token's anchors in unavailable partitions. New tokens repeat these anchors until
+    /// they are checked.
     pub unchecked: Vec<(PartitionId, Anchor)>,
     /// Whether the watcher has received a token on this stream.
     pub has_begun: bool,
     pub needs_token: bool,
     has_token_queued: bool,
     needs_freshness: bool,
-    /// When the last token was queued. `freshness_at` also counts freshness reports without a token.
+    /// When the last token was queued. `freshness_at` also counts freshness reports without a
+    /// token.
     token_at: Instant,
     freshness_at: Instant,
     /// The freshness of the last token that the watcher has received.
@@ -269,9 +277,11 @@ impl Queue {
         }
     }
 
-    /// Advances a cursor over the events after `read.start()` up to `read.end()`, but not past the head of the feed.
+    /// Advances a cursor over the events after `read.start()` up to `read.end()`, but not past the
+    /// head of the feed.
     ///
-    /// Returns the versions to queue as an exclusive start and an inclusive end. Returns `None` if the read makes no progress or would leave a gap.
+    /// Returns the versions to queue as an exclusive start and an inclusive end. Returns `None` if
+    /// the read makes no progress or would leave a gap.
     pub fn advance(
         &mut self,
         partition: PartitionId,
@@ -292,7 +302,8 @@ impl Queue {
 
     /// Whether to queue a token now.
     ///
-    /// The first token of a resumed watch follows the events that the watcher has missed. Unless `needs_full_resume` is set, it does not wait for events that cannot be read.
+    /// The first token of a resumed watch follows the events that the watcher has missed. Unless
+    /// `needs_full_resume` is set, it does not wait for events that cannot be read.
     pub fn is_token_due(&self, is_unavailable: impl Fn(PartitionId) -> bool) -> bool {
         let is_awaited = |(partition, cursor): (&PartitionId, &Cursor)| {
             let is_stuck = cursor.has_failed && is_unavailable(*partition);
@@ -406,7 +417,8 @@ impl Queue {
         Some(Entry::Events(Arc::clone(batch), first..range.end))
     }
 
-    /// Updates the memory charges. The `SLOTS_KEPT` slots are not charged, because no eviction could free them.
+    /// Updates the memory charges. The `SLOTS_KEPT` slots are not charged, because no eviction
+    /// could free them.
     fn recharge(&mut self) {
         let slots = self.entries.capacity().saturating_sub(SLOTS_KEPT);
         self.entries_charge.resize(slots * size_of::<Entry>());

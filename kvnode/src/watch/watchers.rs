@@ -1,4 +1,5 @@
-//! Periodic work for all watchers: sending tokens, checking anchors, evicting, and ending the watches of a node that is cut off.
+//! Periodic work for all watchers: sending tokens, checking anchors, evicting, and ending the
+//! watches of a node that is cut off.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 type Heads = HashMap<Scope, (Position, Arc<Token>)>;
 
 impl State {
-    /// Queues a token for each watcher that has received events since its last token, whose interval ends before
-    /// `due_by`, or whose partitions have fallen behind or caught up.
+    /// Queues a token for each watcher that has received events since its last token, whose
+    /// interval ends before `due_by`, or whose partitions have fallen behind or caught up.
     pub(super) fn tick_watchers(&mut self, due_by: Instant, limits: Limits, budget: &Budget) {
         self.trim_queues(budget);
         self.trim_cursors(budget);
@@ -70,7 +71,8 @@ impl State {
         }
     }
 
-    /// Frees queue memory by rewinding the watchers that are furthest behind. Call it before queuing a batch, so that a batch of any size can be delivered.
+    /// Frees queue memory by rewinding the watchers that are furthest behind. Call it before
+    /// queuing a batch, so that a batch of any size can be delivered.
     pub(super) fn trim_queues(&self, budget: &Budget) {
         if !budget.queues.is_full() {
             return;

@@ -1,6 +1,7 @@
 //! Bounds the frames that a connection has taken from a watch but not yet written.
 //!
-//! Without this, hyper would buffer up to 400 KiB per stream, and that memory cannot be reclaimed from a stalled client.
+//! Without this, hyper would buffer up to 400 KiB per stream, and that memory cannot be reclaimed
+//! from a stalled client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +13,8 @@ use super::budget::Budget;
 use super::field::CHUNK_BYTES;
 use crate::runtime::memory::{Permit, Pool};
 
-/// A stream with fewer unwritten bytes than this may always send a frame, so that stalled streams cannot block it.
+/// A stream with fewer unwritten bytes than this may always send a frame, so that stalled streams
+/// cannot block it.
 const GUARANTEED_BYTES: usize = 1 << 10;
 /// The window size while the node's frame budget has capacity.
 const BYTES_MAX: usize = 64 << 10;
@@ -60,7 +62,8 @@ impl Window {
         }
     }
 
-    /// Builds a frame from a value's chunk. While the frame budget has capacity, the frame also includes `following` chunks, because older clients rescan the whole event after each frame.
+    /// Builds a frame from a value's chunk. While the frame budget has capacity, the frame also
+    /// includes `following` chunks, because older clients rescan the whole event after each frame.
     #[must_use]
     pub fn send_chunks(&self, first: Bytes, following: impl Iterator<Item = Bytes>) -> Bytes {
         if !self.has_capacity() {

@@ -9,7 +9,8 @@ const MIB: u64 = 1 << 20;
 const TICK_MS: u64 = 100;
 const UNTHROTTLED: u64 = 1 << 30;
 
-/// One target, which receives up to eight snapshots at a time and verifies one replica at a time. Rates are in MiB/s.
+/// One target, which receives up to eight snapshots at a time and verifies one replica at a time.
+/// Rates are in MiB/s.
 #[derive(Clone, Copy, Debug)]
 struct Target {
     moves: u32,
@@ -17,12 +18,14 @@ struct Target {
     transfer_rate: u64,
     verify_rate: u64,
     throttle: u64,
-    /// Whether verification waits for all transfers, as it does when client load leaves little capacity for either.
+    /// Whether verification waits for all transfers, as it does when client load leaves little
+    /// capacity for either.
     is_starved: bool,
 }
 
 impl Target {
-    /// Returns the plan's state at each tick. Like the real records, it updates the transferred bytes once a second.
+    /// Returns the plan's state at each tick. Like the real records, it updates the transferred
+    /// bytes once a second.
     fn run(self) -> Vec<Plan> {
         let size = self.mebibytes * MIB;
         let new = |number| Move::new(PartitionId::new(number), Some(member(4)), None, 0);

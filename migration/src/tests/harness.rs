@@ -1,4 +1,5 @@
-//! A test harness with one plan and one group. Tests set the observed state, and the real code derives the records and steps.
+//! A test harness with one plan and one group. Tests set the observed state, and the real code
+//! derives the records and steps.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -119,7 +120,8 @@ impl Harness {
         self.observed.followers.iter_mut().filter(reached).for_each(|it| it.matched = last);
     }
 
-    /// Acts as group 0's leader: admits moves, then advances every move based on the observed state.
+    /// Acts as group 0's leader: admits moves, then advances every move based on the observed
+    /// state.
     pub fn advance_moves(&mut self) {
         self.now_ms += 1000;
         let admitted = admit(&self.plan, Budget { moves_per_node: 1 }, |_| vec![node(1)]);

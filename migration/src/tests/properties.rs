@@ -1,4 +1,5 @@
-//! Property test: random interleavings of reports, failures and steps preserve the invariants, and every move ends once the faults heal.
+//! Property test: random interleavings of reports, failures and steps preserve the invariants, and
+//! every move ends once the faults heal.
 
 use proptest::prelude::*;
 

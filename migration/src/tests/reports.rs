@@ -1,4 +1,5 @@
-//! Reports from partition leaders are untrusted input. Group 0's leader must handle any values in them.
+//! Reports from partition leaders are untrusted input. Group 0's leader must handle any values in
+//! them.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Tests that a rollback reuses the earlier gate only for the same generation, and only while no mismatch is known.
+//! Tests that a rollback reuses the earlier gate only for the same generation, and only while no
+//! mismatch is known.
 
 use std::collections::BTreeSet;
 
@@ -49,7 +50,8 @@ fn the_gate_records_the_generation_of_the_old_replica_only_if_it_was_compared() 
 #[test]
 fn only_a_caught_up_replica_of_the_same_generation_passes_without_a_comparison() {
     let earlier = Some(EarlierGate { gate: GATE, generation: 7 });
-    // Columns: the earlier gate, the reported generation and index, whether a mismatch is known, and the expected (passes, is queried, is compared).
+    // Columns: the earlier gate, the reported generation and index, whether a mismatch is known,
+    // and the expected (passes, is queried, is compared).
     for (record, reported, is_mismatch_known, expected) in [
         (earlier, Some((7, 10)), false, (true, false, false)),
         (earlier, None, false, (false, true, false)),

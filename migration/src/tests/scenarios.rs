@@ -1,4 +1,5 @@
-//! Data-driven scenarios. Each line is an event, followed by the expected stages and the group's next step.
+//! Data-driven scenarios. Each line is an event, followed by the expected stages and the group's
+//! next step.
 //!
 //! Run with `RINGKV_REWRITE=1` to regenerate the files, then review the diff.
 

@@ -3,7 +3,8 @@
 use super::Change;
 use crate::snapshot::{Checksum, RingSnapshot};
 
-/// Returns the XXH3-128 of the base checksum, the preview checksum (which covers the members and tokens of the next ring), and the changes in order. Integers are big-endian.
+/// Returns the XXH3-128 of the base checksum, the preview checksum (which covers the members and
+/// tokens of the next ring), and the changes in order. Integers are big-endian.
 pub(super) fn digest(base: &RingSnapshot, changes: &[Change], target: &RingSnapshot) -> Checksum {
     let mut bytes = Vec::new();
     bytes.extend_from_slice(&base.checksum().as_u128().to_be_bytes());
@@ -14,7 +15,8 @@ pub(super) fn digest(base: &RingSnapshot, changes: &[Change], target: &RingSnaps
     Checksum::of(&bytes)
 }
 
-/// Appends the parts of a change that the resulting members and tokens do not capture: its kind and its nodes. The kind determines how many bytes follow.
+/// Appends the parts of a change that the resulting members and tokens do not capture: its kind and
+/// its nodes. The kind determines how many bytes follow.
 fn put_change(bytes: &mut Vec<u8>, change: &Change) {
     let kind: u8 = match change {
         Change::Join(_) => 0,

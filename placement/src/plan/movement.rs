@@ -55,7 +55,8 @@ impl NodeMovement {
 /// The replicas that one node receives from another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaFlow {
-    /// The expected source. An owner in the target's zone is preferred, then an owner that loses the replica. Any other owner may be used instead while the plan runs.
+    /// The expected source. An owner in the target's zone is preferred, then an owner that loses
+    /// the replica. Any other owner may be used instead while the plan runs.
     pub source: NodeId,
     /// The receiving node.
     pub target: NodeId,
@@ -117,7 +118,8 @@ pub(super) fn flows(
         .collect()
 }
 
-/// Picks the owner to transfer from. Never picks a dead owner, and picks an owner that is being replaced only as a last resort.
+/// Picks the owner to transfer from. Never picks a dead owner, and picks an owner that is being
+/// replaced only as a last resort.
 fn source(base: &Ring, change: &PartitionDiff, zone: &Zone, staged: &Staged) -> Option<NodeId> {
     let owners = base.owners(change.partition).iter().map(|index| base.node(*index));
     let alive = owners.filter(|owner| !staged.removed.contains(&owner.id));

@@ -1,6 +1,8 @@
 //! Checks that a plan does not reduce any partition's replicas, zones or tolerance of a zone loss.
 //!
-//! The baseline is the actual protection, not the intended protection. Replicas on nodes that are removed as dead are already lost, so a repair is never rejected for a loss that it did not cause. Likewise, a node whose zone changes has already moved.
+//! The baseline is the actual protection, not the intended protection. Replicas on nodes that are
+//! removed as dead are already lost, so a repair is never rejected for a loss that it did not
+//! cause. Likewise, a node whose zone changes has already moved.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +13,8 @@ use crate::ring::Ring;
 
 /// Returns the partitions that have no majority without the nodes that are removed as dead.
 ///
-/// Without a majority, the newest replica cannot be determined, and the partition's Raft group cannot agree on new members.
+/// Without a majority, the newest replica cannot be determined, and the partition's Raft group
+/// cannot agree on new members.
 pub(super) fn without_majority(base: &Ring, staged: &Staged) -> Option<AffectedPartitions> {
     let is_without_majority = |partition: &PartitionId| {
         let left = base.owner_ids(*partition).filter(|node| !staged.removed.contains(node)).count();
@@ -20,7 +23,8 @@ pub(super) fn without_majority(base: &Ring, staged: &Staged) -> Option<AffectedP
     AffectedPartitions::collect(base.partition_bits().partitions().filter(is_without_majority))
 }
 
-/// Rejects a ring that lowers the redundancy or the zone coverage of any partition. Replicas on the nodes in `dead` do not count.
+/// Rejects a ring that lowers the redundancy or the zone coverage of any partition. Replicas on the
+/// nodes in `dead` do not count.
 ///
 /// # Errors
 /// Returns a [`PlanRejection`] that names the lowered guarantee and the affected partitions.
@@ -74,7 +78,8 @@ struct Protection {
 }
 
 impl Protection {
-    /// Computes the protection from the owners that `counts` accepts. Their zones are taken from the `newest` ring.
+    /// Computes the protection from the owners that `counts` accepts. Their zones are taken from
+    /// the `newest` ring.
     fn of<'a>(
         ring: &'a Ring,
         newest: &'a Ring,

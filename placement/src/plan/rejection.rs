@@ -39,7 +39,8 @@ pub enum PlanRejection {
         /// The node.
         node: NodeId,
     },
-    /// A joining node has the name of another node. A leaving member keeps its name until its data has moved; only its replacement may reuse the name.
+    /// A joining node has the name of another node. A leaving member keeps its name until its data
+    /// has moved; only its replacement may reuse the name.
     #[error("node {node} cannot join: the name {name} belongs to node {holder}")]
     NameTaken {
         /// The joining node.
@@ -52,7 +53,8 @@ pub enum PlanRejection {
     /// No node would remain to own the data.
     #[error("no node would be left in the ring")]
     NoNodesLeft,
-    /// Some partitions would have fewer replicas than now. Replicas on nodes that are removed as dead do not count.
+    /// Some partitions would have fewer replicas than now. Replicas on nodes that are removed as
+    /// dead do not count.
     #[error(
         "only {nodes_left} nodes would remain for {replication_factor} replicas: {partitions} \
          would lose a replica"
@@ -75,7 +77,8 @@ pub enum PlanRejection {
         /// The partitions that would cover fewer zones.
         partitions: AffectedPartitions,
     },
-    /// Some partitions that now survive the loss of any zone would lose their majority with one zone.
+    /// Some partitions that now survive the loss of any zone would lose their majority with one
+    /// zone.
     #[error("the loss of one zone would then stop {partitions}")]
     ZoneLoss {
         /// The partitions that would not survive the loss of some zone.
@@ -119,7 +122,8 @@ pub struct AffectedPartitions {
 }
 
 impl AffectedPartitions {
-    /// Maximum number of partitions listed individually: enough to look some up, and short enough for one line.
+    /// Maximum number of partitions listed individually: enough to look some up, and short enough
+    /// for one line.
     pub const FIRST_MAX: usize = 8;
 
     /// Summarizes `partitions`, or returns `None` if it is empty.

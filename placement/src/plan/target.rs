@@ -1,4 +1,5 @@
-//! Builds the next ring: allocates tokens to the new members, as close to the current tokens as possible.
+//! Builds the next ring: allocates tokens to the new members, as close to the current tokens as
+//! possible.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,8 @@ pub(super) fn snapshot(
     Ok(RingSnapshot::publish(parts, Some(base))?)
 }
 
-/// Returns the current ring with each replaced node swapped for its replacement. At this step, the replacement has the old node's tokens, weight and zone.
+/// Returns the current ring with each replaced node swapped for its replacement. At this step, the
+/// replacement has the old node's tokens, weight and zone.
 fn inherit(base: &RingSnapshot, staged: &Staged) -> Result<RingSnapshot, PlanRejection> {
     let successor = |node: NodeId| staged.replacements.get(&node).copied().unwrap_or(node);
     let spec_of = |node: &NodeSpec| match staged.replacements.get(&node.id) {
@@ -60,7 +62,8 @@ fn allocate_tokens(
     }
 }
 
-/// Random allocation ignores the current ring, so this restores the `inherited` tokens of every node whose weight is unchanged. Only the other nodes use their `drawn` tokens.
+/// Random allocation ignores the current ring, so this restores the `inherited` tokens of every
+/// node whose weight is unchanged. Only the other nodes use their `drawn` tokens.
 fn keep_inherited(inherited: &RingSnapshot, staged: &Staged, drawn: Vec<Token>) -> Vec<Token> {
     let weights: BTreeMap<NodeId, _> =
         inherited.nodes().iter().map(|node| (node.id, node.weight)).collect();

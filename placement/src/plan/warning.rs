@@ -10,16 +10,21 @@ use crate::balance::{Balance, NodeLoad};
 use crate::ids::{NodeId, NodeName, Zone};
 use crate::ring::{Redundancy, Ring};
 
-/// A node is overloaded if it exceeds its share by more than this percentage. Disks are sized with more than 10% headroom, and rounding by a few replicas stays below 10% on all but the smallest rings.
+/// A node is overloaded if it exceeds its share by more than this percentage. Disks are sized with
+/// more than 10% headroom, and rounding by a few replicas stays below 10% on all but the smallest
+/// rings.
 const OVERLOAD_PERCENT: u64 = 10;
-/// Zones are uneven if one holds at least this many percent more replicas per unit of weight than another. With one replica in each of three zones, 4, 4 and 3 nodes are uneven; 5, 5 and 4 are not.
+/// Zones are uneven if one holds at least this many percent more replicas per unit of weight than
+/// another. With one replica in each of three zones, 4, 4 and 3 nodes are uneven; 5, 5 and 4 are
+/// not.
 const UNEVEN_PERCENT: u128 = 30;
 
 /// A risk in the next ring that an operator should review before applying a plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PlanWarning {
-    /// Some partitions have no majority without the nodes that are removed as dead. These partitions cannot be transferred until one of those nodes returns.
+    /// Some partitions have no majority without the nodes that are removed as dead. These
+    /// partitions cannot be transferred until one of those nodes returns.
     NoMajority {
         /// The affected partitions.
         partitions: AffectedPartitions,
@@ -31,7 +36,8 @@ pub enum PlanWarning {
         /// The replication factor.
         replicas: u32,
     },
-    /// Every node holds a replica of every partition, so no node can take over the replicas of a failed node.
+    /// Every node holds a replica of every partition, so no node can take over the replicas of a
+    /// failed node.
     NoSpareNode {
         /// The number of nodes that own data.
         nodes: u32,
@@ -41,7 +47,8 @@ pub enum PlanWarning {
         /// The zone.
         zone: Zone,
     },
-    /// There are several zones, but fewer than the replication factor, so some zone holds several replicas of a partition.
+    /// There are several zones, but fewer than the replication factor, so some zone holds several
+    /// replicas of a partition.
     FewerZonesThanReplicas {
         /// The number of zones that hold data.
         zones: u32,
@@ -50,7 +57,9 @@ pub enum PlanWarning {
     },
     /// There are several zones, but the loss of one leaves some partition without a majority.
     ZoneLossStopsWrites,
-    /// Some zones hold more replicas per unit of weight than others, so their nodes carry more load. This happens when zones of different total weight must hold the same number of replicas.
+    /// Some zones hold more replicas per unit of weight than others, so their nodes carry more
+    /// load. This happens when zones of different total weight must hold the same number of
+    /// replicas.
     UnevenZones {
         /// The zones with the most replicas per unit of weight.
         fullest: Vec<Zone>,
@@ -200,7 +209,8 @@ fn saturating_u32(percent: u128) -> u32 {
     u32::try_from(percent).unwrap_or(u32::MAX)
 }
 
-/// Adds a warning for each overloaded node, except in `reported_zones`, which already have a warning.
+/// Adds a warning for each overloaded node, except in `reported_zones`, which already have a
+/// warning.
 fn with_overloaded(
     mut warnings: Vec<PlanWarning>,
     balance: &Balance,
@@ -213,7 +223,8 @@ fn with_overloaded(
     warnings
 }
 
-/// Returns a warning if the node exceeds its weighted share of all replicas. An excess of one replica is always tolerated, because shares are rounded to integers.
+/// Returns a warning if the node exceeds its weighted share of all replicas. An excess of one
+/// replica is always tolerated, because shares are rounded to integers.
 fn overloaded(node: &NodeLoad, replicas: u64, weight: u64) -> Option<PlanWarning> {
     let held = u128::from(node.copies) * u128::from(weight);
     let share = u128::from(replicas) * u128::from(node.weight.get());

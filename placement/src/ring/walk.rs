@@ -1,4 +1,5 @@
-//! Two implementations of the ring rule: a fast one for all partitions, and a simple one for a single hash.
+//! Two implementations of the ring rule: a fast one for all partitions, and a simple one for a
+//! single hash.
 
 use crate::ids::NodeId;
 use crate::ring::NodeIndex;
@@ -75,7 +76,8 @@ impl Walker {
         }
     }
 
-    /// Returns the owners, starting at token `first`. Each round ends as soon as it cannot find more owners, so that a ring with few zones is not walked in full for every partition.
+    /// Returns the owners, starting at token `first`. Each round ends as soon as it cannot find
+    /// more owners, so that a ring with few zones is not walked in full for every partition.
     fn walk(&mut self, tokens: &[PackedToken], first: usize) -> impl Iterator<Item = NodeIndex> {
         self.used.fill(0);
         self.chosen.clear();

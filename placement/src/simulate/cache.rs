@@ -1,4 +1,5 @@
-//! Models a fleet of LRU caches, and its hit ratio when a server joins or leaves. The store itself is not a cache; the model is for users who run one.
+//! Models a fleet of LRU caches, and its hit ratio when a server joins or leaves. The store itself
+//! is not a cache; the model is for users who run one.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -55,7 +56,8 @@ impl Hits {
     }
 }
 
-/// One cache per node, with a placer that routes keys to them. A leaving node's cache is discarded, and a joining node's cache starts empty.
+/// One cache per node, with a placer that routes keys to them. A leaving node's cache is discarded,
+/// and a joining node's cache starts empty.
 #[derive(Debug, Clone)]
 pub struct CacheFleet<'a> {
     placer: &'a Placer,

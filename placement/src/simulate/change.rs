@@ -1,4 +1,5 @@
-//! Simulates a membership change: the next ring, the data that moves, and the load on the surviving nodes in the meantime.
+//! Simulates a membership change: the next ring, the data that moves, and the load on the surviving
+//! nodes in the meantime.
 
 use std::collections::BTreeMap;
 
@@ -101,13 +102,15 @@ impl Transition {
         movement
     }
 
-    /// Picks the source of a transfer: the outgoing owner if it is alive, otherwise the first live owner.
+    /// Picks the source of a transfer: the outgoing owner if it is alive, otherwise the first live
+    /// owner.
     fn source(&self, partition: PartitionId, outgoing: Option<NodeId>) -> Option<NodeId> {
         let is_alive = |id: &NodeId| !self.dead.contains(id);
         outgoing.filter(is_alive).or_else(|| self.before.owner_ids(partition).find(is_alive))
     }
 
-    /// Returns the expected replica moves per key when every node goes from its old fair share to its new one.
+    /// Returns the expected replica moves per key when every node goes from its old fair share to
+    /// its new one.
     pub fn expected_moves_per_key(&self) -> f64 {
         let replicas = self.after.snapshot().replication_factor();
         theory::fair_movement(self.before.nodes(), self.after.nodes(), replicas)
@@ -118,7 +121,8 @@ impl Transition {
         Stage::of(&self.before, loads, &[])
     }
 
-    /// Returns the state right after the change: the failed nodes are down, and no data has moved yet.
+    /// Returns the state right after the change: the failed nodes are down, and no data has moved
+    /// yet.
     pub fn stage_before_repair(&self, loads: &PartitionLoads) -> Stage {
         Stage::of(&self.before, loads, &self.dead)
     }
@@ -149,7 +153,8 @@ pub struct Movement {
 /// The load and health of a ring in which some nodes may be down.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stage {
-    /// Each live node's load from the partitions where it is the first live owner, and therefore the leader.
+    /// Each live node's load from the partitions where it is the first live owner, and therefore
+    /// the leader.
     pub primaries: BTreeMap<NodeId, Load>,
     /// Each live node's load from all its replicas.
     pub replicas: BTreeMap<NodeId, Load>,

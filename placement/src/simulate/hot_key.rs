@@ -14,7 +14,8 @@ pub struct Busiest {
     pub even: f64,
 }
 
-/// Returns the busiest node's share when one key receives `hot_share` of all requests, and the rest is distributed as in `loads`. A `hot_share` of 0 gives the load without a hot key.
+/// Returns the busiest node's share when one key receives `hot_share` of all requests, and the rest
+/// is distributed as in `loads`. A `hot_share` of 0 gives the load without a hot key.
 pub fn busiest(ring: &Ring, loads: &PartitionLoads, hot_hash: u64, hot_share: f64) -> Busiest {
     let total = loads.total().millirequests as f64;
     let hot_partition = ring.partition_bits().partition_of(hot_hash);

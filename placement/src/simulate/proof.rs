@@ -3,7 +3,9 @@
 use super::change::Transition;
 use super::{Sample, Tally};
 
-/// Evaluates the plain ring rule for each key in both rings, and compares the result with the diff. The rule walks the tokens and uses neither partition tables nor diffs, so it exposes errors in both.
+/// Evaluates the plain ring rule for each key in both rings, and compares the result with the diff.
+/// The rule walks the tokens and uses neither partition tables nor diffs, so it exposes errors in
+/// both.
 #[derive(Debug, Clone)]
 pub struct Proof<'a> {
     transition: &'a Transition,

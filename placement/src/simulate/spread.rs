@@ -57,7 +57,8 @@ impl Spread {
         Self::of_weighted(nodes.iter().zip(loads).filter_map(load_and_weight))
     }
 
-    /// Computes the spread of (load, weight) pairs. The mean is the total load divided by the total weight, so each node counts in proportion to its weight.
+    /// Computes the spread of (load, weight) pairs. The mean is the total load divided by the total
+    /// weight, so each node counts in proportion to its weight.
     pub fn of_weighted(pairs: impl Iterator<Item = (f64, f64)> + Clone) -> Self {
         let load: f64 = pairs.clone().map(|(load, _)| load).sum();
         let weight: f64 = pairs.clone().map(|(_, weight)| weight).sum();

@@ -1,4 +1,5 @@
-//! Compares the ring with other schemes at one replica per key: each key's owner before and after a change.
+//! Compares the ring with other schemes at one replica per key: each key's owner before and after a
+//! change.
 
 use std::num::NonZeroU32;
 
@@ -65,7 +66,8 @@ impl Strategy {
         }
     }
 
-    /// Returns the reason why the strategy can remove only the last node of the list, or `None` if it can remove any node.
+    /// Returns the reason why the strategy can remove only the last node of the list, or `None` if
+    /// it can remove any node.
     pub const fn removal_unsupported(self) -> Option<&'static str> {
         match self {
             Self::Jump => Some("jump hashing can remove only the last bucket"),
@@ -106,7 +108,8 @@ struct SingleReplicaRing {
 }
 
 impl Placer {
-    /// Creates a placer for these nodes. Ring strategies use `rules`, but with one replica and their own token policy.
+    /// Creates a placer for these nodes. Ring strategies use `rules`, but with one replica and
+    /// their own token policy.
     pub fn new(
         strategy: Strategy,
         nodes: &[NodeSpec],
@@ -137,7 +140,8 @@ impl Placer {
         self.with_nodes(nodes, rules, |table| table.rebalanced(&weights(nodes)))
     }
 
-    /// Returns the placer after the node at `index` was removed. `nodes` are the remaining nodes, in order.
+    /// Returns the placer after the node at `index` was removed. `nodes` are the remaining nodes,
+    /// in order.
     pub fn shrunk(
         &self,
         nodes: &[NodeSpec],
@@ -195,7 +199,8 @@ impl Placer {
         &self.members
     }
 
-    /// Returns the size in bytes of the state that a lookup reads. The member list counts only for rendezvous hashing, which scans it.
+    /// Returns the size in bytes of the state that a lookup reads. The member list counts only for
+    /// rendezvous hashing, which scans it.
     pub fn memory_bytes(&self) -> usize {
         match &self.scheme {
             Scheme::Modulo(buckets) | Scheme::Jump(buckets) => size_of_val(buckets),
@@ -250,7 +255,8 @@ pub struct Comparison<'a> {
     pub loads: Vec<Load>,
     /// The load whose owner changes.
     pub moved: Load,
-    /// The part of `moved` that moves between two nodes that are members both before and after. No membership change requires such moves.
+    /// The part of `moved` that moves between two nodes that are members both before and after. No
+    /// membership change requires such moves.
     pub moved_between_others: Load,
 }
 

@@ -16,7 +16,8 @@ pub struct SweepPoint {
     pub primaries: [Spread; 3],
     /// The spread of the nodes' loads from all replicas, in the same order.
     pub replicas: [Spread; 3],
-    /// The worst `max_over_mean` of primary keys in any draw. A single ring can be much worse than the average.
+    /// The worst `max_over_mean` of primary keys in any draw. A single ring can be much worse than
+    /// the average.
     pub primaries_worst: f64,
     /// Size of the published document, in bytes.
     pub snapshot_bytes: usize,
@@ -58,7 +59,10 @@ pub fn measure(
     })
 }
 
-/// Returns the number of vnodes after which no step of the sweep lowers the overload (max over mean, minus one) by at least the fraction `gain`. Returns `None` if the last step still does, because the point is then beyond the sweep. `points` are (vnodes, max over mean) pairs, ordered by vnodes.
+/// Returns the number of vnodes after which no step of the sweep lowers the overload (max over
+/// mean, minus one) by at least the fraction `gain`. Returns `None` if the last step still does,
+/// because the point is then beyond the sweep. `points` are (vnodes, max over mean) pairs, ordered
+/// by vnodes.
 pub fn diminishing_from(points: &[(u32, f64)], gain: f64) -> Option<u32> {
     let improves = |pair: &[(u32, f64)]| {
         let (before, after) = (pair[0].1 - 1.0, pair[1].1 - 1.0);

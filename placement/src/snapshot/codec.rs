@@ -1,6 +1,7 @@
 //! The canonical byte layout of a snapshot, specified for other languages in `docs/ring-format.md`.
 //!
-//! All integers are big-endian. Each ring has exactly one encoding: the decoder rejects any order or length that the encoder would not produce.
+//! All integers are big-endian. Each ring has exactly one encoding: the decoder rejects any order
+//! or length that the encoder would not produce.
 
 use super::{Checksum, PackedToken, RingSnapshot};
 use crate::error::SnapshotError;
@@ -55,7 +56,8 @@ pub(super) fn encode_body(snapshot: &RingSnapshot) -> Vec<u8> {
     out
 }
 
-/// Verifies a document's magic, layout version and checksum. Returns a reader positioned after the layout version, and the checksum.
+/// Verifies a document's magic, layout version and checksum. Returns a reader positioned after the
+/// layout version, and the checksum.
 fn verified(bytes: &[u8]) -> Result<(Reader<'_>, Checksum), SnapshotError> {
     let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().unwrap_or((bytes, &[0; 16]));
     let mut reader = Reader { rest: body };
@@ -66,7 +68,8 @@ fn verified(bytes: &[u8]) -> Result<(Reader<'_>, Checksum), SnapshotError> {
     if layout != LAYOUT {
         return Err(SnapshotError::UnsupportedLayout { found: layout, supported: LAYOUT });
     }
-    // Verify the checksum before parsing further, so that corruption in any field is reported as corruption.
+    // Verify the checksum before parsing further, so that corruption in any field is reported as
+    // corruption.
     let stated = Checksum(u128::from_be_bytes(*checksum));
     let computed = Checksum::of(body);
     if stated != computed {
@@ -248,7 +251,8 @@ impl<'a> Reader<'a> {
             .map_err(|_| SnapshotError::Malformed { reason: "text is not UTF-8" })
     }
 
-    /// Checks that `count` bytes remain. Call it before allocating, so that a false entry count cannot reserve memory.
+    /// Checks that `count` bytes remain. Call it before allocating, so that a false entry count
+    /// cannot reserve memory.
     fn expect_at_least(&self, count: usize) -> Result<(), SnapshotError> {
         if self.rest.len() < count { Err(SnapshotError::Truncated) } else { Ok(()) }
     }

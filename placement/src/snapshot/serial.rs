@@ -1,4 +1,6 @@
-//! Serde support for snapshots. Text formats use the named fields of [`RawSnapshot`]. Binary formats use the canonical bytes, which are a third of the size. Both are fully verified on deserialization.
+//! Serde support for snapshots. Text formats use the named fields of [`RawSnapshot`]. Binary
+//! formats use the canonical bytes, which are a third of the size. Both are fully verified on
+//! deserialization.
 
 use std::fmt;
 

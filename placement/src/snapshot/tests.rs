@@ -18,7 +18,8 @@ const DOCUMENT: &str = include_str!("../../../docs/ring-format.md");
 /// The ring of the first golden document under hash version 1, which has no key tags.
 const HASH_VERSION_1_RING: &[u8] = include_bytes!("../../testdata/hash-version-1.ring");
 
-/// The two documents in `docs/ring-format.md`, produced by an independent implementation of that page.
+/// The two documents in `docs/ring-format.md`, produced by an independent implementation of that
+/// page.
 const GOLDEN: [(&str, &str); 2] = [
     (
         "e1e776e5f41c680e1954ba46e85e3ada",
@@ -317,7 +318,8 @@ proptest! {
         prop_assert!(RingSnapshot::from_canonical_bytes(&bytes).is_err());
     }
 
-    /// Models an attacker who can compute checksums: any accepted document must be canonical and usable.
+    /// Models an attacker who can compute checksums: any accepted document must be canonical and
+    /// usable.
     #[test]
     fn a_forged_document_is_rejected_or_is_a_valid_ring(
         edits in proptest::collection::vec((8..268_usize, any::<u8>()), 1..4),

@@ -330,7 +330,8 @@ fn names_weights_and_ids_are_validated_on_construction() {
     assert_eq!(rejected(same_name), PlacementError::DuplicateNodeName { name: a.name.clone() });
 }
 
-/// When nodes compete across zones, replicas move within their zone first. A replica that left the zone would only force another replica to move in.
+/// When nodes compete across zones, replicas move within their zone first. A replica that left the
+/// zone would only force another replica to move in.
 #[test]
 fn zones_of_very_different_sizes_still_move_the_minimum() {
     for (replicas, zone_sizes) in [(2, [1, 1, 30]), (3, [4, 2, 24]), (5, [25, 3, 6])] {

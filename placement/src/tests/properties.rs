@@ -49,7 +49,8 @@ fn is_spread_evenly(ring: &Ring, owners: &[NodeId]) -> bool {
     zones.values().all(|(used, spare)| *spare == 0 || used + 1 >= most)
 }
 
-/// Returns whether two (load, weight) pairs are balanced: moving one unit from `source` to `target` would not help by more than rounding explains.
+/// Returns whether two (load, weight) pairs are balanced: moving one unit from `source` to `target`
+/// would not help by more than rounding explains.
 fn is_even(source: (u32, u32), target: (u32, u32)) -> bool {
     let ((held, weight), (target_held, target_weight)) = (source, target);
     (held - 1) * target_weight <= (target_held + 1) * weight
@@ -167,7 +168,8 @@ proptest! {
         if one_replica_per_zone && count_zones(&after) == zones_before {
             prop_assert_eq!(diff.copies_moved, diff.copies_moved_min);
         } else {
-            // If replicas can change zones, some must move to make space for others, so the minimum is not always reachable.
+            // If replicas can change zones, some must move to make space for others, so the minimum
+            // is not always reachable.
             let (moved, minimum) = (diff.copies_moved, diff.copies_moved_min);
             prop_assert!(moved <= 2 * minimum + 2, "{} replicas move, minimum {}", moved, minimum);
         }

@@ -1,12 +1,20 @@
-//! The balanced policy: computes an even assignment of partitions to nodes, and encodes it as tokens.
+//! The balanced policy: computes an even assignment of partitions to nodes, and encodes it as
+//! tokens.
 //!
-//! With one token per owner at each partition's end, ordered by rank, the ring rule finds exactly these owners and never walks past the partition. Any assignment can therefore be written as a ring, and finding a good ring means finding a good assignment:
+//! With one token per owner at each partition's end, ordered by rank, the ring rule finds exactly
+//! these owners and never walks past the partition. Any assignment can therefore be written as a
+//! ring, and finding a good ring means finding a good assignment:
 //!
-//! 1. Derive each node's replica quota from the weights, the zones and the number of partitions ([`layout`]).
-//! 2. Start from the current replicas. Keep those that the layout allows, add the missing ones, and then reassign single replicas until every node meets its quota ([`replicas`]).
+//! 1. Derive each node's replica quota from the weights, the zones and the number of partitions
+//!    ([`layout`]).
+//! 2. Start from the current replicas. Keep those that the layout allows, add the missing ones, and
+//!    then reassign single replicas until every node meets its quota ([`replicas`]).
 //! 3. Do the same for primaries, among the owners of each partition ([`primaries`]).
 //!
-//! Reassignment searches for the shortest chain of nodes from a node above its quota to a node below it ([`rebalance`]), and then for cycles of nodes that save moves ([`min_cost`]). Ties are broken by a hash of partition and node, so each node shares partitions with many others, which split its load when it fails.
+//! Reassignment searches for the shortest chain of nodes from a node above its quota to a node
+//! below it ([`rebalance`]), and then for cycles of nodes that save moves ([`min_cost`]). Ties are
+//! broken by a hash of partition and node, so each node shares partitions with many others, which
+//! split its load when it fails.
 
 mod layout;
 mod min_cost;
@@ -32,7 +40,8 @@ type Node = usize;
 /// The owners of each partition.
 type Rows = Vec<Vec<Node>>;
 
-/// Returns the tokens of an assignment that is as even as possible, and as close to the previous assignment as possible.
+/// Returns the tokens of an assignment that is as even as possible, and as close to the previous
+/// assignment as possible.
 pub(super) fn allocate(
     nodes: &[&NodeSpec],
     partition_bits: PartitionBits,
@@ -55,7 +64,8 @@ pub(super) fn allocate(
                 position: partition_bits.last_hash(partition),
                 rank: u16::try_from(rank).expect("bounded by the replication factor"),
                 node: nodes[node].id,
-                // A node has at most one token per partition, so the partition number is a unique and stable index.
+                // A node has at most one token per partition, so the partition number is a unique
+                // and stable index.
                 index: partition.get(),
             });
         }

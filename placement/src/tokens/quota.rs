@@ -1,11 +1,14 @@
 //! Divides a total into integer shares in proportion to weights, subject to caps.
 //!
-//! The arithmetic is integer-only, with fixed-point fractions, so every machine computes the same shares.
+//! The arithmetic is integer-only, with fixed-point fractions, so every machine computes the same
+//! shares.
 
-/// Fractional bits of a share. With 17 bits for replica counts and 32 bits for weights, a product stays far below 128 bits, and the error of a share far below one replica.
+/// Fractional bits of a share. With 17 bits for replica counts and 32 bits for weights, a product
+/// stays far below 128 bits, and the error of a share far below one replica.
 const FRACTION_BITS: u32 = 40;
 const ONE: u128 = 1 << FRACTION_BITS;
-/// A share this close below an integer is rounded up to it, because the gap is only the error of the water level.
+/// A share this close below an integer is rounded up to it, because the gap is only the error of
+/// the water level.
 const SNAP: u128 = ONE >> 16;
 
 /// A non-negative fixed-point number.
@@ -38,7 +41,9 @@ fn share_at(claim: &Claim, level: u128) -> u128 {
     ((claim.cap as u128) << FRACTION_BITS).min(u128::from(claim.weight) * level)
 }
 
-/// Divides `total` by water-filling, so that the shares per unit of weight are as even as the caps allow. Each result is an integer that differs from the exact share by less than one. If the caps sum to less than `total`, every claim gets its cap.
+/// Divides `total` by water-filling, so that the shares per unit of weight are as even as the caps
+/// allow. Each result is an integer that differs from the exact share by less than one. If the caps
+/// sum to less than `total`, every claim gets its cap.
 pub(crate) fn divide(total: usize, claims: &[Claim]) -> Vec<usize> {
     let capacity: usize = claims.iter().map(|claim| claim.cap).sum();
     let total = total.min(capacity);
@@ -58,7 +63,9 @@ pub(super) struct Group {
     pub(super) cap: usize,
 }
 
-/// Divides `total` first among the groups and then within each group, so that the shares per unit of weight are as even as the groups' bounds and the claims' caps allow. Returns the shares by group, then by claim.
+/// Divides `total` first among the groups and then within each group, so that the shares per unit
+/// of weight are as even as the groups' bounds and the claims' caps allow. Returns the shares by
+/// group, then by claim.
 pub(super) fn divide_in_groups(total: usize, groups: &[Group]) -> Vec<Vec<usize>> {
     let group_share = |group: &Group, level: u128| {
         let sum: u128 = group.claims.iter().map(|claim| share_at(claim, level)).sum();
@@ -92,7 +99,8 @@ fn water_level(total: usize, height: usize, filled: impl Fn(u128) -> u128) -> u1
     low
 }
 
-/// Rounds each share down or up so that the results sum to `total`. Shares that would otherwise lose units are rounded up first, so that rounding alone moves nothing.
+/// Rounds each share down or up so that the results sum to `total`. Shares that would otherwise
+/// lose units are rounded up first, so that rounding alone moves nothing.
 fn round(total: usize, shares: &[Share], caps: &[usize], held: &[usize]) -> Vec<usize> {
     let mut whole: Vec<usize> = shares.iter().map(|share| share.whole()).collect();
     let mut left = total.saturating_sub(whole.iter().sum());

@@ -7,7 +7,8 @@ use crate::error::PlacementError;
 use crate::hash::PartitionBits;
 use crate::topology::NodeSpec;
 
-/// Returns `vnodes_per_node` x weight tokens for each node, rounded up to the end of their partition.
+/// Returns `vnodes_per_node` x weight tokens for each node, rounded up to the end of their
+/// partition.
 pub(super) fn allocate(
     nodes: &[&NodeSpec],
     partition_bits: PartitionBits,
@@ -32,7 +33,8 @@ pub(super) fn allocate(
     Ok(tokens)
 }
 
-/// Derives one token. The hash bits that rounding discards become the rank, so tokens at the same position keep their unrounded order. Otherwise, the lowest node ID would always come first.
+/// Derives one token. The hash bits that rounding discards become the rank, so tokens at the same
+/// position keep their unrounded order. Otherwise, the lowest node ID would always come first.
 fn token(node: &NodeSpec, partition_bits: PartitionBits, index: u32) -> Token {
     let mut seed_bytes = [0; 20];
     seed_bytes[..16].copy_from_slice(&node.id.as_u128().to_be_bytes());

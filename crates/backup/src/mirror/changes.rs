@@ -16,7 +16,8 @@ use tokio::task::JoinHandle;
 use super::Stop;
 use crate::Error;
 
-/// Maximum number of pending keys. At the limit, the task stops reading the watch until keys are taken, and the cluster retains the events meanwhile.
+/// Maximum number of pending keys. At the limit, the task stops reading the watch until keys are
+/// taken, and the cluster retains the events meanwhile.
 const KEYS_MAX: usize = 1 << 20;
 
 /// A watch event and its anchor.
@@ -42,7 +43,8 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     pending: ChangeBatch,
-    /// Keys with a higher hash are ignored, because the comparison reads them later. `None` ignores all keys.
+    /// Keys with a higher hash are ignored, because the comparison reads them later. `None` ignores
+    /// all keys.
     last_hash: Option<u64>,
     /// The version at which each partition last became read-only.
     read_only: BTreeMap<u32, u64>,
@@ -57,7 +59,8 @@ struct State {
 #[derive(Debug, Default)]
 pub struct ChangeBatch {
     pub keys: HashSet<Bytes>,
-    /// A lower bound on when these changes were acknowledged. `None` if the source has not confirmed its freshness yet.
+    /// A lower bound on when these changes were acknowledged. `None` if the source has not
+    /// confirmed its freshness yet.
     pub since: Option<Instant>,
     /// The token to resume from once these keys are copied.
     pub token: Option<String>,
@@ -70,7 +73,8 @@ impl Drop for Changes {
 }
 
 impl Changes {
-    /// Starts watching from `token`, or from now. Without a token, all keys are ignored until [`Changes::include`] is called.
+    /// Starts watching from `token`, or from now. Without a token, all keys are ignored until
+    /// [`Changes::include`] is called.
     pub async fn listen(client: &Client, token: Option<&str>) -> Result<Self, Stop> {
         let from = token.map(str::to_owned);
         let is_new = from.is_none();
@@ -83,14 +87,16 @@ impl Changes {
         let task = tokio::spawn(listen(Arc::clone(&shared), events));
         let changes = Self { shared, status, task };
         if is_new {
-            // Wait until the watch is established, so that it reports every change after any later read.
+            // Wait until the watch is established, so that it reports every change after any later
+            // read.
             changes.caught_up().await;
             changes.take()?;
         }
         Ok(changes)
     }
 
-    /// Returns a resume token that is valid only while the source still has every change that the watch has received, copied or not.
+    /// Returns a resume token that is valid only while the source still has every change that the
+    /// watch has received, copied or not.
     pub fn seen(&self) -> Option<String> {
         self.shared.state().seen()
     }
@@ -127,7 +133,8 @@ impl Changes {
         let _ = is_caught_up.wait_for(|is_caught_up| *is_caught_up).await;
     }
 
-    /// Returns whether the watch has received every change before `versions`, at which the partitions became read-only.
+    /// Returns whether the watch has received every change before `versions`, at which the
+    /// partitions became read-only.
     pub fn has_all_before(&self, versions: &[u64]) -> bool {
         let state = self.shared.state();
         let seen = |partition| state.read_only.get(&partition).copied().unwrap_or_default();

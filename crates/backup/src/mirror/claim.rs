@@ -33,7 +33,8 @@ struct Marker {
     /// The watch's resume token. `None` until a comparison of both clusters has completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     token: Option<String>,
-    /// A token that covers every change that may have been copied. Used to detect that the source was restored from disk snapshots.
+    /// A token that covers every change that may have been copied. Used to detect that the source
+    /// was restored from disk snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     seen: Option<String>,
     /// The recovery counts of the source and the destination when the claim was acquired.
@@ -126,7 +127,8 @@ impl Claim {
         Ok(claim)
     }
 
-    /// Fails if the source has lost writes, or another cluster has taken over its addresses. The cluster ID is checked here because older nodes do not reject requests for another cluster.
+    /// Fails if the source has lost writes, or another cluster has taken over its addresses. The
+    /// cluster ID is checked here because older nodes do not reject requests for another cluster.
     pub async fn check_source(&self, from: &Side) -> Result<(), Error> {
         let found = from.client().status().await?.cluster_id;
         let (source, mirror, of) = (&from.name, &self.name, &self.marker.of);
@@ -146,7 +148,8 @@ impl Claim {
         self.marker.token.as_deref()
     }
 
-    /// Records that all changes before `token` are copied, and saves the token if a checkpoint is due. Saving fails if another process has taken over.
+    /// Records that all changes before `token` are copied, and saves the token if a checkpoint is
+    /// due. Saving fails if another process has taken over.
     pub async fn advance(&mut self, token: String) -> Result<(), Error> {
         self.unsaved = Some(token);
         if self.saved_at.elapsed() >= CHECKPOINT_INTERVAL { self.save().await } else { Ok(()) }
@@ -175,7 +178,8 @@ impl Claim {
         self.put(Precondition::Version(self.version)).await
     }
 
-    /// Records that both clusters must be compared again. `seen` is the last token that the watch received.
+    /// Records that both clusters must be compared again. `seen` is the last token that the watch
+    /// received.
     pub async fn start_over(&mut self, seen: Option<String>) -> Result<(), Error> {
         self.marker.seen = seen.or(self.marker.seen.take()).or(self.marker.token.take());
         self.unsaved = None;

@@ -1,7 +1,8 @@
 //! Compares all keys of both clusters and writes the differences.
 //!
 //! A partition is a contiguous range of positions, for any partition count. Both clusters are
-//! therefore read side by side in position order, in ranges that consist of whole partitions of each.
+//! therefore read side by side in position order, in ranges that consist of whole partitions of
+//! each.
 
 use std::cmp::Ordering;
 
@@ -23,7 +24,8 @@ const CONCURRENT_RANGES: usize = 4;
 const WRITE_BATCH_BYTES: usize = 1 << 20;
 
 impl Mirror {
-    /// Makes the destination match the source. The watch covers the keys that change after they are read.
+    /// Makes the destination match the source. The watch covers the keys that change after they are
+    /// read.
     pub(super) async fn compare(&self, changes: &Changes, claim: &mut Claim) -> Result<(), Stop> {
         let (from, to) = (partitions(&self.from).await?, partitions(&self.to).await?);
         let count = from.count().min(to.count()) as usize;
@@ -40,7 +42,8 @@ impl Mirror {
                 )
             });
             try_join_all(compared).await?;
-            // Copy the changed keys last, because their values are newer than what the comparison read.
+            // Copy the changed keys last, because their values are newer than what the comparison
+            // read.
             let keys = changes.take()?.keys;
             claim.record_seen(changes.seen()).await?;
             self.copy(keys).await?;
@@ -87,7 +90,8 @@ async fn partitions(side: &Side) -> Result<PartitionBits, Error> {
     Ok(side.client().refresh().await?.ring().partition_bits())
 }
 
-/// Splits the partitions into `ranges` equal ranges, and returns the partitions of range number `range`.
+/// Splits the partitions into `ranges` equal ranges, and returns the partitions of range number
+/// `range`.
 fn range_partitions(
     bits: PartitionBits,
     range: usize,

@@ -19,7 +19,8 @@ const KEYS_PER_BATCH: usize = 200;
 const CONCURRENT_BATCHES: usize = 8;
 /// Delay before retrying a request to an unavailable cluster.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How long a write with an unknown outcome may still be applied. Equal to the window of its idempotency key.
+/// How long a write with an unknown outcome may still be applied. Equal to the window of its
+/// idempotency key.
 const UNKNOWN_OUTCOME_WAIT: Duration = Duration::from_secs(60);
 
 impl Mirror {
@@ -41,7 +42,8 @@ impl Mirror {
         with_retries(&self.to.name, self.observer.as_ref(), write).await
     }
 
-    /// Reads these keys from the source, and returns the puts and deletes that reproduce them in the destination.
+    /// Reads these keys from the source, and returns the puts and deletes that reproduce them in
+    /// the destination.
     async fn read(&self, keys: &[Bytes]) -> Result<Vec<BatchOp>, Error> {
         let client = self.from.client();
         let ops = keys.iter().map(|key| bulk::op(OpKind::Get, key)).collect();
@@ -84,7 +86,8 @@ pub fn ttl_until(expires_at_ms: Option<u64>) -> Option<TtlField> {
     expires_at_ms.map(|at_ms| TtlField::Text(Ttl::Until(at_ms).to_string()))
 }
 
-/// Retries transient failures indefinitely. A mirror can run for days, during which nodes fail and restart.
+/// Retries transient failures indefinitely. A mirror can run for days, during which nodes fail and
+/// restart.
 async fn with_retries<T>(
     cluster: &str,
     observer: &dyn Observer,
@@ -98,7 +101,8 @@ async fn with_retries<T>(
         };
         let pause = match error.kind {
             ErrorKind::Unavailable => RETRY_PAUSE,
-            // Wait until the write cannot be applied anymore, so that it does not overwrite a later write.
+            // Wait until the write cannot be applied anymore, so that it does not overwrite a later
+            // write.
             ErrorKind::OutcomeUnknown => UNKNOWN_OUTCOME_WAIT,
             _ => {
                 let message = format!("{cluster}: {}", error.message);

@@ -1,9 +1,9 @@
 //! The cutover, after which the destination has all data and the source rejects writes.
 //!
-//! Reading both clusters in full takes too long to block clients. Writes are therefore paused twice,
-//! each time only until the remaining changes are copied and one cluster has taken snapshots; the
-//! other cluster does not change meanwhile. The snapshots of the first pause are compared while
-//! clients continue to write. If they match, the second pause is the cutover.
+//! Reading both clusters in full takes too long to block clients. Writes are therefore paused
+//! twice, each time only until the remaining changes are copied and one cluster has taken
+//! snapshots; the other cluster does not change meanwhile. The snapshots of the first pause are
+//! compared while clients continue to write. If they match, the second pause is the cutover.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,8 @@ use super::lag::Lag;
 use super::{Mirror, Stop};
 use crate::Error;
 
-/// Maximum duration of a write pause. After that, the cutover fails and the source accepts writes again.
+/// Maximum duration of a write pause. After that, the cutover fails and the source accepts writes
+/// again.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Expiry of a pause, so that the source accepts writes again if this process dies.
 const READ_ONLY_FOR_MS: u64 = 20_000;
@@ -29,7 +30,8 @@ const CATCH_UP_ROUND_MAX: Duration = Duration::from_millis(300);
 /// How far the nodes' clocks may be ahead of this machine's clock.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
-/// The write mode of the source, ordered from least to most strict. The mirror never sets a less strict mode than the operator has set.
+/// The write mode of the source, ordered from least to most strict. The mirror never sets a less
+/// strict mode than the operator has set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum WriteMode {
     Accepted,
@@ -137,7 +139,8 @@ impl Mirror {
         Ok(CutOver { paused, paused_before, compared, last })
     }
 
-    /// Pauses writes until the destination has caught up, and takes snapshots of both clusters. Returns the snapshots and the duration of the pause.
+    /// Pauses writes until the destination has caught up, and takes snapshots of both clusters.
+    /// Returns the snapshots and the duration of the pause.
     async fn pause(
         &self,
         changes: &Changes,
@@ -153,7 +156,9 @@ impl Mirror {
             Ok(self.from.source.snapshots(alive_at_ms).await?)
         });
         let paused = paused.await;
-        // Restore the previous mode. If that fails, the pause expires automatically. An operator may have made the cluster read-only meanwhile, and that mode must stay. Because of clock skew, only a clearly longer pause is attributed to an operator.
+        // Restore the previous mode. If that fails, the pause expires automatically. An operator
+        // may have made the cluster read-only meanwhile, and that mode must stay. Because of clock
+        // skew, only a clearly longer pause is attributed to an operator.
         let ended = match self.write_mode().await {
             Ok(now) if now > WriteMode::Paused(now_ms() + READ_ONLY_FOR_MS + CLOCK_SKEW_MS_MAX) => {
                 Ok(Vec::new())
@@ -169,7 +174,8 @@ impl Mirror {
         Ok((Snapshots { mirror, from, to, claim, alive_at_ms }, paused))
     }
 
-    /// Stops writes to the source permanently once the destination has caught up. Returns the snapshots, and the time until the destination could accept writes.
+    /// Stops writes to the source permanently once the destination has caught up. Returns the
+    /// snapshots, and the time until the destination could accept writes.
     async fn stop(
         &self,
         changes: &Changes,
@@ -188,20 +194,23 @@ impl Mirror {
                 if paused.iter().map(|version| version + 1).eq(stopped.iter().copied()) {
                     return Ok(to);
                 }
-                // The source has changed in between: an operator may have ended the pause, or it expired while this process was stalled.
+                // The source has changed in between: an operator may have ended the pause, or it
+                // expired while this process was stalled.
                 drop(to);
                 self.copy_before(&stopped, changes, claim, lag).await?;
                 Ok(self.to.source.snapshots(alive_at_ms).await?)
             });
             let to = to.await?;
-            // Delete the marker, so that no later mirror run overwrites what clients write to the destination.
+            // Delete the marker, so that no later mirror run overwrites what clients write to the
+            // destination.
             claim.release().await?;
             Ok(to)
         };
         let to = match stopped.await {
             Ok(to) => to,
             Err(stop) => {
-                // Restore the previous mode explicitly, because the failed step may have stopped writes without an expiry.
+                // Restore the previous mode explicitly, because the failed step may have stopped
+                // writes without an expiry.
                 if self
                     .set_write_mode(claim, before)
                     .await
@@ -260,7 +269,8 @@ impl Mirror {
         })
     }
 
-    /// Sets the write mode of the source. Returns the version at which the mode changed in each partition.
+    /// Sets the write mode of the source. Returns the version at which the mode changed in each
+    /// partition.
     async fn set_write_mode(&self, claim: &Claim, mode: WriteMode) -> Result<Vec<u64>, Error> {
         // After a cutover by this or another process, the source's mode must not change.
         claim.check().await?;
@@ -274,7 +284,8 @@ impl Mirror {
     }
 }
 
-/// Returns the time before which expiring records are excluded from a comparison, to allow for clock skew.
+/// Returns the time before which expiring records are excluded from a comparison, to allow for
+/// clock skew.
 fn alive_at_ms() -> u64 {
     now_ms() + CLOCK_SKEW_MS_MAX
 }

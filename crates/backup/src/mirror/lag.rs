@@ -1,6 +1,7 @@
 //! Tracks the replication lag and reports it periodically.
 //!
-//! The lag is measured from the last confirmation by the source's leaders. A silent source never counts as up to date.
+//! The lag is measured from the last confirmation by the source's leaders. A silent source never
+//! counts as up to date.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -38,7 +39,8 @@ impl Lag {
         }
     }
 
-    /// Records copied changes. None of them was acknowledged before `since`, and all writes acknowledged before `complete_at` are now copied.
+    /// Records copied changes. None of them was acknowledged before `since`, and all writes
+    /// acknowledged before `complete_at` are now copied.
     pub fn record(
         &mut self,
         copied: usize,
@@ -78,7 +80,8 @@ impl Lag {
         }
     }
 
-    /// Describes the lag, and starts a new interval. `age` and `problem` come from the watch, whose changes must all have been copied.
+    /// Describes the lag, and starts a new interval. `age` and `problem` come from the watch, whose
+    /// changes must all have been copied.
     pub fn take_report(&mut self, age: Option<Duration>, problem: Option<String>) -> String {
         let next = Self { complete_at: self.complete_at, ..Self::new() };
         let Self { copied, longest, .. } = std::mem::replace(self, next);

@@ -43,7 +43,8 @@ impl Bucket {
         // Allow an explicit `http://` endpoint, as other S3 clients do.
         let builder = AmazonS3Builder::from_env().with_bucket_name(name).with_allow_http(true);
         check(&builder).map_err(|reason| unusable(&reason))?;
-        // Limit retries by time only, because the library's default of ten attempts lasts about three seconds.
+        // Limit retries by time only, because the library's default of ten attempts lasts about
+        // three seconds.
         let (max_retries, retry_timeout) = (usize::MAX, RETRY_TIMEOUT);
         let retry = RetryConfig { max_retries, retry_timeout, ..RetryConfig::default() };
         let store = builder

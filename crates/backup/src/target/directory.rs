@@ -15,7 +15,8 @@ use crate::Error;
 
 /// The subdirectory in which files are written before they are renamed into place.
 const UNFINISHED: &str = "unfinished";
-/// A file that reserves disk space. A prune must write a lock before it can delete backups, so it deletes this file first in case the disk is full.
+/// A file that reserves disk space. A prune must write a lock before it can delete backups, so it
+/// deletes this file first in case the disk is full.
 pub(super) const RESERVE: &str = "reserve";
 const RESERVE_BYTES: usize = 64 << 10;
 

@@ -1,4 +1,5 @@
-//! The case `background`: the latency of an open-loop load during a join, a drain, a scrub and a backup.
+//! The case `background`: the latency of an open-loop load during a join, a drain, a scrub and a
+//! backup.
 //!
 //! Each round begins with a control period without background work, and is compared with that.
 
@@ -17,13 +18,15 @@ use crate::temp_dir::TempDir;
 
 const CLIENTS: usize = 128;
 const SHARE_OF_PEAK: f64 = 0.2;
-/// The size of the values that make up most of the data. The measured load uses separate, small values.
+/// The size of the values that make up most of the data. The measured load uses separate, small
+/// values.
 const VALUE_BYTES: usize = 16 << 10;
 const SLOT: Duration = Duration::from_millis(250);
 /// The log also shows the p99 for intervals of this length, to help locate a spike in time.
 const DETAIL_INTERVAL: Duration = Duration::from_secs(5);
 const ROUND_MAX: Duration = Duration::from_secs(3600);
-/// Targets: p99 may rise by this factor or by this many milliseconds, whichever is more, and a move must reach this rate.
+/// Targets: p99 may rise by this factor or by this many milliseconds, whichever is more, and a move
+/// must reach this rate.
 const SLOWER_FACTOR_MAX: f64 = 1.5;
 const SLOWER_MS_MAX: f64 = 5.0;
 const MEBIBYTES_PER_SECOND_MIN: f64 = 50.0;

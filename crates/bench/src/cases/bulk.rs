@@ -1,7 +1,7 @@
 //! Loads and deletes many keys in large batches, on ringkv or Kvrocks.
 //!
-//! `kvapi::Client` is not used, because it adds an `Idempotency-Key` to each batch. That would store an
-//! expiring row for each key and change what the cases measure.
+//! `kvapi::Client` is not used, because it adds an `Idempotency-Key` to each batch. That would
+//! store an expiring row for each key and change what the cases measure.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -130,7 +130,8 @@ pub fn operations(plan: &Plan, keys: Range<u64>, action: Action) -> Vec<BatchOp>
     keys.map(operation).collect()
 }
 
-/// Sends a batch once and leaves the failed operations in `ops`. Returns their highest status, if any failed.
+/// Sends a batch once and leaves the failed operations in `ops`. Returns their highest status, if
+/// any failed.
 pub fn send(address: &str, ops: &mut Vec<BatchOp>) -> Result<Option<u16>> {
     let request = BatchRequest { ops: std::mem::take(ops), atomic: false };
     let json = serde_json::to_vec(&request)?;

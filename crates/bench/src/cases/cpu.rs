@@ -1,6 +1,8 @@
-//! The part `cpu`: CPU time per request compared with an earlier release and etcd, and how shards divide that time.
+//! The part `cpu`: CPU time per request compared with an earlier release and etcd, and how shards
+//! divide that time.
 //!
-//! The clusters run side by side and take turns in each round. A flush happens in one round but is caused by all rounds, so CPU times are aggregated over all rounds.
+//! The clusters run side by side and take turns in each round. A flush happens in one round but is
+//! caused by all rounds, so CPU times are aggregated over all rounds.
 
 use std::path::Path;
 
@@ -15,7 +17,8 @@ use crate::session::{Load, SentTo};
 use crate::temp_dir::TempDir;
 
 const CLIENTS: usize = 128;
-/// Shard count of the sharded cluster. The case also multiplies the clients by this factor, so that each shard gets batches of the same size.
+/// Shard count of the sharded cluster. The case also multiplies the clients by this factor, so that
+/// each shard gets batches of the same size.
 const SHARDS: usize = 8;
 /// Targets.
 const PUT_RATIO_MAX: f64 = 0.7;

@@ -1,4 +1,5 @@
-//! The case `full-disk`: each node fills a small tmpfs, and `kvctl del --prefix` deletes everything.
+//! The case `full-disk`: each node fills a small tmpfs, and `kvctl del --prefix` deletes
+//! everything.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -14,9 +15,11 @@ use crate::temp_dir::TempDir;
 
 /// Many deletions of small values, and few deletions that hide large values.
 const VALUE_BYTES: [usize; 2] = [1000, 64 << 10];
-/// Maximum number of `kvctl del` runs. A failed run is reported, and the next run deletes the remaining keys.
+/// Maximum number of `kvctl del` runs. A failed run is reported, and the next run deletes the
+/// remaining keys.
 const DELETE_ATTEMPTS: usize = 5;
-/// Small puts that must all succeed for writes to count as accepted. They reach the leaders on all nodes.
+/// Small puts that must all succeed for writes to count as accepted. They reach the leaders on all
+/// nodes.
 const PROBE_KEYS: u64 = 32;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Targets, measured from the end of the deletion.

@@ -50,7 +50,8 @@ pub fn run(run: &mut Run) -> Result<()> {
     Ok(())
 }
 
-/// Measures at both sizes. Returns the ratio of CPU time, and the KiB read per get at the larger size.
+/// Measures at both sizes. Returns the ratio of CPU time, and the KiB read per get at the larger
+/// size.
 fn grow(run: &mut Run, mut cluster: Cluster, arguments: &[&str]) -> Result<(f64, f64)> {
     let keys = run.sizes.get_keys;
     let mut step = |from, to| {

@@ -1,4 +1,5 @@
-//! The case `join`: how fast a fourth node joins an idle cluster, and how much space that takes on the sources.
+//! The case `join`: how fast a fourth node joins an idle cluster, and how much space that takes on
+//! the sources.
 
 use anyhow::Result;
 
@@ -11,7 +12,8 @@ const LARGE_BYTES: usize = 16 << 10;
 const SMALL_BYTES: usize = 256;
 /// Small values are slow to load, so their data set is smaller by this factor.
 const SMALL_DIVISOR: u64 = 16;
-/// Targets: the minimum rate, which is capped at a share of the disk's write speed, and the maximum temporary space.
+/// Targets: the minimum rate, which is capped at a share of the disk's write speed, and the maximum
+/// temporary space.
 const MEBIBYTES_PER_SECOND_MIN: f64 = 200.0;
 const DISK_SHARE_MIN: f64 = 0.4;
 const TEMPORARY_PERCENT_MAX: f64 = 10.0;
@@ -41,7 +43,8 @@ pub fn run(run: &mut Run) -> Result<()> {
     Ok(())
 }
 
-/// Joins and drains a node in each round. Returns the rates of the joins, and their temporary space in percent.
+/// Joins and drains a node in each round. Returns the rates of the joins, and their temporary space
+/// in percent.
 fn measure(run: &Run, value_bytes: usize, moved_bytes: u64) -> Result<(Vec<f64>, Vec<f64>)> {
     let cluster = Cluster::ringkv(&run.session.config, &["--partitions", "16"])?;
     let load =

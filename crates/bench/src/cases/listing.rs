@@ -1,4 +1,5 @@
-//! The case `listing`: the time to list a prefix before many keys are written, and 15 s after they are removed.
+//! The case `listing`: the time to list a prefix before many keys are written, and 15 s after they
+//! are removed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -21,14 +22,16 @@ struct Prefix {
     keys: u64,
 }
 
-/// The unrelated keys sort first, so that an iterator without an upper bound runs into the tombstones.
+/// The unrelated keys sort first, so that an iterator without an upper bound runs into the
+/// tombstones.
 const UNRELATED: Prefix = Prefix { name: "an unrelated prefix", text: "config-", keys: 50 };
 const REMOVED: Prefix = Prefix { name: "the removed prefix", text: "jobs-", keys: 0 };
 const PREFIXES: [Prefix; 2] = [UNRELATED, REMOVED];
 
 /// Time from the last removal to the measurement.
 const DELAY: Duration = Duration::from_secs(15);
-/// Expiry has ended when no entry was committed for this long. A leader retries a lost removal after 5 s.
+/// Expiry has ended when no entry was committed for this long. A leader retries a lost removal
+/// after 5 s.
 const EXPIRY_QUIET: Duration = Duration::from_secs(6);
 /// Pause between the listings that probe for errors.
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
@@ -101,7 +104,8 @@ fn measure(run: &mut Run, system: System, removal: Removal) -> Result<()> {
     Ok(())
 }
 
-/// Removes the keys and waits until [`DELAY`] after the last removal. Returns how long the removal took.
+/// Removes the keys and waits until [`DELAY`] after the last removal. Returns how long the removal
+/// took.
 fn remove(run: &Run, cluster: &Cluster, removal: Removal) -> Result<Duration> {
     let started = Instant::now();
     let ended = match removal {

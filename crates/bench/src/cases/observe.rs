@@ -27,7 +27,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Waits until `counter` has changed by at most `slack` per sample for the duration `quiet`. Returns the time of the last larger change.
+    /// Waits until `counter` has changed by at most `slack` per sample for the duration `quiet`.
+    /// Returns the time of the last larger change.
     pub(super) fn last_change(
         &self,
         counter: impl Fn() -> Result<u64>,
@@ -55,7 +56,8 @@ impl Run<'_> {
     }
 }
 
-/// Returns the sum of all partitions' Raft terms. Each election or leadership transfer increases the sum.
+/// Returns the sum of all partitions' Raft terms. Each election or leadership transfer increases
+/// the sum.
 pub fn terms(cluster: &Cluster) -> Result<u64> {
     sum_over_partitions(cluster, |replica| replica.term)
 }

@@ -1,4 +1,5 @@
-//! The case `overwrite`: clients overwrite a data set faster than a rate-limited compaction can follow.
+//! The case `overwrite`: clients overwrite a data set faster than a rate-limited compaction can
+//! follow.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -22,7 +23,8 @@ const VALUE_BYTES: usize = 2000;
 const CLIENTS: usize = 128;
 /// The only error that clients may see.
 const OVERLOADED: &str = "503 overloaded";
-/// Memory counts as bounded if its peak in the second half is at most this many times the peak in the first.
+/// Memory counts as bounded if its peak in the second half is at most this many times the peak in
+/// the first.
 const GROWTH_MAX: f64 = 1.25;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
@@ -95,7 +97,8 @@ fn peak_resident_bytes(run: &Run, cluster: &Cluster, duration: Duration) -> u64 
     peak
 }
 
-/// Describes the compaction backlog. Without a backlog the targets mean little, and the limit should be lowered.
+/// Describes the compaction backlog. Without a backlog the targets mean little, and the limit
+/// should be lowered.
 fn backlog(cluster: &Cluster) -> String {
     let pages: Vec<_> =
         cluster.addresses().iter().flat_map(|it| http::get(it, "/metrics")).collect();

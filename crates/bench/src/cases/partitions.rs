@@ -1,4 +1,5 @@
-//! The case `many-partitions`: compares 4,096 partitions with 256 for puts and a listing, and measures idle CPU time at 4,096.
+//! The case `many-partitions`: compares 4,096 partitions with 256 for puts and a listing, and
+//! measures idle CPU time at 4,096.
 //!
 //! Both clusters run side by side and take turns in each round.
 

@@ -1,10 +1,12 @@
-//! The case `slow-reads`: writes that depend on stored data, while each disk read takes 1 ms longer.
+//! The case `slow-reads`: writes that depend on stored data, while each disk read takes 1 ms
+//! longer.
 //!
-//! The keys are cold: the nodes restart before each load, which empties memtables and cache, and a load writes
-//! no key twice. A load continues where the previous one stopped, because the keys just written sit together in a
-//! small file that the cache could hold.
+//! The keys are cold: the nodes restart before each load, which empties memtables and cache, and a
+//! load writes no key twice. A load continues where the previous one stopped, because the keys just
+//! written sit together in a small file that the cache could hold.
 //!
-//! Even keys hold values and odd keys hold counters, so that the counters are spread over all blocks.
+//! Even keys hold values and odd keys hold counters, so that the counters are spread over all
+//! blocks.
 
 use std::time::Duration;
 

@@ -16,7 +16,8 @@ use crate::cluster::Cluster;
 use crate::http;
 use crate::session::{Load, Session};
 
-/// A prime larger than any key count, so multiplying by it modulo the count visits each key once, in scattered order.
+/// A prime larger than any key count, so multiplying by it modulo the count visits each key once,
+/// in scattered order.
 const STRIDE: u64 = 2_654_435_761;
 
 /// A closed loop of writes.
@@ -34,7 +35,8 @@ pub struct Writes<'a> {
 pub enum Keys {
     /// Uniformly random keys.
     Random,
-    /// Each even key or each odd key once, in a fixed scattered order. The loop ends when they run out.
+    /// Each even key or each odd key once, in a fixed scattered order. The loop ends when they run
+    /// out.
     EachOnce {
         /// 0 for the even keys, 1 for the odd keys.
         parity: u64,

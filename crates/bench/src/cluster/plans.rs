@@ -26,7 +26,8 @@ impl TransferStats {
 }
 
 impl Cluster {
-    /// Applies the staged changes and waits until the new replicas serve. Calls `on_poll` before each poll and returns early if it fails.
+    /// Applies the staged changes and waits until the new replicas serve. Calls `on_poll` before
+    /// each poll and returns early if it fails.
     pub fn apply_plan(&self, mut on_poll: impl FnMut() -> Result<()>) -> Result<TransferStats> {
         let previous = self.newest_plan()?.map_or(0, |plan| plan.id);
         let (started, mut until_cutover) = (Instant::now(), None);

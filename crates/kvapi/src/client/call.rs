@@ -1,4 +1,5 @@
-//! The retry loop: chooses a node, sends the request, updates the routes from the response, and decides whether to retry. All retry decisions are in [`classify`] and [`Client::call`].
+//! The retry loop: chooses a node, sends the request, updates the routes from the response, and
+//! decides whether to retry. All retry decisions are in [`classify`] and [`Client::call`].
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, PoisonError};
@@ -16,12 +17,17 @@ use crate::headers::{CONTENT_TYPE_PROBLEM, KV_RING_EPOCH, KV_ROUTE, KV_SERVED_BY
 use crate::kv::Health;
 use crate::problem::{Outcome, Problem, ProblemCode, Retry};
 
-/// Number of consecutive redirects that are followed without backoff. The limit is needed because two nodes may name each other during a leader change.
+/// Number of consecutive redirects that are followed without backoff. The limit is needed because
+/// two nodes may name each other during a leader change.
 const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
-/// Upper limit of the time reserved for a response to travel back. The margin is this or a tenth of the client's deadline, whichever is less, and is subtracted from the timeout that is sent to the node. No retry starts with less than twice the margin left, because a late response would turn a write that was certainly not applied into an unknown outcome.
+/// Upper limit of the time reserved for a response to travel back. The margin is this or a tenth of
+/// the client's deadline, whichever is less, and is subtracted from the timeout that is sent to the
+/// node. No retry starts with less than twice the margin left, because a late response would turn a
+/// write that was certainly not applied into an unknown outcome.
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(250);
 
-/// A call's effect on the data, which determines whether it can be retried after an unknown outcome.
+/// A call's effect on the data, which determines whether it can be retried after an unknown
+/// outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     /// The call changes nothing.
@@ -82,7 +88,8 @@ enum RetryAction {
     Redirect,
     /// Try another node after this delay.
     OtherNode(Duration),
-    /// Try another node immediately, if there is one. A spare that has just started does not know its cluster yet.
+    /// Try another node immediately, if there is one. A spare that has just started does not know
+    /// its cluster yet.
     OtherNodeImmediately,
     /// Try the same node after this delay.
     SameNode(Duration),
@@ -188,8 +195,8 @@ impl Client {
         }
     }
 
-    /// An advertised address may resolve only inside the cluster's network. Such an address is skipped for a while, so
-    /// that calls go to the endpoints instead of trying every owner first.
+    /// An advertised address may resolve only inside the cluster's network. Such an address is
+    /// skipped for a while, so that calls go to the endpoints instead of trying every owner first.
     fn note_unreachable(&self, authority: &Arc<str>) {
         if self.shared.endpoints.iter().all(|endpoint| endpoint.authority() != authority) {
             let mut unreachable =
@@ -210,7 +217,8 @@ impl Client {
         avoided
     }
 
-    /// Returns the timeout for one attempt of a read or an idempotent write. Requests without a key get more time, because the node queries other nodes and waits for unresponsive ones.
+    /// Returns the timeout for one attempt of a read or an idempotent write. Requests without a key
+    /// get more time, because the node queries other nodes and waits for unresponsive ones.
     fn attempt_timeout(&self, call: &Call) -> Duration {
         let options = &self.shared.options;
         match call.target {
@@ -219,7 +227,8 @@ impl Client {
         }
     }
 
-    /// Updates the routes after a rejection. Returns the minimum delay before the next attempt, or `None` to retry immediately.
+    /// Updates the routes after a rejection. Returns the minimum delay before the next attempt, or
+    /// `None` to retry immediately.
     fn prepare_retry(
         &self,
         call: &Call,
@@ -385,13 +394,15 @@ impl Client {
 }
 
 impl CallState {
-    /// Returns the `KV-Timeout-Ms` for a request that is sent now: the remaining time minus the response margin.
+    /// Returns the `KV-Timeout-Ms` for a request that is sent now: the remaining time minus the
+    /// response margin.
     fn server_timeout(&self) -> Duration {
         let left = self.deadline.saturating_duration_since(Instant::now());
         left.saturating_sub(self.response_margin)
     }
 
-    /// Returns the deadline of one attempt. If too little time would remain for another attempt, this attempt gets all the remaining time, so that its response is not missed.
+    /// Returns the deadline of one attempt. If too little time would remain for another attempt,
+    /// this attempt gets all the remaining time, so that its response is not missed.
     fn attempt_deadline(&self, timeout: Duration) -> Instant {
         let end = Instant::now() + timeout;
         let next_at_least = self.backoff + self.response_margin * 2 + timeout / 4;
@@ -409,7 +420,8 @@ impl CallState {
         if has_time { Ok(()) } else { Err(self.final_error()) }
     }
 
-    /// Converts a permanent rejection to the call's error. Rejections for access or disk space cover only the last attempt, so an earlier unknown outcome stays unknown.
+    /// Converts a permanent rejection to the call's error. Rejections for access or disk space
+    /// cover only the last attempt, so an earlier unknown outcome stays unknown.
     fn permanent_error(&self, error: ClientError) -> ClientError {
         let ClientError::Problem(problem) = &error else { return error };
         let concerns_this_attempt = matches!(
@@ -447,7 +459,8 @@ impl CallState {
     }
 }
 
-/// Converts a final `NotLeader` without a leader hint to `NoLeader`: if no node could name a leader before the deadline, the partition has none.
+/// Converts a final `NotLeader` without a leader hint to `NoLeader`: if no node could name a leader
+/// before the deadline, the partition has none.
 fn without_leader(rejection: Box<Problem>) -> Box<Problem> {
     if rejection.code != ProblemCode::NotLeader || rejection.leader.is_some() {
         return rejection;
@@ -459,7 +472,8 @@ fn without_leader(rejection: Box<Problem>) -> Box<Problem> {
     Box::new(Problem { epoch: rejection.epoch, partition: rejection.partition, ..problem })
 }
 
-/// Decides whether a response completes the call, fails it, or leads to a retry. A write without an idempotency key is retried only after `not_applied` and `safe`.
+/// Decides whether a response completes the call, fails it, or leads to a retry. A write without an
+/// idempotency key is retried only after `not_applied` and `safe`.
 fn classify(call: &Call, authority: &str, response: Response<Bytes>) -> Verdict {
     let status = response.status();
     let is_absent = call.method == Method::HEAD && status == StatusCode::NOT_FOUND;

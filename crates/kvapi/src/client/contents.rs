@@ -126,7 +126,8 @@ impl Client {
 }
 
 impl Contents {
-    /// Returns the next bytes, or `None` once the node has ended the response, which may be incomplete.
+    /// Returns the next bytes, or `None` once the node has ended the response, which may be
+    /// incomplete.
     ///
     /// # Errors
     /// [`ClientError`] if the connection breaks or the response stalls.

@@ -25,7 +25,8 @@ pub enum ErrorKind {
 }
 
 impl ErrorKind {
-    /// The class of a plan that violates this rule. Rules about consistency are conflicts; all other rules protect data.
+    /// The class of a plan that violates this rule. Rules about consistency are conflicts; all
+    /// other rules protect data.
     pub fn of_rule(rule: &str) -> Self {
         match rule {
             "unknown-node" => Self::NotFound,

@@ -53,7 +53,8 @@ pub(super) async fn exchange(
     Exchange::NotSent(format!("{}: the node closes new connections immediately", pool.authority()))
 }
 
-/// Sends a request over one connection. Returns `None` if the connection was closed before any byte was sent.
+/// Sends a request over one connection. Returns `None` if the connection was closed before any byte
+/// was sent.
 async fn send(
     pool: &NodePool,
     mut connection: Connection,

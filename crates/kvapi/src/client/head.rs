@@ -32,8 +32,8 @@ impl KeyInfo {
 impl Client {
     /// Reads a key's metadata with `HEAD`. Returns `None` if the key does not exist.
     ///
-    /// An error response to `HEAD` has no problem document. The client then reads the key with `GET`, which finds the
-    /// leader, retries, and reports the cause.
+    /// An error response to `HEAD` has no problem document. The client then reads the key with
+    /// `GET`, which finds the leader, retries, and reports the cause.
     pub async fn head(
         &self,
         key: &[u8],

@@ -40,8 +40,8 @@ impl IdempotencyKey {
         Ok(Self { text, window: WINDOW_DEFAULT })
     }
 
-    /// Sets how long the cluster keeps the key. The client rounds the window up to whole seconds, and to twice its
-    /// deadline, so that the window covers the client's own retries.
+    /// Sets how long the cluster keeps the key. The client rounds the window up to whole seconds,
+    /// and to twice its deadline, so that the window covers the client's own retries.
     ///
     /// # Errors
     /// [`ClientError::Argument`] if the window is zero or longer than a day.

@@ -33,7 +33,8 @@ pub(super) struct NearCache {
 struct CacheEntry {
     /// `None` marks a key that this client has written.
     response: Option<GetAnswer>,
-    /// The response reflects every write committed before this time. Without a response, the time of the client's write.
+    /// The response reflects every write committed before this time. Without a response, the time
+    /// of the client's write.
     complete_at: Instant,
 }
 
@@ -57,7 +58,8 @@ impl NearCache {
         Self { entries: Cache::with_weighter(items, bytes_max, BySize), age_max }
     }
 
-    /// Returns the cached response for a key with its current staleness, unless it is older than `age_max`.
+    /// Returns the cached response for a key with its current staleness, unless it is older than
+    /// `age_max`.
     pub fn get(&self, key: &[u8], now: Instant) -> Option<GetAnswer> {
         let CacheEntry { response, complete_at } = self.entries.get(key)?;
         let mut response = response?;
@@ -69,7 +71,8 @@ impl NearCache {
         Some(response)
     }
 
-    /// Caches the response to a stale read that was sent at `sent_at`, unless it may predate this client's last write to the key.
+    /// Caches the response to a stale read that was sent at `sent_at`, unless it may predate this
+    /// client's last write to the key.
     pub fn put(&self, key: &[u8], sent_at: Instant, response: &GetAnswer) {
         let mut response = response.clone();
         let meta = meta_of(&mut response);
@@ -86,7 +89,8 @@ impl NearCache {
         }
     }
 
-    /// Invalidates a key that this client has written. Responses that may predate the write are not cached afterward.
+    /// Invalidates a key that this client has written. Responses that may predate the write are not
+    /// cached afterward.
     pub fn invalidate(&self, key: &[u8], now: Instant) {
         let entry = CacheEntry { response: None, complete_at: now };
         self.entries.insert(Bytes::copy_from_slice(key), entry);

@@ -128,7 +128,8 @@ impl Client {
         if first.availability.can_change_membership || self.endpoints().len() == 1 {
             return Ok(first);
         }
-        // A partitioned node reports all other nodes as down, so query every endpoint. Disable retries to avoid waiting for nodes that really are down.
+        // A partitioned node reports all other nodes as down, so query every endpoint. Disable
+        // retries to avoid waiting for nodes that really are down.
         let options = &self.shared.options;
         let no_retries = super::ClientOptions {
             deadline: self.deadline,
@@ -148,7 +149,8 @@ impl Client {
         Ok(found.map_or(first, |(status, _)| status))
     }
 
-    /// Sends one `GET` request to the node at this address, without retries, and returns the response whatever its status. The error describes why there was no response.
+    /// Sends one `GET` request to the node at this address, without retries, and returns the
+    /// response whatever its status. The error describes why there was no response.
     pub async fn probe(&self, address: &str, path: &str) -> Result<Response<Bytes>, String> {
         let pool = self.shared.pool(&Arc::from(address)).map_err(|error| error.to_string())?;
         let request = Request::get(path).body(Bytes::new()).map_err(|error| error.to_string())?;
@@ -203,7 +205,8 @@ impl Client {
         self.json(Method::GET, RING_HISTORY_PATH, Target::Any, None::<&()>).await
     }
 
-    /// Returns a handle that is [pinned](Client::pinned_to) to the cluster and history of the responding node. The handle is not pinned if the node is too old to report them.
+    /// Returns a handle that is [pinned](Client::pinned_to) to the cluster and history of the
+    /// responding node. The handle is not pinned if the node is too old to report them.
     pub async fn pin(&self) -> Result<Self, ClientError> {
         let call = Call {
             method: Method::GET,
@@ -293,7 +296,8 @@ impl Client {
         }
     }
 
-    /// Returns the endpoints that fail a liveness probe while others respond. A command that a node has received cannot be retried on another node, so it must not be sent to a hung node.
+    /// Returns the endpoints that fail a liveness probe while others respond. A command that a node
+    /// has received cannot be retried on another node, so it must not be sent to a hung node.
     async fn unresponsive_endpoints(&self) -> Vec<Arc<str>> {
         let endpoints = &self.shared.endpoints;
         if endpoints.len() < 2 {
@@ -443,7 +447,8 @@ pub(super) fn parse<T: DeserializeOwned>(response: &Response<Bytes>) -> Result<T
     })
 }
 
-/// Returns the typed error if the ring in a response uses an unsupported hash. Parses the body again, because serde keeps only the error's text.
+/// Returns the typed error if the ring in a response uses an unsupported hash. Parses the body
+/// again, because serde keeps only the error's text.
 fn unsupported_hash_error(response: &Response<Bytes>) -> Option<SnapshotError> {
     let document: serde_json::Value = serde_json::from_slice(response.body()).ok()?;
     let hash = HashSpec::deserialize(document.pointer("/snapshot/hash")?).ok()?;

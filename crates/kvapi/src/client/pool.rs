@@ -1,6 +1,7 @@
 //! A pool of HTTP/1.1 connections to one node, each with at most one request in flight.
 //!
-//! The number of idle connections is bounded. A connection returns to the pool only after its response has been read in full. Idle connections that the node has closed are discarded.
+//! The number of idle connections is bounded. A connection returns to the pool only after its
+//! response has been read in full. Idle connections that the node has closed are discarded.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -89,7 +90,8 @@ impl NodePool {
             .await
             .map_err(|error| format!("{}: {error}", self.authority))?;
         tokio::spawn(async move {
-            // A request in flight receives the error itself, and the close of an idle connection does not matter.
+            // A request in flight receives the error itself, and the close of an idle connection
+            // does not matter.
             let _ = connection.await;
         });
         Ok(sender)

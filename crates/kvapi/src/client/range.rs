@@ -9,13 +9,16 @@ use crate::paths::encode_key64;
 use crate::problem::{Problem, ProblemCode};
 use crate::scan::{SCAN_PATH, ScanOrder};
 
-/// A range of keys to list, and the current position in it. It supports everything in [`ScanOptions`], and converts from that type.
+/// A range of keys to list, and the current position in it. It supports everything in
+/// [`ScanOptions`], and converts from that type.
 ///
 /// ```
 /// let newest_ten = kvapi::Scan::prefix("{ada}/order/").reverse(true).limit(10);
 /// ```
 ///
-/// The bounds mean the same in both directions: `after` < key < `before`. [`Scan::before`] and [`Scan::reverse`] need feature level 14. Below that level, the scan fails with [`ProblemCode::NotImplemented`].
+/// The bounds mean the same in both directions: `after` < key < `before`. [`Scan::before`] and
+/// [`Scan::reverse`] need feature level 14. Below that level, the scan fails with
+/// [`ProblemCode::NotImplemented`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Scan {
@@ -70,8 +73,9 @@ impl Scan {
         self
     }
 
-    /// Sets the scan order. With [`ScanOrder::Partition`] and a prefix without a tag, the bound at which the scan
-    /// starts is a position among the partitions: set it only to a key that the same scan has returned.
+    /// Sets the scan order. With [`ScanOrder::Partition`] and a prefix without a tag, the bound at
+    /// which the scan starts is a position among the partitions: set it only to a key that the same
+    /// scan has returned.
     pub fn order(mut self, order: ScanOrder) -> Self {
         self.options.order = order;
         self
@@ -89,7 +93,8 @@ impl Scan {
         self
     }
 
-    /// Returns the path and query of the next page. Parameters with default values are omitted, so that older nodes accept every scan that they support.
+    /// Returns the path and query of the next page. Parameters with default values are omitted, so
+    /// that older nodes accept every scan that they support.
     pub(super) fn path(&self) -> String {
         let ScanOptions { prefix, after, keys_only, order, page_keys } = &self.options;
         let keys = self.limit.unwrap_or(u64::MAX).min(u64::from(*page_keys));
@@ -118,7 +123,8 @@ impl Scan {
 }
 
 impl Client {
-    /// Lists the keys of a range, page by page. Keys that are not modified during the scan appear exactly once.
+    /// Lists the keys of a range, page by page. Keys that are not modified during the scan appear
+    /// exactly once.
     pub fn scan_range(
         &self,
         scan: Scan,
@@ -130,8 +136,8 @@ impl Client {
         pages.try_flatten()
     }
 
-    /// Fetches one page and moves `scan` past it. Returns `None` after the last page. After an error, `scan` is unchanged,
-    /// so you can retry.
+    /// Fetches one page and moves `scan` past it. Returns `None` after the last page. After an
+    /// error, `scan` is unchanged, so you can retry.
     pub async fn next_page(&self, scan: &mut Scan) -> Result<Option<Vec<ListedKey>>, ClientError> {
         if scan.is_finished || scan.limit == Some(0) {
             return Ok(None);
@@ -147,7 +153,8 @@ impl Client {
     }
 }
 
-/// Older nodes reject `reverse` and `before` as unknown parameters. Converts that error to the error that a newer node in the same cluster returns.
+/// Older nodes reject `reverse` and `before` as unknown parameters. Converts that error to the
+/// error that a newer node in the same cluster returns.
 fn explain_older_node(error: ClientError) -> ClientError {
     let is_unknown = |problem: &&Problem| {
         let texts = ["unknown field `reverse`", "unknown field `before_b64`"];

@@ -68,7 +68,8 @@ impl Client {
         self.scan_page_without(options, &[]).await
     }
 
-    /// Like [`Client::scan_page`], but omits the keys of these partitions. Use it to list the rest while they are unavailable.
+    /// Like [`Client::scan_page`], but omits the keys of these partitions. Use it to list the rest
+    /// while they are unavailable.
     pub async fn scan_page_without(
         &self,
         options: &ScanOptions,

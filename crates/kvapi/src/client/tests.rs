@@ -101,7 +101,8 @@ async fn a_redirect_loop_backs_off() {
     let error = put(&client).await.expect_err("there is no leader");
     assert_eq!(error.problem().map(|problem| problem.code), Some(ProblemCode::NotLeader));
     assert_eq!(error.outcome(), Outcome::NotApplied);
-    // The call lasts 1.5 s, the backoff grows to 10-20 ms, and there are at most three attempts between two backoffs.
+    // The call lasts 1.5 s, the backoff grows to 10-20 ms, and there are at most three attempts
+    // between two backoffs.
     assert!(cluster.calls() < 600, "{} calls", cluster.calls());
 }
 

@@ -1,7 +1,7 @@
 //! The read-modify-write loop.
 //!
-//! Only a failed condition starts another attempt. Each write has an idempotency key, so a failed condition proves that
-//! none of the write's retries was applied, or ever will be.
+//! Only a failed condition starts another attempt. Each write has an idempotency key, so a failed
+//! condition proves that none of the write's retries was applied, or ever will be.
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
@@ -16,7 +16,8 @@ use crate::ttl::Ttl;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Update {
-    /// Writes this value. An existing key keeps its expiry and content type, and a new key does not expire.
+    /// Writes this value. An existing key keeps its expiry and content type, and a new key does not
+    /// expire.
     Put(Bytes),
     /// Writes this value with a content type and a time to live.
     PutWith {
@@ -44,19 +45,22 @@ pub struct Updated {
 }
 
 impl Client {
-    /// Changes a key atomically: reads it, passes its value to `function`, and applies the result only if the key is
-    /// unchanged. `function` gets `None` if the key does not exist.
+    /// Changes a key atomically: reads it, passes its value to `function`, and applies the result
+    /// only if the key is unchanged. `function` gets `None` if the key does not exist.
     ///
-    /// After a conflict, the client backs off and starts again, so `function` may run several times and should have no
-    /// side effects. At most one result is applied. No attempt starts after the deadline. The read and the write of
-    /// the last attempt each get at least one [attempt timeout](super::ClientOptions::read_attempt_timeout), so that
-    /// contention does not end in an unknown outcome.
+    /// After a conflict, the client backs off and starts again, so `function` may run several times
+    /// and should have no side effects. At most one result is applied. No attempt starts after the
+    /// deadline. The read and the write of the last attempt each get at least one [attempt
+    /// timeout](super::ClientOptions::read_attempt_timeout), so that contention does not end in an
+    /// unknown outcome.
     ///
     /// # Errors
-    /// - [`ProblemCode::PreconditionFailed`] if conflicts lasted until the deadline. Nothing was applied.
-    /// - [`ClientError::Unknown`] if the last result may have been applied. Another `update` could apply it twice.
-    /// - [`ClientError::Argument`] on a handle with an idempotency key or with versions, because each attempt is a
-    ///   different write with its own condition.
+    /// - [`ProblemCode::PreconditionFailed`] if conflicts lasted until the deadline. Nothing was
+    ///   applied.
+    /// - [`ClientError::Unknown`] if the last result may have been applied. Another `update` could
+    ///   apply it twice.
+    /// - [`ClientError::Argument`] on a handle with an idempotency key or with versions, because
+    ///   each attempt is a different write with its own condition.
     pub async fn update(
         &self,
         key: &[u8],
@@ -65,7 +69,8 @@ impl Client {
         self.try_update(key, |value| Ok(function(value))).await
     }
 
-    /// Like [`Client::update`], with a function that can fail. Its error ends the update, and nothing is written.
+    /// Like [`Client::update`], with a function that can fail. Its error ends the update, and
+    /// nothing is written.
     pub async fn try_update<E: From<ClientError>>(
         &self,
         key: &[u8],

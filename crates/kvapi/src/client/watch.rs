@@ -106,7 +106,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// A handle that reports how fresh the watch is. Other tasks can use it while one reads the stream.
+    /// A handle that reports how fresh the watch is. Other tasks can use it while one reads the
+    /// stream.
     #[must_use]
     pub fn status(&self) -> WatchStatus {
         self.status.clone()
@@ -142,7 +143,8 @@ struct Watcher {
     client: Client,
     options: WatchOptions,
     events: Option<Box<Events>>,
-    /// The newest version seen in each partition, used to drop duplicates. Events are repeated after a reconnect, even events from before a token if their partition was unavailable.
+    /// The newest version seen in each partition, used to drop duplicates. Events are repeated
+    /// after a reconnect, even events from before a token if their partition was unavailable.
     last_versions: HashMap<u32, u64>,
     /// The anchor of the last event since the last token.
     anchor: Option<Arc<str>>,
@@ -168,7 +170,9 @@ enum Opened {
 }
 
 impl Client {
-    /// Watches keys. Each key's events arrive in order and exactly once, even when nodes fail or join. An error ends the stream: a node rejected the watch permanently, no node responded at the start, or another cluster has taken over the addresses.
+    /// Watches keys. Each key's events arrive in order and exactly once, even when nodes fail or
+    /// join. An error ends the stream: a node rejected the watch permanently, no node responded at
+    /// the start, or another cluster has taken over the addresses.
     pub fn watch(
         &self,
         options: WatchOptions,
@@ -176,7 +180,8 @@ impl Client {
         self.watch_with_anchors(options).map_ok(|(watched, _)| watched)
     }
 
-    /// Like [`Client::watch`], but pairs each item with the last [anchor](KeyChange::anchor) since the last token.
+    /// Like [`Client::watch`], but pairs each item with the last [anchor](KeyChange::anchor) since
+    /// the last token.
     pub fn watch_with_anchors(
         &self,
         options: WatchOptions,
@@ -184,7 +189,8 @@ impl Client {
         Watcher::new(self, options).into_stream()
     }
 
-    /// Like [`Client::watch`], with a [status](Watch::status). A watch waits silently through any outage, so a cache needs the status to bound its staleness.
+    /// Like [`Client::watch`], with a [status](Watch::status). A watch waits silently through any
+    /// outage, so a cache needs the status to bound its staleness.
     #[must_use]
     pub fn watch_with_status(&self, options: WatchOptions) -> Watch {
         let watcher = Watcher::new(self, options);
@@ -196,7 +202,8 @@ impl Client {
     /// is restored from disk snapshots. The token must come from a watch of `prefix`.
     ///
     /// # Errors
-    /// A node rejected the token, no node responded, or a partition that may have lost writes is unavailable.
+    /// A node rejected the token, no node responded, or a partition that may have lost writes is
+    /// unavailable.
     pub async fn is_rolled_back(&self, prefix: Bytes, token: &str) -> Result<bool, ClientError> {
         let options = WatchOptions { prefix, from: Some(token.to_owned()), ..Default::default() };
         let mut watcher = Watcher::new(self, options);
@@ -410,7 +417,8 @@ impl Watcher {
         };
         let (head, body) = response.into_parts();
         if matches!(head.status, StatusCode::OK | StatusCode::GONE) {
-            // Pin the cluster but not its history: after a recovery, the watch restarts with a listing.
+            // Pin the cluster but not its history: after a recovery, the watch restarts with a
+            // listing.
             let cluster =
                 History::of_response(&head.headers).map(|it| History::new(it.cluster, None));
             self.client.pinned = self.client.pinned.or(cluster);
@@ -469,7 +477,8 @@ struct Event {
 }
 
 impl Events {
-    /// Returns the next event, or `None` if the response has ended, failed, stalled or exceeded the event size limit.
+    /// Returns the next event, or `None` if the response has ended, failed, stalled or exceeded the
+    /// event size limit.
     async fn next(&mut self) -> Option<Event> {
         let mut from = 0;
         loop {

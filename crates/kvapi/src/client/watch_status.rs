@@ -17,7 +17,8 @@ const RECONNECT_AGE_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of partitions listed in a message.
 const LISTED_PARTITIONS_MAX: usize = 8;
 
-/// The state of a [`Watch`](super::Watch). Cheap to clone. It advances only while the watch is polled.
+/// The state of a [`Watch`](super::Watch). Cheap to clone. It advances only while the watch is
+/// polled.
 #[derive(Clone, Debug)]
 pub struct WatchStatus(Arc<Mutex<State>>);
 
@@ -44,17 +45,18 @@ impl WatchStatus {
         })))
     }
 
-    /// A bound on staleness: the watch has yielded every write that was acknowledged longer ago than this. It is about
-    /// two seconds at most on a healthy cluster, and grows during an outage.
+    /// A bound on staleness: the watch has yielded every write that was acknowledged longer ago
+    /// than this. It is about two seconds at most on a healthy cluster, and grows during an outage.
     ///
-    /// `None` means that there is no bound: before the first confirmation, while keys are listed after
-    /// [`Watched::Restarted`](super::Watched::Restarted), and with nodes of 0.2.0.
+    /// `None` means that there is no bound: before the first confirmation, while keys are listed
+    /// after [`Watched::Restarted`](super::Watched::Restarted), and with nodes of 0.2.0.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         self.state().complete_at.map(|at| at.elapsed())
     }
 
-    /// Whether the watch has a stream from a node. A connected watch can still be stale, so check the [age](Self::age).
+    /// Whether the watch has a stream from a node. A connected watch can still be stale, so check
+    /// the [age](Self::age).
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.state().is_connected
@@ -91,13 +93,15 @@ impl WatchStatus {
         }
     }
 
-    /// Drops the staleness bound after events were lost. The reader's state is incomplete until it has listed all keys.
+    /// Drops the staleness bound after events were lost. The reader's state is incomplete until it
+    /// has listed all keys.
     pub(super) fn restart(&self) {
         let mut state = self.state();
         (state.complete_at, state.disconnected_at) = (None, Instant::now());
     }
 
-    /// Records that a node has returned a page of keys, so that the missing stream is not reported as an outage.
+    /// Records that a node has returned a page of keys, so that the missing stream is not reported
+    /// as an outage.
     pub(super) fn note_listing(&self) {
         self.state().disconnected_at = Instant::now();
     }
@@ -130,7 +134,8 @@ fn partitions(numbers: &[u32]) -> String {
     }
 }
 
-/// Translates a stream's `elapsed_ms` to the client's clock. An event's arrival time does not show its age, because the event may have waited in buffers for a slow reader.
+/// Translates a stream's `elapsed_ms` to the client's clock. An event's arrival time does not show
+/// its age, because the event may have waited in buffers for a slow reader.
 #[derive(Debug)]
 pub(super) struct StreamClock {
     /// The last `elapsed_ms`, and the local time that corresponds to it.
@@ -145,7 +150,8 @@ impl StreamClock {
     /// Returns when the node sent an event that is read at `now`.
     pub fn sent_at(&mut self, elapsed_ms: u64, now: Instant) -> Instant {
         let passed = Duration::from_millis(elapsed_ms.saturating_sub(self.last.0));
-        // Allow for drift only if the delay is small. Otherwise the allowance would gradually hide the lag of a slow reader.
+        // Allow for drift only if the delay is small. Otherwise the allowance would gradually hide
+        // the lag of a slow reader.
         let delay = now.saturating_duration_since(self.last.1).saturating_sub(passed);
         let drift = if delay < DRIFT_DELAY_MAX { passed / DRIFT_DIVISOR } else { Duration::ZERO };
         let latest = self.last.1.checked_add(passed.saturating_add(drift));

@@ -112,11 +112,12 @@ impl Client {
         }
     }
 
-    /// Executes a batch. Unless the batch is atomic, failed operations are reported in their results.
+    /// Executes a batch. Unless the batch is atomic, failed operations are reported in their
+    /// results.
     ///
-    /// **Without [`BatchRequest::atomic`], a batch promises nothing across keys**, even within a tag. Operations on
-    /// different keys run in any order, some can fail while others are applied, other clients can see a part of the
-    /// writes, and the reads are not a snapshot.
+    /// **Without [`BatchRequest::atomic`], a batch promises nothing across keys**, even within a
+    /// tag. Operations on different keys run in any order, some can fail while others are applied,
+    /// other clients can see a part of the writes, and the reads are not a snapshot.
     pub async fn batch(&self, request: &BatchRequest) -> Result<BatchAnswer, ClientError> {
         let call = self.batch_call(request, Effect::Write)?;
         let (idempotency_key, started) = (self.next_idempotency_key(), Instant::now());
@@ -161,12 +162,13 @@ impl Client {
         }
     }
 
-    /// Deletes up to 1000 listed keys in one batch, each only if it still has the listed version. Returns one result for
-    /// each key.
+    /// Deletes up to 1000 listed keys in one batch, each only if it still has the listed version.
+    /// Returns one result for each key.
     ///
-    /// Versions never repeat, so the call is safe to retry and sends no idempotency key. Unlike [`Client::batch`], it
-    /// therefore stores nothing, which matters on a full disk. A key that has changed returns 412 with its current
-    /// version. A key that is already gone, perhaps through an earlier attempt, returns 412 without a version.
+    /// Versions never repeat, so the call is safe to retry and sends no idempotency key. Unlike
+    /// [`Client::batch`], it therefore stores nothing, which matters on a full disk. A key that has
+    /// changed returns 412 with its current version. A key that is already gone, perhaps through an
+    /// earlier attempt, returns 412 without a version.
     pub async fn delete_listed(&self, keys: &[ListedKey]) -> Result<Vec<OpResult>, ClientError> {
         let deletion = |listed: &ListedKey| BatchOp {
             key_b64: Some(encode_key64(&listed.key)),
@@ -208,7 +210,8 @@ impl Client {
         self.idempotency_key.as_deref().cloned().unwrap_or_else(IdempotencyKey::for_one_call)
     }
 
-    /// Sends a write with an idempotency key. If the cluster does not support idempotency keys, the write is resent without a random key, but fails with a caller's key.
+    /// Sends a write with an idempotency key. If the cluster does not support idempotency keys, the
+    /// write is resent without a random key, but fails with a caller's key.
     async fn write_idempotent(
         &self,
         mut call: Call,
@@ -269,7 +272,8 @@ fn results_of(
     Ok(results)
 }
 
-/// Merges the results of a retried batch. If the last attempt did not execute an operation, an earlier attempt may still have applied it, and its response may have been lost.
+/// Merges the results of a retried batch. If the last attempt did not execute an operation, an
+/// earlier attempt may still have applied it, and its response may have been lost.
 fn merge_results(
     ops: &[BatchOp],
     before: Vec<OpResult>,

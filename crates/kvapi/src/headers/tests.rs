@@ -95,7 +95,8 @@ fn a_read_is_not_modified_when_the_version_is_known() {
     let is_known = |tags: &[&'static str], version| known(tags).expect("tags").contains(version);
     assert!(is_known(&["\"5\""], 5) && !is_known(&["\"5\""], 6));
     assert!(is_known(&["*"], 9) && !is_known(&[], 9));
-    // Headers as sent by a cache with several versions, a compressing gateway, and a gateway with its own tags.
+    // Headers as sent by a cache with several versions, a compressing gateway, and a gateway with
+    // its own tags.
     assert!(is_known(&["\"4\", W/\"5\"", "\"abc\""], 5));
     assert!(!is_known(&["\"abc\""], 5));
     assert!(known(&["5"]).is_err() && known(&["\"5\", "]).is_ok() && known(&[""]).is_err());

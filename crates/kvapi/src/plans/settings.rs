@@ -59,8 +59,8 @@ pub struct SettingsRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 3_153_600_000_000_u64)]
     pub scrub_every_ms: Option<u64>,
-    /// Milliseconds without a leader after which a replica starts an election. Heartbeats, leases and
-    /// failure detection scale with it.
+    /// Milliseconds without a leader after which a replica starts an election. Heartbeats, leases
+    /// and failure detection scale with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 800, maximum = 20_000)]
     pub election_timeout_ms: Option<u64>,

@@ -43,7 +43,8 @@ pub struct Scopes {
 /// The cluster's current tokens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessTokens {
-    /// Whether the cluster has imported the initial admin token, which was generated with the nodes' certificates. Until then, nodes use the token stored next to their certificates.
+    /// Whether the cluster has imported the initial admin token, which was generated with the
+    /// nodes' certificates. Until then, nodes use the token stored next to their certificates.
     pub is_set_up: bool,
     pub by_id: BTreeMap<AccessTokenId, AccessToken>,
 }

@@ -1,6 +1,8 @@
 //! Decides what group 0's leader logs next about plans.
 //!
-//! These are stateless functions of the cluster state and of recent reports from partition leaders. The leader calls them on every tick. `reports` returns a partition's latest report, or `None` if its leader has not reported recently.
+//! These are stateless functions of the cluster state and of recent reports from partition leaders.
+//! The leader calls them on every tick. `reports` returns a partition's latest report, or `None` if
+//! its leader has not reported recently.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +29,8 @@ impl ClusterState {
     }
 }
 
-/// Returns each open move of a plan whose partition has a report, with the update to log. The update may be empty.
+/// Returns each open move of a plan whose partition has a report, with the update to log. The
+/// update may be empty.
 pub fn advances<'a>(
     state: &'a ClusterState,
     plan: &'a Plan,
@@ -51,7 +54,8 @@ pub fn advances<'a>(
     })
 }
 
-/// Returns updates that block the moves of partitions without a majority. Such partitions have no leader to report on them.
+/// Returns updates that block the moves of partitions without a majority. Such partitions have no
+/// leader to report on them.
 pub fn stuck_moves<'a>(
     state: &ClusterState,
     plan: &Plan,
@@ -74,7 +78,8 @@ pub fn stuck_moves<'a>(
         .collect()
 }
 
-/// Returns whether all new replicas and remaining voters of a plan are live and caught up, according to the latest reports. The ring is not published otherwise.
+/// Returns whether all new replicas and remaining voters of a plan are live and caught up,
+/// according to the latest reports. The ring is not published otherwise.
 pub fn are_replicas_caught_up<'a>(
     state: &ClusterState,
     plan: &Plan,
@@ -101,7 +106,8 @@ pub fn abort_obsolete_repair(state: &ClusterState, plan: &Plan) -> Option<NextAd
     Some((id, moved.stage.step(), Advance::to(Transition::Abort(reason))))
 }
 
-/// Returns whether a partition's leader should compare digests because a move is waiting for that. `moves` yields the partition's open moves, each with the nodes that its plan evicts.
+/// Returns whether a partition's leader should compare digests because a move is waiting for that.
+/// `moves` yields the partition's open moves, each with the nodes that its plan evicts.
 pub fn is_comparison_wanted<'a>(
     owners: &[Member],
     moves: impl Iterator<Item = (&'a Move, &'a [NodeId])> + Clone,

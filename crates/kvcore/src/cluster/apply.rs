@@ -1,4 +1,5 @@
-//! Applies commands to the cluster state. This is a pure function, so every replica of group 0 gets the same result.
+//! Applies commands to the cluster state. This is a pure function, so every replica of group 0 gets
+//! the same result.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,8 @@ const LOST_REPLICAS_MAX: u64 = 1 << 24;
 
 /// Applies one command at `revision`, its index in group 0's log.
 ///
-/// The state's revision advances only if the command changes the state, so that a no-op leaves the state equal.
+/// The state's revision advances only if the command changes the state, so that a no-op leaves the
+/// state equal.
 #[must_use]
 pub fn apply(
     state: &mut ClusterState,
@@ -62,7 +64,8 @@ pub fn apply(
     outcome
 }
 
-/// Applies the first attempt of a command, and records its outcome. A rejection is recorded too, because a late duplicate could otherwise succeed. Also returns whether the state changed.
+/// Applies the first attempt of a command, and records its outcome. A rejection is recorded too,
+/// because a late duplicate could otherwise succeed. Also returns whether the state changed.
 fn apply_idempotent(
     state: &mut ClusterState,
     revision: Revision,
@@ -128,7 +131,8 @@ fn change_plans(
         ClusterCommand::RevokeAccessToken(id) => Ok(state.access_tokens.revoke(id)),
         ClusterCommand::Scrub { at_ms } => {
             let last = state.scrub_requested_ms;
-            // From feature level 4 the timestamp always increases, so the request counts as new even if the previous request was stamped by a fast clock.
+            // From feature level 4 the timestamp always increases, so the request counts as new
+            // even if the previous request was stamped by a fast clock.
             let is_new = u64::from(state.level >= Level::MONOTONIC_SCRUB_REQUESTS);
             state.scrub_requested_ms = at_ms.max(last.saturating_add(is_new));
             Ok(ClusterOutcome::Done)
@@ -144,7 +148,8 @@ fn change_plans(
             Ok(ClusterOutcome::Done)
         }
         ClusterCommand::Overtake => {
-            // Nodes may hold replicas and tombstones of the lost history, so its IDs are not used again.
+            // Nodes may hold replicas and tombstones of the lost history, so its IDs are not used
+            // again.
             if state.overtaken_at != state.revision {
                 state.next_replica = ReplicaId(state.next_replica.get() + LOST_REPLICAS_MAX);
             }
@@ -159,7 +164,8 @@ fn change_plans(
     }
 }
 
-/// Adopts the later ring of a lost history. Settings, rate limits and tokens keep their current values, so that a token revoked since the restore does not return.
+/// Adopts the later ring of a lost history. Settings, rate limits and tokens keep their current
+/// values, so that a token revoked since the restore does not return.
 fn keep_later_ring(state: &mut ClusterState, lost: ClusterState) {
     let continues = lost.cluster == state.cluster && lost.recoveries == state.recoveries;
     if !continues || lost.epoch() <= state.epoch() || lost.check().is_err() {
@@ -180,7 +186,8 @@ fn keep_later_ring(state: &mut ClusterState, lost: ClusterState) {
     };
 }
 
-/// Raises the feature level if every node supports it. Later commands may be unknown to binaries below that level.
+/// Raises the feature level if every node supports it. Later commands may be unknown to binaries
+/// below that level.
 fn raise_level(
     state: &mut ClusterState,
     to: Level,
@@ -230,7 +237,8 @@ fn check_zone(state: &ClusterState, registration: &Registration) -> Result<(), C
     }
 }
 
-/// Updates a node's addresses even though the rest of its registration was rejected. The node is running, and its replicas must stay reachable.
+/// Updates a node's addresses even though the rest of its registration was rejected. The node is
+/// running, and its replicas must stay reachable.
 fn update_addresses(state: &mut ClusterState, registration: &Registration) {
     let Some(existing) = state.nodes.get_mut(&registration.id) else { return };
     let existing = &mut existing.registration;

@@ -1,6 +1,7 @@
 //! Incremental view updates.
 //!
-//! The full state of a large cluster takes about a megabyte. A node that is slightly behind therefore receives only the commands that it missed, and applies them locally.
+//! The full state of a large cluster takes about a megabyte. A node that is slightly behind
+//! therefore receives only the commands that it missed, and applies them locally.
 
 use std::collections::VecDeque;
 
@@ -14,7 +15,8 @@ use super::state::ClusterState;
 use crate::codec;
 use crate::ids::Revision;
 
-/// The total size of the retained commands. A node that is further behind receives the full state. A plan for a large cluster takes a few hundred KiB.
+/// The total size of the retained commands. A node that is further behind receives the full state.
+/// A plan for a large cluster takes a few hundred KiB.
 const BYTES_MAX: usize = 1 << 20;
 
 /// An entry of group 0's log that changed the state.
@@ -36,7 +38,8 @@ pub struct RecentChanges {
 }
 
 impl RecentChanges {
-    /// Appends a change that was applied locally. A duplicate is ignored, and a gap discards the earlier changes.
+    /// Appends a change that was applied locally. A duplicate is ignored, and a gap discards the
+    /// earlier changes.
     pub fn push(&mut self, change: ViewChange) {
         match self.changes.back() {
             Some(last) if change.to <= last.to => return,
@@ -60,7 +63,8 @@ impl RecentChanges {
     }
 }
 
-/// Returns the state after `changes`. Returns `None` if they do not continue from `state`, or if the result does not match `checksum`.
+/// Returns the state after `changes`. Returns `None` if they do not continue from `state`, or if
+/// the result does not match `checksum`.
 #[must_use]
 pub fn apply_changes(
     state: &ClusterState,
@@ -76,7 +80,8 @@ pub fn apply_changes(
 }
 
 impl ViewChange {
-    /// Applies the change to `state`. Returns `None` if the change does not start at the state's revision, or cannot be decoded.
+    /// Applies the change to `state`. Returns `None` if the change does not start at the state's
+    /// revision, or cannot be decoded.
     #[must_use]
     pub fn apply_to(&self, state: &mut ClusterState) -> Option<()> {
         let commands: Vec<ClusterCommand> = codec::decode(&self.commands).ok()?;

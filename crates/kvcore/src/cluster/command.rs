@@ -34,7 +34,8 @@ pub enum ClusterCommand {
     ClearDraft,
     /// Creates a plan from the draft, or for a rollback or a repair.
     Apply(Box<PlanProposal>),
-    /// Advances moves. A move that is not in its expected step is skipped. All moves are skipped if the epoch has changed.
+    /// Advances moves. A move that is not in its expected step is skipped. All moves are skipped if
+    /// the epoch has changed.
     Advance {
         /// The epoch whose owners the updates were computed from.
         epoch: Epoch,
@@ -71,7 +72,8 @@ pub enum ClusterCommand {
         signals: Signals,
         at_ms: u64,
     },
-    /// Evicts a node that is in no ring. Moves stop waiting for it to destroy its data, and its ID can never rejoin.
+    /// Evicts a node that is in no ring. Moves stop waiting for it to destroy its data, and its ID
+    /// can never rejoin.
     Evict(NodeId),
     /// Removes group 0's former voters, once the voters chosen in this epoch have taken over.
     RetireGroup0 {
@@ -95,7 +97,8 @@ pub enum ClusterCommand {
         /// Nodes that are down and should lose their vote.
         without: BTreeSet<NodeId>,
     },
-    /// Restarts partitions that have permanently lost their majority, each from one surviving replica.
+    /// Restarts partitions that have permanently lost their majority, each from one surviving
+    /// replica.
     Recover {
         /// The nodes to evict.
         lost_nodes: BTreeSet<NodeId>,
@@ -112,7 +115,8 @@ pub enum ClusterCommand {
         prefix: Bytes,
         limit: RateLimit,
     },
-    /// Imports the initial admin token, which was generated with the nodes' certificates. Only the first import has an effect.
+    /// Imports the initial admin token, which was generated with the nodes' certificates. Only the
+    /// first import has an effect.
     SetUpAccess {
         id: AccessTokenId,
         token: AccessToken,
@@ -126,14 +130,16 @@ pub enum ClusterCommand {
     RecoverPartitions(RecoveryProposal),
     /// Raises the revision, so that this history replaces views from a lost history.
     Overtake,
-    /// Adopts the ring, nodes and plans from a lost history's view with a later ring, because nodes have already acted on them.
+    /// Adopts the ring, nodes and plans from a lost history's view with a later ring, because nodes
+    /// have already acted on them.
     KeepLaterRing(Box<ClusterState>),
     /// Applies a command, unless an earlier attempt with the same ID was applied.
     Idempotent(Box<IdempotentCommand>),
 }
 
 impl ClusterCommand {
-    /// Sets the command's `at_ms` to the time of group 0's leader, in Unix milliseconds. The sender's clock may be wrong.
+    /// Sets the command's `at_ms` to the time of group 0's leader, in Unix milliseconds. The
+    /// sender's clock may be wrong.
     pub fn set_time(&mut self, now_ms: u64) {
         match self {
             Self::Idempotent(idempotent) => idempotent.command.set_time(now_ms),
@@ -212,7 +218,8 @@ fn has_rezone(changes: &[Change]) -> bool {
     changes.iter().any(|change| matches!(change, Change::Rezone { .. }))
 }
 
-/// A request to create a plan. The proposer computed the target ring from this base epoch and these changes.
+/// A request to create a plan. The proposer computed the target ring from this base epoch and these
+/// changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanProposal {
     pub kind: PlanKind,
@@ -230,7 +237,8 @@ pub struct PlanProposal {
     pub copies_min: u64,
     /// The current time, in Unix milliseconds.
     pub at_ms: u64,
-    /// The estimated size of a snapshot of each partition that moves, so that the plan's total is known from the start.
+    /// The estimated size of a snapshot of each partition that moves, so that the plan's total is
+    /// known from the start.
     #[serde(with = "Since::<14>")]
     pub snapshot_bytes: BTreeMap<PartitionId, u64>,
 }
@@ -264,7 +272,8 @@ pub enum ClusterOutcome {
     Truncate(LogIndex),
     /// A plan was created with this ID.
     Planned(PlanId),
-    /// This attempt changed nothing. An earlier attempt may have been applied, but its outcome is no longer on record.
+    /// This attempt changed nothing. An earlier attempt may have been applied, but its outcome is
+    /// no longer on record.
     Unknown,
 }
 

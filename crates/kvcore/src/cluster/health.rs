@@ -1,6 +1,7 @@
 //! The failure detector of group 0's leader.
 //!
-//! Missed heartbeats make a node suspect, then down. Each time a node flaps, it needs more consecutive heartbeats to count as up again.
+//! Missed heartbeats make a node suspect, then down. Each time a node flaps, it needs more
+//! consecutive heartbeats to count as up again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use placement::NodeId;
 use super::state::Health;
 use crate::time::Time;
 
-/// The initial number of consecutive heartbeats that mark a node as up again. It doubles with each flap.
+/// The initial number of consecutive heartbeats that mark a node as up again. It doubles with each
+/// flap.
 const RECOVERY_BEATS: u32 = 2;
 /// The most consecutive heartbeats required of a flapping node.
 const RECOVERY_BEATS_MAX: u32 = 64;
@@ -30,7 +32,8 @@ pub struct HealthSettings {
 
 /// Derives the health of nodes from their heartbeats.
 ///
-/// A monitor lasts for one term of group 0's leader. A new leader starts a new monitor, which counts missed heartbeats from zero.
+/// A monitor lasts for one term of group 0's leader. A new leader starts a new monitor, which
+/// counts missed heartbeats from zero.
 #[derive(Debug)]
 pub struct HealthMonitor {
     pub settings: HealthSettings,

@@ -1,6 +1,7 @@
 //! Compares two histories of one cluster, and determines which replicas a recovery leaves out.
 //!
-//! A history is identified by its recoveries of group 0. Everything else is decided by group 0's log, which cannot fork.
+//! A history is identified by its recoveries of group 0. Everything else is decided by group 0's
+//! log, which cannot fork.
 
 use std::fmt;
 
@@ -33,7 +34,8 @@ pub struct RecoveryInfo {
     pub survivor: Option<NodeId>,
 }
 
-/// The first recoveries in which two histories differ. A side is `None` if its history ends before that point.
+/// The first recoveries in which two histories differ. A side is `None` if its history ends before
+/// that point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Divergence {
     /// The recovery in this node's history.
@@ -63,7 +65,8 @@ impl Divergence {
 }
 
 impl Recovery {
-    /// Returns the recovery's ID. Below feature level 8, the ID is a hash of the record, which includes the survivor and the time.
+    /// Returns the recovery's ID. Below feature level 8, the ID is a hash of the record, which
+    /// includes the survivor and the time.
     #[must_use]
     pub fn id(&self) -> RecoveryId {
         let hash = || RecoveryId(xxh3_64(&codec::encode(self)));
@@ -75,7 +78,8 @@ impl Recovery {
         RecoveryInfo { id: self.id(), at_ms: self.at_ms, survivor: self.group0 }
     }
 
-    /// Returns whether a replica that has not applied this recovery may hold writes that the recovery lacks.
+    /// Returns whether a replica that has not applied this recovery may hold writes that the
+    /// recovery lacks.
     #[must_use]
     pub fn leaves_out(&self, partition: PartitionId, replica: &SurvivingReplica) -> bool {
         let Some(origin) = self.origin.as_ref().filter(|_| replica.rank().is_some()) else {
@@ -85,7 +89,8 @@ impl Recovery {
             return replica.replica >= origin.next_replica;
         }
         let end = origin.log_ends.get(&partition).copied().unwrap_or_default();
-        // Terms order logs only within one history: a survivor from a cloned disk may have a later term and less data.
+        // Terms order logs only within one history: a survivor from a cloned disk may have a later
+        // term and less data.
         let is_ahead = (replica.last.term, replica.last.index) > (end.term, end.index)
             || replica.applied > end.index;
         self.supersedes(partition, replica.replica) && (is_ahead || replica.is_set_aside)

@@ -1,6 +1,9 @@
-//! Applies an operator's command at most once, however often it is sent and however late an attempt arrives.
+//! Applies an operator's command at most once, however often it is sent and however late an attempt
+//! arrives.
 //!
-//! The cluster state keeps the outcomes of recent commands by ID. Each attempt also carries a revision from before the first attempt. An attempt is applied only if every outcome since that revision is still on record.
+//! The cluster state keeps the outcomes of recent commands by ID. Each attempt also carries a
+//! revision from before the first attempt. An attempt is applied only if every outcome since that
+//! revision is still on record.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -11,7 +14,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::command::{ClusterCommand, ClusterOutcome};
 use crate::ids::Revision;
 
-/// The number of outcomes kept, at about 30 bytes each. A node retries a command for a few seconds, and operators send far fewer commands in that time.
+/// The number of outcomes kept, at about 30 bytes each. A node retries a command for a few seconds,
+/// and operators send far fewer commands in that time.
 const OUTCOMES_MAX: usize = 256;
 
 /// A random ID shared by all attempts of one command.
@@ -29,7 +33,8 @@ pub struct IdempotentCommand {
 }
 
 impl ClusterCommand {
-    /// Makes the command safe to retry, from feature level 14. `base_revision` is the revision of the sender's view. A command that already has an ID keeps it.
+    /// Makes the command safe to retry, from feature level 14. `base_revision` is the revision of
+    /// the sender's view. A command that already has an ID keeps it.
     #[must_use]
     pub fn idempotent(self, id: CommandId, base_revision: Revision) -> Self {
         match self.id() {
@@ -48,7 +53,8 @@ impl ClusterCommand {
     }
 }
 
-/// Decodes the inner command. Nested commands are rejected before recursing, because deep nesting could overflow the stack.
+/// Decodes the inner command. Nested commands are rejected before recursing, because deep nesting
+/// could overflow the stack.
 fn deserialize_unnested<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<ClusterCommand, D::Error> {
@@ -80,7 +86,8 @@ struct OutcomeRecord {
 }
 
 impl RecentOutcomes {
-    /// Returns the outcome for an attempt that must not be applied, or `None` if no earlier attempt was applied.
+    /// Returns the outcome for an attempt that must not be applied, or `None` if no earlier attempt
+    /// was applied.
     pub(super) fn of(&self, idempotent: &IdempotentCommand) -> Option<ClusterOutcome> {
         match self.records.iter().find(|record| record.id == idempotent.id) {
             Some(record) => Some(record.outcome.clone()),
@@ -134,7 +141,8 @@ mod tests {
         ];
         let outcomes = commands.each_ref().map(|command| submit(&mut state, command));
         assert!(matches!(outcomes[1], ClusterOutcome::Rejected(_)), "{outcomes:?}");
-        // With an empty draft the rejected command would succeed, and with a staged change the clear would erase it.
+        // With an empty draft the rejected command would succeed, and with a staged change the
+        // clear would erase it.
         for _ in 0..2 {
             let before = state.clone();
             assert_eq!(commands.each_ref().map(|command| submit(&mut state, command)), outcomes);

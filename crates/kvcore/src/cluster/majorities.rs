@@ -1,6 +1,7 @@
 //! Finds the partitions that have no majority, using only group 0's records and node health.
 //!
-//! Only a partition's own replicas know its exact configuration, and without a majority it has no leader to report it.
+//! Only a partition's own replicas know its exact configuration, and without a majority it has no
+//! leader to report it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,9 +62,11 @@ impl ClusterState {
         })
     }
 
-    /// Returns all possible voters of a partition that may have lost its majority, or `None` if it has a majority.
+    /// Returns all possible voters of a partition that may have lost its majority, or `None` if it
+    /// has a majority.
     ///
-    /// During a swap, the partition may also need a majority of the new voters, and only its replicas know whether the swap has begun. Below feature level 4, only the old voters count.
+    /// During a swap, the partition may also need a majority of the new voters, and only its
+    /// replicas know whether the swap has begun. Below feature level 4, only the old voters count.
     pub(crate) fn required_voters(&self, partition: PartitionId) -> Option<Vec<Member>> {
         let swaps = self.swaps().filter(|(_, moved)| moved.partition == partition);
         self.required_voters_during(partition, swaps.collect())
@@ -79,7 +82,8 @@ impl ClusterState {
         };
         let mut possible = vec![before(0)];
         if self.level >= Level::OVERLAPPING_PLAN_RECOVERY {
-            // A repair may be published while the previous plan is still swapping, so that plan's owners may also be the voters.
+            // A repair may be published while the previous plan is still swapping, so that plan's
+            // owners may also be the voters.
             let begins_plan = |first: &usize| swaps[*first].0 != swaps[first - 1].0;
             possible.extend((1..swaps.len()).filter(begins_plan).map(before));
         }
@@ -98,7 +102,8 @@ impl ClusterState {
         moves.filter(|(_, moved)| is_swapping(moved))
     }
 
-    /// Returns the nodes whose return would help partitions that have lost their majority. Empty below feature level 2.
+    /// Returns the nodes whose return would help partitions that have lost their majority. Empty
+    /// below feature level 2.
     #[must_use]
     pub fn awaited_nodes(&self) -> BTreeSet<NodeId> {
         if self.level < Level::REPAIRS {

@@ -1,6 +1,9 @@
-//! Group 0's state machine: the cluster state, the commands that change it, and node health detection.
+//! Group 0's state machine: the cluster state, the commands that change it, and node health
+//! detection.
 //!
-//! `apply` is deterministic, so all replicas of group 0 reach the same state. It checks the safety rules itself, because the state may have changed since a command was proposed. Every node keeps a copy of the state as its view.
+//! `apply` is deterministic, so all replicas of group 0 reach the same state. It checks the safety
+//! rules itself, because the state may have changed since a command was proposed. Every node keeps
+//! a copy of the state as its view.
 
 mod access_tokens;
 mod advances;

@@ -1,8 +1,10 @@
 //! Resolves conflicts between nodes with the same name.
 //!
-//! At most one live node has a given name. A new node may register under the name of a member that is down, in order to replace it. This happens when a host restarts with an empty disk.
+//! At most one live node has a given name. A new node may register under the name of a member that
+//! is down, in order to replace it. This happens when a host restarts with an empty disk.
 //!
-//! The roles of such nodes are not stored. They are derived from the ring, the plans and the departures.
+//! The roles of such nodes are not stored. They are derived from the ring, the plans and the
+//! departures.
 
 use placement::{Change, NodeId, NodeName, NodeSpec, NodeState};
 
@@ -11,7 +13,8 @@ use super::plans::{record_departure, remove_from_directory};
 use super::state::{ClusterState, Health, NodeRecord, Registration};
 
 impl ClusterState {
-    /// Returns whether a node has left the directory, or is down while a live node has its address, as after a lost disk.
+    /// Returns whether a node has left the directory, or is down while a live node has its address,
+    /// as after a lost disk.
     #[must_use]
     pub fn is_departed_or_replaced(&self, node: NodeId) -> bool {
         let Some(record) = self.nodes.get(&node) else { return true };
@@ -35,7 +38,8 @@ impl ClusterState {
         })
     }
 
-    /// Resolves a name that an operator gave. Ring members take precedence over other nodes, and evicted nodes come last.
+    /// Resolves a name that an operator gave. Ring members take precedence over other nodes, and
+    /// evicted nodes come last.
     #[must_use]
     pub fn node_named(&self, name: &NodeName) -> Option<&NodeRecord> {
         let in_ring = |node: NodeId| self.ring.topology().get(node).is_some();
@@ -67,7 +71,8 @@ impl ClusterState {
             .min_by_key(|node| self.nodes[node].health != Health::Up)
     }
 
-    /// Returns the node that took the name of `node`, if `node` lost its disk before it entered the ring. There is nothing to replace, so the new node joins like any spare.
+    /// Returns the node that took the name of `node`, if `node` lost its disk before it entered the
+    /// ring. There is nothing to replace, so the new node joins like any spare.
     #[must_use]
     pub fn restarted_empty(&self, node: NodeId) -> Option<NodeId> {
         let is_outside = |node: NodeId| self.ring.topology().get(node).is_none();
@@ -93,7 +98,8 @@ impl ClusterState {
 
 /// Claims a name for a registering node, unless another live node has it.
 ///
-/// A member that is down stays in the ring until it is replaced. A spare that is down holds no data, so it is deregistered.
+/// A member that is down stays in the ring until it is replaced. A spare that is down holds no
+/// data, so it is deregistered.
 pub(super) fn claim(
     state: &mut ClusterState,
     registration: &Registration,
@@ -121,7 +127,8 @@ pub(super) fn claim(
     Ok(())
 }
 
-/// Deregisters the replacements of members that are up again. Such a member keeps its name and stays in the ring.
+/// Deregisters the replacements of members that are up again. Such a member keeps its name and
+/// stays in the ring.
 pub(super) fn deregister_obsolete_replacements(state: &mut ClusterState) {
     let is_up = |node: NodeId| state.nodes[&node].health == Health::Up;
     let is_obsolete =
@@ -155,7 +162,8 @@ fn replaced(changes: &[Change]) -> impl Iterator<Item = NodeId> {
     })
 }
 
-/// Removes a node that owns nothing from the directory. A node without replicas may register again. Otherwise the node is evicted, so that the data that a plan left on its disk is never used.
+/// Removes a node that owns nothing from the directory. A node without replicas may register again.
+/// Otherwise the node is evicted, so that the data that a plan left on its disk is never used.
 fn deregister(state: &mut ClusterState, node: NodeId) {
     state.draft.retain(|change| change.nodes().all(|named| named != node));
     if state.open_moves().any(|moved| moved.is_on(node)) {

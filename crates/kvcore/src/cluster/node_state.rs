@@ -11,7 +11,8 @@ use super::state::ClusterState;
 /// spare -> joining -> copying -> catching_up -> active -> draining -> removed
 /// ```
 ///
-/// A member stays active while it gains more replicas. A node that has left the ring is draining until its last replica is destroyed.
+/// A member stays active while it gains more replicas. A node that has left the ring is draining
+/// until its last replica is destroyed.
 #[must_use]
 pub fn node_state(state: &ClusterState, node: NodeId) -> NodeState {
     if !state.nodes.contains_key(&node) || state.departed.get(&node).is_some_and(|it| it.is_evicted)

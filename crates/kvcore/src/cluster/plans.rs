@@ -41,7 +41,8 @@ pub(super) fn stage(state: &mut ClusterState, changes: Vec<Change>) -> Applied {
     Ok(ClusterOutcome::Done)
 }
 
-/// Creates a plan from a proposal, if the base epoch and the draft have not changed since the proposal was computed.
+/// Creates a plan from a proposal, if the base epoch and the draft have not changed since the
+/// proposal was computed.
 pub(super) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -> Applied {
     if proposal.base_epoch != state.epoch() {
         let (base, epoch) = (proposal.base_epoch, state.epoch());
@@ -64,7 +65,8 @@ pub(super) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -
         .map_err(|error| illegal(error.to_string()))?;
     let base = Ring::new(Arc::new(state.ring.clone()));
     let target = Ring::new(Arc::new(target));
-    // An operator may accept fewer replicas when nodes are lost. An automatic repair must restore all replicas, except those on nodes that are already evicted.
+    // An operator may accept fewer replicas when nodes are lost. An automatic repair must restore
+    // all replicas, except those on nodes that are already evicted.
     let accepted_losses: Vec<Change> = proposal
         .changes
         .iter()
@@ -106,7 +108,8 @@ pub(super) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -
     }
     inherit_gates(state, &mut plan);
     for earlier in &mut state.plans {
-        // An operator's plan ends earlier grace periods. A rollback spares the plan that it undoes: until the rollback is published, another rollback may need the old replicas.
+        // An operator's plan ends earlier grace periods. A rollback spares the plan that it undoes:
+        // until the rollback is published, another rollback may need the old replicas.
         earlier.grace_ended |= !is_automatic && plan.kind != PlanKind::Rollback(earlier.id);
     }
     let changes = plan.changes.clone();
@@ -120,7 +123,8 @@ pub(super) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -
     Ok(ClusterOutcome::Planned(id))
 }
 
-/// Gives the moves of a rollback the gates that their returning replicas passed. Other plans can reuse old replicas too, but compare them again.
+/// Gives the moves of a rollback the gates that their returning replicas passed. Other plans can
+/// reuse old replicas too, but compare them again.
 fn inherit_gates(state: &ClusterState, plan: &mut Plan) {
     let PlanKind::Rollback(of) = plan.kind else { return };
     let undone = state.plan(of).into_iter().flat_map(|undone| &undone.moves);
@@ -135,7 +139,8 @@ fn is_already_evicted(state: &ClusterState, change: &Change) -> bool {
     change.lost().is_some_and(|node| state.is_evicted(node))
 }
 
-/// Updates the draft for an automatic repair. Keeps the staged changes and restages those of the superseded plan, except for changes to the repaired nodes.
+/// Updates the draft for an automatic repair. Keeps the staged changes and restages those of the
+/// superseded plan, except for changes to the repaired nodes.
 fn restage_for_repair(state: &mut ClusterState, restaged: Vec<Change>, repair: &[Change]) {
     let repaired: BTreeSet<NodeId> = repair.iter().flat_map(Change::nodes).collect();
     state.draft.retain(|change| change.nodes().all(|node| !repaired.contains(&node)));
@@ -151,7 +156,8 @@ fn is_same_draft(proposed: &[Change], draft: &[Change]) -> bool {
     proposed.len() == draft.len() && draft.iter().all(|change| proposed.contains(change))
 }
 
-/// Rejects a proposal while another plan is not serving yet, unless the proposal is a repair. Also checks that a rollback undoes the current, serving plan.
+/// Rejects a proposal while another plan is not serving yet, unless the proposal is a repair. Also
+/// checks that a rollback undoes the current, serving plan.
 fn check_no_plan_in_progress(
     state: &ClusterState,
     proposal: &PlanProposal,
@@ -190,7 +196,8 @@ fn supersede_moving(state: &mut ClusterState, by: PlanId, proposal: &PlanProposa
     restaged
 }
 
-/// Returns the moves of one partition. Each new replica is paired with an old replica in the same zone if possible, and otherwise in owner order.
+/// Returns the moves of one partition. Each new replica is paired with an old replica in the same
+/// zone if possible, and otherwise in owner order.
 fn moves_of(
     state: &mut ClusterState,
     partition: &PartitionDiff,
@@ -231,9 +238,11 @@ fn moves_of(
     moves
 }
 
-/// Returns an existing replica on `node` that a new plan can reuse under its ID: a former owner that is still a voter or learner, or the survivor of a recovered partition without owners.
+/// Returns an existing replica on `node` that a new plan can reuse under its ID: a former owner
+/// that is still a voter or learner, or the survivor of a recovered partition without owners.
 ///
-/// The earlier move does not retire that replica while the new plan is moving, and has nothing to retire once the new plan is published.
+/// The earlier move does not retire that replica while the new plan is moving, and has nothing to
+/// retire once the new plan is published.
 fn reusable_replica(state: &ClusterState, partition: PartitionId, node: NodeId) -> Option<Member> {
     let moves = state.plans.iter().flat_map(|plan| &plan.moves);
     let mut moves = moves.filter(|moved| moved.partition == partition);
@@ -249,7 +258,8 @@ fn reusable_replica(state: &ClusterState, partition: PartitionId, node: NodeId) 
     moves.find_map(|moved| stays(moved).filter(|member| member.node == node))
 }
 
-/// Aborts an unpublished plan. A replica that the plan reused is not its residue: the earlier move stays responsible for it.
+/// Aborts an unpublished plan. A replica that the plan reused is not its residue: the earlier move
+/// stays responsible for it.
 fn abort(state: &mut ClusterState, id: PlanId, reason: &AbortReason, at_ms: u64) {
     let others = state.plans.iter().filter(|plan| plan.id != id).flat_map(|plan| &plan.moves);
     let old_replica =
@@ -285,7 +295,8 @@ fn next_ring(
     RingSnapshot::publish(parts, Some(&state.ring))
 }
 
-/// Applies updates to the moves that are in their expected step, and returns whether any was applied. An aborted move aborts its whole plan.
+/// Applies updates to the moves that are in their expected step, and returns whether any was
+/// applied. An aborted move aborts its whole plan.
 pub(super) fn advance(
     state: &mut ClusterState,
     moves: Vec<(MoveId, Option<Step>, Advance)>,
@@ -323,7 +334,8 @@ fn invalidate_gates(state: &mut ClusterState, partition: PartitionId) {
     moves.filter(|it| it.partition == partition).for_each(|it| it.lose_generation = None);
 }
 
-/// Returns whether a recovery has evicted all nodes of a plan's ring. Always `false` below feature level 4.
+/// Returns whether a recovery has evicted all nodes of a plan's ring. Always `false` below feature
+/// level 4.
 pub fn has_only_evicted_nodes(state: &ClusterState, plan: &Plan) -> bool {
     state.level >= Level::STRICT_MEMBERSHIP
         && plan.topology.nodes().iter().all(|it| state.is_evicted(it.id))
@@ -413,7 +425,9 @@ fn next_replicas(
     partitions.map(|it| table.owner_ids(it).map(|node| member(it, node)).collect()).collect()
 }
 
-/// Marks a plan's lost nodes as evicted, so that they cannot rejoin. Nodes that a partition without a majority is waiting for are exempt: they may return to that partition, and then leave like drained nodes.
+/// Marks a plan's lost nodes as evicted, so that they cannot rejoin. Nodes that a partition without
+/// a majority is waiting for are exempt: they may return to that partition, and then leave like
+/// drained nodes.
 fn evict_lost_nodes(
     state: &mut ClusterState,
     id: PlanId,
@@ -471,7 +485,8 @@ fn plan_mut(state: &mut ClusterState, id: PlanId) -> Result<&mut Plan, ClusterRe
     found.ok_or(ClusterRejection::NoSuchPlan { plan: id })
 }
 
-/// Records a published plan's signals. Finishes the plan if all signals pass and all moves are over.
+/// Records a published plan's signals. Finishes the plan if all signals pass and all moves are
+/// over.
 pub(super) fn record_signals(
     state: &mut ClusterState,
     id: PlanId,
@@ -504,7 +519,8 @@ pub(super) fn record_signals(
     Ok(ClusterOutcome::Done)
 }
 
-/// Returns whether a plan evicts a node, and the node has not returned to help a partition without a majority.
+/// Returns whether a plan evicts a node, and the node has not returned to help a partition without
+/// a majority.
 fn is_still_lost(state: &ClusterState, plan: &Plan, node: NodeId) -> bool {
     plan.lost().any(|lost| lost == node) && (state.is_down(node) || state.is_evicted(node))
 }
@@ -564,7 +580,8 @@ pub(super) fn stop_waiting_for(state: &mut ClusterState, node: NodeId) {
     }
 }
 
-/// Drops the oldest ended plans, and clears the fields that only a running plan needs from the other ended plans.
+/// Drops the oldest ended plans, and clears the fields that only a running plan needs from the
+/// other ended plans.
 fn prune_old_plans(state: &mut ClusterState) {
     let ended = state.plans.iter().filter(|plan| plan.is_over()).count();
     let mut surplus = ended.saturating_sub(ENDED_PLANS_KEPT);
@@ -582,7 +599,8 @@ fn prune_old_plans(state: &mut ClusterState) {
 /// Returns the proposal that restores the ring from before a plan.
 ///
 /// # Errors
-/// Returns [`ClusterRejection`] if the plan is finished or unpublished, if the previous ring has nodes that have since left, or if it protects data less well than the current ring.
+/// Returns [`ClusterRejection`] if the plan is finished or unpublished, if the previous ring has
+/// nodes that have since left, or if it protects data less well than the current ring.
 pub fn rollback_proposal(
     state: &ClusterState,
     of: PlanId,

@@ -1,4 +1,5 @@
-//! Disaster recovery: a group that has permanently lost its majority restarts from one surviving replica.
+//! Disaster recovery: a group that has permanently lost its majority restarts from one surviving
+//! replica.
 //!
 //! The nodes that held the majority are evicted, so peers reject them if their disks ever return.
 
@@ -18,7 +19,9 @@ use crate::codec::Since;
 use crate::ids::{Incarnation, LogPosition, Revision};
 use crate::level::Level;
 
-/// A recovery of group 0 advances revisions and replica IDs to the next multiple of this value. Anything that the old majority decided without the survivor therefore has a lower revision, and uses different replica IDs.
+/// A recovery of group 0 advances revisions and replica IDs to the next multiple of this value.
+/// Anything that the old majority decided without the survivor therefore has a lower revision, and
+/// uses different replica IDs.
 const ERA_LENGTH: u64 = 1 << 32;
 
 /// Returns the value at which a revision or replica ID continues after a recovery of group 0.
@@ -50,7 +53,9 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Returns whether this recovery revoked a replica's membership: it replaced the replica, or restarted group 0 from a state that predates the replica. Replicas created after the recovery are never dropped by it.
+    /// Returns whether this recovery revoked a replica's membership: it replaced the replica, or
+    /// restarted group 0 from a state that predates the replica. Replicas created after the
+    /// recovery are never dropped by it.
     #[must_use]
     pub fn drops(&self, partition: PartitionId, replica: ReplicaId) -> bool {
         let is_unknown = |origin: &RecoveryOrigin| {
@@ -62,7 +67,8 @@ impl Recovery {
     }
 }
 
-/// The history that a recovery was based on. The recovery must not destroy any data beyond that history.
+/// The history that a recovery was based on. The recovery must not destroy any data beyond that
+/// history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryOrigin {
     /// The recovery's random ID.
@@ -86,7 +92,8 @@ pub struct RecoveryProposal {
     pub lost_nodes: BTreeSet<NodeId>,
     /// What each partition continues from.
     pub partitions: Vec<(PartitionId, Continuation)>,
-    /// Replicas on live nodes that do not count toward a majority. See [`super::SurvivingReplica::can_vote`].
+    /// Replicas on live nodes that do not count toward a majority. See
+    /// [`super::SurvivingReplica::can_vote`].
     pub non_voting: BTreeSet<ReplicaId>,
     /// The current time, in Unix milliseconds.
     pub at_ms: u64,
@@ -102,7 +109,8 @@ pub enum Continuation {
 }
 
 impl RecoveryProposal {
-    /// Returns the command for a cluster at this feature level. Below level 8, partitions cannot restart empty.
+    /// Returns the command for a cluster at this feature level. Below level 8, partitions cannot
+    /// restart empty.
     #[must_use]
     pub fn into_command(self, level: Level) -> ClusterCommand {
         if level >= Level::RECOVERY_HISTORY {
@@ -120,7 +128,8 @@ impl RecoveryProposal {
     }
 }
 
-/// The replica that a partition was recovered from. It continues under a new ID, so that messages from the old majority, and from replicas added to it since, cannot reach it.
+/// The replica that a partition was recovered from. It continues under a new ID, so that messages
+/// from the old majority, and from replicas added to it since, cannot reach it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survivor {
     /// The replica's ID before the recovery, or [`Survivor::NO_REPLICA`].
@@ -135,7 +144,8 @@ impl Survivor {
 }
 
 impl ClusterState {
-    /// Returns a node on which a partition can restart empty: a live owner, or the live target of a move.
+    /// Returns a node on which a partition can restart empty: a live owner, or the live target of a
+    /// move.
     #[must_use]
     pub fn node_for_empty_restart(&self, partition: PartitionId) -> Option<NodeId> {
         let moves =
@@ -165,7 +175,8 @@ impl ClusterState {
         latest.find_map(|it| Some((*it.survivors.get(&partition)?, it.revision)))
     }
 
-    /// Returns the ring members that a recovery evicted, and whose replicas have not been rebuilt elsewhere yet.
+    /// Returns the ring members that a recovery evicted, and whose replicas have not been rebuilt
+    /// elsewhere yet.
     #[must_use]
     pub fn evicted_members(&self) -> BTreeSet<NodeId> {
         let members = self.ring.nodes().iter().map(|node| node.id);
@@ -261,7 +272,8 @@ pub(super) fn recover(
     Ok(ClusterOutcome::Done)
 }
 
-/// Returns the state that group 0 continues with after it has lost its majority. `node` becomes the only voter, and `lost_nodes` are evicted.
+/// Returns the state that group 0 continues with after it has lost its majority. `node` becomes the
+/// only voter, and `lost_nodes` are evicted.
 #[must_use]
 pub fn recover_cluster_state(
     state: &ClusterState,
@@ -291,7 +303,8 @@ pub fn recover_cluster_state(
     next
 }
 
-/// Evicts nodes, so that peers reject them and moves do not wait for them. Members stay in the ring until a plan has rebuilt their replicas elsewhere.
+/// Evicts nodes, so that peers reject them and moves do not wait for them. Members stay in the ring
+/// until a plan has rebuilt their replicas elsewhere.
 fn evict_nodes(
     state: &mut ClusterState,
     lost_nodes: &BTreeSet<NodeId>,
@@ -309,7 +322,8 @@ fn evict_nodes(
     names
 }
 
-/// Assigns new IDs to all replicas of a partition, and returns the survivor's new identity. The other replicas restart empty, because their logs may diverge from the survivor's.
+/// Assigns new IDs to all replicas of a partition, and returns the survivor's new identity. The
+/// other replicas restart empty, because their logs may diverge from the survivor's.
 fn restart_partition(
     state: &mut ClusterState,
     partition: PartitionId,
@@ -337,7 +351,8 @@ fn restart_partition(
     let moves = plans.iter_mut().flat_map(|plan| &mut plan.moves);
     for moved in moves.filter(|it| it.partition == partition) {
         if moved.stage.is_ended() {
-            // The survivor leads until other replicas can. It is then destroyed, unless it has become an owner.
+            // The survivor leads until other replicas can. It is then destroyed, unless it has
+            // become an owner.
             if moved.residue == Some(survivor) {
                 moved.residue = Some(renamed).filter(|_| !is_owner);
             }
@@ -356,7 +371,8 @@ fn restart_partition(
         }
         let waits = moved.stage.step() == Some(Step::Pending);
         if state.level >= Level::OVERLAPPING_PLAN_RECOVERY && waits && moved.gain == Some(renamed) {
-            // The survivor is the move's new replica. While the move is pending, the group would remove the survivor and permanently retire its ID.
+            // The survivor is the move's new replica. While the move is pending, the group would
+            // remove the survivor and permanently retire its ID.
             moved.stage = Stage::Running(Step::Copying);
         }
     }

@@ -1,6 +1,7 @@
 //! The safety rules for membership changes.
 //!
-//! They are checked when a command is applied, because a plan that was safe when an operator reviewed it may be unsafe by then.
+//! They are checked when a command is applied, because a plan that was safe when an operator
+//! reviewed it may be unsafe by then.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,8 @@ use super::command::ClusterRejection;
 use super::state::ClusterState;
 use crate::level::Level;
 
-/// Returns whether `changes` only evict lost nodes. Such a plan restores redundancy, so it has priority and supersedes an unpublished plan.
+/// Returns whether `changes` only evict lost nodes. Such a plan restores redundancy, so it has
+/// priority and supersedes an unpublished plan.
 #[must_use]
 pub fn is_repair(changes: &[Change]) -> bool {
     !changes.is_empty() && changes.iter().all(|change| change.lost().is_some())
@@ -53,7 +55,8 @@ pub(super) fn check_nodes(
     Ok(())
 }
 
-/// Checks that the target ring protects data at least as well as the base ring. This applies to rollbacks too. Replicas on the nodes that `changes` evict count as already lost.
+/// Checks that the target ring protects data at least as well as the base ring. This applies to
+/// rollbacks too. Replicas on the nodes that `changes` evict count as already lost.
 pub(super) fn check_protected(
     base: &Ring,
     target: &Ring,
@@ -66,7 +69,9 @@ pub(super) fn check_protected(
     })
 }
 
-/// Checks that an automatic repair evicts at most one more node, and does not start during another repair unless that repair is stalled. A repair of nodes that a recovery already evicted is exempt.
+/// Checks that an automatic repair evicts at most one more node, and does not start during another
+/// repair unless that repair is stalled. A repair of nodes that a recovery already evicted is
+/// exempt.
 pub(super) fn check_single_eviction(
     state: &ClusterState,
     changes: &[Change],
@@ -100,7 +105,8 @@ pub(super) fn sync_zones(state: &mut ClusterState) {
 }
 
 impl ClusterState {
-    /// Returns the nodes of an unpublished plan's ring that are down. Empty below feature level 9, where the plan waits for them.
+    /// Returns the nodes of an unpublished plan's ring that are down. Empty below feature level 9,
+    /// where the plan waits for them.
     pub(crate) fn stalling_nodes<'a>(
         &'a self,
         plan: &'a Plan,
@@ -111,7 +117,8 @@ impl ClusterState {
         })
     }
 
-    /// Returns the evictions that are not published yet. A plan that evicts another node supersedes their plan, so it must include them.
+    /// Returns the evictions that are not published yet. A plan that evicts another node supersedes
+    /// their plan, so it must include them.
     #[must_use]
     pub fn pending_evictions(&self) -> Vec<Change> {
         let moving = self.plans.iter().filter(|plan| plan.is_moving()).flat_map(|it| &it.changes);

@@ -12,14 +12,16 @@ use crate::settings::{ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX};
 /// Limits on snapshot transfers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferLimits {
-    /// The per-node rate limit, applied separately to sending and receiving. 0 pauses the transfers of plans.
+    /// The per-node rate limit, applied separately to sending and receiving. 0 pauses the transfers
+    /// of plans.
     pub bytes_per_second: u64,
     /// The per-node limit on concurrent transfers, applied separately to sending and receiving.
     pub moves_per_node: u32,
 }
 
 impl TransferLimits {
-    /// The limits of a new cluster, and of repairs. Each node paces its transfers below these limits, based on client latency.
+    /// The limits of a new cluster, and of repairs. Each node paces its transfers below these
+    /// limits, based on client latency.
     pub const PACED: Self =
         Self { bytes_per_second: PACED_BYTES_PER_SECOND, moves_per_node: MOVES_PER_NODE };
 
@@ -45,7 +47,8 @@ pub struct ClusterSettings {
     pub transfer: TransferLimits,
     /// How long old owners keep replicating after a cut-over, so that a rollback needs no transfer.
     pub grace_ms: u64,
-    /// How long a node may be down before it is evicted and its replicas are rebuilt elsewhere. 0 means never, and `None` means the default.
+    /// How long a node may be down before it is evicted and its replicas are rebuilt elsewhere. 0
+    /// means never, and `None` means the default.
     #[serde(with = "Since::<2>")]
     pub repair_after_ms: Option<u64>,
     /// The number of group 0 voters, 3 or 5, if there are enough nodes. `None` means the default.
@@ -62,11 +65,13 @@ pub struct ClusterSettings {
     pub redis_databases: bool,
 }
 
-/// The transfer rate limit without a pacer: a fifth of what one core can send, checksum and install, so that client requests are barely affected.
+/// The transfer rate limit without a pacer: a fifth of what one core can send, checksum and
+/// install, so that client requests are barely affected.
 const UNPACED_BYTES_PER_SECOND: u64 = 32 << 20;
 /// The ceiling of paced transfers: about the capacity of a 10 Gbit/s link.
 const PACED_BYTES_PER_SECOND: u64 = 1 << 30;
-/// The default number of concurrent moves per node. Moving a small partition takes about a second of polling and verification, however fast its transfer is.
+/// The default number of concurrent moves per node. Moving a small partition takes about a second
+/// of polling and verification, however fast its transfer is.
 const MOVES_PER_NODE: u32 = 8;
 /// The default grace period: one hour.
 const GRACE_MS: u64 = 3_600_000;
@@ -100,7 +105,8 @@ impl ClusterSettings {
         PlanRules { policy: self.policy, vnodes_per_node: self.vnodes_per_node }
     }
 
-    /// Returns the per-node transfer rate for a plan with these changes, in bytes per second; 0 pauses the plan. Transfers that restore lost replicas have a separate budget.
+    /// Returns the per-node transfer rate for a plan with these changes, in bytes per second; 0
+    /// pauses the plan. Transfers that restore lost replicas have a separate budget.
     #[must_use]
     pub fn transfer_rate(&self, changes: &[Change]) -> u64 {
         match changes.iter().any(|change| change.lost().is_some()) {
@@ -109,7 +115,8 @@ impl ClusterSettings {
         }
     }
 
-    /// Returns how long a node may be down before it is evicted, or `None` if automatic eviction is disabled.
+    /// Returns how long a node may be down before it is evicted, or `None` if automatic eviction is
+    /// disabled.
     #[must_use]
     pub fn repair_after(&self) -> Option<Duration> {
         let after = Duration::from_millis(self.repair_after_ms.unwrap_or(REPAIR_AFTER_MS));
@@ -123,14 +130,16 @@ impl ClusterSettings {
         (!every.is_zero()).then_some(every)
     }
 
-    /// Returns the election timeout. The value is clamped, because a member can propose any number and leases rely on the minimum.
+    /// Returns the election timeout. The value is clamped, because a member can propose any number
+    /// and leases rely on the minimum.
     #[must_use]
     pub fn election_timeout(&self) -> Duration {
         let set = Duration::from_millis(self.election_timeout_ms.unwrap_or(0));
         set.clamp(ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX)
     }
 
-    /// Returns the number of group 0 voters, given enough nodes. Values other than 3 and 5 are ignored, because a member can propose any number and the group needs voters.
+    /// Returns the number of group 0 voters, given enough nodes. Values other than 3 and 5 are
+    /// ignored, because a member can propose any number and the group needs voters.
     #[must_use]
     pub fn group0_voters(&self) -> u32 {
         self.group0_voters.filter(|voters| matches!(voters, 3 | 5)).unwrap_or(GROUP0_VOTERS)

@@ -71,7 +71,8 @@ pub struct EpochRecord {
     pub activated_at_ms: u64,
 }
 
-/// The state that group 0 replicates. Every node keeps the latest state that it has validated as its view.
+/// The state that group 0 replicates. Every node keeps the latest state that it has validated as
+/// its view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
     pub cluster: ClusterId,
@@ -96,7 +97,8 @@ pub struct ClusterState {
     pub settings: ClusterSettings,
     /// Changes that are staged but not applied yet.
     pub draft: Vec<Change>,
-    /// The applied plans, oldest first: at most one moving plan, the plans in their grace period, and the most recent ended plans.
+    /// The applied plans, oldest first: at most one moving plan, the plans in their grace period,
+    /// and the most recent ended plans.
     pub plans: Vec<Plan>,
     /// The next plan ID to allocate.
     pub next_plan: PlanId,
@@ -131,7 +133,8 @@ pub struct ClusterState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departure {
     pub name: NodeName,
-    /// Whether the node was evicted. If so, its ID can never rejoin, and its data stays on its disk.
+    /// Whether the node was evicted. If so, its ID can never rejoin, and its data stays on its
+    /// disk.
     pub is_evicted: bool,
     /// The epoch from which the node is in no ring.
     pub epoch: Epoch,
@@ -153,7 +156,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns a partition's replicas in owner order, or an empty slice if the partition does not exist.
+    /// Returns a partition's replicas in owner order, or an empty slice if the partition does not
+    /// exist.
     #[must_use]
     pub fn replicas_of(&self, partition: PartitionId) -> &[Member] {
         self.replicas.get(partition.get() as usize).map_or(&[], Vec::as_slice)
@@ -175,7 +179,8 @@ impl ClusterState {
         Desired::of(self.members(group), moves)
     }
 
-    /// Returns a group's desired voters and learners. Replicas that are due to be destroyed are excluded.
+    /// Returns a group's desired voters and learners. Replicas that are due to be destroyed are
+    /// excluded.
     #[must_use]
     pub fn participants(&self, group: GroupId) -> Vec<Member> {
         let Desired { mut voters, learners } = self.desired(group);
@@ -183,7 +188,8 @@ impl ClusterState {
         voters
     }
 
-    /// Returns the replicas that a partition can be recovered from. From feature level 4, this includes replicas that are due to be destroyed but still exist.
+    /// Returns the replicas that a partition can be recovered from. From feature level 4, this
+    /// includes replicas that are due to be destroyed but still exist.
     #[must_use]
     pub fn known_replicas(&self, partition: PartitionId) -> Vec<Member> {
         let mut known_replicas = self.participants(GroupId::of_partition(partition));
@@ -194,7 +200,8 @@ impl ClusterState {
         known_replicas
     }
 
-    /// Returns whether a replica belongs in its group, or may yet be added to it. A `false` result is final, because replica IDs are never reused.
+    /// Returns whether a replica belongs in its group, or may yet be added to it. A `false` result
+    /// is final, because replica IDs are never reused.
     #[must_use]
     pub fn may_be_member(&self, group: GroupId, replica: ReplicaId) -> bool {
         let moves = self.open_moves().filter(|moved| Some(moved.partition) == group.partition());
@@ -214,7 +221,8 @@ impl ClusterState {
         replica >= self.next_replica
             || self.members(group).iter().chain(former).any(|it| it.replica == replica)
             || moves.any(|moved| {
-                // After publication, the new replica is covered as an owner, until a later move retires it.
+                // After publication, the new replica is covered as an owner, until a later move
+                // retires it.
                 moved.stage.step().is_some_and(|step| {
                     (step.is_before_publication() && named(&moved.gain))
                         || (step != Step::Retiring && named(&moved.lose))
@@ -222,7 +230,9 @@ impl ClusterState {
             })
     }
 
-    /// Returns whether a committed configuration and this view prove that a replica is permanently out of its group, so that its data may be destroyed. The view must be at least as new as the configuration.
+    /// Returns whether a committed configuration and this view prove that a replica is permanently
+    /// out of its group, so that its data may be destroyed. The view must be at least as new as the
+    /// configuration.
     #[must_use]
     pub fn has_removed(
         &self,
@@ -236,13 +246,15 @@ impl ClusterState {
             && !self.may_be_member(group, replica)
     }
 
-    /// Returns whether a node was evicted. Its data stays untouched on its disk, whichever process runs it.
+    /// Returns whether a node was evicted. Its data stays untouched on its disk, whichever process
+    /// runs it.
     #[must_use]
     pub fn is_evicted(&self, node: NodeId) -> bool {
         self.departed.get(&node).is_some_and(|departure| departure.is_evicted)
     }
 
-    /// Returns whether an unpublished plan has this replica as a target, as when it reuses a replica of an earlier ring.
+    /// Returns whether an unpublished plan has this replica as a target, as when it reuses a
+    /// replica of an earlier ring.
     #[must_use]
     pub fn is_reused(&self, member: Member) -> bool {
         let mut moving = self.plans.iter().filter(|plan| plan.is_moving());
@@ -262,7 +274,9 @@ impl ClusterState {
         self.replicas.iter().flatten().chain(&self.group0).chain(&self.group0_former)
     }
 
-    /// Returns whether a node can safely restart with this state instead of `later`. It may then lose only information such as plan progress and node health, which it soon receives from its peers.
+    /// Returns whether a node can safely restart with this state instead of `later`. It may then
+    /// lose only information such as plan progress and node health, which it soon receives from its
+    /// peers.
     #[must_use]
     pub fn can_substitute_for(&self, later: &Self) -> bool {
         let plans = |state: &Self| state.plans.iter().map(|plan| plan.id).collect::<Vec<_>>();
@@ -292,7 +306,8 @@ impl ClusterState {
         self.plans.iter().any(|plan| plan.paused && plan.is_moving())
     }
 
-    /// Returns the plan that commands refer to by default: the last plan that is in progress or in its grace period, or else the last plan.
+    /// Returns the plan that commands refer to by default: the last plan that is in progress or in
+    /// its grace period, or else the last plan.
     #[must_use]
     pub fn current_plan(&self) -> Option<&Plan> {
         let is_open =
@@ -382,7 +397,8 @@ pub fn check_successor(current: &ClusterState, next: &ClusterState) -> Result<bo
     match era(next.revision).cmp(&era(current.revision)) {
         Ordering::Equal => {}
         Ordering::Less => return Ok(false),
-        // A view from after a recovery of group 0 wins. Whatever the old majority decided since is void.
+        // A view from after a recovery of group 0 wins. Whatever the old majority decided since is
+        // void.
         Ordering::Greater => return next.check().map(|()| true),
     }
     // A view from before an overtake may belong to a lost history, so its rings are not comparable.

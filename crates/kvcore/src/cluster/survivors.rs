@@ -20,13 +20,16 @@ pub struct SurvivingReplica {
 }
 
 impl SurvivingReplica {
-    /// Returns whether the replica takes part in elections: it is not set aside, and is not waiting for its first snapshot.
+    /// Returns whether the replica takes part in elections: it is not set aside, and is not waiting
+    /// for its first snapshot.
     #[must_use]
     pub fn can_vote(&self) -> bool {
         !self.is_set_aside && self.applied > LogIndex(0)
     }
 
-    /// Returns a sort key that is greater for a more advanced replica: a later term, then a longer log. A replica that was set aside ranks lowest. Returns `None` for a replica that is waiting for its first snapshot.
+    /// Returns a sort key that is greater for a more advanced replica: a later term, then a longer
+    /// log. A replica that was set aside ranks lowest. Returns `None` for a replica that is waiting
+    /// for its first snapshot.
     #[must_use]
     pub fn rank(&self) -> Option<impl Ord + use<>> {
         let rank = (!self.is_set_aside, self.last.term, self.last.index, self.is_voter);
@@ -34,7 +37,9 @@ impl SurvivingReplica {
     }
 }
 
-/// Returns the node with the newest cluster state, given each node's view revision and group 0 replica. That is the node with the most advanced replica, unless some node's view is ahead of that replica's log.
+/// Returns the node with the newest cluster state, given each node's view revision and group 0
+/// replica. That is the node with the most advanced replica, unless some node's view is ahead of
+/// that replica's log.
 pub fn newest_state(
     nodes: impl Iterator<Item = (NodeId, Revision, Option<SurvivingReplica>)> + Clone,
 ) -> Option<NodeId> {
@@ -46,7 +51,8 @@ pub fn newest_state(
 }
 
 impl ClusterState {
-    /// Returns the replica to recover a partition from: the most advanced replica that is on record in this state.
+    /// Returns the replica to recover a partition from: the most advanced replica that is on record
+    /// in this state.
     pub fn newest_replica(
         &self,
         partition: PartitionId,
@@ -60,7 +66,8 @@ impl ClusterState {
 }
 
 impl Recovery {
-    /// Returns whether this recovery continued a partition without this replica. The replica may have writes that the recovery lost.
+    /// Returns whether this recovery continued a partition without this replica. The replica may
+    /// have writes that the recovery lost.
     #[must_use]
     pub fn supersedes(&self, partition: PartitionId, replica: ReplicaId) -> bool {
         let survivor = self.survivors.get(&partition);
@@ -68,7 +75,8 @@ impl Recovery {
     }
 }
 
-/// Returns the recoveries that a node's replicas have taken part in. The node's view may include later recoveries.
+/// Returns the recoveries that a node's replicas have taken part in. The node's view may include
+/// later recoveries.
 #[must_use]
 pub fn history_of<'a>(
     known: &'a [Recovery],

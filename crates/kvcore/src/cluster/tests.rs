@@ -129,7 +129,8 @@ fn a_node_that_owns_partitions_keeps_its_zone_and_may_change_its_address() {
     assert_eq!(state.nodes[&moved.id].registration, moved);
 }
 
-/// Otherwise the node would be unreachable, and its replicas would count as missing although it is running.
+/// Otherwise the node would be unreachable, and its replicas would count as missing although it is
+/// running.
 #[test]
 fn a_node_address_is_updated_even_if_its_zone_or_name_is_rejected() {
     let mut state = bootstrapped(&["a", "b", "c"]);
@@ -200,7 +201,8 @@ fn truncation_of_group_0_is_returned_as_an_outcome() {
     assert_eq!(state, before);
 }
 
-/// Returns the state of a cluster whose nodes were upgraded, but whose feature level was not raised yet.
+/// Returns the state of a cluster whose nodes were upgraded, but whose feature level was not raised
+/// yet.
 fn upgraded() -> ClusterState {
     bootstrap_state(&BootstrapSpec { level: Level::INITIAL, ..bootstrap_spec(&["a", "b", "c"]) })
         .unwrap()
@@ -213,7 +215,8 @@ fn the_encoding_matches_the_older_version_until_the_level_is_raised() {
     let newer = ClusterState { level: Level::REPAIRS, ..old.clone() };
     let newer_bytes = codec::encode(&newer);
     assert_eq!((bytes[0], newer_bytes[0]), (1, 2));
-    // Level 2 adds two unset settings, then the level, an empty maintenance set and an empty list of recoveries.
+    // Level 2 adds two unset settings, then the level, an empty maintenance set and an empty list
+    // of recoveries.
     let (settings, mut end) = ([0, 0], [0; 17]);
     end[0] = 2;
     assert_eq!(newer_bytes.len(), bytes.len() + settings.len() + end.len());
@@ -261,7 +264,8 @@ impl MonitorHarness {
         Self { monitor: HealthMonitor::new(settings), recorded: Health::Up, now: Time::ZERO }
     }
 
-    /// Advances time by a number of intervals, with or without heartbeats, and returns the health changes.
+    /// Advances time by a number of intervals, with or without heartbeats, and returns the health
+    /// changes.
     fn pass(&mut self, intervals: u32, beating: bool) -> Vec<Health> {
         let mut seen = Vec::new();
         for _ in 0..intervals {

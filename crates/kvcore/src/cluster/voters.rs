@@ -1,4 +1,5 @@
-//! Chooses group 0's voters: a few nodes spread over zones. A voter is replaced when it leaves the ring or is down for too long.
+//! Chooses group 0's voters: a few nodes spread over zones. A voter is replaced when it leaves the
+//! ring or is down for too long.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,8 @@ use super::rules::check_down;
 use super::state::{ClusterState, Health};
 use crate::level::Level;
 
-/// Returns the number of voters for a cluster of this size. The number is odd, and is 1 for fewer than three nodes.
+/// Returns the number of voters for a cluster of this size. The number is odd, and is 1 for fewer
+/// than three nodes.
 fn voter_count(nodes: usize, voters: u32) -> usize {
     match nodes {
         0 => 0,
@@ -21,7 +23,8 @@ fn voter_count(nodes: usize, voters: u32) -> usize {
     }
 }
 
-/// Chooses group 0's nodes from `nodes`. Spreading over zones has the highest priority, then keeping the `current` voters, then lower node IDs.
+/// Chooses group 0's nodes from `nodes`. Spreading over zones has the highest priority, then
+/// keeping the `current` voters, then lower node IDs.
 pub(super) fn group0_nodes(
     nodes: &[(NodeId, Zone)],
     current: &[NodeId],
@@ -40,10 +43,12 @@ pub(super) fn group0_nodes(
     chosen.into_iter().map(|(node, _)| *node).collect()
 }
 
-/// Updates group 0's voters after a ring change. Voters that left the ring are replaced, by live nodes if there are enough.
+/// Updates group 0's voters after a ring change. Voters that left the ring are replaced, by live
+/// nodes if there are enough.
 pub(super) fn choose_group0(state: &mut ClusterState) {
     let chosen = choose_among_live(state, &BTreeSet::new()).unwrap_or_else(|| {
-        // A node that is down may return, but an evicted node cannot. Below feature level 4, both are eligible.
+        // A node that is down may return, but an evicted node cannot. Below feature level 4, both
+        // are eligible.
         let may_return =
             |node: NodeId| state.level < Level::STRICT_MEMBERSHIP || !state.is_evicted(node);
         let members = state.ring.nodes().iter().filter(|it| may_return(it.id));
@@ -57,12 +62,14 @@ pub(super) fn choose_group0(state: &mut ClusterState) {
     set_voters(state, chosen);
 }
 
-/// Returns the nodes that should vote in group 0 without the `excluded` nodes, which are down. Returns the current voters if there are too few live replacements.
+/// Returns the nodes that should vote in group 0 without the `excluded` nodes, which are down.
+/// Returns the current voters if there are too few live replacements.
 pub(crate) fn group0_without(state: &ClusterState, excluded: &BTreeSet<NodeId>) -> Vec<NodeId> {
     choose_among_live(state, excluded).unwrap_or_else(|| current(state))
 }
 
-/// Returns the best voters among the members that are up or already vote, or `None` if there are too few for the ring's size.
+/// Returns the best voters among the members that are up or already vote, or `None` if there are
+/// too few for the ring's size.
 fn choose_among_live(state: &ClusterState, excluded: &BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
     let (current_nodes, voters) = (current(state), state.settings.group0_voters());
     let is_eligible = |node: NodeId| {
@@ -86,7 +93,8 @@ fn set_voters(state: &mut ClusterState, chosen: Vec<NodeId>) {
     let mut existing = std::mem::take(&mut state.group0);
     existing.append(&mut state.group0_former);
     for node in chosen {
-        // A node that is still in the group keeps its replica ID, because a node holds only one replica of a group.
+        // A node that is still in the group keeps its replica ID, because a node holds only one
+        // replica of a group.
         let member = match existing.iter().position(|member| member.node == node) {
             Some(index) => existing.remove(index),
             None => Member { replica: new_replica(state), node },
@@ -96,7 +104,8 @@ fn set_voters(state: &mut ClusterState, chosen: Vec<NodeId>) {
     state.group0_former = existing;
 }
 
-/// Chooses the voters again without the `excluded` nodes, which must be down. Does nothing while an earlier change is in progress.
+/// Chooses the voters again without the `excluded` nodes, which must be down. Does nothing while an
+/// earlier change is in progress.
 pub(super) fn choose_again(
     state: &mut ClusterState,
     excluded: &BTreeSet<NodeId>,
@@ -113,7 +122,8 @@ pub(super) fn choose_again(
     Ok(ClusterOutcome::Done)
 }
 
-/// Drops group 0's former voters once the new voters have taken over. Their replica IDs are never used again.
+/// Drops group 0's former voters once the new voters have taken over. Their replica IDs are never
+/// used again.
 pub(super) fn retire_group0(
     state: &mut ClusterState,
     epoch: Epoch,

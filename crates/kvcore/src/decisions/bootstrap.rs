@@ -1,6 +1,7 @@
 //! Decides whether a set of started nodes may form a cluster, and with which initial state.
 //!
-//! Each initial node durably accepts one cluster ID, and never changes it. Nothing is decided before that. To resume an interrupted bootstrap, run it again with the same nodes.
+//! Each initial node durably accepts one cluster ID, and never changes it. Nothing is decided
+//! before that. To resume an interrupted bootstrap, run it again with the same nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -119,7 +120,8 @@ pub enum InitError {
         /// The address of the second node.
         second: String,
     },
-    /// An initial node belongs to a different cluster than another initial node, or than the cluster being bootstrapped.
+    /// An initial node belongs to a different cluster than another initial node, or than the
+    /// cluster being bootstrapped.
     #[error("{address} belongs to cluster {actual}, not to {expected}")]
     OtherCluster {
         address: String,
@@ -128,7 +130,8 @@ pub enum InitError {
         /// The cluster that another initial node belongs to.
         expected: ClusterId,
     },
-    /// A node is not an initial node of the cluster that the others accepted, so it has to join instead.
+    /// A node is not an initial node of the cluster that the others accepted, so it has to join
+    /// instead.
     #[error(
         "cluster {cluster} was bootstrapped without {node} at {address}: add the node with `kvctl \
          join`"
@@ -137,7 +140,8 @@ pub enum InitError {
     /// All of the nodes have joined an existing cluster. Nothing was changed.
     #[error("cluster {cluster} is already initialised")]
     AllJoined { cluster: ClusterId },
-    /// The cluster that some initial nodes accepted has changed its ring since, so the remaining nodes have to join.
+    /// The cluster that some initial nodes accepted has changed its ring since, so the remaining
+    /// nodes have to join.
     #[error(
         "cluster {cluster} is already at epoch {epoch}, so {address} can no longer be an initial \
          node: add it with `kvctl join`"
@@ -148,7 +152,8 @@ pub enum InitError {
         /// The address of the node that has not accepted the cluster.
         address: String,
     },
-    /// The node that runs the bootstrap belongs to a cluster that has no node at this address. The address is not contacted.
+    /// The node that runs the bootstrap belongs to a cluster that has no node at this address. The
+    /// address is not contacted.
     #[error(
         "this node belongs to cluster {cluster}, which has no node at {address}: add that node \
          with `kvctl join`"
@@ -182,7 +187,8 @@ pub enum InitError {
     },
 }
 
-/// Checks that all `addresses` belong to the node's own cluster, so that a member never contacts unknown hosts for a bootstrap.
+/// Checks that all `addresses` belong to the node's own cluster, so that a member never contacts
+/// unknown hosts for a bootstrap.
 ///
 /// # Errors
 /// Returns [`InitError::UnknownAddress`] otherwise.
@@ -196,7 +202,9 @@ pub fn check_addresses(state: &ClusterState, addresses: &[String]) -> Result<(),
     }
 }
 
-/// Sorts the candidates into the order in which they are offered the cluster, and returns the initial state if some of them have already accepted one. Every node uses the same order, so one of two concurrent bootstraps fails at its first step.
+/// Sorts the candidates into the order in which they are offered the cluster, and returns the
+/// initial state if some of them have already accepted one. Every node uses the same order, so one
+/// of two concurrent bootstraps fails at its first step.
 ///
 /// # Errors
 /// Returns [`InitError`] if these nodes cannot all share one initial state.
@@ -229,10 +237,12 @@ pub fn resume(candidates: &mut [Candidate]) -> Result<Option<ClusterState>, Init
     first.cloned().map(Some).ok_or(InitError::AllJoined { cluster })
 }
 
-/// Builds the initial state of a new cluster of empty nodes. `seed` is one of their seeds that already belongs to a cluster, if any does.
+/// Builds the initial state of a new cluster of empty nodes. `seed` is one of their seeds that
+/// already belongs to a cluster, if any does.
 ///
 /// # Errors
-/// Returns [`InitError`] if there is such a seed, if a node is too old for the options, or if no valid ring can be built.
+/// Returns [`InitError`] if there is such a seed, if a node is too old for the options, or if no
+/// valid ring can be built.
 pub fn initial_state(
     candidates: &[Candidate],
     options: &BootstrapOptions,
@@ -265,7 +275,8 @@ pub fn initial_state(
     Ok(state)
 }
 
-/// Checks that a node may accept an initial state. The node that runs the bootstrap knows only its own seeds, so each node checks whether one of its own seeds belongs to another cluster.
+/// Checks that a node may accept an initial state. The node that runs the bootstrap knows only its
+/// own seeds, so each node checks whether one of its own seeds belongs to another cluster.
 pub fn check_offer(
     node: NodeId,
     state: &ClusterState,

@@ -11,12 +11,14 @@ use crate::cluster::{ClusterState, group0_without};
 use crate::level::Level;
 use crate::time::Time;
 
-/// A view of this age resets the timers, because nodes may have come back unnoticed. No election of group 0 takes this long.
+/// A view of this age resets the timers, because nodes may have come back unnoticed. No election of
+/// group 0 takes this long.
 const VIEW_AGE_MAX: Duration = Duration::from_secs(30);
 /// The pause between attempts, because each attempt surveys the whole cluster.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// Tracks how long nodes have been down. Every node runs these timers, so that a new leader of group 0 does not start from zero.
+/// Tracks how long nodes have been down. Every node runs these timers, so that a new leader of
+/// group 0 does not start from zero.
 #[derive(Debug, Default)]
 pub struct EvictionTimers {
     down_since: BTreeMap<NodeId, Time>,
@@ -39,7 +41,8 @@ pub enum Eviction {
 }
 
 impl EvictionTimers {
-    /// Records which nodes are down in `state`, a view of the given `age`. Call this about once a second.
+    /// Records which nodes are down in `state`, a view of the given `age`. Call this about once a
+    /// second.
     pub fn observe(&mut self, state: &ClusterState, age: Duration, now: Time) {
         let is_down = |node: &NodeId| age < VIEW_AGE_MAX && state.is_down(*node);
         let is_unplanned = |node: &NodeId| is_down(node) && !state.maintenance.contains(node);
@@ -47,7 +50,8 @@ impl EvictionTimers {
         track(&mut self.unplanned_since, state, now, is_unplanned);
     }
 
-    /// Decides which nodes to evict. If a live node has registered under an evicted node's name, it replaces that node. Otherwise the replicas are spread over the remaining nodes.
+    /// Decides which nodes to evict. If a live node has registered under an evicted node's name, it
+    /// replaces that node. Otherwise the replicas are spread over the remaining nodes.
     pub fn decide(&mut self, state: &ClusterState, now: Time) -> Eviction {
         let successor = |old| state.successor(old).filter(|new| !state.is_down(*new));
         let change = |old| match successor(old).and_then(|new| state.spec(new)) {
@@ -65,7 +69,8 @@ impl EvictionTimers {
         }
     }
 
-    /// Returns the nodes to exclude if group 0's voters should be chosen again, or `None` if no change is due.
+    /// Returns the nodes to exclude if group 0's voters should be chosen again, or `None` if no
+    /// change is due.
     #[must_use]
     pub fn outdated_voters(&self, state: &ClusterState, now: Time) -> Option<BTreeSet<NodeId>> {
         outdated_group0(state, &durations(&self.down_since, now))
@@ -91,14 +96,19 @@ fn durations(since: &BTreeMap<NodeId, Time>, now: Time) -> BTreeMap<NodeId, Dura
 /// The reason why an overdue node is not evicted.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RepairObstacle {
-    /// A zone outage usually ends for all of its nodes together, and the other zones could hardly absorb its data.
+    /// A zone outage usually ends for all of its nodes together, and the other zones could hardly
+    /// absorb its data.
     #[error("all nodes of zone {0} are down, and a zone outage is not repaired automatically")]
     ZoneDown(Zone),
 }
 
-/// Returns the members that are due for eviction, if any, and the obstacle that prevents it, if any.
+/// Returns the members that are due for eviction, if any, and the obstacle that prevents it, if
+/// any.
 ///
-/// `down_for` holds each node's downtime. Nodes are evicted one at a time, longest downtime first. Nodes that a recovery has evicted are removed from the ring immediately and together. A repair that is stalled on an overdue node restarts without that node too. Nodes in maintenance are never overdue.
+/// `down_for` holds each node's downtime. Nodes are evicted one at a time, longest downtime first.
+/// Nodes that a recovery has evicted are removed from the ring immediately and together. A repair
+/// that is stalled on an overdue node restarts without that node too. Nodes in maintenance are
+/// never overdue.
 #[must_use]
 pub fn overdue(
     state: &ClusterState,
@@ -135,12 +145,15 @@ pub fn overdue(
 fn obstacle(state: &ClusterState, node: NodeId) -> Option<RepairObstacle> {
     let zone = &state.ring.topology().get(node)?.zone;
     let in_zone: Vec<_> = state.ring.nodes().iter().filter(|other| other.zone == *zone).collect();
-    // If the zone has only one node, the placement rules decide whether the other nodes can replace it.
+    // If the zone has only one node, the placement rules decide whether the other nodes can replace
+    // it.
     let is_down = in_zone.len() > 1 && in_zone.iter().all(|other| state.is_down(other.id));
     is_down.then(|| RepairObstacle::ZoneDown(zone.clone()))
 }
 
-/// Returns the nodes to exclude if group 0's voters should be chosen again, or `None` if no change is due. A change is due if a voter has been down for too long, or if other nodes are spread better over zones.
+/// Returns the nodes to exclude if group 0's voters should be chosen again, or `None` if no change
+/// is due. A change is due if a voter has been down for too long, or if other nodes are spread
+/// better over zones.
 pub(crate) fn outdated_group0(
     state: &ClusterState,
     down_for: &BTreeMap<NodeId, Duration>,

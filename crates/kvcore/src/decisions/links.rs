@@ -1,4 +1,5 @@
-//! Finds broken links between live nodes, and the further failures that would turn them into outages.
+//! Finds broken links between live nodes, and the further failures that would turn them into
+//! outages.
 //!
 //! A cut is a pair of live nodes without a direct connection.
 
@@ -13,7 +14,8 @@ use crate::report::Reports;
 #[derive(Debug)]
 pub struct Links<'a> {
     reports: &'a Reports,
-    /// For each cut, lower node ID first, the nodes that can relay for it. The list is empty if no relay works.
+    /// For each cut, lower node ID first, the nodes that can relay for it. The list is empty if no
+    /// relay works.
     cuts: BTreeMap<(NodeId, NodeId), Vec<NodeId>>,
 }
 
@@ -44,7 +46,8 @@ impl<'a> Links<'a> {
         self.cuts.keys().copied()
     }
 
-    /// Returns the live voters and the quorum size of each partition in which two live voters have no direct connection.
+    /// Returns the live voters and the quorum size of each partition in which two live voters have
+    /// no direct connection.
     #[must_use]
     pub fn affected(&self, state: &ClusterState) -> Vec<(Vec<NodeId>, usize)> {
         if self.cuts.is_empty() {
@@ -60,7 +63,8 @@ impl<'a> Links<'a> {
         partitions.filter(|(up, _)| has_cut(up)).collect()
     }
 
-    /// Returns how many of the [affected](Self::affected) partitions would become unavailable if the `is_lost` nodes failed.
+    /// Returns how many of the [affected](Self::affected) partitions would become unavailable if
+    /// the `is_lost` nodes failed.
     #[must_use]
     pub fn stopped(
         &self,
@@ -73,7 +77,8 @@ impl<'a> Links<'a> {
         u32::try_from(affected.iter().filter(stops).count()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the nodes whose loss may stop affected partitions: their voters, and relays that have no alternative.
+    /// Returns the nodes whose loss may stop affected partitions: their voters, and relays that
+    /// have no alternative.
     #[must_use]
     pub fn critical(&self, affected: &[(Vec<NodeId>, usize)]) -> BTreeSet<NodeId> {
         let sole_relays = self.cuts.values().filter(|relays| relays.len() == 1);
@@ -93,7 +98,8 @@ impl<'a> Links<'a> {
     }
 }
 
-/// Returns another node that still receives heartbeats from `node`, which is marked as down. In that case `node` is only cut off from group 0's leader, and must not be evicted.
+/// Returns another node that still receives heartbeats from `node`, which is marked as down. In
+/// that case `node` is only cut off from group 0's leader, and must not be evicted.
 #[must_use]
 pub fn witness(reports: &Reports, node: NodeId) -> Option<NodeId> {
     let has_heartbeats = |(other, report): (&NodeId, &crate::report::NodeReport)| {

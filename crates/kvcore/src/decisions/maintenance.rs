@@ -21,9 +21,12 @@ pub struct StillNeeded {
     pub cut: Vec<NodeName>,
 }
 
-/// Checks that stopping `node` would not cost a partition its majority because other replicas are down, behind or disconnected from each other. Partitions that have too few voters to spare one are ignored.
+/// Checks that stopping `node` would not cost a partition its majority because other replicas are
+/// down, behind or disconnected from each other. Partitions that have too few voters to spare one
+/// are ignored.
 ///
-/// A replica counts as current once the `latest` reports show that it has applied the commit index from the `first` reports. Ongoing writes therefore cannot keep it from counting.
+/// A replica counts as current once the `latest` reports show that it has applied the commit index
+/// from the `first` reports. Ongoing writes therefore cannot keep it from counting.
 pub fn check(
     state: &ClusterState,
     node: NodeId,
@@ -70,7 +73,8 @@ fn current_replicas(first: &Reports, latest: &Reports) -> BTreeSet<(PartitionId,
     let led = replicas.clone().filter(|(_, it)| it.raft.leader.is_some());
     let led: BTreeSet<PartitionId> = led.map(|(_, it)| it.partition).collect();
     let current = replicas.filter(|(_, it)| {
-        // A restarted replica can neither vote nor take over leadership until its leader has contacted it.
+        // A restarted replica can neither vote nor take over leadership until its leader has
+        // contacted it.
         !it.raft.is_set_aside
             && (it.raft.leader.is_some() || !led.contains(&it.partition))
             && committed.get(&it.partition).is_some_and(|at| it.raft.applied >= *at)

@@ -1,6 +1,7 @@
 //! Cluster-wide safety decisions that a node makes outside any replicated state machine.
 //!
-//! `kvnode` and the simulator gather the inputs, call these functions, and act on the result. Group 0 checks each resulting command again when it applies the command.
+//! `kvnode` and the simulator gather the inputs, call these functions, and act on the result. Group
+//! 0 checks each resulting command again when it applies the command.
 
 pub mod bootstrap;
 pub mod eviction;

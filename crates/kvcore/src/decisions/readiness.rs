@@ -11,7 +11,8 @@ use crate::read_gate::ReadGate;
 
 /// The maximum number of reasons that are listed individually.
 const REASONS_MAX: usize = 8;
-/// A peer counts as unreachable once dialing it has failed for this long. Nodes that start together fail to connect at first.
+/// A peer counts as unreachable once dialing it has failed for this long. Nodes that start together
+/// fail to connect at first.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 
 /// The state of a node's replica of a group.
@@ -28,7 +29,8 @@ pub enum LocalGroup {
 }
 
 impl LocalGroup {
-    /// Classifies a replica. Catching up matters only until the node has been ready once (`was_ready`). Later lag is no reason to take the node out of a load balancer.
+    /// Classifies a replica. Catching up matters only until the node has been ready once
+    /// (`was_ready`). Later lag is no reason to take the node out of a load balancer.
     #[must_use]
     pub fn of(has_leader: bool, gate: &ReadGate, was_ready: bool) -> Self {
         match has_leader {
@@ -39,7 +41,9 @@ impl LocalGroup {
     }
 }
 
-/// Checks that a node can reach another member, if there is one, and that every local group with a reachable majority has a leader and has caught up. Groups without a majority are ignored, because no other node could serve them either.
+/// Checks that a node can reach another member, if there is one, and that every local group with a
+/// reachable majority has a leader and has caught up. Groups without a majority are ignored,
+/// because no other node could serve them either.
 ///
 /// `failing` holds, for each peer that the node has dialed, how long dialing has been failing.
 ///

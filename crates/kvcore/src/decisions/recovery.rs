@@ -18,7 +18,8 @@ pub struct Findings {
     pub lost_nodes: BTreeSet<NodeId>,
     /// The node that group 0 can be recovered from, if group 0 has lost its majority.
     pub group0: Option<NodeId>,
-    /// The most advanced replica of each partition without a majority, or `None` if no replica survives.
+    /// The most advanced replica of each partition without a majority, or `None` if no replica
+    /// survives.
     pub partitions: BTreeMap<PartitionId, Option<Survivor>>,
     /// Replicas of those partitions that cannot vote, although their nodes respond.
     pub non_voting: BTreeSet<ReplicaId>,
@@ -58,7 +59,8 @@ pub fn findings(state: &ClusterState, reports: &Reports) -> Findings {
         lost_nodes.extend(down);
         match group.partition() {
             Some(partition) => {
-                // Group 0 cannot know how far a swap has progressed, so it requires the eviction of every unresponsive node that may still vote.
+                // Group 0 cannot know how far a swap has progressed, so it requires the eviction of
+                // every unresponsive node that may still vote.
                 let may_vote =
                     state.required_voters(partition).into_iter().flatten().map(|it| it.node);
                 lost_nodes
@@ -79,7 +81,8 @@ pub fn findings(state: &ClusterState, reports: &Reports) -> Findings {
 /// Returns a node that is still connected to `node`, which did not respond to this node.
 #[must_use]
 pub fn witness(state: &ClusterState, reports: &Reports, node: NodeId) -> Option<NodeId> {
-    // Peers do not dial a node that is evicted or whose address was taken over, so they never report it as unreachable.
+    // Peers do not dial a node that is evicted or whose address was taken over, so they never
+    // report it as unreachable.
     if state.is_evicted(node) || state.is_departed_or_replaced(node) {
         return None;
     }
@@ -87,7 +90,8 @@ pub fn witness(state: &ClusterState, reports: &Reports, node: NodeId) -> Option<
     up_to_date.find(|(_, report)| !report.unreachable.contains_key(&node)).map(|(other, _)| *other)
 }
 
-/// Returns whether a partition is already recovered, and its survivor will continue as soon as its node receives the new view.
+/// Returns whether a partition is already recovered, and its survivor will continue as soon as its
+/// node receives the new view.
 fn is_recovered(state: &ClusterState, reports: &Reports, partition: PartitionId) -> bool {
     let Some((survivor, _)) = state.survivor(partition) else { return false };
     let Some(report) = reports.get(&survivor.member.node) else { return false };

@@ -1,4 +1,5 @@
-//! Computes the availability of groups by combining the cluster state with the nodes' reports on their replicas.
+//! Computes the availability of groups by combining the cluster state with the nodes' reports on
+//! their replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,20 +11,25 @@ use crate::ids::GroupId;
 use crate::report::{NodeReport, RaftReport, RaftRole, Reports};
 use crate::settings::BEHIND_BYTES;
 
-/// A voter is behind if it lacks more log entries than this, or any entry that its leader has truncated.
+/// A voter is behind if it lacks more log entries than this, or any entry that its leader has
+/// truncated.
 ///
-/// Reports are not taken at the same instant, and writes in between are not real lag. The bound is chosen to be well above that skew; it is not measured.
+/// Reports are not taken at the same instant, and writes in between are not real lag. The bound is
+/// chosen to be well above that skew; it is not measured.
 const BEHIND_ENTRIES: u64 = 10_000;
 
-/// A node counts as behind in every partition in which it lags, once its total lag exceeds this multiple of the per-partition limit.
+/// A node counts as behind in every partition in which it lags, once its total lag exceeds this
+/// multiple of the per-partition limit.
 const BEHIND_PER_NODE: f64 = 8.0;
 
-/// The fault tolerance of the live replicas before, during and after a plan. Elections are assumed to be complete.
+/// The fault tolerance of the live replicas before, during and after a plan. Elections are assumed
+/// to be complete.
 #[derive(Clone, Debug)]
 pub struct PlanImpact {
     /// With the current voters.
     pub before: Tolerance,
-    /// At any time during the plan, when partitions need a majority of both the old and the new voters.
+    /// At any time during the plan, when partitions need a majority of both the old and the new
+    /// voters.
     pub during: Availability,
     /// With the new owners, if the nodes that are down stay down.
     pub after: Tolerance,
@@ -118,7 +124,8 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         }
     }
 
-    /// Accounts for broken links. If two voters cannot reach each other, losing one more node can stop a partition that still has a live majority.
+    /// Accounts for broken links. If two voters cannot reach each other, losing one more node can
+    /// stop a partition that still has a live majority.
     fn add_cuts(&self, availability: &mut Availability) {
         let links = Links::of(self.reports);
         let affected = links.affected(self.state);
@@ -163,7 +170,8 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         self.replicas().into_iter().filter_map(led).collect()
     }
 
-    /// Returns the live leader that a group's replicas report. If they disagree, the highest term wins.
+    /// Returns the live leader that a group's replicas report. If they disagree, the highest term
+    /// wins.
     fn leader(&self, replicas: &[Reported<'_>]) -> Option<NodeId> {
         let known = replicas.iter().filter_map(|(_, raft)| Some((raft.term, raft.leader?)));
         known.filter(|(_, leader)| (self.is_live)(*leader)).max().map(|(_, leader)| leader)
@@ -221,7 +229,8 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
             let own = replicas.iter().find(|(holder, _)| holder == node);
             let state = match own {
                 _ if !(self.is_live)(*node) => VoterState::Down,
-                // An empty replica cannot vote, but a leader, if there is one, will send it a snapshot.
+                // An empty replica cannot vote, but a leader, if there is one, will send it a
+                // snapshot.
                 Some((_, raft)) if raft.is_set_aside || (raft.applied == 0 && !has_leader) => {
                     VoterState::Down
                 }
@@ -285,7 +294,8 @@ impl Lag {
     }
 }
 
-/// Fills in the leaders that partitions have elected since `reports` were collected. A leadership transfer leaves a partition leaderless for a few milliseconds, which is not an outage.
+/// Fills in the leaders that partitions have elected since `reports` were collected. A leadership
+/// transfer leaves a partition leaderless for a few milliseconds, which is not an outage.
 pub fn add_later_leaders(reports: &mut Reports, later: &Reports) {
     for (node, report) in reports {
         let replicas = later.get(node).into_iter().flat_map(|later| &later.replicas);
@@ -304,7 +314,8 @@ fn raise<K: Ord>(counts: &mut BTreeMap<K, u32>, key: K, count: u32) {
     }
 }
 
-/// Returns how many entries a follower may lack when this node leads, based on the node's mean entry size.
+/// Returns how many entries a follower may lack when this node leads, based on the node's mean
+/// entry size.
 fn entries_max(report: &NodeReport) -> u64 {
     let logs = report.replicas.iter().map(|it| (it.raft.last + 1).saturating_sub(it.raft.first));
     let entry_bytes = report.log_bytes / logs.sum::<u64>().max(1);

@@ -55,7 +55,8 @@ fn reports(state: &ClusterState, live: &[u128]) -> Reports {
     live.iter().map(|it| (node(*it), report(node(*it)))).collect()
 }
 
-/// Observes n2 at each (minute, health, view age in seconds), and returns the decision after the last observation.
+/// Observes n2 at each (minute, health, view age in seconds), and returns the decision after the
+/// last observation.
 fn eviction(observations: &[(u64, Health, u64)]) -> Eviction {
     let (mut state, mut timers, mut now) = (three_nodes(), EvictionTimers::default(), Time::ZERO);
     for &(minute, health, age) in observations {
@@ -142,7 +143,8 @@ fn maintenance_waits_until_the_other_replicas_are_up() {
     assert_eq!(maintenance::check(&state, node(2), &all, &all), Ok(()));
 }
 
-/// Returns reports in which n1 leads partition 0 with a log of 1 MiB entries, and n2 has applied only part of it.
+/// Returns reports in which n1 leads partition 0 with a log of 1 MiB entries, and n2 has applied
+/// only part of it.
 fn with_n2_at(applied: u64, commit: u64, state: &ClusterState) -> Reports {
     let mut reports = reports(state, &[1, 2, 3]);
     for (report, at) in reports.values_mut().zip([commit, applied, commit]) {

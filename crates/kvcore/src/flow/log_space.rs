@@ -1,6 +1,9 @@
 //! The disk budget of the Raft logs on a node.
 //!
-//! The logs may use half of the free space above the disk's reserve. A node reports in its heartbeats how much of that budget is in use. The leaders of its partitions then truncate the longest logs first, in the order of their [`RetentionReason`]s, and the replicas that needed those logs get snapshots.
+//! The logs may use half of the free space above the disk's reserve. A node reports in its
+//! heartbeats how much of that budget is in use. The leaders of its partitions then truncate the
+//! longest logs first, in the order of their [`RetentionReason`]s, and the replicas that needed
+//! those logs get snapshots.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +14,11 @@ use super::{Limit, Pressure};
 
 /// The budget is the free space above the reserve divided by this. Compactions need the rest.
 const SPARE_ONE_IN: u64 = 2;
-/// Replicas that are catching up may use the reserve divided by this, so that a node with a full disk can still be drained.
+/// Replicas that are catching up may use the reserve divided by this, so that a node with a full
+/// disk can still be drained.
 const RESERVE_ONE_IN: u64 = 8;
-/// Heavy writes are slowed until the free space would last this many seconds. A write takes several times its size
-/// until it is flushed and compacted, and several leaders write to one disk.
+/// Heavy writes are slowed until the free space would last this many seconds. A write takes several
+/// times its size until it is flushed and compacted, and several leaders write to one disk.
 const SPARE_SECONDS: u64 = 2;
 /// The minimum write rate, so that a disk that is really filling up returns 507 promptly.
 const WRITE_RATE_MIN: u64 = 9 << 20;
@@ -33,7 +37,8 @@ pub(crate) enum RetentionReason {
 }
 
 impl RetentionReason {
-    /// Returns the budget usage, in thousandths, at which the longest log is truncated, and at which all logs are.
+    /// Returns the budget usage, in thousandths, at which the longest log is truncated, and at
+    /// which all logs are.
     const fn range(self) -> (u16, u16) {
         match self {
             Self::Absent => (500, 700),
@@ -85,13 +90,15 @@ impl DiskHeadroom {
         (self.spare_bytes / SPARE_ONE_IN).max(self.reserve_bytes / RESERVE_ONE_IN)
     }
 
-    /// Returns the WAL size at which memtables are flushed early, to free the WAL before writes reach the reserve.
+    /// Returns the WAL size at which memtables are flushed early, to free the WAL before writes
+    /// reach the reserve.
     #[must_use]
     pub fn wal_budget(self) -> u64 {
         self.log_budget()
     }
 
-    /// Returns the pressure that slows heavy writes enough for compactions to keep up in the remaining space.
+    /// Returns the pressure that slows heavy writes enough for compactions to keep up in the
+    /// remaining space.
     #[must_use]
     pub fn write_pressure(self) -> Pressure {
         let rate = (self.spare_bytes / SPARE_SECONDS).max(WRITE_RATE_MIN);

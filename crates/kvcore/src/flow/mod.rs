@@ -1,9 +1,12 @@
 //! Flow control: slows writes, then rejects them, before a store would stall.
 //!
-//! Each node measures its [`Pressure`] and reports it in its heartbeats. A leader admits a write based on the loads of its group's voters:
+//! Each node measures its [`Pressure`] and reports it in its heartbeats. A leader admits a write
+//! based on the loads of its group's voters:
 //!
-//! - While a majority keeps up, writes are not throttled. A node that cannot keep up is left behind: it stops accepting entries, transfers its leaderships, and catches up later.
-//! - Otherwise the voter with the highest pressure sets the rate, so that no voter is left behind and every admitted write commits in time.
+//! - While a majority keeps up, writes are not throttled. A node that cannot keep up is left
+//!   behind: it stops accepting entries, transfers its leaderships, and catches up later.
+//! - Otherwise the voter with the highest pressure sets the rate, so that no voter is left behind
+//!   and every admitted write commits in time.
 
 pub mod log_space;
 
@@ -19,30 +22,38 @@ use serde::{Deserialize, Serialize};
 use self::log_space::LogSpace;
 use crate::time::Time;
 
-/// The pressures, in thousandths of a limit, at which writes are slowed and at which they are rejected.
+/// The pressures, in thousandths of a limit, at which writes are slowed and at which they are
+/// rejected.
 const SLOW: u16 = 600;
 const REJECT: u16 = 1000;
-/// The pressure at which a follower stops accepting entries. The margin above `REJECT` is for writes that leaders have already admitted.
+/// The pressure at which a follower stops accepting entries. The margin above `REJECT` is for
+/// writes that leaders have already admitted.
 const STOP: u16 = 1200;
-/// The pressure that a leader tolerates beyond [`REJECT`] while its followers keep up, so that it has time to transfer its leadership.
+/// The pressure that a leader tolerates beyond [`REJECT`] while its followers keep up, so that it
+/// has time to transfer its leadership.
 const LEADER_MARGIN: u16 = 900;
-/// The bytes per second that a node admits at [`SLOW`]. The rate falls with the square of the remaining distance to the limit.
+/// The bytes per second that a node admits at [`SLOW`]. The rate falls with the square of the
+/// remaining distance to the limit.
 const RATE_MAX: u64 = 64 << 20;
 const RATE_MIN: u64 = 256 << 10;
 /// A write that would be delayed longer than this is rejected.
 const DELAY_MAX: Duration = Duration::from_millis(500);
-/// A node stays strained for this multiple of the time that it was under pressure, up to [`STRAINED_MAX`]. Pressure drops whenever a long compaction ends, although the node is no faster than before.
+/// A node stays strained for this multiple of the time that it was under pressure, up to
+/// [`STRAINED_MAX`]. Pressure drops whenever a long compaction ends, although the node is no faster
+/// than before.
 const STRAINED_FACTOR: u32 = 4;
 const STRAINED_MAX: Duration = Duration::from_secs(180);
 /// How long a node counts as behind after it last rejected entries.
 const BEHIND_FOR: Duration = Duration::from_secs(10);
-/// A node that is behind and still at its limit after this long transfers its leaderships. At the pressure [`HAND_OVER`] it transfers them immediately.
+/// A node that is behind and still at its limit after this long transfers its leaderships. At the
+/// pressure [`HAND_OVER`] it transfers them immediately.
 const HAND_OVER_AFTER: Duration = Duration::from_secs(2);
 const HAND_OVER: u16 = 1300;
 /// A node's load is unknown after this long without a heartbeat.
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
 
-/// The resource that limits a node's writes. Variants are encoded by position, so add new variants at the end.
+/// The resource that limits a node's writes. Variants are encoded by position, so add new variants
+/// at the end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Limit {
     /// Memtables waiting to be flushed.
@@ -112,7 +123,8 @@ impl Pressure {
         Self { per_mille: u16::try_from(per_mille).unwrap_or(u16::MAX), limit }
     }
 
-    /// Returns the pressure at which a node admits at most `bytes_per_second`. The result is rounded, because every change of pressure is sent to all nodes.
+    /// Returns the pressure at which a node admits at most `bytes_per_second`. The result is
+    /// rounded, because every change of pressure is sent to all nodes.
     #[must_use]
     pub fn for_rate(limit: Limit, bytes_per_second: u64) -> Self {
         const STEP: u16 = 25;
@@ -122,7 +134,8 @@ impl Pressure {
         Self { per_mille: REJECT.saturating_sub(left), limit }.if_significant()
     }
 
-    /// Returns this pressure if it is high enough to slow writes, and zero otherwise, so that harmless changes are not reported.
+    /// Returns this pressure if it is high enough to slow writes, and zero otherwise, so that
+    /// harmless changes are not reported.
     #[must_use]
     pub fn if_significant(self) -> Self {
         if self.per_mille < SLOW { Self::default() } else { self }
@@ -165,7 +178,8 @@ pub(crate) struct Voter {
     pub is_following: bool,
 }
 
-/// Returns the pressure at which a leader with the load `own` admits writes. `voters` includes the leader.
+/// Returns the pressure at which a leader with the load `own` admits writes. `voters` includes the
+/// leader.
 pub(crate) fn pressure_of_group(own: Load, voters: &[Voter]) -> Pressure {
     let quorum = voters.len() / 2 + 1;
     let following = || voters.iter().filter(|voter| voter.is_following).map(|voter| voter.load);
@@ -196,7 +210,8 @@ pub(crate) struct Flow {
     others: BTreeMap<NodeId, (Load, Time)>,
     /// The number of peers in `others` that do not keep up.
     others_loaded: usize,
-    /// The earliest time at which the next write may be proposed. Clones share it, so one rate limit covers all shards.
+    /// The earliest time at which the next write may be proposed. Clones share it, so one rate
+    /// limit covers all shards.
     next_admission: Arc<AtomicU64>,
 }
 
@@ -223,7 +238,8 @@ impl Flow {
         self.others_loaded += usize::from(load != Load::default());
     }
 
-    /// Computes this node's load from the store's pressure and the apply backlog. Returns the load if it changed.
+    /// Computes this node's load from the store's pressure and the apply backlog. Returns the load
+    /// if it changed.
     pub fn measure(&mut self, backlog: Pressure, now: Time) -> Option<Load> {
         let pressure = self.store.max(backlog).if_significant();
         let elapsed = now.since(std::mem::replace(&mut self.measured, now));
@@ -253,7 +269,8 @@ impl Flow {
         per_mille >= HAND_OVER || (has_lasted && per_mille >= REJECT)
     }
 
-    /// Returns when a write of `bytes` may be proposed under `pressure`, or the limit that rejects the write.
+    /// Returns when a write of `bytes` may be proposed under `pressure`, or the limit that rejects
+    /// the write.
     pub fn admit(&self, pressure: Pressure, bytes: usize, now: Time) -> Result<Time, Limit> {
         if pressure.per_mille < SLOW {
             return Ok(now);

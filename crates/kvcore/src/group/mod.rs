@@ -1,6 +1,9 @@
 //! One replica of a Raft group: the raft-rs node with its log, proposals, reads and snapshots.
 //!
-//! The core works in turns, which are iterations of its event loop. In each turn, events are stepped into raft-rs, and then [`Replica::drive`] handles each `Ready` that results. This module does no I/O. It adds writes and effects to the `Turn`, and the driver (`kvnode` or the simulator) executes them.
+//! The core works in turns, which are iterations of its event loop. In each turn, events are
+//! stepped into raft-rs, and then [`Replica::drive`] handles each `Ready` that results. This module
+//! does no I/O. It adds writes and effects to the `Turn`, and the driver (`kvnode` or the
+//! simulator) executes them.
 //!
 //! Invariant: nothing calls into raft-rs between `ready` and `advance`.
 

@@ -26,7 +26,8 @@ pub(crate) const RANK_MAX: u8 = 7;
 
 /// The limit on tracked senders per replica, which exceeds the size of any configuration.
 const SENDERS_MAX: usize = 16;
-/// A follower counts as alive for this long after a response: five heartbeats. Scaled with the election timeout.
+/// A follower counts as alive for this long after a response: five heartbeats. Scaled with the
+/// election timeout.
 pub(crate) const LIVENESS_WINDOW: Duration = Duration::from_secs(1);
 
 /// The Raft state of one replica.
@@ -38,12 +39,14 @@ pub(crate) struct RaftGroup {
     /// Whether the replica's record or its progress has changed in this turn and must be written.
     pub(super) record_dirty: bool,
     pub(super) progress_dirty: bool,
-    /// The last entry time that this replica proposed as leader, with the term and the local time of the proposal.
+    /// The last entry time that this replica proposed as leader, with the term and the local time
+    /// of the proposal.
     pub(super) proposed_time: Option<(EntryTime, Term, Time)>,
     health: DataHealth,
     /// The nodes of replicas that have sent messages but are not in the local configuration yet.
     senders: BTreeMap<ReplicaId, NodeId>,
-    /// Until when each other replica counts as alive. raft-rs's `recent_active` is unsuitable, because every quorum check resets it until the next response.
+    /// Until when each other replica counts as alive. raft-rs's `recent_active` is unsuitable,
+    /// because every quorum check resets it until the next response.
     alive_until: BTreeMap<ReplicaId, Time>,
 }
 
@@ -60,9 +63,12 @@ enum DataHealth {
     /// No problem is known.
     #[default]
     Healthy,
-    /// Some data is unreadable or untrustworthy. The replica stops applying and serving, transfers its leadership, and requests a snapshot. Its log and votes are in other files and remain valid.
+    /// Some data is unreadable or untrustworthy. The replica stops applying and serving, transfers
+    /// its leadership, and requests a snapshot. Its log and votes are in other files and remain
+    /// valid.
     Damaged,
-    /// The log lacks entries up to this index that the node had acknowledged. The replica must not vote again.
+    /// The log lacks entries up to this index that the node had acknowledged. The replica must not
+    /// vote again.
     LostEntries(LogIndex),
 }
 
@@ -92,7 +98,8 @@ impl RaftGroup {
             max_inflight_msgs: settings.append_inflight_max,
             check_quorum: true,
             pre_vote: true,
-            // With batching, raft-rs adds entries to a queued empty append without checking its start index. The follower then acknowledges entries that it does not have.
+            // With batching, raft-rs adds entries to a queued empty append without checking its
+            // start index. The follower then acknowledges entries that it does not have.
             batch_append: false,
             skip_bcast_commit: true,
             max_uncommitted_size: settings.uncommitted_bytes_max,
@@ -184,7 +191,8 @@ impl RaftGroup {
         self.configuration().node_of(replica).or_else(|| self.senders.get(&replica).copied())
     }
 
-    /// Returns whether `node` may send messages as `replica`. It may unless the configuration places the replica on another node.
+    /// Returns whether `node` may send messages as `replica`. It may unless the configuration
+    /// places the replica on another node.
     pub fn may_send_as(&self, node: NodeId, replica: ReplicaId) -> bool {
         self.configuration().node_of(replica).is_none_or(|known| known == node)
     }
@@ -193,7 +201,8 @@ impl RaftGroup {
         LogIndex(self.raw.raft.raft_log.committed)
     }
 
-    /// Returns whether this replica leads and has committed an entry of its own term. Its commit index then covers everything that earlier leaders committed.
+    /// Returns whether this replica leads and has committed an entry of its own term. Its commit
+    /// index then covers everything that earlier leaders committed.
     pub fn is_established_leader(&self) -> bool {
         self.is_leader() && self.raw.raft.commit_to_current_term()
     }
@@ -205,13 +214,16 @@ impl RaftGroup {
 
     /// Returns whether the whole local log is durable.
     ///
-    /// Campaigning before that can make raft-rs panic. A sole voter becomes leader immediately and assumes a durable log, and a snapshot that is not durable yet leaves a gap after raft-rs's applied index.
+    /// Campaigning before that can make raft-rs panic. A sole voter becomes leader immediately and
+    /// assumes a durable log, and a snapshot that is not durable yet leaves a gap after raft-rs's
+    /// applied index.
     pub fn is_log_durable(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         log.persisted == log.last_index()
     }
 
-    /// Returns the memory of a follower's entries while some of them wait to be synced or applied, and 0 otherwise.
+    /// Returns the memory of a follower's entries while some of them wait to be synced or applied,
+    /// and 0 otherwise.
     pub fn backlog_bytes(&self) -> u64 {
         let is_behind = self.log().progress.applied.index < self.committed();
         let is_working = !self.is_leader() && !self.is_damaged() && !self.is_set_aside();
@@ -221,7 +233,8 @@ impl RaftGroup {
         }
     }
 
-    /// Returns whether this leader may propose and serve reads: it is a voter in its applied configuration, and its data is not damaged.
+    /// Returns whether this leader may propose and serve reads: it is a voter in its applied
+    /// configuration, and its data is not damaged.
     pub fn may_serve<R>(&self, turn: &Turn<'_, R>) -> bool {
         let votes = turn.faults.leader_outside_serves() || self.configuration().is_voter(self.id);
         votes && !self.is_damaged()
@@ -237,7 +250,8 @@ impl RaftGroup {
         self.log().record.is_set_aside
     }
 
-    /// Returns whether the message is a heartbeat that commits entries beyond the local log. A leader sends such a commit index only if this replica has acknowledged those entries.
+    /// Returns whether the message is a heartbeat that commits entries beyond the local log. A
+    /// leader sends such a commit index only if this replica has acknowledged those entries.
     pub fn commits_beyond_log(&self, message: &Message) -> bool {
         let inner = &self.raw.raft;
         message.get_msg_type() == MessageType::MsgHeartbeat
@@ -247,7 +261,8 @@ impl RaftGroup {
 
     /// Returns whether a heartbeat shows that acknowledged entries were lost, and records the loss.
     ///
-    /// Entries can be lost only before the process starts. Once the log is confirmed, `check_message` therefore rejects such a heartbeat as invalid.
+    /// Entries can be lost only before the process starts. Once the log is confirmed,
+    /// `check_message` therefore rejects such a heartbeat as invalid.
     pub fn has_lost_entries(&mut self, message: &Message) -> bool {
         let has_lost_entries = self.commits_beyond_log(message);
         if has_lost_entries {
@@ -273,7 +288,8 @@ impl RaftGroup {
         Err(StoreError { what: StoreError::LOST_ENTRIES, reason })
     }
 
-    /// Requests a snapshot from the leader if the data is damaged. Called repeatedly until the snapshot arrives.
+    /// Requests a snapshot from the leader if the data is damaged. Called repeatedly until the
+    /// snapshot arrives.
     pub fn request_snapshot_if_damaged(&mut self) {
         if self.is_damaged() && !self.is_leader() {
             // raft-rs rejects the request while there is no leader or a snapshot is pending.
@@ -294,7 +310,8 @@ impl RaftGroup {
         self.alive_until.get(&replica).is_some_and(|until| now < *until)
     }
 
-    /// Returns whether a follower lacks more than `BEHIND_BYTES` of committed entries, estimated from the average entry size.
+    /// Returns whether a follower lacks more than `BEHIND_BYTES` of committed entries, estimated
+    /// from the average entry size.
     pub fn is_far_behind(&self, replica: ReplicaId) -> bool {
         let log = self.log();
         let entries = log.last().get().saturating_sub(log.record.truncated.index.get());
@@ -303,7 +320,8 @@ impl RaftGroup {
         lag.saturating_mul(log.progress.log_bytes / entries.max(1)) > BEHIND_BYTES
     }
 
-    /// Returns the last applied index that all followers have. On a follower, returns the applied index.
+    /// Returns the last applied index that all followers have. On a follower, returns the applied
+    /// index.
     pub fn fully_replicated_index(&self) -> LogIndex {
         let applied = self.log().progress.applied.index;
         let tracked = self.is_leader().then(|| self.raw.raft.prs().iter()).into_iter().flatten();
@@ -342,7 +360,8 @@ impl RaftGroup {
         voters
     }
 
-    /// Returns whether any follower is receiving or has requested a snapshot. Such a follower applies no entries.
+    /// Returns whether any follower is receiving or has requested a snapshot. Such a follower
+    /// applies no entries.
     pub fn is_sending_snapshot(&self) -> bool {
         self.raw.raft.prs().iter().any(|(_, progress)| {
             progress.state == ProgressState::Snapshot
@@ -350,7 +369,8 @@ impl RaftGroup {
         })
     }
 
-    /// Returns whether `receiver` is a partition's learner in the `Replicate` state. It counts toward no quorum, and raft-rs pipelines its appends.
+    /// Returns whether `receiver` is a partition's learner in the `Replicate` state. It counts
+    /// toward no quorum, and raft-rs pipelines its appends.
     pub fn is_replicating_learner(&self, receiver: ReplicaId) -> bool {
         let progress = self.raw.raft.prs().get(receiver.get());
         self.group != GroupId::CLUSTER
@@ -365,7 +385,9 @@ impl RaftGroup {
         }
     }
 
-    /// Resets the progress of a node's replicas after an operator has chosen another clone of its data directory. The clone is merely behind, and must not appear to have lost the entries that the previous one acknowledged.
+    /// Resets the progress of a node's replicas after an operator has chosen another clone of its
+    /// data directory. The clone is merely behind, and must not appear to have lost the entries
+    /// that the previous one acknowledged.
     pub fn reset_progress(&mut self, node: NodeId) {
         let members = self.configuration().members.iter();
         let replicas: Vec<u64> =
@@ -379,7 +401,8 @@ impl RaftGroup {
         }
     }
 
-    /// Reports the applied index to raft-rs. The index is capped at raft-rs's persisted index, which it must never pass, so a snapshot is reported only once it is durable.
+    /// Reports the applied index to raft-rs. The index is capped at raft-rs's persisted index,
+    /// which it must never pass, so a snapshot is reported only once it is durable.
     pub fn advance_applied(&mut self) {
         let log = &self.raw.raft.raft_log;
         let applied = self.log().progress.applied.index.get().min(log.persisted);

@@ -22,7 +22,8 @@ use crate::settings::Settings;
 use crate::storage::{WriteBatch, WriteOp};
 use crate::time::Time;
 
-/// The inputs and outputs of the current turn. All groups share one write batch, one sync and one list of effects.
+/// The inputs and outputs of the current turn. All groups share one write batch, one sync and one
+/// list of effects.
 pub(crate) struct Turn<'a, R> {
     pub now: Time,
     pub settings: &'a Settings,
@@ -45,13 +46,16 @@ pub(crate) struct Turn<'a, R> {
     pub sync: SyncId,
     pub sync_needed: bool,
     pub completed_syncs: &'a mut CompletedSyncs,
-    /// Whether the disk has hung for so long that local leaders stop sending. Other replicas then take over even if a leadership transfer has failed.
+    /// Whether the disk has hung for so long that local leaders stop sending. Other replicas then
+    /// take over even if a leadership transfer has failed.
     pub muted: bool,
     /// Set during a tick if a sync has taken so long that the node should lead no group.
     pub is_disk_stalled: bool,
-    /// Set during a tick if the disk is stalled and its recent syncs were slow too, as opposed to a sudden hang.
+    /// Set during a tick if the disk is stalled and its recent syncs were slow too, as opposed to a
+    /// sudden hang.
     pub is_disk_slow: bool,
-    /// Whether idle groups send their heartbeats on this tick. All periodic messages share this tick, so that an idle node and its peers wake rarely.
+    /// Whether idle groups send their heartbeats on this tick. All periodic messages share this
+    /// tick, so that an idle node and its peers wake rarely.
     pub is_heartbeat_tick: bool,
     /// The current feature level.
     pub level: Level,
@@ -69,12 +73,14 @@ pub(crate) struct Turn<'a, R> {
     pub after_sync: Vec<Effect<R>>,
 }
 
-/// The most recent completed syncs, newest first, each with the time at which its completion was reported.
+/// The most recent completed syncs, newest first, each with the time at which its completion was
+/// reported.
 #[derive(Debug, Default)]
 pub(crate) struct CompletedSyncs(VecDeque<(SyncId, Time)>);
 
 impl CompletedSyncs {
-    /// A short history is enough, because the times serve only to show clients where a slow write waited.
+    /// A short history is enough, because the times serve only to show clients where a slow write
+    /// waited.
     const KEPT: usize = 64;
 
     pub fn note(&mut self, sync: SyncId, now: Time) {

@@ -1,6 +1,8 @@
 //! The identity handshake, which decides whether two processes may communicate.
 //!
-//! Each side sends an [`Introduction`], reports whether its lineage includes the incarnation that the other side admitted last, and sends its [`Verdict`]. Both sides then compute the same [`HandshakeOutcome`], each from its own perspective.
+//! Each side sends an [`Introduction`], reports whether its lineage includes the incarnation that
+//! the other side admitted last, and sends its [`Verdict`]. Both sides then compute the same
+//! [`HandshakeOutcome`], each from its own perspective.
 
 use std::cmp::Ordering;
 
@@ -31,7 +33,8 @@ pub struct Introduction {
 pub enum Verdict {
     /// The peer is the incarnation that was admitted last.
     Known,
-    /// The peer is the first incarnation of its identity, or a successor of the admitted incarnation.
+    /// The peer is the first incarnation of its identity, or a successor of the admitted
+    /// incarnation.
     New,
     /// The peer is a successor of the admitted incarnation, but that incarnation is still running.
     Duplicate,
@@ -39,9 +42,11 @@ pub enum Verdict {
     Outdated,
 }
 
-/// Classifies the `offered` incarnation of a peer. `includes` is whether the peer's lineage includes `admitted`.
+/// Classifies the `offered` incarnation of a peer. `includes` is whether the peer's lineage
+/// includes `admitted`.
 ///
-/// If an incarnation was admitted before, [`Verdict::New`] is provisional: the caller must probe that incarnation, and the verdict becomes [`Verdict::Duplicate`] if it responds.
+/// If an incarnation was admitted before, [`Verdict::New`] is provisional: the caller must probe
+/// that incarnation, and the verdict becomes [`Verdict::Duplicate`] if it responds.
 #[must_use]
 pub fn classify_peer(
     admitted: Option<Incarnation>,
@@ -59,7 +64,8 @@ pub fn classify_peer(
     }
 }
 
-/// Whether a node and its connected peers are a majority of the ring's nodes. A single node never counts as a majority, because any copied disk can be recovered into a one-node cluster.
+/// Whether a node and its connected peers are a majority of the ring's nodes. A single node never
+/// counts as a majority, because any copied disk can be recovered into a one-node cluster.
 #[must_use]
 pub fn has_majority(
     view: &ClusterState,
@@ -82,7 +88,8 @@ pub struct HandshakeSide<'a> {
 /// The outcome of a handshake, for one side.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HandshakeOutcome {
-    /// The two sides may communicate. This side records the peer's incarnation, and closes connections to the peer's other incarnations.
+    /// The two sides may communicate. This side records the peer's incarnation, and closes
+    /// connections to the peer's other incarnations.
     Admit,
     /// The peer must stop, for this reason. This side raises an alarm.
     Reject(Fence),
@@ -91,7 +98,8 @@ pub enum HandshakeOutcome {
 }
 
 impl HandshakeOutcome {
-    /// Computes the outcome for the `local` side. `dialled` is whether that side opened the connection.
+    /// Computes the outcome for the `local` side. `dialled` is whether that side opened the
+    /// connection.
     #[must_use]
     pub fn of(local: HandshakeSide<'_>, remote: HandshakeSide<'_>, dialled: bool) -> Self {
         let fence = |one: HandshakeSide<'_>, other: HandshakeSide<'_>, dialled| {
@@ -127,7 +135,8 @@ fn rejection(
         (_, Verdict::Duplicate) => return Some(IdentityConflict::Duplicate),
         (Verdict::Duplicate, _) | (_, Verdict::Known) => false,
         (Verdict::Known, _) => true,
-        // The two sides may belong to two clones of the cluster, each of which sees the other as the impostor.
+        // The two sides may belong to two clones of the cluster, each of which sees the other as
+        // the impostor.
         (Verdict::New | Verdict::Outdated, Verdict::New | Verdict::Outdated) => match majorities {
             (true, false) => false,
             (false, true) => true,

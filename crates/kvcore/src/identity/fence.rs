@@ -53,17 +53,20 @@ pub enum IdentityConflict {
 /// The decisions that an operator made to unfence this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OperatorDecisions {
-    /// When the operator chose this node's history, keyed by the recoveries at which it diverged from its rival.
+    /// When the operator chose this node's history, keyed by the recoveries at which it diverged
+    /// from its rival.
     chosen_ms: BTreeMap<RecoveryId, u64>,
     /// Recoveries that may destroy this node's replicas.
     accepted: BTreeSet<RecoveryId>,
-    /// The replicas that each accepted recovery may discard. A recovery accepted below feature level 14 has no entry.
+    /// The replicas that each accepted recovery may discard. A recovery accepted below feature
+    /// level 14 has no entry.
     #[serde(with = "Since::<14>")]
     discarded: BTreeMap<RecoveryId, BTreeSet<(PartitionId, ReplicaId)>>,
 }
 
 impl OperatorDecisions {
-    /// Returns when the operator chose this node's side of a divergence, in unix milliseconds; 0 if never.
+    /// Returns when the operator chose this node's side of a divergence, in unix milliseconds; 0 if
+    /// never.
     #[must_use]
     pub fn chosen_ms(&self, divergence: &Divergence) -> u64 {
         divergence.ids().filter_map(|id| self.chosen_ms.get(&id)).copied().max().unwrap_or(0)
@@ -81,7 +84,9 @@ impl OperatorDecisions {
             && self.discarded.get(&recovery).is_none_or(|it| it.contains(&(partition, replica)))
     }
 
-    /// Whether a node that adopts a recovery may delete this replica without comparing logs. If no list of replicas was recorded, this applies only to the replicas that the accepted recovery itself dropped.
+    /// Whether a node that adopts a recovery may delete this replica without comparing logs. If no
+    /// list of replicas was recorded, this applies only to the replicas that the accepted recovery
+    /// itself dropped.
     #[must_use]
     pub fn may_discard(
         &self,
@@ -94,14 +99,16 @@ impl OperatorDecisions {
             && (self.discarded.contains_key(&id) || recovery.drops(partition, replica))
     }
 
-    /// Returns the decisions without the list of replicas, which peers do not need and which may not fit in a handshake.
+    /// Returns the decisions without the list of replicas, which peers do not need and which may
+    /// not fit in a handshake.
     #[must_use]
     pub fn for_peers(&self) -> Self {
         let (chosen_ms, accepted) = (self.chosen_ms.clone(), self.accepted.clone());
         Self { chosen_ms, accepted, discarded: BTreeMap::new() }
     }
 
-    /// Records the decision to keep the fenced directory as the authoritative one. Returns `false` if that is impossible because this node's own group 0 committed the recovery.
+    /// Records the decision to keep the fenced directory as the authoritative one. Returns `false`
+    /// if that is impossible because this node's own group 0 committed the recovery.
     #[must_use]
     pub fn keep(&mut self, fence: &Fence, lineage: &mut Lineage, now_ms: u64) -> bool {
         match fence {
@@ -118,12 +125,14 @@ impl OperatorDecisions {
         true
     }
 
-    /// Records the decision to discard the replicas that a `LeftOut` fence lists. Returns `false` for any other fence.
+    /// Records the decision to discard the replicas that a `LeftOut` fence lists. Returns `false`
+    /// for any other fence.
     #[must_use]
     pub fn discard(&mut self, fence: &Fence) -> bool {
         let Fence::LeftOut { recovery, partitions, replicas } = fence else { return false };
         if replicas.is_empty() {
-            // A list from an earlier fence would lack these replicas, and the node would be fenced again.
+            // A list from an earlier fence would lack these replicas, and the node would be fenced
+            // again.
             self.discarded.remove(&recovery.id);
         } else {
             let named = partitions.iter().copied().zip(replicas.iter().copied());
@@ -134,7 +143,8 @@ impl OperatorDecisions {
         true
     }
 
-    /// Whether a peer's fence also applies to this node, whose history is `recoveries`. All nodes of a rival history must stop.
+    /// Whether a peer's fence also applies to this node, whose history is `recoveries`. All nodes
+    /// of a rival history must stop.
     #[must_use]
     pub fn shares_fence(&self, fence: &Fence, recoveries: &[RecoveryInfo]) -> bool {
         let Fence::Rival { divergence, overruled_ms } = fence else { return false };

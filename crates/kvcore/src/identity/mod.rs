@@ -1,6 +1,8 @@
-//! Node identity: ensures that only one process runs as each node, and decides when a node must be fenced.
+//! Node identity: ensures that only one process runs as each node, and decides when a node must be
+//! fenced.
 //!
-//! Cloned machines and restored disk snapshots can produce two processes with one identity. The server and the simulator both use these functions to detect that. ADR 24 explains the rules.
+//! Cloned machines and restored disk snapshots can produce two processes with one identity. The
+//! server and the simulator both use these functions to detect that. ADR 24 explains the rules.
 
 mod admission;
 mod fence;

@@ -50,7 +50,8 @@ fn a_declared_directory_outranks_its_rival_even_with_a_clock_that_is_behind() {
 #[test]
 fn where_two_sides_reject_each_other_the_weaker_one_stops() {
     use Verdict::{Duplicate, Known, New, Outdated};
-    // Each row has the verdicts of the dialer and the acceptor, whether each has a majority, and whether each stops.
+    // Each row has the verdicts of the dialer and the acceptor, whether each has a majority, and
+    // whether each stops.
     for (verdicts, majorities, stops) in [
         ((Known, New), (false, false), (false, false)),
         ((Duplicate, Outdated), (false, true), (false, true)),
@@ -77,7 +78,8 @@ fn where_two_sides_reject_each_other_the_weaker_one_stops() {
 
 const PARTITION: PartitionId = PartitionId::new(1);
 
-/// Returns a recovery of group 0, the first replica ID that the recovery did not know, and a replica ID allocated after it.
+/// Returns a recovery of group 0, the first replica ID that the recovery did not know, and a
+/// replica ID allocated after it.
 fn recovery() -> (Recovery, ReplicaId, ReplicaId) {
     let before = bootstrapped(&["a", "b", "c"]);
     let after = recover_cluster_state(

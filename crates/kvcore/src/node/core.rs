@@ -1,4 +1,5 @@
-//! `Core` and its turn: handle events, drive the affected groups, write one batch, and return effects.
+//! `Core` and its turn: handle events, drive the affected groups, write one batch, and return
+//! effects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +70,8 @@ pub struct Core<R> {
     /// Raft ticks since the last pulse, the tick on which idle groups send their heartbeats.
     pulse_ticks: usize,
     election_timeout: ElectionTimeout,
-    /// This and the following fields are lent to each `Turn`, and shared by the control's and the shard's replicas.
+    /// This and the following fields are lent to each `Turn`, and shared by the control's and the
+    /// shard's replicas.
     clocks: Clocks,
     flow: Flow,
     durable: CompletedSyncs,
@@ -80,12 +82,14 @@ pub struct Core<R> {
 }
 
 impl<R> Core<R> {
-    /// Starts the core of a single-shard node from the state on disk. The effects report the loaded replicas and view to the driver.
+    /// Starts the core of a single-shard node from the state on disk. The effects report the loaded
+    /// replicas and view to the driver.
     pub fn boot(config: CoreConfig, boot: Boot, effects: &mut Vec<Effect<R>>) -> Self {
         Self::boot_shards(&config, Shards::ONE, boot, effects).remove(0)
     }
 
-    /// Starts one core per shard. The cores run their turns independently, on the events that [`Shards::route`] assigns to them. They share one store and its write-ahead log.
+    /// Starts one core per shard. The cores run their turns independently, on the events that
+    /// [`Shards::route`] assigns to them. They share one store and its write-ahead log.
     pub fn boot_shards(
         config: &CoreConfig,
         shards: Shards,
@@ -175,7 +179,8 @@ impl<R> Core<R> {
         self.replicas().map(Replica::summary).collect()
     }
 
-    /// Returns the number of turns that have driven a group. While it is unchanged, only timers change the summaries.
+    /// Returns the number of turns that have driven a group. While it is unchanged, only timers
+    /// change the summaries.
     #[must_use]
     pub fn busy_turns(&self) -> u64 {
         self.busy_turns
@@ -187,7 +192,8 @@ impl<R> Core<R> {
         self.parts.hosts().map(|host| host.log_usage.memory_bytes).sum()
     }
 
-    /// Returns the bytes of log that this shard retains on disk for lagging replicas, as of the last tick.
+    /// Returns the bytes of log that this shard retains on disk for lagging replicas, as of the
+    /// last tick.
     #[must_use]
     pub fn retained_log_bytes(&self) -> u64 {
         self.parts.shard.host.log_usage.retained.bytes
@@ -199,7 +205,8 @@ impl<R> Core<R> {
         self.parts.hosts().map(|host| host.replicas.awake().count()).sum()
     }
 
-    /// Returns the state of the snapshot transfer to a replica. `None` if the replica needs no snapshot, or if this core does not lead its group.
+    /// Returns the state of the snapshot transfer to a replica. `None` if the replica needs no
+    /// snapshot, or if this core does not lead its group.
     #[must_use]
     pub fn transfer_to(&self, group: GroupId, replica: ReplicaId) -> Option<TransferState> {
         let leader = self.parts.hosts().find_map(|host| host.replicas.get(group))?;
@@ -220,7 +227,8 @@ impl<R> Core<R> {
         self.replicas().flat_map(of).collect()
     }
 
-    /// Returns this node's measurements of its disk, links and clock. Only this shard's replicas are counted.
+    /// Returns this node's measurements of its disk, links and clock. Only this shard's replicas
+    /// are counted.
     #[must_use]
     pub fn node_stats(&self, now: Time) -> NodeStats {
         let host = &self.parts.shard.host;
@@ -253,11 +261,14 @@ impl<R> Core<R> {
         self.parts.hosts().flat_map(|host| host.replicas.iter())
     }
 
-    /// Runs one turn: handles the events, drives the groups that they touched, writes one batch, and appends the effects that the driver must execute in order.
+    /// Runs one turn: handles the events, drives the groups that they touched, writes one batch,
+    /// and appends the effects that the driver must execute in order.
     ///
-    /// The batch becomes durable only through an `Effect::Sync`. Messages that depend on the batch are held until that sync completes.
+    /// The batch becomes durable only through an `Effect::Sync`. Messages that depend on the batch
+    /// are held until that sync completes.
     ///
-    /// A paused shard leaves `events` unconsumed. The driver must pass them again, ahead of any new events, in the next turn.
+    /// A paused shard leaves `events` unconsumed. The driver must pass them again, ahead of any new
+    /// events, in the next turn.
     ///
     /// # Errors
     ///
@@ -385,7 +396,8 @@ impl<R> Core<R> {
     }
 }
 
-/// Returns the election timeout for the next turn. The control decides the timeout, and sends it to the other shards.
+/// Returns the election timeout for the next turn. The control decides the timeout, and sends it to
+/// the other shards.
 fn update_election_timeout<R>(
     parts: &mut Parts<R>,
     recorded: &mut ElectionTimeout,

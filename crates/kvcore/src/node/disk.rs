@@ -1,4 +1,5 @@
-//! Tracks pending syncs and the work that waits for them, and measures sync latency to detect a stalled disk.
+//! Tracks pending syncs and the work that waits for them, and measures sync latency to detect a
+//! stalled disk.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -49,7 +50,8 @@ impl<R> DiskMonitor<R> {
         }
     }
 
-    /// Returns the ID of the sync that the current turn would request. The ID encodes the shard; see [`Shards::of_sync`].
+    /// Returns the ID of the sync that the current turn would request. The ID encodes the shard;
+    /// see [`Shards::of_sync`].
     pub fn next_sync(&self) -> SyncId {
         SyncId(self.last.get() + self.shards.get() as u64)
     }
@@ -102,7 +104,8 @@ impl<R> DiskMonitor<R> {
         self.pending.front().is_none_or(|pending| pending.sync > sync)
     }
 
-    /// Returns the typical recent sync latency, from the shard that synced last. Zero if there were no recent syncs.
+    /// Returns the typical recent sync latency, from the shard that synced last. Zero if there were
+    /// no recent syncs.
     pub fn typical(&self, now: Time) -> Duration {
         self.gauges.typical_sync_after(self.last_end()).unwrap_or_else(|| self.typical_local(now))
     }

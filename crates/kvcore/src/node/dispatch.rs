@@ -75,7 +75,8 @@ impl<R> Parts<R> {
                 }
             }
             Event::SnapshotReceived { group, generation, outcome } => {
-                // The view was adopted because this replica had nothing that the recovery lacks. A snapshot from before the recovery could change that.
+                // The view was adopted because this replica had nothing that the recovery lacks. A
+                // snapshot from before the recovery could change that.
                 let host = self.host(group);
                 let is_superseded =
                     host.replicas.get(group).is_some_and(|it| host.is_superseded(it));
@@ -317,7 +318,8 @@ impl<R> Parts<R> {
         let may_wait = responses.iter().all(|response| response.group == GroupId::CLUSTER);
         let message = PeerMessage::GroupHeartbeatResponses { sent: turn.now, responses };
         let response = Effect::Send { to: from, message };
-        // A response for group 0 alone waits for this node's next pulse. If the leader's pulse is faster, its next heartbeat releases the waiting response.
+        // A response for group 0 alone waits for this node's next pulse. If the leader's pulse is
+        // faster, its next heartbeat releases the waiting response.
         turn.effects.extend(if may_wait {
             self.group0_response.replace(response)
         } else {

@@ -1,8 +1,13 @@
 //! Changes a node's election timeout safely when the cluster setting changes.
 //!
-//! Leases rely on the followers' promises not to vote, and the length of a promise depends on the timeout. A restarted node does not remember its promises, so it persists the longest timeout under which a promise may still hold. A longer timeout is used only once it is durable. A shorter timeout is persisted only once the earlier promises end no later than a new promise would.
+//! Leases rely on the followers' promises not to vote, and the length of a promise depends on the
+//! timeout. A restarted node does not remember its promises, so it persists the longest timeout
+//! under which a promise may still hold. A longer timeout is used only once it is durable. A
+//! shorter timeout is persisted only once the earlier promises end no later than a new promise
+//! would.
 //!
-//! Disks can be so slow that no leader is elected, and then the setting cannot be changed. So if a node's disk and a peer's disk both stall, the node temporarily raises its timeout.
+//! Disks can be so slow that no leader is elected, and then the setting cannot be changed. So if a
+//! node's disk and a peer's disk both stall, the node temporarily raises its timeout.
 
 use std::time::Duration;
 
@@ -45,7 +50,8 @@ impl ElectionTimeout {
         }
     }
 
-    /// Called while a peer's disk stalls. Raises the timeout if `sync`, the local sync latency, counts as a stall too.
+    /// Called while a peer's disk stalls. Raises the timeout if `sync`, the local sync latency,
+    /// counts as a stall too.
     pub fn note_stalls<R>(&mut self, sync: Duration, turn: &Turn<'_, R>) {
         if turn.level >= Level::CONFIGURABLE_ELECTION_TIMEOUT
             && sync >= turn.settings.scaled(turn.settings.disk_stall)
@@ -55,9 +61,11 @@ impl ElectionTimeout {
         }
     }
 
-    /// Moves toward the `wanted` timeout, and returns the timeout for the next turn. `elapsed` is the time since the last turn.
+    /// Moves toward the `wanted` timeout, and returns the timeout for the next turn. `elapsed` is
+    /// the time since the last turn.
     ///
-    /// The timeout rises no faster than time passes. Followers that learn of the change slightly later than their leader then still receive its heartbeats in time.
+    /// The timeout rises no faster than time passes. Followers that learn of the change slightly
+    /// later than their leader then still receive its heartbeats in time.
     pub fn update<R>(
         &mut self,
         wanted: Duration,

@@ -23,7 +23,8 @@ struct Shared {
     is_scrubbing: AtomicBool,
 }
 
-/// One shard's counters, aligned so that no two shards write to the same cache line. Times are in nanoseconds.
+/// One shard's counters, aligned so that no two shards write to the same cache line. Times are in
+/// nanoseconds.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Gauge {
@@ -75,7 +76,8 @@ impl Gauges {
         self.own().synced_at.store(last.as_nanos(), Relaxed);
     }
 
-    /// Returns the typical sync latency of the shard that synced last, if that shard synced after `last`.
+    /// Returns the typical sync latency of the shard that synced last, if that shard synced after
+    /// `last`.
     pub fn typical_sync_after(&self, last: Time) -> Option<Duration> {
         let newest = self.shared.shards.iter().max_by_key(|it| it.synced_at.load(Relaxed))?;
         let is_newer = newest.synced_at.load(Relaxed) > last.as_nanos();
@@ -126,7 +128,8 @@ impl Gauges {
         self.own().timeout_as_of.store(as_of.as_nanos(), Release);
     }
 
-    /// Returns when the promises end that the other shards made before the timeout was `lowered`. Returns `Time::NEVER` while a shard still uses the old timeout.
+    /// Returns when the promises end that the other shards made before the timeout was `lowered`.
+    /// Returns `Time::NEVER` while a shard still uses the old timeout.
     pub fn others_promised_until(&self, lowered: Time) -> Time {
         let until = |it: &Gauge| match it.timeout_as_of.load(Acquire) > lowered.as_nanos() {
             true => Time::from_nanos(it.promised_until.load(Relaxed)),

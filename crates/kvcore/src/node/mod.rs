@@ -1,12 +1,16 @@
-//! A node's core: an event loop without I/O. [`Core`] runs its turns and routes events to two parts:
+//! A node's core: an event loop without I/O. [`Core`] runs its turns and routes events to two
+//! parts:
 //!
-//! - [`control`] has the replica of group 0, the view, the health of other nodes, the plans and the clocks.
+//! - [`control`] has the replica of group 0, the view, the health of other nodes, the plans and the
+//!   clocks.
 //! - [`shard`] has the replicas of partitions.
 //!
-//! The parts communicate only through [messages](crate::shard_message). Each keeps its replicas in a [`host`].
+//! The parts communicate only through [messages](crate::shard_message). Each keeps its replicas in
+//! a [`host`].
 //!
-//! A node with several shards has a [`Core`] and a thread for each. The first core has the control. The others exchange
-//! messages with it through [`remote`], and publish their statistics in [`gauges`].
+//! A node with several shards has a [`Core`] and a thread for each. The first core has the control.
+//! The others exchange messages with it through [`remote`], and publish their statistics in
+//! [`gauges`].
 
 mod control;
 mod core;

@@ -123,7 +123,8 @@ impl<R> Parts<R> {
     pub fn exchange(&mut self, turn: &mut Turn<'_, R>) {
         let ControlLink::Local(control, remote_shards) = &mut self.link else { return };
         loop {
-            // The local shard cannot pause without pausing the control, so it lists its replicas last.
+            // The local shard cannot pause without pausing the control, so it lists its replicas
+            // last.
             if control.awaits_last_shard()
                 && let Some(report) = self.shard.list_replicas()
             {
@@ -213,7 +214,8 @@ impl<R> Parts<R> {
         was_driven
     }
 
-    /// Drops Raft traffic to evicted nodes. An evicted node that is still running then never applies its own removal, so its data stays intact.
+    /// Drops Raft traffic to evicted nodes. An evicted node that is still running then never
+    /// applies its own removal, so its data stays intact.
     fn drop_messages_to_evicted(&self, effects: &mut Vec<Effect<R>>) {
         let host = &self.shard.host;
         if host.view.as_ref().is_some_and(|view| view.departed.values().any(|it| it.is_evicted)) {

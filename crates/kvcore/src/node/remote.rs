@@ -1,8 +1,9 @@
-//! Carries the [protocol](crate::shard_message) between the control and the shards on other threads.
+//! Carries the [protocol](crate::shard_message) between the control and the shards on other
+//! threads.
 //!
-//! Such a shard learns of a change slightly later than the control, as another node would. Only one decision cannot
-//! tolerate that: whether a view with a new recovery would lose data. So a shard pauses after listing its replicas, until
-//! the control has decided.
+//! Such a shard learns of a change slightly later than the control, as another node would. Only one
+//! decision cannot tolerate that: whether a view with a new recovery would lose data. So a shard
+//! pauses after listing its replicas, until the control has decided.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Maps each event to its shard. The driver routes an event before queuing it, so no core thread has to forward events to another.
+//! Maps each event to its shard. The driver routes an event before queuing it, so no core thread
+//! has to forward events to another.
 
 use crate::event::Event;
 use crate::ids::GroupId;
@@ -6,7 +7,8 @@ use crate::message::{GroupHeartbeat, PeerMessage};
 use crate::shards::{ShardId, Shards};
 
 impl Shards {
-    /// Delivers an event to the shards that it concerns, splitting it if necessary. Each shard must receive its events in the order of the `deliver` calls.
+    /// Delivers an event to the shards that it concerns, splitting it if necessary. Each shard must
+    /// receive its events in the order of the `deliver` calls.
     pub fn route<R>(self, event: Event<R>, mut deliver: impl FnMut(ShardId, Event<R>)) {
         if self == Self::ONE {
             return deliver(0, event);

@@ -493,7 +493,8 @@ fn a_requested_scrub_covers_all_partitions_and_every_replica_records_it() {
 
 #[test]
 fn a_requested_scrub_does_not_wait_for_a_digest_that_a_quick_restart_lost() {
-    // With one of these delays the follower restarts after it applied the command and before it sent its digest.
+    // With one of these delays the follower restarts after it applied the command and before it
+    // sent its digest.
     for delay in 0..40 {
         let (mut trio, leader) = with_leader(0);
         request_scrub(&mut trio);

@@ -1,4 +1,5 @@
-//! Applies commands. The result is deterministic, so replicas that apply the same log have the same state.
+//! Applies commands. The result is deterministic, so replicas that apply the same log have the same
+//! state.
 
 use bytes::Bytes;
 use placement::key_tag;
@@ -20,18 +21,21 @@ use crate::ids::{COUNTER_MAX, LogIndex, Version};
 pub struct PartitionState {
     /// The last version issued. Each write that takes effect increments it.
     pub version: Version,
-    /// The partition's time in Unix milliseconds, as carried by log entries. Expiry is based on this time.
+    /// The partition's time in Unix milliseconds, as carried by log entries. Expiry is based on
+    /// this time.
     pub clock_ms: u64,
     /// The number of records with an expiry time.
     #[serde(with = "Since::<3>")]
     pub expiring: u64,
-    /// The number of writes that have an idempotency record. A successful batch counts once per write.
+    /// The number of writes that have an idempotency record. A successful batch counts once per
+    /// write.
     #[serde(with = "Since::<3>")]
     pub idempotency_records: u64,
     /// Which events are retained for watches.
     #[serde(with = "Since::<4>")]
     pub events: Events,
-    /// Until when client writes are rejected, in Unix milliseconds of partition time, or 0 if the partition is writable.
+    /// Until when client writes are rejected, in Unix milliseconds of partition time, or 0 if the
+    /// partition is writable.
     #[serde(with = "Since::<5>")]
     pub read_only_until_ms: u64,
     /// How far the partition's time is ahead of the wall clock.
@@ -40,7 +44,8 @@ pub struct PartitionState {
 }
 
 impl PartitionState {
-    /// Applies the time that an entry carries. An entry time that is behind the partition's clock does not change the offset.
+    /// Applies the time that an entry carries. An entry time that is behind the partition's clock
+    /// does not change the offset.
     pub fn apply_entry_time(&mut self, EntryTime { clock_ms, ahead_ms }: EntryTime) {
         if clock_ms > 0 && clock_ms.saturating_add(JITTER_MS) >= self.clock_ms {
             let since_ms = match ahead_ms {
@@ -70,13 +75,15 @@ impl PartitionState {
         self.expiring > 0 || self.idempotency_records > 0
     }
 
-    /// Returns the wall time until which the partition is read-only, or `None` if it is writable at partition time `clock_ms`.
+    /// Returns the wall time until which the partition is read-only, or `None` if it is writable at
+    /// partition time `clock_ms`.
     #[must_use]
     pub fn read_only_until(&self, clock_ms: u64) -> Option<u64> {
         (self.read_only_until_ms > clock_ms).then(|| self.offset.to_wall(self.read_only_until_ms))
     }
 
-    /// Returns whether all counters are far from overflowing. Used to validate snapshots from other nodes.
+    /// Returns whether all counters are far from overflowing. Used to validate snapshots from other
+    /// nodes.
     #[must_use]
     pub fn has_valid_counters(&self) -> bool {
         let [_, after, removed] = self.events.numbers();
@@ -91,7 +98,8 @@ impl PartitionState {
     }
 }
 
-/// The rows that a command reads and writes: client records and system rows. Reads see the changes of the current batch.
+/// The rows that a command reads and writes: client records and system rows. Reads see the changes
+/// of the current batch.
 ///
 /// If a read fails, the command must not be applied at all.
 pub trait Records {
@@ -104,7 +112,8 @@ pub trait Records {
     /// Returns a key's record, even if it has expired.
     fn record(&self, key: &[u8]) -> Result<Option<Record>, Self::Error>;
 
-    /// Like [`Records::record`], but the value only has to parse to the same number as the stored value, or fail to parse if that does.
+    /// Like [`Records::record`], but the value only has to parse to the same number as the stored
+    /// value, or fail to parse if that does.
     fn counter(&self, key: &[u8]) -> Result<Option<Record>, Self::Error> {
         self.record(key)
     }
@@ -130,7 +139,8 @@ pub enum WriteOutcome {
     Put(Version),
     /// The key is absent. The version is that of the deletion.
     Deleted(Version),
-    /// The condition failed. Holds the key's version at that point in the log, if the key was present.
+    /// The condition failed. Holds the key's version at that point in the log, if the key was
+    /// present.
     ConditionFailed(Option<Version>),
     /// The log may be truncated through this index.
     Truncate(LogIndex),
@@ -146,7 +156,8 @@ pub enum WriteOutcome {
     /// The result of a [`Command::Write`] or [`Command::Batch`]. Since feature level 3.
     Completed {
         stored_result: StoredResult,
-        /// Whether the write was a retry, in which case `stored_result` is the result of the first attempt.
+        /// Whether the write was a retry, in which case `stored_result` is the result of the first
+        /// attempt.
         is_repeat: bool,
     },
     /// A write with an idempotency key was rejected without being executed. Since feature level 3.
@@ -166,20 +177,24 @@ pub enum WriteOutcome {
     EventsTrimmed,
     /// The outcome of each write of a [`Command::Series`]. Since feature level 4.
     Series(Vec<WriteOutcome>),
-    /// Records from a backup were stored. No version up to this one is issued again. Since feature level 5.
+    /// Records from a backup were stored. No version up to this one is issued again. Since feature
+    /// level 5.
     Restored(Version),
     /// Nothing changed, because the partition is read-only. Since feature level 5.
     ReadOnly {
-        /// When read-only mode ends, in Unix milliseconds, or [`u64::MAX`] if an operator must end it.
+        /// When read-only mode ends, in Unix milliseconds, or [`u64::MAX`] if an operator must end
+        /// it.
         until_ms: u64,
     },
-    /// Read-only mode was enabled or disabled. All earlier writes have lower versions. Since feature level 5.
+    /// Read-only mode was enabled or disabled. All earlier writes have lower versions. Since
+    /// feature level 5.
     ReadOnlySet(Version),
 }
 
 /// Applies one command.
 ///
-/// An unconditional put reads nothing unless the partition has expiring records, because its version comes from the partition's counter.
+/// An unconditional put reads nothing unless the partition has expiring records, because its
+/// version comes from the partition's counter.
 ///
 /// # Errors
 /// If a read fails, `state` and `records` may be partly changed and must not be used.
@@ -211,7 +226,8 @@ pub fn apply<R: Records>(
         Command::Batch(writes) => {
             let row = match writes.first() {
                 Some(Write { key, idempotency_key: Some(idempotency_key), .. }) => {
-                    // A batch is identified by the tag of its keys, so the order of its writes does not affect the row.
+                    // A batch is identified by the tag of its keys, so the order of its writes does
+                    // not affect the row.
                     Some(idempotency::row_of_batch(
                         state,
                         records,
@@ -224,7 +240,8 @@ pub fn apply<R: Records>(
             idempotency::apply(state, records, (row, writes), perform_all)
         }
         Command::Series(writes) => {
-            // Each write may rewrite a large value, so stage the writes and store only the final value.
+            // Each write may rewrite a large value, so stage the writes and store only the final
+            // value.
             let mut staged = Staged::new(records);
             let full = WriteOutcome::Rejected(IdempotencyError::Full);
             let mut outcomes: Vec<WriteOutcome> = Vec::with_capacity(writes.len());
@@ -291,8 +308,8 @@ fn restore<R: Records>(
     Ok(WriteOutcome::Restored(state.version))
 }
 
-/// Applies a [`Command::Put`] or [`Command::Delete`], which are short encodings of a [`Write`]. Their outcomes have short
-/// encodings too, which nodes at any feature level can read.
+/// Applies a [`Command::Put`] or [`Command::Delete`], which are short encodings of a [`Write`].
+/// Their outcomes have short encodings too, which nodes at any feature level can read.
 fn apply_plain<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -363,7 +380,8 @@ fn perform<R: Records>(
             let version = state.next_version();
             events::emit(state, records, Change::Put, &key);
             let record = match current {
-                // An expiry change uses an empty append to bump the version, so avoid copying a large value.
+                // An expiry change uses an empty append to bump the version, so avoid copying a
+                // large value.
                 Some(record) if value.is_empty() => Record { version, ..record },
                 Some(record) => {
                     let value = [&record.value[..], &value[..]].concat().into();
@@ -461,7 +479,8 @@ fn perform_all<R: Records>(
     Ok(StoredResult::Batch(results))
 }
 
-/// Executes one write of a batch. `read_budget` is the number of record bytes that the batch may still return.
+/// Executes one write of a batch. `read_budget` is the number of record bytes that the batch may
+/// still return.
 pub(super) fn perform_within<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -513,7 +532,8 @@ fn delete<R: Records>(
     Ok(version)
 }
 
-/// Removes a key from the expiry index before its record changes. Reads the record only if the partition has expiring records.
+/// Removes a key from the expiry index before its record changes. Reads the record only if the
+/// partition has expiring records.
 fn unindex_expiry<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -530,7 +550,8 @@ fn unindex_expiry<R: Records>(
     Ok(())
 }
 
-/// Removes the target of an expiry index row, if the target still has that expiry time and the time has passed.
+/// Removes the target of an expiry index row, if the target still has that expiry time and the time
+/// has passed.
 fn expire<R: Records>(
     state: &mut PartitionState,
     records: &mut R,

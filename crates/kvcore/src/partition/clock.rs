@@ -1,13 +1,17 @@
 //! A partition's time: the wall clock plus a replicated offset.
 //!
-//! Partition time never goes back, because expired keys would reappear. When the wall clock steps back, the offset grows by the same amount, so the time keeps advancing at the monotonic rate. Stored expiry times are in partition time. Clients send and receive wall time, which is translated with the offset.
+//! Partition time never goes back, because expired keys would reappear. When the wall clock steps
+//! back, the offset grows by the same amount, so the time keeps advancing at the monotonic rate.
+//! Stored expiry times are in partition time. Clients send and receive wall time, which is
+//! translated with the offset.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::record::{Record, RecordHead};
 
-/// The assumed bound on wall clock differences between leaders. The offset ignores smaller differences.
+/// The assumed bound on wall clock differences between leaders. The offset ignores smaller
+/// differences.
 pub const JITTER_MS: u64 = 1000;
 
 /// How far a partition's time is ahead of the wall clock.
@@ -43,7 +47,8 @@ impl ClockOffset {
         RecordHead { expires_at_ms: head.expires_at_ms.map(|at_ms| self.to_wall(at_ms)), ..head }
     }
 
-    /// Converts an encoded record's expiry time to wall time. Bytes that cannot be decoded are returned unchanged.
+    /// Converts an encoded record's expiry time to wall time. Bytes that cannot be decoded are
+    /// returned unchanged.
     #[must_use]
     pub fn encoded_to_wall(self, stored: Bytes) -> Bytes {
         if self.ahead_ms == 0 {
@@ -66,13 +71,15 @@ pub struct EntryTime {
 }
 
 impl EntryTime {
-    /// Returns the next entry time, given the current wall time. `elapsed_ms` is the monotonic time since `self`, which only the leader that produced `self` knows.
+    /// Returns the next entry time, given the current wall time. `elapsed_ms` is the monotonic time
+    /// since `self`, which only the leader that produced `self` knows.
     #[must_use]
     pub fn next(self, wall_ms: u64, elapsed_ms: Option<u64>) -> Self {
         let by_wall = wall_ms.saturating_add(self.ahead_ms);
         let by_monotonic = self.clock_ms.saturating_add(elapsed_ms.unwrap_or(0));
         let stepped_back = by_wall.saturating_add(JITTER_MS) < self.clock_ms;
-        // A new leader cannot distinguish a forward step from idle time. It assumes a step only if that cancels the offset, so that correcting a clock expires no keys.
+        // A new leader cannot distinguish a forward step from idle time. It assumes a step only if
+        // that cancels the offset, so that correcting a clock expires no keys.
         let stepped_forward = by_wall > by_monotonic.saturating_add(JITTER_MS)
             && (elapsed_ms.is_some() || wall_ms.saturating_add(JITTER_MS) >= self.clock_ms);
         let ahead_ms = match stepped_back || stepped_forward {

@@ -12,7 +12,8 @@ use crate::codec::{self, DecodeError, Since};
 use crate::ids::{LogIndex, Version};
 use crate::level::Level;
 
-/// Size limits for commands. They are checked when a request is parsed, and again when a forwarded command arrives.
+/// Size limits for commands. They are checked when a request is parsed, and again when a forwarded
+/// command arrives.
 pub struct Limits;
 
 impl Limits {
@@ -42,7 +43,8 @@ pub enum Condition {
     Present,
     /// The key is present with this version (`If-Match: "V"`).
     Version(Version),
-    /// The key is present with this version and this expiry time, in wall time. The version alone is not enough, because a touch changes only the expiry time. Since feature level 11.
+    /// The key is present with this version and this expiry time, in wall time. The version alone
+    /// is not enough, because a touch changes only the expiry time. Since feature level 11.
     Unchanged(RecordHead),
 }
 
@@ -75,7 +77,8 @@ pub enum SpaceNeed {
     ForValues,
 }
 
-/// A command in a partition's log. Add new variants only at the end, because the variant index is stored.
+/// A command in a partition's log. Add new variants only at the end, because the variant index is
+/// stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Stores a value.
@@ -96,9 +99,11 @@ pub enum Command {
     },
     /// Truncates the log up to and including an index.
     Truncate { through: LogIndex },
-    /// Computes the digest of the state after this command's entry. No later entry is applied in the same write batch.
+    /// Computes the digest of the state after this command's entry. No later entry is applied in
+    /// the same write batch.
     Verify,
-    /// Like [`Command::Verify`], but no move waits for it, so the data is read at a limited rate. Since feature level 3.
+    /// Like [`Command::Verify`], but no move waits for it, so the data is read at a limited rate.
+    /// Since feature level 3.
     Scrub,
     /// Records that all replicas were compared. Since feature level 3.
     RecordComparison {
@@ -109,7 +114,8 @@ pub enum Command {
     Write(Write),
     /// Applies writes to keys of this partition atomically. Since feature level 3.
     Batch(Vec<Write>),
-    /// Removes expired rows. Each is checked again when the command is applied. Since feature level 3.
+    /// Removes expired rows. Each is checked again when the command is applied. Since feature
+    /// level 3.
     Expire {
         /// Rows of the expiry index.
         due: Vec<Bytes>,
@@ -125,7 +131,8 @@ pub enum Command {
     },
     /// Removes a bounded number of events that no watch needs. Since feature level 4.
     TrimEvents,
-    /// Applies writes to one key in order. Each write succeeds or fails on its own. Since feature level 4.
+    /// Applies writes to one key in order. Each write succeeds or fails on its own. Since feature
+    /// level 4.
     Series(Vec<Write>),
     /// Stores records from a backup under new versions. Since feature level 5.
     Restore {
@@ -134,7 +141,8 @@ pub enum Command {
         /// If empty, the command only raises the version counter.
         records: Vec<RestoredRecord>,
     },
-    /// Rejects client writes for the next `millis` milliseconds. Zero makes the partition writable again. Since feature level 5.
+    /// Rejects client writes for the next `millis` milliseconds. Zero makes the partition writable
+    /// again. Since feature level 5.
     SetReadOnly { millis: u64 },
 }
 
@@ -152,7 +160,8 @@ pub struct RestoredRecord {
 }
 
 impl Command {
-    /// Returns the command's key, or its first key if it has several. Internal commands have no key.
+    /// Returns the command's key, or its first key if it has several. Internal commands have no
+    /// key.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         match self {
@@ -200,7 +209,8 @@ impl Command {
         }
     }
 
-    /// Returns the writes of a `Write`, `Batch` or `Series` command, and an empty slice for other commands.
+    /// Returns the writes of a `Write`, `Batch` or `Series` command, and an empty slice for other
+    /// commands.
     fn writes(&self) -> &[Write] {
         match self {
             Self::Write(write) => std::slice::from_ref(write),
@@ -279,7 +289,8 @@ impl Command {
         }
     }
 
-    /// Adds `by_ms` to the receive time of each idempotency key, to convert it from wall time to partition time.
+    /// Adds `by_ms` to the receive time of each idempotency key, to convert it from wall time to
+    /// partition time.
     pub fn shift_received_time(&mut self, by_ms: u64) {
         let writes = match self {
             Self::Write(write) => std::slice::from_mut(write),
@@ -303,7 +314,8 @@ impl Command {
         }
     }
 
-    /// Returns why the command needs disk space, or `None` if it is admitted even when the disks are full.
+    /// Returns why the command needs disk space, or `None` if it is admitted even when the disks
+    /// are full.
     #[must_use]
     pub fn space_need(&self) -> Option<SpaceNeed> {
         match self {
@@ -326,8 +338,9 @@ impl Command {
         }
     }
 
-    /// Whether the command's entry must carry the current time. Only plain puts and deletes, and the commands that keep
-    /// the log and moves going, can be proposed before a new leader has read its voters' clocks.
+    /// Whether the command's entry must carry the current time. Only plain puts and deletes, and
+    /// the commands that keep the log and moves going, can be proposed before a new leader has read
+    /// its voters' clocks.
     #[must_use]
     pub fn needs_clock(&self, has_expiring_rows: bool) -> bool {
         match self {

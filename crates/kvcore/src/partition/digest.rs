@@ -1,8 +1,12 @@
 //! The digest: a checksum of a partition's entire replicated state at one applied index.
 //!
-//! Records are hashed in key order as `key length (4) | key | record length (4) | record bytes`, followed by the `PartitionState`. The hash is xxh3-128. Equal states have equal digests, because records and metadata each have exactly one encoding.
+//! Records are hashed in key order as `key length (4) | key | record length (4) | record
+//! bytes`, followed by the `PartitionState`. The hash is xxh3-128. Equal states have equal digests,
+//! because records and metadata each have exactly one encoding.
 //!
-//! A [`PartitionDigest`] also locates a difference between two replicas. It splits the partition's slice of the hash space into [`SUB_RANGES`] equal parts, each with its own checksum. The bits of a key's hash that follow the partition bits select the part.
+//! A [`PartitionDigest`] also locates a difference between two replicas. It splits the partition's
+//! slice of the hash space into [`SUB_RANGES`] equal parts, each with its own checksum. The bits of
+//! a key's hash that follow the partition bits select the part.
 
 use std::fmt;
 
@@ -61,7 +65,8 @@ fn feed(hasher: &mut Xxh3, key: &[u8], record: &[u8]) {
 fn feed_state(hasher: &mut Xxh3, state: &PartitionState) {
     hasher.update(&state.version.get().to_le_bytes());
     hasher.update(&state.clock_ms.to_le_bytes());
-    // Fields are hashed only when set, so that a partition that does not use them has the same digest in all versions.
+    // Fields are hashed only when set, so that a partition that does not use them has the same
+    // digest in all versions.
     if (state.expiring, state.idempotency_records) != (0, 0) {
         hasher.update(&state.expiring.to_le_bytes());
         hasher.update(&state.idempotency_records.to_le_bytes());
@@ -79,7 +84,8 @@ fn feed_state(hasher: &mut Xxh3, state: &PartitionState) {
     }
 }
 
-/// The number of sub-ranges with their own checksums: enough to locate a difference, and few enough to send with every verification.
+/// The number of sub-ranges with their own checksums: enough to locate a difference, and few enough
+/// to send with every verification.
 pub const SUB_RANGES: usize = 64;
 const SUB_RANGE_BITS: u8 = 6;
 
@@ -146,7 +152,8 @@ impl fmt::Display for SubRange {
 }
 
 impl PartitionDigest {
-    /// Returns the first sub-range in which two digests of one partition differ, or `None` if they are equal.
+    /// Returns the first sub-range in which two digests of one partition differ, or `None` if they
+    /// are equal.
     #[must_use]
     pub fn first_difference(&self, other: &Self) -> Option<SubRange> {
         let mut pairs = self.ranges.0.iter().zip(other.ranges.0.iter());

@@ -1,6 +1,8 @@
 //! A partition's change events, retained for watches.
 //!
-//! While events are retained, every change writes a system row under its version. The rows are replicated state, so any replica can list the changes after a version, even after a move or a restart. At most [`EVENTS_MAX`] events are retained.
+//! While events are retained, every change writes a system row under its version. The rows are
+//! replicated state, so any replica can list the changes after a version, even after a move or a
+//! restart. At most [`EVENTS_MAX`] events are retained.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -11,17 +13,21 @@ use super::system::EVENT;
 use crate::codec::Since;
 use crate::ids::Version;
 
-/// The maximum number of events that a partition retains. A watcher that falls further behind must list the keys again.
+/// The maximum number of events that a partition retains. A watcher that falls further behind must
+/// list the keys again.
 pub const EVENTS_MAX: u64 = 1 << 16;
-/// The number of old rows removed with each new event. It exceeds one so that any excess eventually drains.
+/// The number of old rows removed with each new event. It exceeds one so that any excess eventually
+/// drains.
 const REMOVED_PER_EVENT: u64 = 2;
-/// The number of old rows that one `TrimEvents` command removes, which is a few milliseconds of work.
+/// The number of old rows that one `TrimEvents` command removes, which is a few milliseconds of
+/// work.
 const REMOVED_PER_COMMAND: u64 = 512;
 
 /// A partition's event retention state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Events {
-    /// Until when events are retained, in Unix milliseconds of partition time, or 0 if retention is off.
+    /// Until when events are retained, in Unix milliseconds of partition time, or 0 if retention is
+    /// off.
     until_ms: u64,
     /// While retention is on, all events after this version are available.
     after: Version,
@@ -41,7 +47,8 @@ pub enum Change {
     Expired,
     /// The key's expiry time changed. This and all later variants exist since feature level 5.
     Touched,
-    /// The partition became read-only. The event has an empty key, and follows the events of all earlier writes.
+    /// The partition became read-only. The event has an empty key, and follows the events of all
+    /// earlier writes.
     ReadOnly,
 }
 
@@ -66,7 +73,8 @@ pub enum EventAvailability {
 }
 
 impl PartitionState {
-    /// Returns whether this replica can list the events after version `after`. The caller knows that events were being retained at version `kept_since`.
+    /// Returns whether this replica can list the events after version `after`. The caller knows
+    /// that events were being retained at version `kept_since`.
     #[must_use]
     pub fn event_availability(&self, after: Version, kept_since: Version) -> EventAvailability {
         if self.version < kept_since || self.version <= after {
@@ -181,9 +189,11 @@ pub(super) fn emit<R: Records>(
     state.events.remove(records, REMOVED_PER_EVENT);
 }
 
-/// Retains events for at least the next `millis` milliseconds. Returns the version after which all events are available.
+/// Retains events for at least the next `millis` milliseconds. Returns the version after which all
+/// events are available.
 ///
-/// The caller issues a version for this command, which distinguishes replicas that retain events from those that have not applied the command yet.
+/// The caller issues a version for this command, which distinguishes replicas that retain events
+/// from those that have not applied the command yet.
 pub(super) fn keep(state: &mut PartitionState, millis: u64, with_touches: bool) -> Version {
     let PartitionState { version, clock_ms, events, .. } = state;
     events.with_touches |= with_touches;

@@ -1,6 +1,8 @@
-//! Idempotent writes: a write with an idempotency key takes effect at most once, however often it is sent.
+//! Idempotent writes: a write with an idempotency key takes effect at most once, however often it
+//! is sent.
 //!
-//! The partition stores the write's result in an idempotency record for the duration of the retry window. A retry changes nothing and returns the stored result, even after a leader change.
+//! The partition stores the write's result in an idempotency record for the duration of the retry
+//! window. A retry changes nothing and returns the stored result, even after a leader change.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -11,10 +13,12 @@ use super::system::{Expiration, ExpiryTarget, IdempotencyRecord, idempotency_row
 use super::write::{Action, IdempotencyError, IdempotencyKey, StoredResult, Write, WriteResult};
 use crate::codec;
 
-/// The maximum number of writes with an idempotency record per partition. Each takes about 100 bytes on disk. Records are never evicted early.
+/// The maximum number of writes with an idempotency record per partition. Each takes about 100
+/// bytes on disk. Records are never evicted early.
 pub(super) const IDEMPOTENCY_RECORDS_MAX: u64 = 1_000_000;
 
-/// Executes the writes with `perform`, unless they are a retry. `row` is the key of their idempotency record.
+/// Executes the writes with `perform`, unless they are a retry. `row` is the key of their
+/// idempotency record.
 pub(super) fn apply<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -67,7 +71,8 @@ pub(super) fn row<R: Records>(
     };
     let own = idempotency_row(key, idempotency_key);
     match idempotency_key.other_spelling().map(|other| idempotency_row(key, &other)) {
-        // Prefer the key as it was sent, because below level 12 the two spellings may have recorded different writes.
+        // Prefer the key as it was sent, because below level 12 the two spellings may have recorded
+        // different writes.
         Some(other) if has_record(&other)? && !has_record(&own)? => Ok(other),
         Some(_) | None => Ok(own),
     }
@@ -75,7 +80,9 @@ pub(super) fn row<R: Records>(
 
 /// Returns the row key of an atomic batch's idempotency record, whether or not the record exists.
 ///
-/// Nodes below feature level 4 use position 0 for a batch, so it shares a row with a single write to the key that equals its tag. A retry may arrive through a node that uses the other position, so both rows are checked.
+/// Nodes below feature level 4 use position 0 for a batch, so it shares a row with a single write
+/// to the key that equals its tag. A retry may arrive through a node that uses the other position,
+/// so both rows are checked.
 pub(super) fn row_of_batch<R: Records>(
     state: &PartitionState,
     records: &R,
@@ -89,7 +96,8 @@ pub(super) fn row_of_batch<R: Records>(
     if has_other_record { Ok(other_row) } else { row(state, records, tag, idempotency_key) }
 }
 
-/// Returns the batch's row key under the other position: 0 instead of `WHOLE_BATCH`, or the reverse.
+/// Returns the batch's row key under the other position: 0 instead of `WHOLE_BATCH`, or the
+/// reverse.
 pub(super) fn other_row_of_batch(tag: &[u8], idempotency_key: &IdempotencyKey) -> Bytes {
     let position = if idempotency_key.position == IdempotencyKey::WHOLE_BATCH {
         0
@@ -113,7 +121,8 @@ pub(super) fn remove<R: Records>(
     records.delete_system(row);
 }
 
-/// Hashes the keys, actions and conditions of the writes, to detect an idempotency key that is reused for a different request.
+/// Hashes the keys, actions and conditions of the writes, to detect an idempotency key that is
+/// reused for a different request.
 fn fingerprint(writes: &[Write]) -> u64 {
     let parts: Vec<_> = writes.iter().map(|it| (&it.key, &it.action, &it.condition)).collect();
     xxh3_64(&codec::encode(&parts))

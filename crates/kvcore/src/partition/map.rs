@@ -36,7 +36,8 @@ impl RecordMap {
         digest.finish(state)
     }
 
-    /// Returns up to `rows_max` expiry index rows between two inclusive times, and the first expiry time after `through_ms`.
+    /// Returns up to `rows_max` expiry index rows between two inclusive times, and the first expiry
+    /// time after `through_ms`.
     #[must_use]
     pub fn expired(&self, from_ms: u64, through_ms: u64, rows_max: usize) -> (Vec<Bytes>, u64) {
         let (from, to) = Expiration::range(from_ms, through_ms);

@@ -1,6 +1,8 @@
-//! A partition's state machine: its commands, its records, how commands are applied, and its digest.
+//! A partition's state machine: its commands, its records, how commands are applied, and its
+//! digest.
 //!
-//! The replicated state has three parts: a record for each client key, system rows that clients never see, and the metadata in `PartitionState`.
+//! The replicated state has three parts: a record for each client key, system rows that clients
+//! never see, and the metadata in `PartitionState`.
 
 mod apply;
 mod clock;

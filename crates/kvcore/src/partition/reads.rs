@@ -1,6 +1,7 @@
 //! Predicts which rows a command will read, so that they can be prefetched before it is applied.
 //!
-//! The forecast affects only performance. It may include rows that are never read, and a row that it misses is fetched when [`super::apply`] needs it.
+//! The forecast affects only performance. It may include rows that are never read, and a row that
+//! it misses is fetched when [`super::apply`] needs it.
 
 use bytes::Bytes;
 use placement::key_tag;
@@ -27,7 +28,8 @@ pub enum Need {
 }
 
 impl Need {
-    /// Copies the needed part of a stored row. Only [`Need::Whole`] yields more than a few hundred bytes.
+    /// Copies the needed part of a stored row. Only [`Need::Whole`] yields more than a few hundred
+    /// bytes.
     #[must_use]
     pub fn extract(self, row: &[u8]) -> Bytes {
         match self {
@@ -65,7 +67,8 @@ pub struct RowRead {
 pub struct Forecast {
     /// The predicted rows, possibly with duplicates.
     pub rows: Vec<RowRead>,
-    /// Whether any record may have an expiry time. If so, every write reads the record that it replaces.
+    /// Whether any record may have an expiry time. If so, every write reads the record that it
+    /// replaces.
     has_expiring: bool,
     /// Whether events may be retained. If so, every delete checks whether the key exists.
     keeps_events: bool,
@@ -163,7 +166,8 @@ impl Forecast {
         }
     }
 
-    /// Adds a record's head if the write itself needs it, or if the partition may have expiring records.
+    /// Adds a record's head if the write itself needs it, or if the partition may have expiring
+    /// records.
     fn head_if(&mut self, is_needed: bool, key: &Bytes) {
         if is_needed || self.has_expiring {
             self.record(key, Need::Head);

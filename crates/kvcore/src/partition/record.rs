@@ -1,6 +1,8 @@
 //! The record that is stored under a key, and its encoding.
 //!
-//! Layout, little-endian: format (1 byte), flags (1), version (8), `[expiry, Unix ms (8)]` if flag bit 0 is set, `[content type length (2), content type]` if bit 1 is set, value (rest). The codec is custom so that a value can be served from the stored bytes without copying.
+//! Layout, little-endian: format (1 byte), flags (1), version (8), `[expiry, Unix ms (8)]` if flag
+//! bit 0 is set, `[content type length (2), content type]` if bit 1 is set, value (rest). The codec
+//! is custom so that a value can be served from the stored bytes without copying.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};

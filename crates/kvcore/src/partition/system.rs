@@ -1,10 +1,14 @@
-//! A partition's system rows, which clients never see: the expiry index, idempotency records and events.
+//! A partition's system rows, which clients never see: the expiry index, idempotency records and
+//! events.
 //!
-//! Like records, system rows are replicated state, so snapshots and digests include them. Their keys have these layouts, with big-endian integers:
+//! Like records, system rows are replicated state, so snapshots and digests include them. Their
+//! keys have these layouts, with big-endian integers:
 //!
-//! * `1 | expiry, Unix ms (8) | 0 | key`: the expiry of a record. Each expiring record has exactly one such row.
+//! * `1 | expiry, Unix ms (8) | 0 | key`: the expiry of a record. Each expiring record has exactly
+//!   one such row.
 //! * `1 | expiry, Unix ms (8) | idempotency row`: the expiry of an idempotency record.
-//! * `2 | idempotency key length (1) | idempotency key | position in the batch (4) | key`: an idempotency record. An atomic batch uses the shared tag of its keys as the key.
+//! * `2 | idempotency key length (1) | idempotency key | position in the batch (4) | key`: an
+//!   idempotency record. An atomic batch uses the shared tag of its keys as the key.
 //! * `3 | version (8)`: an event. The value is the kind of change (1), followed by the key.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -94,7 +98,8 @@ impl Expiration {
         Some(Self { at_ms: u64::from_be_bytes(*at_ms), target })
     }
 
-    /// Returns the half-open range of row keys for all expiry times from `from_ms` to `through_ms`, inclusive.
+    /// Returns the half-open range of row keys for all expiry times from `from_ms` to `through_ms`,
+    /// inclusive.
     #[must_use]
     pub fn range(from_ms: u64, through_ms: u64) -> (Bytes, Bytes) {
         let end = |at_ms: u64| {
@@ -110,7 +115,8 @@ impl Expiration {
 /// Returns the row key of a write's idempotency record.
 ///
 /// # Panics
-/// Panics if the idempotency key is longer than 255 bytes. Its length is checked when the request is parsed.
+/// Panics if the idempotency key is longer than 255 bytes. Its length is checked when the request
+/// is parsed.
 #[must_use]
 pub fn idempotency_row(key: &[u8], idempotency_key: &IdempotencyKey) -> Bytes {
     let text = idempotency_key.as_sent().as_bytes();

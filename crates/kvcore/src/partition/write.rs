@@ -1,4 +1,5 @@
-//! Writes beyond a plain put or delete: expiry, increments, appends and idempotency keys. Since feature level 3.
+//! Writes beyond a plain put or delete: expiry, increments, appends and idempotency keys. Since
+//! feature level 3.
 
 use bytes::Bytes;
 use serde::de::Error as _;
@@ -54,7 +55,8 @@ pub enum Action {
     Read,
     /// Only evaluates the condition. Since feature level 11.
     Check,
-    /// Deletes the key if it is present. Otherwise nothing changes, and the result is [`WriteResult::Checked`], which does not fail a batch. Since feature level 14.
+    /// Deletes the key if it is present. Otherwise nothing changes, and the result is
+    /// [`WriteResult::Checked`], which does not fail a batch. Since feature level 14.
     DeleteIfPresent,
 }
 
@@ -109,7 +111,8 @@ pub enum WriteResult {
     Read(Option<Bytes>),
     /// The value was not returned, because the batch's reads exceeded their byte limit.
     ReadSkipped,
-    /// The condition failed. Holds the key's version at that point in the log, if the key was present.
+    /// The condition failed. Holds the key's version at that point in the log, if the key was
+    /// present.
     ConditionFailed(Option<Version>),
     /// The key to touch is absent.
     Absent,
@@ -123,7 +126,8 @@ pub enum WriteResult {
         bytes: u64,
         bytes_max: u32,
     },
-    /// Nothing changed: the condition of an [`Action::Check`] holds, or [`Action::DeleteIfPresent`] found no key. Since feature level 11.
+    /// Nothing changed: the condition of an [`Action::Check`] holds, or [`Action::DeleteIfPresent`]
+    /// found no key. Since feature level 11.
     Checked,
 }
 
@@ -182,10 +186,12 @@ impl IdempotencyKey {
     /// The maximum retry window: one day.
     pub const WINDOW_MS_MAX: u64 = 24 * 3600 * 1000;
 
-    /// A suffix that makes a key match with or without quotes. Clients cannot send it. Since feature level 12.
+    /// A suffix that makes a key match with or without quotes. Clients cannot send it. Since
+    /// feature level 12.
     const ANY_SPELLING: char = ' ';
 
-    /// Makes the key match an idempotency record with or without surrounding quotes. A new record is still stored under the client's spelling, where nodes below feature level 12 look for it.
+    /// Makes the key match an idempotency record with or without surrounding quotes. A new record
+    /// is still stored under the client's spelling, where nodes below feature level 12 look for it.
     #[must_use]
     pub fn in_any_spelling(mut self) -> Self {
         self.text.push(Self::ANY_SPELLING);
@@ -240,7 +246,8 @@ impl Write {
         }
     }
 
-    /// Returns whether the write uses the action or the condition with which transactions validate their reads.
+    /// Returns whether the write uses the action or the condition with which transactions validate
+    /// their reads.
     #[must_use]
     pub fn validates_reads(&self) -> bool {
         self.action == Action::Check || matches!(self.condition, Condition::Unchanged(_))
@@ -284,7 +291,8 @@ impl Write {
     }
 }
 
-/// Deserializes a content type, and rejects it if it does not fit in a record. Clients have a lower limit, but entries also come from other nodes.
+/// Deserializes a content type, and rejects it if it does not fit in a record. Clients have a lower
+/// limit, but entries also come from other nodes.
 pub(super) fn short_content_type<'de, D: Deserializer<'de>>(
     text: D,
 ) -> Result<Option<String>, D::Error> {
@@ -295,7 +303,8 @@ pub(super) fn short_content_type<'de, D: Deserializer<'de>>(
     }
 }
 
-/// Deserializes an idempotency key, and rejects it if it does not fit in the row key of an idempotency record.
+/// Deserializes an idempotency key, and rejects it if it does not fit in the row key of an
+/// idempotency record.
 fn short_name<'de, D: Deserializer<'de>>(name: D) -> Result<String, D::Error> {
     let name = String::deserialize(name)?;
     match u8::try_from(name.len()) {

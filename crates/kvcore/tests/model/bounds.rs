@@ -35,13 +35,14 @@ impl Bounds {
     };
 }
 
-/// A safety rule of the protocol. Disabling any one rule except [`Rule::CopiesComeBack`] makes the model find a violation.
+/// A safety rule of the protocol. Disabling any one rule except [`Rule::ReplicasComeBack`] makes
+/// the model find a violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
     /// A new replica joins its group as a learner.
     TargetsAreLearners,
     /// A new replica is verified only if its digest matches those of the remaining voters.
-    CopiesAreCompared,
+    ReplicasAreCompared,
     /// A rollback reuses a gate only if the old replica still has the generation that was compared.
     GenerationsAreChecked,
     /// A digest mismatch aborts the move.
@@ -51,8 +52,9 @@ pub enum Rule {
     /// A verified replica that has fallen behind blocks publication.
     LagIsCheckedAgain,
     /// An epoch is published only when every move of its plan is verified.
-    CopiesComeFirst,
-    /// Group 0 publishes an epoch only if the plan is still publishable when the command is applied.
+    TransfersComeFirst,
+    /// Group 0 publishes an epoch only if the plan is still publishable when the command is
+    /// applied.
     PublicationIsConditional,
     /// A partition that has permanently lost its majority is recovered from one replica.
     MajoritiesAreRecovered,
@@ -62,7 +64,8 @@ pub enum Rule {
     NewVotersAreCaughtUp,
     /// Old owners continue as learners.
     OldOwnersFollow,
-    /// A leader that is being demoted transfers leadership before the group leaves the joint configuration.
+    /// A leader that is being demoted transfers leadership before the group leaves the joint
+    /// configuration.
     LeadersHandOver,
     /// A leader whose view is older than its group's configuration takes no step.
     OldViewsKeepStill,
@@ -74,8 +77,10 @@ pub enum Rule {
     OwnersAreHealthy,
     /// A replica that a rollback reuses is not retired.
     ///
-    /// This rule keeps the records accurate, but the data is safe without it. Every view in which the replica is retired also contains the rollback, which keeps the replica in the group as a learner. Publishing the rollback then removes the replica from the earlier move.
-    CopiesComeBack,
+    /// This rule keeps the records accurate, but the data is safe without it. Every view in which
+    /// the replica is retired also contains the rollback, which keeps the replica in the group as a
+    /// learner. Publishing the rollback then removes the replica from the earlier move.
+    ReplicasComeBack,
     /// An update applies to a move only in the step and epoch that it was computed for.
     StepsAreExpected,
     /// Group 0 retires a replica before its group removes it.

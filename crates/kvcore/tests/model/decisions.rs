@@ -1,4 +1,5 @@
-//! The leaders' decisions. These call the real functions in the same way as the core, with hooks to disable one rule.
+//! The leaders' decisions. These call the real functions in the same way as the core, with hooks to
+//! disable one rule.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,8 @@ use super::{MoveModel, Rule};
 const LATER_MS: u64 = 1 << 50;
 
 impl MoveModel {
-    /// Returns the commands that group 0's leader proposes, given its state and the partition leader's last report.
+    /// Returns the commands that group 0's leader proposes, given its state and the partition
+    /// leader's last report.
     #[must_use]
     pub fn commands(
         &self,
@@ -50,7 +52,7 @@ impl MoveModel {
             }
             moves.extend(stuck_moves(cluster, plan, &stuck, reports));
             let is_ready = may_publish(plan).is_ok() && !has_only_evicted_nodes(cluster, plan);
-            let is_unchecked = self.lacks(Rule::CopiesComeFirst);
+            let is_unchecked = self.lacks(Rule::TransfersComeFirst);
             if is_ready && (is_unchecked || are_replicas_caught_up(cluster, plan, &down, reports)) {
                 let base_epoch = plan.base_epoch;
                 publications.push(ClusterCommand::Publish { plan: plan.id, base_epoch, at_ms: 0 });
@@ -62,7 +64,8 @@ impl MoveModel {
         [advances].into_iter().filter(is_nonempty).chain(publications).collect()
     }
 
-    /// Returns a falsified report that passes the check of the disabled rule, or `None` if that rule does not check reports.
+    /// Returns a falsified report that passes the check of the disabled rule, or `None` if that
+    /// rule does not check reports.
     fn optimistic_report(
         &self,
         cluster: &ClusterState,
@@ -100,7 +103,7 @@ impl MoveModel {
         }
         let step = moved.stage.step();
         let forced = match self.without {
-            Some(Rule::CopiesComeFirst) => match step {
+            Some(Rule::TransfersComeFirst) => match step {
                 Some(Step::Copying) => Some(Transition::Installed),
                 Some(Step::CatchingUp) => Some(Transition::Verified),
                 _ => None,
@@ -161,7 +164,8 @@ impl MoveModel {
     ) -> bool {
         let to_destroy = || view.open_moves().filter_map(Move::replica_to_destroy);
         let is_due = || to_destroy().any(|member| member.replica == replica);
-        // `has_removed` checks this too, but against the fixed revision that all interned states share.
+        // `has_removed` checks this too, but against the fixed revision that all interned states
+        // share.
         let is_current = view.revision >= configuration.revision;
         (is_current && view.has_removed(partition_group(), configuration, replica))
             || (self.lacks(Rule::RemovalIsProven) && is_due())

@@ -21,12 +21,14 @@ pub struct Explored {
     pub elapsed: Duration,
     /// The first violated invariant, and a short path to the violation.
     pub violation: Option<(&'static str, Path<State, Action>)>,
-    /// If I12 is violated: the fault-free steps from the violating state, and the state where they stop.
+    /// If I12 is violated: the fault-free steps from the violating state, and the state where they
+    /// stop.
     pub healing: Option<(Vec<Action>, State)>,
     pub coverage: Coverage,
 }
 
-/// Counts the rare operations that group 0 accepted, to show that the bounds are wide enough to reach them. Healing steps do not count.
+/// Counts the rare operations that group 0 accepted, to show that the bounds are wide enough to
+/// reach them. Healing steps do not count.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Coverage {
     /// Plans that evict a node.

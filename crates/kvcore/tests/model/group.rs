@@ -1,6 +1,7 @@
 //! An abstraction of the partition's Raft group, limited to what moves depend on.
 //!
-//! Raft itself is assumed to be correct. There is one log, and each replica holds a prefix of it. A majority commits an entry, and an elected leader is at least as up to date as a majority.
+//! Raft itself is assumed to be correct. There is one log, and each replica holds a prefix of it. A
+//! majority commits an entry, and an elected leader is at least as up to date as a majority.
 
 use std::collections::BTreeSet;
 use std::hash::{Hash, Hasher};
@@ -14,7 +15,8 @@ use migration::{
 
 use super::interned::{NODES, slot_of};
 
-/// The number of log entries per modeled write. A replica that lacks one write counts as caught up, and a replica that lacks two does not.
+/// The number of log entries per modeled write. A replica that lacks one write counts as caught up,
+/// and a replica that lacks two does not.
 pub const WRITE_ENTRIES: u64 = migration::LAG_MAX * 3 / 4;
 
 /// A replica's on-disk state.
@@ -83,7 +85,8 @@ impl Group {
         self.configuration.node_of(leader.replica).map(slot_of)
     }
 
-    /// Returns whether the replicas that satisfy the predicate form a quorum. A joint configuration needs a majority of both halves.
+    /// Returns whether the replicas that satisfy the predicate form a quorum. A joint configuration
+    /// needs a majority of both halves.
     pub fn is_majority(&self, matched: impl Fn(usize, &Replica) -> bool) -> bool {
         self.configuration.has_majority(|node| {
             let slot = slot_of(node);
@@ -124,7 +127,8 @@ impl Group {
         self.leader = Some(Leader { replica: id, verification: None, destroyed: BTreeSet::new() });
     }
 
-    /// Commits a configuration change made under a view of this revision, and returns whether it had a quorum. Every live replica that is up to date receives the change.
+    /// Commits a configuration change made under a view of this revision, and returns whether it
+    /// had a quorum. Every live replica that is up to date receives the change.
     #[must_use]
     pub fn change(
         &mut self,

@@ -33,7 +33,7 @@ impl MoveModel {
             state.cluster = state.cluster.tampered(|it| make_publishable(it, &commands));
         }
         let mut applied = state.cluster.after(&commands);
-        if self.lacks(Rule::CopiesComeBack) {
+        if self.lacks(Rule::ReplicasComeBack) {
             applied.after = applied.after.tampered(|it| retire_regardless(it, &commands));
         }
         self.adopt(state, applied)
@@ -162,7 +162,8 @@ impl MoveModel {
         self.begin_plan(state, applied)
     }
 
-    /// Evicts a node: automatically if a spare can replace it, or else by an operator who accepts fewer replicas.
+    /// Evicts a node: automatically if a spare can replace it, or else by an operator who accepts
+    /// fewer replicas.
     pub(super) fn repair(&self, state: &mut Successor<'_>, slot: usize) -> bool {
         let (cluster, node) = (&state.cluster, node_at(slot));
         if !cluster.is_down(node) {
@@ -182,7 +183,8 @@ impl MoveModel {
         self.begin_plan(state, applied)
     }
 
-    /// Removes all members that are down in one operator plan. An automatic repair evicts one node at a time and waits for all other owners, so it cannot handle two down owners.
+    /// Removes all members that are down in one operator plan. An automatic repair evicts one node
+    /// at a time and waits for all other owners, so it cannot handle two down owners.
     pub(super) fn remove_all_down(&self, state: &mut Successor<'_>) -> bool {
         let cluster = &state.cluster;
         let applied = cluster.after_cached("remove", || {
@@ -201,7 +203,8 @@ impl MoveModel {
 
     /// Recovers the partition from its most advanced replica, as an operator would.
     ///
-    /// Like `kvctl recover`, this uses the group's own configuration, which may differ from group 0's records. A recovery can lose writes, so it is allowed only after a disk has been lost.
+    /// Like `kvctl recover`, this uses the group's own configuration, which may differ from group
+    /// 0's records. A recovery can lose writes, so it is allowed only after a disk has been lost.
     pub(super) fn recover(&self, state: &mut Successor<'_>) -> bool {
         let (cluster, config) = (&state.cluster, &state.group.configuration);
         let is_permanently_down = |node: NodeId| state.nodes[slot_of(node)].is_permanently_down();
@@ -211,7 +214,8 @@ impl MoveModel {
         {
             return false;
         }
-        // The retirement was proposed while all owners were live, so it precedes any recovery in group 0's log.
+        // The retirement was proposed while all owners were live, so it precedes any recovery in
+        // group 0's log.
         if state.proposed.as_ref().is_some_and(|commands| commands.iter().any(retires)) {
             return false;
         }
@@ -230,7 +234,8 @@ impl MoveModel {
     }
 }
 
-/// Returns the commands that apply a plan for these changes, or none if no plan is possible. Nodes that have left register again.
+/// Returns the commands that apply a plan for these changes, or none if no plan is possible. Nodes
+/// that have left register again.
 fn commands_of_plan(
     cluster: &InternedState,
     changes: Vec<Change>,
@@ -306,7 +311,8 @@ fn wait_for_lost_nodes(state: &mut ClusterState) {
     }
 }
 
-/// Restores the plans that `commands` publish to their publishable state at the time of the proposal.
+/// Restores the plans that `commands` publish to their publishable state at the time of the
+/// proposal.
 fn make_publishable(state: &mut ClusterState, commands: &[ClusterCommand]) {
     for command in commands {
         let ClusterCommand::Publish { plan, .. } = command else { continue };

@@ -1,6 +1,8 @@
 //! Checks liveness (I12) by running each state to completion without further faults.
 //!
-//! The model checker cannot check this itself, because it treats a cycle as a run that has not ended yet. Here each state has exactly one successor, so a run can stop as soon as it joins a run that is known to converge.
+//! The model checker cannot check this itself, because it treats a cycle as a run that has not
+//! ended yet. Here each state has exactly one successor, so a run can stop as soon as it joins a
+//! run that is known to converge.
 
 use kvcore::configuration::Member;
 
@@ -49,12 +51,15 @@ impl MoveModel {
         false
     }
 
-    /// Checks the safety invariants during healing. Healing may use more plans than the bounds allow, so the checker does not visit all of these states. If a rule is disabled, this is left to the checker, which reports the invariant by name.
+    /// Checks the safety invariants during healing. Healing may use more plans than the bounds
+    /// allow, so the checker does not visit all of these states. If a rule is disabled, this is
+    /// left to the checker, which reports the invariant by name.
     fn has_violation(&self, state: &State) -> bool {
         self.without.is_none() && first_violation(self, state).is_some()
     }
 
-    /// Returns the fault-free steps from `state`, up to `STEPS_SHOWN`, and the state that they reach.
+    /// Returns the fault-free steps from `state`, up to `STEPS_SHOWN`, and the state that they
+    /// reach.
     #[must_use]
     pub fn healing(&self, state: &State) -> (Vec<Action>, State) {
         let (mut path, mut current) = (Vec::new(), state.clone());

@@ -1,6 +1,8 @@
-//! Explores every interleaving of a few starts, disk clones, disk rollbacks, recoveries, operator decisions and handshakes.
+//! Explores every interleaving of a few starts, disk clones, disk rollbacks, recoveries, operator
+//! decisions and handshakes.
 //!
-//! Two nodes run on three machines, and `kvcore::identity` makes the decisions. Whether a probe succeeds and which side has a majority are left open, so every combination is tried.
+//! Two nodes run on three machines, and `kvcore::identity` makes the decisions. Whether a probe
+//! succeeds and which side has a majority are left open, so every combination is tried.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -186,7 +188,8 @@ impl State {
         states
     }
 
-    /// Asserts that two duplicates do not both keep running after each has connected to a common peer twice, in either order.
+    /// Asserts that two duplicates do not both keep running after each has connected to a common
+    /// peer twice, in either order.
     fn assert_duplicates_are_resolved(&self) {
         let [first, second, clone] = &self.machines[..] else { return };
         let (original, peer) = if clone.disk.node == first.disk.node { (0, 1) } else { (1, 0) };

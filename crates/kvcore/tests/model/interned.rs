@@ -1,6 +1,8 @@
 //! The real cluster state, changed by the real commands, and interned for the model.
 //!
-//! Millions of model states share a few thousand cluster states. Each cluster state is therefore stored once, with a cache of its successors. The cache is valid because `apply` is a pure function.
+//! Millions of model states share a few thousand cluster states. Each cluster state is therefore
+//! stored once, with a cache of its successors. The cache is valid because `apply` is a pure
+//! function.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -126,7 +128,8 @@ impl InternedState {
         self.after_cached(codec::encode(&commands), || commands.to_vec())
     }
 
-    /// Like `after`, but builds the commands only on a cache miss. They must depend only on this state and `cause`.
+    /// Like `after`, but builds the commands only on a cache miss. They must depend only on this
+    /// state and `cause`.
     #[must_use]
     pub fn after_cached(
         &self,
@@ -223,7 +226,8 @@ pub fn fingerprint(value: &impl Hash) -> u64 {
     bytes.finish()
 }
 
-/// Buffers its input and hashes it in one pass, which is several times faster than hashing field by field.
+/// Buffers its input and hashes it in one pass, which is several times faster than hashing field by
+/// field.
 struct BufferedHasher(Vec<u8>);
 
 impl Hasher for BufferedHasher {

@@ -1,6 +1,7 @@
 //! The invariants that must hold in every state, numbered as in ARCHITECTURE.md.
 //!
-//! I2 to I5 and I13 are the responsibility of Raft and the partition's state machine. The simulator checks those.
+//! I2 to I5 and I13 are the responsibility of Raft and the partition's state machine. The simulator
+//! checks those.
 
 use kvcore::cluster::ClusterCommand;
 use migration::{LAG_MAX, Member, Move, Phase, Plan, Step, Transition};
@@ -120,7 +121,8 @@ fn are_distinct(members: &[Member]) -> bool {
     members.iter().all(|one| members.iter().filter(|other| other.node == one.node).count() == 1)
 }
 
-/// Checks a proposal of group 0's leader against the true state of the replicas. The check runs at proposal time, because any replica may fail before the commit.
+/// Checks a proposal of group 0's leader against the true state of the replicas. The check runs at
+/// proposal time, because any replica may fail before the commit.
 #[must_use]
 pub fn audit_proposal(state: &State, commands: &[ClusterCommand]) -> Option<Invariant> {
     let is_healthy = |member: &Member| {
@@ -219,7 +221,8 @@ fn audit_publication(state: &State, after: &InternedState, plan: &Plan) -> Optio
     (!are_distinct(owners)).then_some(Invariant::I11)
 }
 
-/// Returns whether exactly the owners vote, and they have their data and were verified after the swap.
+/// Returns whether exactly the owners vote, and they have their data and were verified after the
+/// swap.
 fn are_owners_verified(state: &State, moved: &Move) -> bool {
     let (config, owners) = (&state.group.configuration, state.cluster.replicas_of(PARTITION));
     let votes = |owner: &Member| config.voters.contains(&owner.replica) && has_data(state, owner);

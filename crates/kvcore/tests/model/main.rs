@@ -1,8 +1,13 @@
 //! An exhaustive model check of replica moves.
 //!
-//! The simulator (`integration-tests/src/simulation`) runs the whole core with randomly sampled events. This model has few events, but explores every interleaving: four nodes, one partition, and a bounded number of plans, node failures and writes. The real code makes all decisions: group 0's state machine, the rules of `migration`, and the leaders' logic. Everything around it is abstracted.
+//! The simulator (`integration-tests/src/simulation`) runs the whole core with randomly sampled
+//! events. This model has few events, but explores every interleaving: four nodes, one partition,
+//! and a bounded number of plans, node failures and writes. The real code makes all decisions:
+//! group 0's state machine, the rules of `migration`, and the leaders' logic. Everything around it
+//! is abstracted.
 //!
-//! - [`interned`]: group 0 is a state that commands change sequentially; a node's view may be stale.
+//! - [`interned`]: group 0 is a state that commands change sequentially; a node's view may be
+//!   stale.
 //! - [`group`]: the partition's Raft group is its configuration and each replica's log length.
 //! - [`state`]: the full state, with nodes and in-flight messages, and the possible actions.
 //! - [`steps`] and [`group0`]: the effects of the actions.

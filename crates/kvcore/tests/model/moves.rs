@@ -45,7 +45,8 @@ impl MoveModel {
         Self { only: Some(invariant), ..self }
     }
 
-    /// Starts the model from the state that these steps lead to. This is for violations that are too deep for a test to find from the initial state.
+    /// Starts the model from the state that these steps lead to. This is for violations that are
+    /// too deep for a test to find from the initial state.
     ///
     /// # Panics
     /// Panics if a step is not possible.

@@ -1,6 +1,7 @@
 //! State reductions, applied after each step, that merge equivalent states.
 //!
-//! No interleaving is pruned, and there is no symmetry reduction, because the real code breaks ties by node order.
+//! No interleaving is pruned, and there is no symmetry reduction, because the real code breaks ties
+//! by node order.
 
 use kvcore::Revision;
 use kvcore::cluster::ClusterState;
@@ -15,12 +16,14 @@ pub fn simplify_cluster(state: &mut ClusterState) {
     for recovery in &mut state.recoveries {
         recovery.revision = Revision::default();
     }
-    // Group 0 also drops ended plans, a few plans later. Commands for such a plan are rejected either way.
+    // Group 0 also drops ended plans, a few plans later. Commands for such a plan are rejected
+    // either way.
     state.plans.retain(|plan| !plan.is_over());
     // The model's operators stage their changes again for each plan.
     state.draft.clear();
     for plan in &mut state.plans {
-        // Recorded signals are only displayed. The signals in the command decide whether a plan finishes.
+        // Recorded signals are only displayed. The signals in the command decide whether a plan
+        // finishes.
         plan.signals = None;
         for moved in &mut plan.moves {
             // Later steps depend on whether a gate was passed, not on its index.
@@ -48,7 +51,8 @@ pub fn simplify(state: &mut State) {
     if state.stale_node.is_some() || state.deposed.is_some() || state.proposed.is_some() {
         return;
     }
-    // Only replicas in group 0's records are created or waited for, and group 0 never reuses an ID that it has dropped.
+    // Only replicas in group 0's records are created or waited for, and group 0 never reuses an ID
+    // that it has dropped.
     let is_named = |id: &ReplicaId| {
         let moved = cluster.open_moves().flat_map(|it| [it.gain, it.lose, it.residue]).flatten();
         moved.chain(cluster.replicas_of(PARTITION).iter().copied()).any(|it| it.replica == *id)
@@ -64,7 +68,8 @@ pub fn simplify(state: &mut State) {
 
 /// Closes the gaps between the log indexes that follow the same write.
 ///
-/// Rules depend only on the order of two indexes, and on whether they are more than `LAG_MAX` apart, which depends only on the writes between them. Renumbering preserves both.
+/// Rules depend only on the order of two indexes, and on whether they are more than `LAG_MAX`
+/// apart, which depends only on the writes between them. Renumbering preserves both.
 fn renumber(group: &mut Group) {
     let compared = group.leader.as_mut().and_then(|it| it.verification.as_mut()).map(index_of);
     let held = group.replicas.iter_mut().flatten().map(|replica| &mut replica.matched);

@@ -99,11 +99,12 @@ fn a_second_plan_or_a_rollback_may_follow_at_any_time() {
 }
 
 #[test]
-fn without_rule_copies_are_compared() {
-    fails_without(Rule::CopiesAreCompared, Bounds { wrong_copies: 1, ..PLAN }, Invariant::I8);
+fn without_rule_replicas_are_compared() {
+    fails_without(Rule::ReplicasAreCompared, Bounds { wrong_copies: 1, ..PLAN }, Invariant::I8);
 }
 
-/// Returns the steps of a plan until its new owner is serving and the old replica is in its grace period.
+/// Returns the steps of a plan until its new owner is serving and the old replica is in its grace
+/// period.
 fn until_serving() -> Vec<Action> {
     [&UNTIL_RETIREMENT[..11], &[PROPOSE]].concat()
 }
@@ -135,8 +136,8 @@ fn a_rollback_never_reuses_an_old_replica_that_installed_a_corrupt_snapshot() {
 }
 
 #[test]
-fn without_rule_copies_come_first() {
-    fails_without(Rule::CopiesComeFirst, PLAN, Invariant::I8);
+fn without_rule_transfers_come_first() {
+    fails_without(Rule::TransfersComeFirst, PLAN, Invariant::I8);
 }
 
 #[test]

@@ -50,7 +50,8 @@ pub struct Deposed {
     pub slot: usize,
     /// The last configuration that the deposed leader saw.
     pub configuration: Configuration,
-    /// The deposed leader's stale report. Cleared once group 0's leader acts on a report from a later term, after which it ignores this leader's reports.
+    /// The deposed leader's stale report. Cleared once group 0's leader acts on a report from a
+    /// later term, after which it ignores this leader's reports.
     pub observed: Option<Observed>,
 }
 
@@ -61,7 +62,8 @@ pub struct State {
     pub cluster: InternedState,
     /// Commands that group 0's leader has proposed, but that are not applied yet.
     pub proposed: Option<Arc<Vec<ClusterCommand>>>,
-    /// The slot of a node that is cut off from group 0, and its stale view. All other nodes have the current view.
+    /// The slot of a node that is cut off from group 0, and its stale view. All other nodes have
+    /// the current view.
     pub stale_node: Option<(usize, InternedState)>,
     pub nodes: [NodeStatus; NODES],
     pub group: Group,
@@ -69,7 +71,8 @@ pub struct State {
     pub deposed: Option<Deposed>,
     /// Destroy requests in flight.
     pub destroy_requests: BTreeSet<Member>,
-    /// Replicas for which a destroy request was sent. Used only if `Rule::OrdersAreRepeated` is disabled.
+    /// Replicas for which a destroy request was sent. Used only if `Rule::OrdersAreRepeated` is
+    /// disabled.
     pub destroy_requested: BTreeSet<ReplicaId>,
     /// Replicas that were destroyed, and are never created again.
     pub tombstones: BTreeSet<ReplicaId>,
@@ -133,7 +136,8 @@ impl State {
         }
     }
 
-    /// Returns whether a recovery is committed, but its survivor has not restarted the group yet. The survivor's new ID is higher than all earlier IDs.
+    /// Returns whether a recovery is committed, but its survivor has not restarted the group yet.
+    /// The survivor's new ID is higher than all earlier IDs.
     #[must_use]
     pub fn awaits_survivor(&self) -> bool {
         self.cluster.survivor(PARTITION).is_some_and(|(survivor, _)| {
@@ -170,7 +174,8 @@ impl Hash for State {
     }
 }
 
-/// The state that an action is building. It is cloned on the first write, because most actions turn out to be impossible before that.
+/// The state that an action is building. It is cloned on the first write, because most actions turn
+/// out to be impossible before that.
 pub struct Successor<'a>(pub Cow<'a, State>);
 
 impl Deref for Successor<'_> {
@@ -202,7 +207,8 @@ pub enum Action {
     Scrub(usize),
     /// A replica is elected while the group has no leader.
     Elect(usize),
-    /// A replica is elected while the old leader is alive, but isolated and unaware of the election.
+    /// A replica is elected while the old leader is alive, but isolated and unaware of the
+    /// election.
     Depose(usize),
     /// The deposed leader learns of its successor.
     StepDown,

@@ -72,7 +72,8 @@ pub fn possible(state: &State, actions: &mut Vec<Action>) {
     actions.extend(state.destroy_requests.iter().copied().map(Action::Destroy));
 }
 
-/// Returns the replicas that a destroy request may name: all existing replicas, and those whose destruction is not confirmed yet.
+/// Returns the replicas that a destroy request may name: all existing replicas, and those whose
+/// destruction is not confirmed yet.
 pub fn destroy_targets(state: &State) -> impl Iterator<Item = Member> {
     let at = |slot: usize| {
         let replica = state.group.replicas[slot].as_ref()?.id;
@@ -160,7 +161,7 @@ impl MoveModel {
             |member: &&Member| observed.is_caught_up(member.replica, migration::LAG_MAX);
         let members = state.group.configuration.members.iter().filter(is_caught_up);
         let slots: Vec<usize> = members.map(|member| slot_of(member.node)).collect();
-        state.group.compare(&slots, !self.lacks(Rule::CopiesAreCompared));
+        state.group.compare(&slots, !self.lacks(Rule::ReplicasAreCompared));
         true
     }
 
@@ -301,7 +302,9 @@ fn transfer(state: &mut Successor<'_>, slot: usize, is_corrupt: bool) -> bool {
     is_allowed
 }
 
-/// Installs a corrupt snapshot on an old replica. In every kind of plan, a replica that is replaced after passing a gate is detected only after the swap. So this step is allowed only while no plan is moving, and never on an owner.
+/// Installs a corrupt snapshot on an old replica. In every kind of plan, a replica that is replaced
+/// after passing a gate is detected only after the swap. So this step is allowed only while no plan
+/// is moving, and never on an owner.
 fn reinstall(state: &mut Successor<'_>, slot: usize) -> bool {
     let is_allowed = is_old_learner(state, slot)
         && state.group.leader.is_some()

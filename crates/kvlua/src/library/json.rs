@@ -8,7 +8,8 @@ use mlua::{Function, Lua, Result, Value};
 use super::{Library, setting};
 use crate::value::{Arguments, LUA_DIGITS};
 
-/// The default depth limit, as in Lua CJSON. A script cannot raise it, because each level holds two of mlua's references.
+/// The default depth limit, as in Lua CJSON. A script cannot raise it, because each level holds two
+/// of mlua's references.
 const DEPTH_MAX: usize = 1000;
 
 #[derive(Clone, Copy)]

@@ -1,4 +1,5 @@
-//! Lua 5.1 patterns (reference manual, section 5.4.1), with metered backtracking and bounded recursion.
+//! Lua 5.1 patterns (reference manual, section 5.4.1), with metered backtracking and bounded
+//! recursion.
 //!
 //! The matcher in Lua's C library can be neither interrupted nor kept from overflowing the stack.
 
@@ -57,7 +58,8 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// Matches the pattern from `item` against the subject from `at`, and returns where the match ends.
+    /// Matches the pattern from `item` against the subject from `at`, and returns where the match
+    /// ends.
     fn matches(&mut self, mut at: usize, mut item: usize, depth: usize) -> Result<Option<usize>> {
         if depth > DEPTH_MAX {
             return Err(Error::runtime("pattern too complex"));
@@ -185,7 +187,8 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// Matches a `%f` frontier. Returns the pattern position after the set, if the subject enters the set at `at`.
+    /// Matches a `%f` frontier. Returns the pattern position after the set, if the subject enters
+    /// the set at `at`.
     fn frontier(&mut self, at: usize, item: usize) -> Result<Option<usize>> {
         if self.pattern.get(item) != Some(&b'[') {
             return Err(Error::runtime("missing '[' after '%f' in pattern"));

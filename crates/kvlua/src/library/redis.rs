@@ -104,7 +104,8 @@ pub(crate) fn call(
     }
 }
 
-/// Converts Lua values to the words of a command. Returns `None` unless all values are strings or numbers.
+/// Converts Lua values to the words of a command. Returns `None` unless all values are strings or
+/// numbers.
 fn words(lua: &Lua, values: &Table, count: usize) -> Result<Option<Vec<Bytes>>> {
     let (mut words, mut bytes) = (Vec::with_capacity(count), 0);
     let bytes_max = budget::memory_bytes_max(lua);
@@ -126,7 +127,8 @@ fn words(lua: &Lua, values: &Table, count: usize) -> Result<Option<Vec<Bytes>>> 
     Ok(Some(words))
 }
 
-/// Builds the text of an error reply. A single word is treated as a message, and gets the code `ERR`.
+/// Builds the text of an error reply. A single word is treated as a message, and gets the code
+/// `ERR`.
 fn with_code(lua: &Lua, text: &[u8]) -> Result<mlua::LuaString> {
     let mut text = text.strip_prefix(b"-").unwrap_or(text);
     while let [rest @ .., b'\r' | b'\n'] = text {

@@ -116,7 +116,8 @@ enum Captured<'a> {
     Position(usize),
 }
 
-/// Returns the capture at `index`. A pattern without captures has the whole match as its first capture.
+/// Returns the capture at `index`. A pattern without captures has the whole match as its first
+/// capture.
 fn capture<'a>(matcher: &Matcher<'a>, found: &Range<usize>, index: usize) -> Result<Captured<'a>> {
     match matcher.captures.get(index) {
         Some(Capture::Text(range)) => Ok(Captured::Text(&matcher.subject[range.clone()])),

@@ -1,4 +1,5 @@
-//! The `struct` library, which converts between values and C structures with the sizes of a 64-bit machine.
+//! The `struct` library, which converts between values and C structures with the sizes of a 64-bit
+//! machine.
 
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 
@@ -145,7 +146,8 @@ impl<'a> Format<'a> {
         Self { meter: Meter::new(lua), rest, is_big_endian: false, alignment: 1 }
     }
 
-    /// Parses the next field. `offset` is the end of the previous field, and determines the padding.
+    /// Parses the next field. `offset` is the end of the previous field, and determines the
+    /// padding.
     fn next(&mut self, offset: usize) -> Result<Option<Field>> {
         while let Some(&option) = self.rest.split_off_first() {
             self.meter.value()?;

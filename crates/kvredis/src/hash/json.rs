@@ -1,6 +1,7 @@
 //! The stored form of a hash: a JSON object of strings.
 //!
-//! A field or value that is not UTF-8, or that starts with `base64:`, is stored as `base64:` and its standard base64.
+//! A field or value that is not UTF-8, or that starts with `base64:`, is stored as `base64:` and
+//! its standard base64.
 
 use std::borrow::Cow;
 use std::{fmt, io};
@@ -13,7 +14,8 @@ use serde::{Deserialize, Deserializer, Serializer};
 
 const BINARY: &str = "base64:";
 
-/// Passes each field and its value to `visit`. Text without escapes is not copied. An object that was stored over HTTP can repeat a field. Returns `None` if the value is not a valid hash.
+/// Passes each field and its value to `visit`. Text without escapes is not copied. An object that
+/// was stored over HTTP can repeat a field. Returns `None` if the value is not a valid hash.
 pub(super) fn decode<'a>(
     stored: &'a [u8],
     visit: impl FnMut(Cow<'a, [u8]>, Cow<'a, [u8]>),
@@ -33,7 +35,8 @@ pub(super) fn encode<'a>(
     json.into_inner().into()
 }
 
-/// Returns the bytes that a field adds to the stored form, including its colon and the following comma or brace.
+/// Returns the bytes that a field adds to the stored form, including its colon and the following
+/// comma or brace.
 pub(super) fn pair_bytes(field: &[u8], value: &[u8]) -> usize {
     let mut counter = Counter(2);
     for bytes in [field, value] {

@@ -64,7 +64,8 @@ impl Lookup {
     }
 }
 
-/// Returns the bytes between two inclusive offsets. They are copied, so that the result does not keep a large value in memory.
+/// Returns the bytes between two inclusive offsets. They are copied, so that the result does not
+/// keep a large value in memory.
 pub(crate) fn range(value: &[u8], first: i64, last: i64) -> Bytes {
     let length = i64::try_from(value.len()).expect("an in-memory length fits in i64");
     if first < 0 && last < 0 && first > last {

@@ -1,6 +1,7 @@
 //! Keys that cannot be stored, because they are empty or too long.
 //!
-//! Redis allows such keys, so commands treat them as missing. Only a command that could create the key keeps it, and then fails when the key is validated.
+//! Redis allows such keys, so commands treat them as missing. Only a command that could create the
+//! key keeps it, and then fails when the key is validated.
 
 use kvcore::Level;
 use kvcore::partition::{Condition, Limits, WriteResult};
@@ -54,7 +55,8 @@ pub(super) fn treat_as_missing(mut call: Call) -> Call {
     reply.map_or(call, Call::Immediate)
 }
 
-/// Returns the operation's reply for a missing key, or `None` if the operation would create the key.
+/// Returns the operation's reply for a missing key, or `None` if the operation would create the
+/// key.
 fn reply_if_missing(operation: &Operation) -> Option<Reply> {
     // Nothing is written, so no value is allowed and the time does not matter.
     let context = Context { now_ms: 0, value_bytes_max: 0, level: Level::default() };
@@ -71,8 +73,8 @@ fn reply_if_missing(operation: &Operation) -> Option<Reply> {
     }
 }
 
-/// Replaces each invalid key of an `MGET` with a read of a valid key that returns null. Returns the whole reply if no
-/// key is valid.
+/// Replaces each invalid key of an `MGET` with a read of a valid key that returns null. Returns the
+/// whole reply if no key is valid.
 fn keep_positions(operations: &mut [Operation]) -> Option<Reply> {
     let Some(valid) = operations.iter().find(|it| is_valid_key(&it.key)) else {
         return Some(Reply::Array(vec![Reply::Null; operations.len()]));

@@ -49,7 +49,8 @@ pub(super) fn cluster(arguments: &Arguments<'_>) -> Parsed {
     }))
 }
 
-/// Redis Cluster clients send `READONLY` before they read from a replica. It is a no-op here, because every node serves every read.
+/// Redis Cluster clients send `READONLY` before they read from a replica. It is a no-op here,
+/// because every node serves every read.
 pub(super) fn readonly(_: &Arguments<'_>) -> Parsed {
     immediate(Reply::OK)
 }

@@ -96,7 +96,8 @@ impl Executor<'_, '_> {
         }
         match parse_in_script(words, origin, is_read_only) {
             Ok(call) => match self.command(call)? {
-                // The value size is also a limit, and a script that exceeds a limit changes nothing.
+                // The value size is also a limit, and a script that exceeds a limit changes
+                // nothing.
                 error if is_too_long(&error) => Err(Stop::Rejected(error)),
                 reply => Ok(reply),
             },

@@ -1,4 +1,5 @@
-//! The values that a running transaction works on, in a form that its commands can read and change in place.
+//! The values that a running transaction works on, in a form that its commands can read and change
+//! in place.
 
 use std::collections::{HashMap, HashSet};
 
@@ -6,7 +7,9 @@ use bytes::Bytes;
 
 use crate::hash::{self, Hash};
 
-/// The limit on the memory that a transaction's parsed hashes use beyond their stored forms, excluding the hash in use. It allows half a million fields. A transaction that uses more fields reparses its hashes.
+/// The limit on the memory that a transaction's parsed hashes use beyond their stored forms,
+/// excluding the hash in use. It allows half a million fields. A transaction that uses more fields
+/// reparses its hashes.
 const OVERHEAD_BYTES_MAX: usize = 64 << 20;
 
 /// The editable value of an existing key.
@@ -65,7 +68,8 @@ impl Draft {
     }
 }
 
-/// The drafts of a transaction. A command takes a draft out and puts it back, which keeps the totals exact.
+/// The drafts of a transaction. A command takes a draft out and puts it back, which keeps the
+/// totals exact.
 #[derive(Debug, Default)]
 pub(super) struct Drafts {
     by_key: HashMap<Bytes, Draft>,
@@ -110,7 +114,8 @@ impl Drafts {
         self.changed_bytes
     }
 
-    /// Returns the memory overhead of keeping hashes parsed. A single hash counts as 0, because any command may have to parse one.
+    /// Returns the memory overhead of keeping hashes parsed. A single hash counts as 0, because any
+    /// command may have to parse one.
     pub fn extra_bytes(&self) -> usize {
         if self.hashes > 1 { self.overhead_bytes } else { 0 }
     }

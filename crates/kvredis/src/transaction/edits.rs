@@ -1,4 +1,5 @@
-//! Executes commands that access part of a value on the value's [draft](super::drafts), so that their cost does not depend on the size of the value.
+//! Executes commands that access part of a value on the value's [draft](super::drafts), so that
+//! their cost does not depend on the size of the value.
 
 use bytes::Bytes;
 use kvcore::partition::{Action, Condition, Write};
@@ -10,7 +11,9 @@ use crate::hash::Hash;
 use crate::operation::{Lookup, Operation, OperationKind, overwrite, range, wrong_type};
 use crate::reply::Reply;
 
-/// Executes an operation on a draft. Returns `None` if the operation must run on the key's record, which then has everything that the operation needs. The caller must already have rejected string writes to a hash.
+/// Executes an operation on a draft. Returns `None` if the operation must run on the key's record,
+/// which then has everything that the operation needs. The caller must already have rejected string
+/// writes to a hash.
 pub(super) fn edit(
     workspace: &mut Workspace<'_>,
     Operation { key, kind }: &Operation,
@@ -65,7 +68,8 @@ pub(super) fn edit(
     })
 }
 
-/// Runs a command on a key's hash. The command returns its reply, and whether it has changed the hash.
+/// Runs a command on a key's hash. The command returns its reply, and whether it has changed the
+/// hash.
 fn on_hash(
     workspace: &mut Workspace<'_>,
     key: &Bytes,

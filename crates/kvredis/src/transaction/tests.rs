@@ -7,7 +7,8 @@ use super::*;
 use crate::operation::Event;
 use crate::script::{Halt, Host, Script};
 
-/// Interprets a script as commands such as `incr,a;get,a`. It returns the last reply, and `halt` exceeds a limit.
+/// Interprets a script as commands such as `incr,a;get,a`. It returns the last reply, and `halt`
+/// exceeds a limit.
 struct Commands;
 
 impl Interpreter for Commands {

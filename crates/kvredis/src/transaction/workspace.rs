@@ -1,6 +1,8 @@
-//! A round's private view of its keys. Writes go through the same `apply` as on a replica, except for edits of a [draft](super::drafts).
+//! A round's private view of its keys. Writes go through the same `apply` as on a replica, except
+//! for edits of a [draft](super::drafts).
 //!
-//! While a key has a changed draft, its pending record has the key's type and expiry, but an empty value.
+//! While a key has a changed draft, its pending record has the key's type and expiry, but an empty
+//! value.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -20,7 +22,8 @@ use crate::reply::Reply;
 /// The maximum number of keys that a transaction can read, write or watch.
 pub const KEYS_MAX: usize = Limits::BATCH_MAX;
 const READ_BYTES_MAX: usize = 32 << 20;
-/// The same limit as for an atomic batch over HTTP. A single value may be larger if the node's value size limit allows it.
+/// The same limit as for an atomic batch over HTTP. A single value may be larger if the node's
+/// value size limit allows it.
 const WRITTEN_BYTES_MAX: usize = 4 << 20;
 
 /// A key could not be read. The [`Source`] keeps the cause.
@@ -80,7 +83,8 @@ impl<'a> Workspace<'a> {
         }
     }
 
-    /// Whether a watched key is unchanged. Versions in the workspace are meaningless, so any write counts as a change.
+    /// Whether a watched key is unchanged. Versions in the workspace are meaningless, so any write
+    /// counts as a change.
     pub fn is_unchanged(&mut self, key: &Bytes, watched: Condition) -> Result<bool, Stop> {
         let is_written = self.layers.kept.contains_key(key);
         Ok(!is_written && watched.holds(self.read(key)?.map(|record| record.head())))
@@ -101,7 +105,8 @@ impl<'a> Workspace<'a> {
         }
     }
 
-    /// Applies writes atomically. If a write needs the value of a string, [close](Self::close) its key first.
+    /// Applies writes atomically. If a write needs the value of a string, [close](Self::close) its
+    /// key first.
     pub fn write(&mut self, writes: Vec<Write>) -> Result<Event, Stop> {
         let outcome = loop {
             // A state without expiring rows lets an unconditional write skip the read.
@@ -227,9 +232,11 @@ impl<'a> Workspace<'a> {
     }
 }
 
-/// Returns the action that turns one record into another. If the value was only appended to, only the suffix is logged.
+/// Returns the action that turns one record into another. If the value was only appended to, only
+/// the suffix is logged.
 fn change(before: Option<Record>, after: Option<Record>) -> Action {
-    /// For a shorter value, the read that an append needs on every replica costs more than it saves.
+    /// For a shorter value, the read that an append needs on every replica costs more than it
+    /// saves.
     const APPEND_BYTES_MIN: usize = 1024;
     let Some(Record { value, content_type, expires_at_ms, version: _ }) = after else {
         return Action::Delete;

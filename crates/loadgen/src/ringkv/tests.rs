@@ -81,7 +81,8 @@ struct Pair {
 }
 
 impl Pair {
-    /// Starts both nodes. `behaviors` receives the directory, so that a node can redirect to its peer.
+    /// Starts both nodes. `behaviors` receives the directory, so that a node can redirect to its
+    /// peer.
     async fn start(behaviors: impl Fn(&[DirectoryNode]) -> [Behavior; 2]) -> Self {
         let mut listeners = Vec::new();
         let mut nodes = Vec::new();

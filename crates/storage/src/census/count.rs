@@ -1,6 +1,8 @@
-//! Counts one replica: its keys, their bytes, and the size of the table files that a snapshot of it would produce.
+//! Counts one replica: its keys, their bytes, and the size of the table files that a snapshot of it
+//! would produce.
 //!
-//! Every key is visited, but only samples are compressed or read from blob files. Each sample represents the rows up to the next sample.
+//! Every key is visited, but only samples are compressed or read from blob files. Each sample
+//! represents the rows up to the next sample.
 
 use std::ffi::{c_char, c_int};
 use std::time::{Duration, Instant};
@@ -19,7 +21,8 @@ const BLOCK_BYTES: u64 = 8 << 10;
 const LARGE_BYTES_MIN: usize = 4 << 10;
 /// The index entry and the trailer of a block.
 const BLOCK_OVERHEAD_BYTES: u64 = 40;
-/// The maximum distance between samples. A prime, so that it does not align with a pattern in the keys.
+/// The maximum distance between samples. A prime, so that it does not align with a pattern in the
+/// keys.
 const STRIDE_MAX: u64 = 17;
 /// How far a single step may overrun the deadline, for example in a long run of tombstones.
 const OVERRUN_MAX: Duration = Duration::from_millis(100);
@@ -123,7 +126,8 @@ impl Count {
 
     fn add_small(&mut self, key: &[u8], record: &[u8]) {
         if self.blocks.is_due() {
-            // Mimics a table file entry: three lengths, the key without its shared prefix, a sequence number and the value.
+            // Mimics a table file entry: three lengths, the key without its shared prefix, a
+            // sequence number and the value.
             let shared = key.iter().zip(&self.last_key).take_while(|(new, old)| new == old).count();
             let lengths = [shared, key.len() - shared, record.len()].map(|it| it.to_le_bytes()[0]);
             for part in [&lengths[..], &key[shared..], &[0_u8; 8][..], record] {
@@ -180,7 +184,8 @@ impl Sampler {
     }
 }
 
-/// Returns the size of a block in a table file. RocksDB stores it uncompressed unless LZ4 saves an eighth.
+/// Returns the size of a block in a table file. RocksDB stores it uncompressed unless LZ4 saves an
+/// eighth.
 #[expect(unsafe_code, reason = "RocksDB links LZ4, but does not expose it")]
 fn compressed_bytes(block: &[u8]) -> u64 {
     /// Four times the window of LZ4, so that the pieces compress nearly as well as the whole.
@@ -196,7 +201,8 @@ fn compressed_bytes(block: &[u8]) -> u64 {
     let mut target = vec![0_u8; block.len().min(PIECE_BYTES)];
     let compress = |piece: &[u8]| {
         let (length, limit) = (piece.len() as c_int, (piece.len() / 8 * 7) as c_int);
-        // SAFETY: the target is at least as long as the piece. The result is 0 if the limit is too low.
+        // SAFETY: the target is at least as long as the piece. The result is 0 if the limit is too
+        // low.
         let written = unsafe {
             LZ4_compress_default(piece.as_ptr().cast(), target.as_mut_ptr().cast(), length, limit)
         };

@@ -26,7 +26,8 @@ impl<'a> Rows<'a> {
     pub fn new(database: &'a Database, range: &'a KeyRange, deadline: Instant) -> Self {
         let family = AsColumnFamilyRef::inner(database.family(Family::Data));
         let KeyRange { from, to } = range;
-        // SAFETY: the store and the range outlive the result, and `drop` destroys what is created here.
+        // SAFETY: the store and the range outlive the result, and `drop` destroys what is created
+        // here.
         unsafe {
             let options = ffi::rocksdb_readoptions_create();
             ffi::rocksdb_readoptions_set_allow_unprepared_value(options, 1);
@@ -43,7 +44,8 @@ impl<'a> Rows<'a> {
     /// Returns the current key, with its record unless the record is in a blob file.
     pub fn current(&self) -> Option<(&[u8], Option<&[u8]>)> {
         let (mut key_bytes, mut record_bytes) = (0, 0);
-        // SAFETY: a valid iterator keeps both slices until it moves, which takes `&mut self`. Keys are never empty.
+        // SAFETY: a valid iterator keeps both slices until it moves, which takes `&mut self`. Keys
+        // are never empty.
         unsafe {
             if ffi::rocksdb_iter_valid(self.iterator) == 0 {
                 return None;
@@ -72,7 +74,8 @@ impl<'a> Rows<'a> {
     /// Whether an error ended the iteration early.
     pub fn has_failed(&self) -> bool {
         let mut error = ptr::null_mut();
-        // SAFETY: the iterator is alive. The caller owns the message, and freeing a null pointer does nothing.
+        // SAFETY: the iterator is alive. The caller owns the message, and freeing a null pointer
+        // does nothing.
         unsafe {
             ffi::rocksdb_iter_get_error(self.iterator, &raw mut error);
             ffi::rocksdb_free(error.cast());

@@ -1,4 +1,5 @@
-//! Blob garbage collection: relocates the live values of the oldest files to new files, in rounds of bounded size.
+//! Blob garbage collection: relocates the live values of the oldest files to new files, in rounds
+//! of bounded size.
 
 use rocksdb::BottommostLevelCompaction;
 
@@ -10,19 +11,24 @@ use crate::keys::{self, Family};
 
 /// Garbage below this size is never collected.
 const GARBAGE_BYTES_MIN: u64 = 8 << 20;
-/// Live bytes relocated per round. Level 0 compactions are blocked while a round compacts the level below.
+/// Live bytes relocated per round. Level 0 compactions are blocked while a round compacts the level
+/// below.
 const ROUND_BYTES: u64 = 512 << 20;
 
 /// How much garbage is tolerated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tolerance {
-    /// A third of the stored bytes, while clients write: relocation competes with their writes, and waiting leaves fewer live values to relocate. Capped at half of the disk's headroom, but never below a tenth.
+    /// A third of the stored bytes, while clients write: relocation competes with their writes, and
+    /// waiting leaves fewer live values to relocate. Capped at half of the disk's headroom, but
+    /// never below a tenth.
     Busy { headroom: u64 },
     /// A tenth, on a quiet node.
     Tight,
 }
 
-/// Returns whether a round is due. Once started, rounds continue until the garbage is below half of the tolerance. Table bytes count toward the tolerance because each round also rewrites the table files.
+/// Returns whether a round is due. Once started, rounds continue until the garbage is below half of
+/// the tolerance. Table bytes count toward the tolerance because each round also rewrites the table
+/// files.
 pub(super) fn is_due(
     blobs: BlobBytes,
     table_bytes: u64,
@@ -48,7 +54,8 @@ fn files_within(files: &[BlobFile], bytes_max: u64, size: impl Fn(&BlobFile) -> 
     files.iter().take_while(fits).count().max(1)
 }
 
-/// Rewrites the oldest blob files, up to file number `through` and within `bytes_max`. Returns the total size of the rewritten files, or 0 if there were none.
+/// Rewrites the oldest blob files, up to file number `through` and within `bytes_max`. Returns the
+/// total size of the rewritten files, or 0 if there were none.
 pub(super) fn round(
     database: &Database,
     through: u64,
@@ -65,7 +72,9 @@ pub(super) fn round(
     if space.available < oldest.bytes {
         return Err(Obstacle::NoSpace);
     }
-    // The old files are deleted only after the round, and RocksDB may relocate more than the requested share as new files appear. A round must not make the node reject writes, so it uses the reserve only if the reserve is already in use.
+    // The old files are deleted only after the round, and RocksDB may relocate more than the
+    // requested share as new files appear. A round must not make the node reject writes, so it uses
+    // the reserve only if the reserve is already in use.
     let free = if space.headroom > 0 { space.headroom } else { space.available };
     let moved_max = ROUND_BYTES.max(2 * database.all_table_bytes(Family::Data)).min(free / 3);
     let garbage = inspect::blob_garbage(database);
@@ -76,7 +85,8 @@ pub(super) fn round(
     let files = &files[..files_within(files, moved_max, live_bytes)];
     let should_continue = || !database.is_stopping();
     if !files.iter().take_while(|_| should_continue()).all(|file| blobs::is_intact(&file.path)) {
-        // Corrupt garbage is harmless, unless a reader of an older state still keeps that value alive.
+        // Corrupt garbage is harmless, unless a reader of an older state still keeps that value
+        // alive.
         if let Some(replicas) = database.unreadable_replicas(&should_continue) {
             return Err(Obstacle::DamagedBlob(replicas));
         }
@@ -85,7 +95,9 @@ pub(super) fn round(
         }
     }
     let share = ((files.len() as f64 + 0.5) / all.len() as f64).min(1.0);
-    // The optimized mode skips the files that level 0 was just merged into. It also stops at the first step that has only such files, so under steady writes it misses the same later files every time.
+    // The optimized mode skips the files that level 0 was just merged into. It also stops at the
+    // first step that has only such files, so under steady writes it misses the same later files
+    // every time.
     let bottommost = match is_retry {
         true => BottommostLevelCompaction::Force,
         false => BottommostLevelCompaction::ForceOptimized,

@@ -72,7 +72,8 @@ impl Compactor {
         }
     }
 
-    /// Runs the work that is due at `now`, which may take a long time. Call it a few times a second. Returns the partitions whose replicas were found to be corrupt, with the errors.
+    /// Runs the work that is due at `now`, which may take a long time. Call it a few times a
+    /// second. Returns the partitions whose replicas were found to be corrupt, with the errors.
     pub fn step(&mut self, now: Instant) -> Vec<(PartitionId, String)> {
         self.database.enable_blobs_if_supported();
         self.measure(now);
@@ -201,7 +202,8 @@ impl Compactor {
         self.allowance.take(rewritten, freed, now)
     }
 
-    /// Compacts the partitions and the Raft logs, which hold the same values a second time. Calls `report` with the table file bytes of each finished slice.
+    /// Compacts the partitions and the Raft logs, which hold the same values a second time. Calls
+    /// `report` with the table file bytes of each finished slice.
     fn compact_partitions(
         &self,
         partitions: &BTreeSet<PartitionId>,
@@ -222,7 +224,8 @@ impl Compactor {
         Ok(())
     }
 
-    /// Returns ranges that cover the partitions, with their table file bytes. A range may span other partitions if they are small.
+    /// Returns ranges that cover the partitions, with their table file bytes. A range may span
+    /// other partitions if they are small.
     fn slices(&self, partitions: &BTreeSet<PartitionId>) -> Vec<(KeyRange, u64)> {
         let bytes_max = match self.disk.free_space() {
             FreeSpace::Enough => slice_bytes(&self.database),
@@ -282,7 +285,8 @@ impl Compactor {
 
     /// Runs a round of garbage collection, and waits until its input files are deleted.
     fn blob_round(&self, through: u64, bytes_max: u64) -> Result<u64, Obstacle> {
-        /// A round skips table files that a concurrent compaction writes, so they keep their blob references.
+        /// A round skips table files that a concurrent compaction writes, so they keep their blob
+        /// references.
         const ATTEMPTS: usize = 3;
         for attempt in 0..ATTEMPTS {
             self.check_obstacles()?;
@@ -290,7 +294,8 @@ impl Compactor {
             let Some(oldest) = self.database.blob_files()?.into_iter().next() else { return Ok(0) };
             let space = self.database.check_space(&self.disk)?;
             let bytes = blob_gc::round(&self.database, through, bytes_max, space, attempt > 0)?;
-            // If table files still reference the oldest blob file, waiting for readers would not help.
+            // If table files still reference the oldest blob file, waiting for readers would not
+            // help.
             let is_obsolete = !inspect::blob_garbage(&self.database).contains_key(&oldest.number);
             if bytes == 0 || (is_obsolete && self.wait_until_deleted(&oldest.path)?) {
                 return Ok(bytes);
@@ -299,7 +304,8 @@ impl Compactor {
         Err(Obstacle::InUse)
     }
 
-    /// Waits for a blob file to be deleted. Returns `false` if it remains although no reader of an older state is left.
+    /// Waits for a blob file to be deleted. Returns `false` if it remains although no reader of an
+    /// older state is left.
     fn wait_until_deleted(&self, file: &Path) -> Result<bool, Obstacle> {
         /// An iterator pins the files that it may read. Most iterators end far sooner than this.
         const READERS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -364,7 +370,8 @@ impl Compactor {
         self.check_obstacles()
     }
 
-    /// Returns the partitions with a local replica. The data of other partitions is compacted when it is swept.
+    /// Returns the partitions with a local replica. The data of other partitions is compacted when
+    /// it is swept.
     fn all_partitions(&self) -> BTreeSet<PartitionId> {
         self.database.generations().into_iter().map(|(it, _)| it).collect()
     }

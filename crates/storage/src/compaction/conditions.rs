@@ -44,7 +44,8 @@ pub(super) struct LoadMeter {
 }
 
 impl Database {
-    /// Returns whether the disk is close to its reserve, in which case space is reclaimed without delay. Reads a cached value.
+    /// Returns whether the disk is close to its reserve, in which case space is reclaimed without
+    /// delay. Reads a cached value.
     #[must_use]
     pub fn is_short_of_space(&self) -> bool {
         self.inner.compactions.is_short.load(Ordering::Relaxed)

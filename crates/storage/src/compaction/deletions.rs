@@ -1,4 +1,5 @@
-//! Tracks deletions that have not been compacted yet, and decides when a compaction is worth its cost.
+//! Tracks deletions that have not been compacted yet, and decides when a compaction is worth its
+//! cost.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -7,15 +8,18 @@ use placement::PartitionId;
 
 /// A burst of deletions has ended after a pause of this length.
 const PAUSE: Duration = Duration::from_millis(1500);
-/// Flush interval under continuous deletions. Also the compaction interval on a disk that is short of space.
+/// Flush interval under continuous deletions. Also the compaction interval on a disk that is short
+/// of space.
 const FLUSH_EVERY: Duration = Duration::from_secs(10);
 /// Minimum compaction interval under continuous deletions.
 const COMPACT_EVERY: Duration = Duration::from_secs(60);
-/// The number of tombstones in the memtables that justifies a flush. A listing skips this many in a quarter of a millisecond.
+/// The number of tombstones in the memtables that justifies a flush. A listing skips this many in a
+/// quarter of a millisecond.
 pub(super) const TOMBSTONES_MIN: u64 = 1000;
 /// Bytes that may be rewritten per byte that is expected to be freed.
 const REWRITTEN_PER_BYTE_FREED: u64 = 8;
-/// Additional bytes per second that may be rewritten, since a deleted value may be far larger than the average.
+/// Additional bytes per second that may be rewritten, since a deleted value may be far larger than
+/// the average.
 const ALLOWANCE_PER_SECOND: u64 = 1 << 20;
 const ALLOWANCE_MAX: u64 = 2 << 30;
 
@@ -61,7 +65,8 @@ impl Allowance {
         Self { bytes: ALLOWANCE_MAX, at: now }
     }
 
-    /// Returns whether `rewritten` bytes may be rewritten to free about `freed` bytes. If so, charges the allowance.
+    /// Returns whether `rewritten` bytes may be rewritten to free about `freed` bytes. If so,
+    /// charges the allowance.
     pub fn take(&mut self, rewritten: u64, freed: u64, now: Instant) -> bool {
         let seconds = (now - self.at).as_secs();
         self.at += Duration::from_secs(seconds);

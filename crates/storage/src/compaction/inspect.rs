@@ -1,4 +1,5 @@
-//! Bindings to `inspect.cc`: all stored versions of the keys in `data`, and the garbage in each blob file.
+//! Bindings to `inspect.cc`: all stored versions of the keys in `data`, and the garbage in each
+//! blob file.
 
 #![expect(unsafe_code, reason = "the wrapper shows only the newest version of a key")]
 
@@ -51,10 +52,13 @@ unsafe extern "C" {
     );
 }
 
-/// Visits versions starting at key `from`, newest first within each key, while `visit` returns true. Includes versions covered by a range deletion, and reads no blobs. Returns false if a table file is unreadable.
+/// Visits versions starting at key `from`, newest first within each key, while `visit` returns
+/// true. Includes versions covered by a range deletion, and reads no blobs. Returns false if a
+/// table file is unreadable.
 pub(super) fn visit_versions(database: &Database, from: &[u8], mut visit: Visitor<'_>) -> bool {
     unsafe extern "C" fn call(state: *mut c_void, raw: *const RawVersion) -> bool {
-        // SAFETY: `state` is the visitor that is passed below, and the version and its key are valid during this call.
+        // SAFETY: `state` is the visitor that is passed below, and the version and its key are
+        // valid during this call.
         let (visit, raw, key) = unsafe {
             let raw = &*raw;
             let key = std::slice::from_raw_parts(raw.key, raw.key_bytes);
@@ -68,8 +72,8 @@ pub(super) fn visit_versions(database: &Database, from: &[u8], mut visit: Visito
             is_tombstone: raw.is_tombstone,
         })
     }
-    // SAFETY: the store and its column family are open, the key is passed with its length, and the visitor outlives
-    // the call.
+    // SAFETY: the store and its column family are open, the key is passed with its length, and the
+    // visitor outlives the call.
     unsafe {
         ringkv_visit_versions(
             database.inner.db.as_raw_ptr(),
@@ -82,7 +86,8 @@ pub(super) fn visit_versions(database: &Database, from: &[u8], mut visit: Visito
     }
 }
 
-/// Returns the known garbage bytes by blob file number. RocksDB lists all files under its mutex for this.
+/// Returns the known garbage bytes by blob file number. RocksDB lists all files under its mutex for
+/// this.
 pub(super) fn blob_garbage(database: &Database) -> HashMap<u64, u64> {
     unsafe extern "C" fn add(state: *mut c_void, number: u64, bytes: u64) {
         // SAFETY: `state` is the map that is passed below.

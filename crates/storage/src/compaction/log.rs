@@ -1,6 +1,7 @@
 //! Keeps the files of the Raft logs close to the size of the entries that have not been truncated.
 //!
-//! The truncation points are in the replica records, and the table file indexes give the bytes after them. The rest is garbage. No state needs to survive a restart.
+//! The truncation points are in the replica records, and the table file indexes give the bytes
+//! after them. The rest is garbage. No state needs to survive a restart.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +16,9 @@ use crate::options::COMPACTION_BYTES_MAX;
 use crate::read_point::Mark;
 use crate::stats::FLUSH_BYTES_MIN;
 
-/// Garbage that is always tolerated: on an idle node, on a disk that is short of space, and otherwise. Each compaction flushes entries that would soon have been truncated while still in the memtable, so a busy node tolerates more.
+/// Garbage that is always tolerated: on an idle node, on a disk that is short of space, and
+/// otherwise. Each compaction flushes entries that would soon have been truncated while still in
+/// the memtable, so a busy node tolerates more.
 const IDLE_GARBAGE_BYTES: u64 = 4 << 20;
 const SHORT_GARBAGE_BYTES: u64 = 16 << 20;
 const BUSY_GARBAGE_BYTES: u64 = 64 << 20;
@@ -25,7 +28,8 @@ const PAUSE_FACTOR: u32 = 400;
 const SHORT_PAUSE_FACTOR: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// Compacts the Raft logs after truncations, and monitors free space. Needs a dedicated thread, because a step of the [`Compactor`](super::Compactor) can take minutes.
+/// Compacts the Raft logs after truncations, and monitors free space. Needs a dedicated thread,
+/// because a step of the [`Compactor`](super::Compactor) can take minutes.
 #[derive(Debug)]
 pub struct LogCompactor {
     database: Database,
@@ -34,7 +38,8 @@ pub struct LogCompactor {
     not_before: Instant,
     /// The store's sequence number when nothing was left to do.
     settled_at: Option<u64>,
-    /// Garbage that the last compaction kept because read points older than the mark can still see it.
+    /// Garbage that the last compaction kept because read points older than the mark can still see
+    /// it.
     pinned: Option<(Mark, u64)>,
 }
 
@@ -90,7 +95,8 @@ impl LogCompactor {
     }
 }
 
-/// Returns the amount of garbage at which the logs are compacted. A compaction rewrites only the `live` bytes.
+/// Returns the amount of garbage at which the logs are compacted. A compaction rewrites only the
+/// `live` bytes.
 fn tolerated(live: u64, load: Load, space: Space) -> u64 {
     match (load, space.is_short) {
         (Load::Idle, _) => (live / 4).max(IDLE_GARBAGE_BYTES),

@@ -1,6 +1,10 @@
-//! Manual compactions: those that reclaim garbage in the data, the blob files and the Raft logs, and those that an operator requests.
+//! Manual compactions: those that reclaim garbage in the data, the blob files and the Raft logs,
+//! and those that an operator requests.
 //!
-//! RocksDB compacts only when levels grow. But a small tombstone or value can shadow a large one, and an idle or full node receives no writes. So `survey` and `log` compare file sizes with the live data, regardless of what produced the garbage. `deletions` merely reacts sooner, because tombstones also slow down listings.
+//! RocksDB compacts only when levels grow. But a small tombstone or value can shadow a large one,
+//! and an idle or full node receives no writes. So `survey` and `log` compare file sizes with the
+//! live data, regardless of what produced the garbage. `deletions` merely reacts sooner, because
+//! tombstones also slow down listings.
 
 mod blob_gc;
 mod compactor;
@@ -30,7 +34,8 @@ pub(crate) use rate::WriteRate;
 
 /// At this many level 0 files, compactions are considered behind and are not paced.
 const LEVEL0_BEHIND: u64 = 8;
-/// A large compaction runs in about this many slices, each of at least [`SLICE_BYTES_MIN`]. Each slice starts with a flush and a compaction of level 0.
+/// A large compaction runs in about this many slices, each of at least [`SLICE_BYTES_MIN`]. Each
+/// slice starts with a flush and a compaction of level 0.
 const SLICES: u64 = 16;
 const SLICE_BYTES_MIN: u64 = 128 << 20;
 
@@ -92,15 +97,18 @@ impl Database {
         }
     }
 
-    /// Returns the progress of the last requested compaction, or the default if none was requested since startup.
+    /// Returns the progress of the last requested compaction, or the default if none was requested
+    /// since startup.
     #[must_use]
     pub fn compaction_progress(&self) -> CompactionProgress {
         self.compaction_work().requested.clone()
     }
 
-    /// Sets the rate limit for compactions that reclaim space. Call it several times a second. Returns the bytes written under a limit since the last call.
+    /// Sets the rate limit for compactions that reclaim space. Call it several times a second.
+    /// Returns the bytes written under a limit since the last call.
     ///
-    /// The limit does not apply during a flush, while level 0 is behind or the disk is short of space, to the Raft logs, or to a compaction that an operator requested.
+    /// The limit does not apply during a flush, while level 0 is behind or the disk is short of
+    /// space, to the Raft logs, or to a compaction that an operator requested.
     pub fn pace_reclaiming(&self, bytes_per_second: Option<u64>) -> u64 {
         let is_urgent = |family| {
             self.property(family, "rocksdb.num-immutable-mem-table") > 0
@@ -158,17 +166,20 @@ impl Database {
         self.compaction_work().written.rows += 1;
     }
 
-    /// Schedules a rewrite of all blob files. Needed after table files that referenced them were removed without a compaction.
+    /// Schedules a rewrite of all blob files. Needed after table files that referenced them were
+    /// removed without a compaction.
     pub(super) fn rewrite_blobs_later(&self) {
         self.compaction_work().has_hidden_garbage = true;
     }
 
-    /// Compacts a range down to the bottommost level. Blocks until done. `blob_share` is the fraction of blob files, oldest first, whose live values are relocated to new files.
+    /// Compacts a range down to the bottommost level. Blocks until done. `blob_share` is the
+    /// fraction of blob files, oldest first, whose live values are relocated to new files.
     pub(super) fn compact(&self, family: Family, range: &KeyRange, blob_share: Option<f64>) {
         self.compact_with(family, range, blob_share, BottommostLevelCompaction::ForceOptimized);
     }
 
-    /// Like [`Database::compact`], but `bottommost` selects which files of the bottommost level are rewritten.
+    /// Like [`Database::compact`], but `bottommost` selects which files of the bottommost level are
+    /// rewritten.
     #[expect(unsafe_code, reason = "the wrapper has no setter for blob garbage collection")]
     fn compact_with(
         &self,
@@ -181,8 +192,8 @@ impl Database {
         const FORCE: i32 = 0;
         let KeyRange { from, to } = range;
         let _reclaiming = self.inner.write_rate.reclaiming(family == Family::Log);
-        // SAFETY: the options live from here to the end of the block. The store and its column family are open
-        // while `self` lives, and each key is passed with its length.
+        // SAFETY: the options live from here to the end of the block. The store and its column
+        // family are open while `self` lives, and each key is passed with its length.
         unsafe {
             let options = ffi::rocksdb_compactoptions_create();
             // Does not block automatic compactions.
@@ -206,7 +217,9 @@ impl Database {
         }
     }
 
-    /// Deletes files that were still referenced by a get or a size estimate when they became obsolete. RocksDB notices such files only after its next flush or compaction, and a quiet node runs neither.
+    /// Deletes files that were still referenced by a get or a size estimate when they became
+    /// obsolete. RocksDB notices such files only after its next flush or compaction, and a quiet
+    /// node runs neither.
     fn delete_obsolete_files(&self) {
         let db = &self.inner.db;
         if let Err(error) = db.disable_file_deletions().and_then(|()| db.enable_file_deletions()) {

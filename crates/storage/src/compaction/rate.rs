@@ -1,7 +1,8 @@
 //! Paces the compactions that reclaim space, with RocksDB's rate limiter.
 //!
-//! One such compaction can rewrite hundreds of MiB, so pauses between them do not protect clients. The limiter applies
-//! to all flushes and compactions, so it is lowered only while one of these runs and the store has no urgent work.
+//! One such compaction can rewrite hundreds of MiB, so pauses between them do not protect clients.
+//! The limiter applies to all flushes and compactions, so it is lowered only while one of these
+//! runs and the store has no urgent work.
 
 #![expect(unsafe_code, reason = "the wrapper has only a rate limiter that never changes")]
 
@@ -11,8 +12,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use librocksdb_sys as ffi;
 use rocksdb::{AsRawPtr, Options};
 
-/// The limiter grants bytes for one period at a time, and a grant stays valid when the rate is lowered. So the period
-/// is short enough that a grant at the highest rate is at most this large.
+/// The limiter grants bytes for one period at a time, and a grant stays valid when the rate is
+/// lowered. So the period is short enough that a grant at the highest rate is at most this large.
 const GRANT_BYTES_MAX: u64 = 8 << 20;
 const PERIOD_MICROSECONDS: RangeInclusive<u64> = 1_000..=20_000;
 /// Compactions take priority over flushes once in this many requests.
@@ -36,7 +37,8 @@ struct State {
     ceiling: u64,
     /// The limit for reclaiming space, if any.
     pace: Option<u64>,
-    /// The number of running compactions that reclaim space, and how many of them must not be paced.
+    /// The number of running compactions that reclaim space, and how many of them must not be
+    /// paced.
     running: usize,
     urgent: usize,
     /// The limiter's byte count at the last change, and the bytes paced since the last `set_pace`.

@@ -1,6 +1,10 @@
 //! Compares the data on disk with the live data, and finds the ranges that are worth compacting.
 //!
-//! RocksDB detects that a value is garbage only when a compaction merges it with a newer version or a deletion. Until then a small row can shadow any amount of garbage. A survey scans all versions of all keys, without reading blobs, and sums live and garbage bytes. It runs after startup and after writes, within a bounded share of the time. It skips a store with a single sorted run, and it writes nothing.
+//! RocksDB detects that a value is garbage only when a compaction merges it with a newer version or
+//! a deletion. Until then a small row can shadow any amount of garbage. A survey scans all versions
+//! of all keys, without reading blobs, and sums live and garbage bytes. It runs after startup and
+//! after writes, within a bounded share of the time. It skips a store with a single sorted run, and
+//! it writes nothing.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,14 +18,17 @@ use super::slice_bytes;
 use crate::database::Database;
 use crate::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
 
-/// Minimum garbage for compacting a slice. The second limit applies while clients write and the disk has enough space.
+/// Minimum garbage for compacting a slice. The second limit applies while clients write and the
+/// disk has enough space.
 const GARBAGE_BYTES_MIN: u64 = 8 << 20;
 const BUSY_GARBAGE_BYTES_MIN: u64 = 64 << 20;
-/// Bytes scanned per iterator. Bounded because an iterator pins the files and memtables that it reads.
+/// Bytes scanned per iterator. Bounded because an iterator pins the files and memtables that it
+/// reads.
 const BATCH_BYTES: u64 = 4 << 20;
 /// A call returns after this time, so that other compactions get their turn.
 const CALL_MAX: Duration = Duration::from_secs(1);
-/// Surveys use `1 / share` of the time, with one share while clients write and another on an idle node.
+/// Surveys use `1 / share` of the time, with one share while clients write and another on an idle
+/// node.
 const BUSY_TIME_SHARE: u32 = 400;
 const IDLE_TIME_SHARE: u32 = 100;
 /// The maximum time budget that an idle node can accumulate.
@@ -160,8 +167,8 @@ impl Survey {
         None
     }
 
-    /// Repeats the pass once there is enough free space for a finding. The current pass continues, because a later
-    /// range may need less.
+    /// Repeats the pass once there is enough free space for a finding. The current pass continues,
+    /// because a later range may need less.
     pub fn postpone(&mut self, needed: u64) {
         self.space_needed = Some(self.space_needed.map_or(needed, |it| it.min(needed)));
     }
@@ -205,7 +212,8 @@ impl Survey {
 }
 
 impl Pass {
-    /// Scans one batch. Returns the slice that the batch completes, if it is worth compacting, and whether the pass has ended.
+    /// Scans one batch. Returns the slice that the batch completes, if it is worth compacting, and
+    /// whether the pass has ended.
     fn advance(&mut self, database: &Database, is_strict: bool) -> (Option<Finding>, bool) {
         let pins = Pins::of(database);
         let (tally, current) = (&mut self.tally, &self.current);
@@ -268,7 +276,8 @@ impl Tally {
         }
     }
 
-    /// A compaction rewrites the live rows of the table files, but no blobs. RocksDB's own compactions leave about 10% garbage in table files, which must stay below these thresholds.
+    /// A compaction rewrites the live rows of the table files, but no blobs. RocksDB's own
+    /// compactions leave about 10% garbage in table files, which must stay below these thresholds.
     fn is_worth_compacting(self, is_strict: bool) -> bool {
         let live = self.live_tables + self.live_blobs;
         let tolerated = match is_strict {
@@ -289,7 +298,8 @@ impl Pins {
     }
 }
 
-/// Returns whether a key belongs to a deleted generation. A generation that is being installed is not current either, but has visible rows.
+/// Returns whether a key belongs to a deleted generation. A generation that is being installed is
+/// not current either, but has visible rows.
 fn has_been_swept(
     database: &Database,
     current: &BTreeMap<PartitionId, Generation>,
@@ -301,7 +311,8 @@ fn has_been_swept(
     })
 }
 
-/// Counts the sorted runs, with all memtables as one. Rows can shadow each other only across sorted runs.
+/// Counts the sorted runs, with all memtables as one. Rows can shadow each other only across sorted
+/// runs.
 fn sorted_runs(database: &Database) -> u64 {
     let property = |name: &str| database.property(Family::Data, name);
     let files = |level: usize| property(&format!("rocksdb.num-files-at-level{level}"));

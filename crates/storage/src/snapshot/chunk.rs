@@ -1,6 +1,9 @@
 //! The chunk format.
 //!
-//! Little-endian: snapshot ID (8), chunk number (4), record count (4), body length (4), body, xxh3-128 of all preceding bytes (16). The body is `key length (4) | key | record length (4) | record` for each record, in key order. A chunk is self-contained, and is verified before any of it is used.
+//! Little-endian: snapshot ID (8), chunk number (4), record count (4), body length (4), body,
+//! xxh3-128 of all preceding bytes (16). The body is
+//! `key length (4) | key | record length (4) | record` for each record, in key order. A chunk is
+//! self-contained, and is verified before any of it is used.
 
 use bytes::Bytes;
 use kvcore::{Generation, SnapshotId};
@@ -149,7 +152,9 @@ impl<'a> VerifiedChunk<'a> {
         })
     }
 
-    /// Parses the rows, and checks that their count matches the header and that their keys ascend after `last`. If `are_records` is true, also checks the record headers; system rows have none.
+    /// Parses the rows, and checks that their count matches the header and that their keys ascend
+    /// after `last`. If `are_records` is true, also checks the record headers; system rows have
+    /// none.
     pub(super) fn rows(
         &self,
         last: Option<&[u8]>,

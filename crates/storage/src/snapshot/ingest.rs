@@ -1,7 +1,7 @@
 //! Adds the table files of received snapshots to the store.
 //!
-//! RocksDB stops all writes while an ingestion syncs its manifest. So snapshots that are complete at the same time share
-//! one ingestion.
+//! RocksDB stops all writes while an ingestion syncs its manifest. So snapshots that are complete
+//! at the same time share one ingestion.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +27,8 @@ pub(super) struct Ingestion {
     pub files: Vec<PathBuf>,
 }
 
-/// The snapshots queued for the next ingestion, each with a flag that is set once some thread has ingested it.
+/// The snapshots queued for the next ingestion, each with a flag that is set once some thread has
+/// ingested it.
 #[derive(Debug, Default)]
 pub(in super::super) struct Ingestions(Mutex<Vec<Arc<(Ingestion, AtomicBool)>>>);
 
@@ -42,12 +43,14 @@ impl Ingestions {
     }
 }
 
-/// Ingests a snapshot durably, together with all other queued snapshots. After a failure, each of the other threads retries its own.
+/// Ingests a snapshot durably, together with all other queued snapshots. After a failure, each of
+/// the other threads retries its own.
 pub(super) fn ingest(database: &Database, ingestion: Ingestion) -> Result<(), InstallError> {
     let (own, waiting) =
         (Arc::new((ingestion, AtomicBool::new(false))), &database.inner.ingestions);
     waiting.lock().push(Arc::clone(&own));
-    // A sweep of the generation runs either before this, and has then deleted the snapshot's directory, or after it.
+    // A sweep of the generation runs either before this, and has then deleted the snapshot's
+    // directory, or after it.
     let held = database.incoming_lock();
     if own.1.load(Ordering::Acquire) {
         return Ok(());
@@ -64,7 +67,8 @@ pub(super) fn ingest(database: &Database, ingestion: Ingestion) -> Result<(), In
     let files: Vec<&PathBuf> = shared.iter().flat_map(|it| &it.0.files).collect();
     if !files.is_empty() {
         add_files(database, files)?;
-        // Advance the synced mark immediately: nothing else would detect that the manifest has lost these files.
+        // Advance the synced mark immediately: nothing else would detect that the manifest has lost
+        // these files.
         database.mark_manifest(&held);
     }
     shared.iter().for_each(|it| it.1.store(true, Ordering::Release));
@@ -81,9 +85,12 @@ fn check(database: &Database, ingestion: &Ingestion) -> Result<(), InstallError>
 
 fn add_files(database: &Database, files: Vec<&PathBuf>) -> Result<(), StorageError> {
     let mut options = IngestExternalFileOptions::default();
-    // The files were synced when they were finished. They are linked, not copied, and the manifest that lists them is synced before the ingestion returns.
+    // The files were synced when they were finished. They are linked, not copied, and the manifest
+    // that lists them is synced before the ingestion returns.
     options.set_move_files(true);
-    // The generation is new, so no older read point reads it. With snapshot consistency, the records would get a sequence number whenever any digest is being computed, and RocksDB rewrites every bottommost file that has one.
+    // The generation is new, so no older read point reads it. With snapshot consistency, the
+    // records would get a sequence number whenever any digest is being computed, and RocksDB
+    // rewrites every bottommost file that has one.
     options.set_snapshot_consistency(false);
     options.set_allow_global_seqno(true);
     options.set_allow_blocking_flush(true);

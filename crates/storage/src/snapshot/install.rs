@@ -18,9 +18,11 @@ use super::chunk::{CHECKSUM_BYTES, ChunkDamage, KeyAndRecord, Section, Total, Ve
 use super::ingest::{Ingestion, ingest, reject_used_generation};
 use super::partial::{self, FileEntry, Header, PartialSnapshot};
 
-/// Raw chunks are kept uncompressed until their table file is complete, so a file ends after this many bytes of chunks.
+/// Raw chunks are kept uncompressed until their table file is complete, so a file ends after this
+/// many bytes of chunks.
 const TAIL_BYTES_MAX: u64 = 32 << 20;
-/// A chunk of this size ends its file, because the file's writer keeps buffers as large as its largest record.
+/// A chunk of this size ends its file, because the file's writer keeps buffers as large as its
+/// largest record.
 const LARGE_CHUNK_BYTES: usize = 4 << 20;
 
 /// Why a snapshot or one of its chunks was rejected.
@@ -61,7 +63,9 @@ pub enum InstallError {
 
 /// Receives the chunks of one snapshot, in order.
 ///
-/// If the installer is dropped, all but the last few seconds of progress stay on disk. An installer for the same manifest and generation resumes from there, in this process or a later one. [`Database::delete_generation`] discards the progress.
+/// If the installer is dropped, all but the last few seconds of progress stay on disk. An installer
+/// for the same manifest and generation resumes from there, in this process or a later one.
+/// [`Database::delete_generation`] discards the progress.
 pub struct SnapshotInstaller {
     database: Database,
     manifest: SnapshotManifest,
@@ -78,14 +82,16 @@ pub struct SnapshotInstaller {
     /// The section of the next chunk, and that of the current table file.
     section: Section,
     file_section: Section,
-    /// When the last table file was completed, and whether the raw chunks since then are also persisted.
+    /// When the last table file was completed, and whether the raw chunks since then are also
+    /// persisted.
     saved_at: Instant,
     keeps_tail: bool,
     failed: bool,
 }
 
 impl SnapshotInstaller {
-    /// Starts or resumes an installation, and deletes the leftovers of the partition's other installations. Like the other methods, it may block on disk I/O.
+    /// Starts or resumes an installation, and deletes the leftovers of the partition's other
+    /// installations. Like the other methods, it may block on disk I/O.
     ///
     /// # Errors
     /// [`InstallError::GenerationInUse`], or a storage error.
@@ -147,7 +153,8 @@ impl SnapshotInstaller {
         while let Some(bytes) = self.partial.next_tail_chunk()? {
             match self.check(&bytes) {
                 Ok((chunk, records)) => self.write(&records, &chunk.checksum, bytes.len())?,
-                // The process exited after completing this chunk's table file, but before truncating the tail.
+                // The process exited after completing this chunk's table file, but before
+                // truncating the tail.
                 Err(InstallError::OutOfOrder { expected, found }) if found < expected => {}
                 Err(_) => {
                     bad = Some(bytes);
@@ -194,7 +201,8 @@ impl SnapshotInstaller {
             return Err(InstallError::OutOfOrder { expected, found: number });
         }
         let (chunk, records) = self.check(bytes)?;
-        // From here on, an error leaves part of a chunk in a table file, which cannot be undone. A new installer must resume from the complete files.
+        // From here on, an error leaves part of a chunk in a table file, which cannot be undone. A
+        // new installer must resume from the complete files.
         self.failed = true;
         if !records.is_empty() && self.file_section != self.section {
             self.finish_file()?;
@@ -229,7 +237,8 @@ impl SnapshotInstaller {
         Ok((chunk, records))
     }
 
-    /// Advances to the section of the next chunk. In a streamed snapshot, an empty chunk `ends` a section.
+    /// Advances to the section of the next chunk. In a streamed snapshot, an empty chunk `ends` a
+    /// section.
     fn advance(&mut self, ends: bool) {
         let next_chunk = self.total.chunks;
         let section = match self.manifest.is_streamed {
@@ -291,7 +300,8 @@ impl SnapshotInstaller {
     /// Makes the current table file durable, and records it in the journal.
     fn finish_file(&mut self) -> Result<(), InstallError> {
         let Some(path) = self.close_file()? else { return Ok(()) };
-        // The journal entry describes the state after the chunks so far, which may have ended the file's section.
+        // The journal entry describes the state after the chunks so far, which may have ended the
+        // file's section.
         self.partial.file_complete(FileEntry {
             bytes: std::fs::metadata(path)?.len(),
             checksums: std::mem::take(&mut self.checksums),
@@ -309,7 +319,8 @@ impl SnapshotInstaller {
         Ok(Some(self.partial.file(self.partial.files.len())))
     }
 
-    /// Checks that the snapshot is complete, and durably ingests its records into the target generation. The generation is not current until the core activates it.
+    /// Checks that the snapshot is complete, and durably ingests its records into the target
+    /// generation. The generation is not current until the core activates it.
     ///
     /// # Errors
     /// [`InstallError`]; the generation is then empty, and the installation can be retried.
@@ -320,7 +331,8 @@ impl SnapshotInstaller {
         if !self.is_complete() {
             return Err(InstallError::Incomplete { found: self.total.chunks });
         }
-        // Each chunk's checksum covers its snapshot ID and number, so a stream that has reached its end is complete.
+        // Each chunk's checksum covers its snapshot ID and number, so a stream that has reached its
+        // end is complete.
         let sums = (self.total.bytes, self.total.checksum());
         if !self.manifest.is_streamed && sums != (self.manifest.bytes, self.manifest.checksum) {
             // None of the received data can be used.

@@ -1,8 +1,13 @@
-//! The on-disk state of an incoming snapshot, which lets the transfer resume after any interruption.
+//! The on-disk state of an incoming snapshot, which lets the transfer resume after any
+//! interruption.
 //!
-//! `incoming/PARTITION-GENERATION/` holds the complete table files, a journal (`JOURNAL`) that lists them, and, for a slow transfer, a tail with the chunks received after the last complete file. The journal is durable before the tail is truncated. The tail needs no sync: its chunks have checksums, and after a power failure the transfer resumes at the first corrupt chunk.
+//! `incoming/PARTITION-GENERATION/` holds the complete table files, a journal (`JOURNAL`) that
+//! lists them, and, for a slow transfer, a tail with the chunks received after the last complete
+//! file. The journal is durable before the tail is truncated. The tail needs no sync: its chunks
+//! have checksums, and after a power failure the transfer resumes at the first corrupt chunk.
 //!
-//! The journal is a sequence of records, `length (4) | bytes | xxh3-128 (16)`: first a [`Header`], then one [`FileEntry`] per table file. A truncated record ends the journal.
+//! The journal is a sequence of records, `length (4) | bytes | xxh3-128 (16)`: first a [`Header`],
+//! then one [`FileEntry`] per table file. A truncated record ends the journal.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -82,7 +87,8 @@ pub(in super::super) fn discard(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Lists a partition's incoming snapshot directories by name only, because other threads may be creating or deleting the directories of other partitions.
+/// Lists a partition's incoming snapshot directories by name only, because other threads may be
+/// creating or deleting the directories of other partitions.
 pub(super) fn of_partition(root: &Path, partition: PartitionId) -> io::Result<Vec<PathBuf>> {
     let prefix = format!("{partition}-");
     let mut found = entries(root)?;
@@ -101,7 +107,8 @@ fn entries(root: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Lists all incoming snapshot directories with their headers (`None` if unreadable). Call it only while no transfer is running.
+/// Lists all incoming snapshot directories with their headers (`None` if unreadable). Call it only
+/// while no transfer is running.
 pub(in super::super) fn list(root: &Path) -> io::Result<Vec<(PathBuf, Option<Header>)>> {
     let mut found = Vec::new();
     for path in entries(root)? {
@@ -158,7 +165,8 @@ impl PartialSnapshot {
         Ok(Self { path: directory.to_owned(), journal, tail, tail_bytes: 0, files: Vec::new() })
     }
 
-    /// Reopens an incoming snapshot with exactly this header. Returns `None` if there is none, or if its files are incomplete.
+    /// Reopens an incoming snapshot with exactly this header. Returns `None` if there is none, or
+    /// if its files are incomplete.
     pub fn open(directory: &Path, header: &Header) -> io::Result<Option<Self>> {
         let path = directory.join(JOURNAL);
         let mut journal = match OpenOptions::new().read(true).write(true).open(&path) {
@@ -228,7 +236,8 @@ impl PartialSnapshot {
         Ok(Some(chunk))
     }
 
-    /// Truncates the tail after the last chunk that [`PartialSnapshot::next_tail_chunk`] returned, or before that chunk if it was `bad`.
+    /// Truncates the tail after the last chunk that [`PartialSnapshot::next_tail_chunk`] returned,
+    /// or before that chunk if it was `bad`.
     pub fn truncate_tail(&mut self, bad: Option<&[u8]>) -> io::Result<()> {
         self.tail_bytes -= bad.map_or(0, |chunk| chunk.len() as u64);
         self.tail.set_len(self.tail_bytes)
@@ -241,7 +250,8 @@ impl PartialSnapshot {
         Ok(())
     }
 
-    /// Records a complete, durable table file in the journal, and clears the tail, whose chunks that file holds.
+    /// Records a complete, durable table file in the journal, and clears the tail, whose chunks
+    /// that file holds.
     pub fn file_complete(&mut self, file: FileEntry) -> io::Result<()> {
         sync_directory(&self.path)?;
         let end = self.journal.metadata()?.len();

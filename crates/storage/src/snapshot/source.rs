@@ -21,9 +21,11 @@ use super::super::options;
 use super::super::read_point::ReadPoint;
 use super::chunk::{ChunkWriter, Section, Total, checksum_of};
 
-/// Requests can be reordered by up to this many chunks. The skipped chunks are read too, and buffered until they are requested.
+/// Requests can be reordered by up to this many chunks. The skipped chunks are read too, and
+/// buffered until they are requested.
 const AHEAD_MAX: usize = 4;
-/// Size limit of the buffered chunks of all snapshots together. A chunk that does not fit is read again.
+/// Size limit of the buffered chunks of all snapshots together. A chunk that does not fit is read
+/// again.
 const AHEAD_BYTES_MAX: usize = 4 << 20;
 /// The number of snapshot IDs reserved per synced write.
 const IDS_RESERVED: u64 = 1024;
@@ -49,7 +51,8 @@ pub enum BuildError {
 /// Why a chunk could not be read.
 #[derive(Debug, Error)]
 pub enum ChunkError {
-    /// The snapshot was dropped or never existed on this node. The receiver starts over with a new snapshot.
+    /// The snapshot was dropped or never existed on this node. The receiver starts over with a new
+    /// snapshot.
     #[error("snapshot {0} not found on this node")]
     NoSnapshot(SnapshotId),
     /// The snapshot has fewer chunks, or the preceding chunks have not been requested.
@@ -125,7 +128,9 @@ impl Snapshots {
         Ok(built)
     }
 
-    /// Offers a partition's current state to receivers below feature level 10, which need its size and checksum up front. Reads the whole partition. `pace` is called with the size of each chunk; it may block, and may stop the read.
+    /// Offers a partition's current state to receivers below feature level 10, which need its size
+    /// and checksum up front. Reads the whole partition. `pace` is called with the size of each
+    /// chunk; it may block, and may stop the read.
     pub fn measure(
         &self,
         group: GroupId,
@@ -166,7 +171,9 @@ impl Snapshots {
         lock(&self.ahead.0).retain(|(snapshot, ..)| *snapshot != id);
     }
 
-    /// Drops the snapshots that no transfer is reading, if the store has written more than `written_max` bytes since they were taken. A snapshot pins every value that those writes have replaced. Returns the number dropped.
+    /// Drops the snapshots that no transfer is reading, if the store has written more than
+    /// `written_max` bytes since they were taken. A snapshot pins every value that those writes
+    /// have replaced. Returns the number dropped.
     pub fn discard_idle(&self, written_max: u64, now: Instant) -> usize {
         let written = self.database.written().bytes;
         self.discard_if(|source| {
@@ -175,7 +182,9 @@ impl Snapshots {
         })
     }
 
-    /// Drops the snapshots that have not been read for a long time, if any row has changed since they were taken. A deletion writes little, but its space is reclaimed only once the snapshot is gone. Returns the number dropped.
+    /// Drops the snapshots that have not been read for a long time, if any row has changed since
+    /// they were taken. A deletion writes little, but its space is reclaimed only once the snapshot
+    /// is gone. Returns the number dropped.
     pub fn discard_abandoned(&self, now: Instant) -> usize {
         let rows = self.database.written().rows;
         self.discard_if(|source| source.is_abandoned(now) && source.written.rows < rows)

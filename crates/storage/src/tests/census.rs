@@ -49,7 +49,8 @@ fn a_replica_that_takes_too_long_to_count_is_estimated_from_its_first_part() {
 
 const MIB: u64 = 1 << 20;
 
-/// Waits until the live bytes of partitions `0..versions.len()` pass `check`. On a busy machine, a single call may make no progress.
+/// Waits until the live bytes of partitions `0..versions.len()` pass `check`. On a busy machine, a
+/// single call may make no progress.
 fn await_live(fixture: &Fixture, versions: &[u64], check: impl Fn(&[u64]) -> bool) {
     let replica = |(number, version): (u32, &u64)| CountedReplica {
         partition: PartitionId::new(number),

@@ -46,7 +46,8 @@ impl CompactedStore {
         self.idle();
     }
 
-    /// Runs the compactor through half a minute without writes. Returns the corruption that it reports.
+    /// Runs the compactor through half a minute without writes. Returns the corruption that it
+    /// reports.
     fn idle(&mut self) -> Vec<(PartitionId, String)> {
         let step = |_| {
             self.clock_offset += Duration::from_secs(6);
@@ -151,7 +152,8 @@ fn a_replica_that_has_moved_away_leaves_nothing_in_the_blob_files_that_it_shared
         let database = store.fixture.database.clone();
         database.compact(crate::keys::Family::Data, &crate::keys::everything(), None);
         if has_damage {
-            // The table files are then dropped unread, so RocksDB never records which blobs they referenced.
+            // The table files are then dropped unread, so RocksDB never records which blobs they
+            // referenced.
             database.record_damage("block checksum mismatch in /db/999999.sst offset 1");
         }
         sweep(&database, PARTITION, Generation(2)).unwrap();

@@ -1,4 +1,5 @@
-//! Damaged files. A tail torn by a crash is tolerated; any other damage makes the open or the read fail.
+//! Damaged files. A tail torn by a crash is tolerated; any other damage makes the open or the read
+//! fail.
 //!
 //! Each test works on copies of a store that was not closed, so the WAL has to be replayed.
 
@@ -142,7 +143,8 @@ fn a_flipped_bit_in_the_last_record_fails_the_open_unless_it_looks_torn() {
 #[test]
 fn zeros_among_synced_records_fail_the_open() {
     let mut fixture = Fixture::with_replica(1);
-    // Enough data for several blocks, so that the hole can span whole blocks, as a file system may leave it.
+    // Enough data for several blocks, so that the hole can span whole blocks, as a file system may
+    // leave it.
     for number in 0..RECORDS {
         let value = varied_bytes(u64::from(number), 4000);
         fixture.put(1, &number.to_be_bytes(), record(1, &value));
@@ -217,7 +219,8 @@ fn a_write_that_was_in_progress_when_the_wal_was_marked_may_be_lost() {
     let before = newest_log(&fixture.directory).1.len();
     fixture.put(1, b"long", record(1, &varied_bytes(1, 100_000)));
     for written in [before + 3, before + 512, 64 << 10, 70_000] {
-        // A power failure leaves zeros for the rest of the write. On a full disk, RocksDB truncates the partial write.
+        // A power failure leaves zeros for the rest of the write. On a full disk, RocksDB truncates
+        // the partial write.
         for left in [before + 100_000, before] {
             let copy = fixture.crash();
             let file = fs::File::options().write(true).open(newest_log(&copy).0).unwrap();
@@ -330,7 +333,8 @@ fn a_wal_file_that_only_refers_to_a_write_that_hit_a_full_disk_is_dropped() {
     let copy = fixture.crash();
     let (store, logs) = (copy.path().join("db"), files(copy.path(), "log"));
     assert_eq!(logs.len(), 2, "{logs:?}");
-    // RocksDB counts the bytes of a failed write, and switches to the next file. Then a sync succeeds.
+    // RocksDB counts the bytes of a failed write, and switches to the next file. Then a sync
+    // succeeds.
     let bytes = fs::read(&logs[0]).unwrap();
     fs::write(&logs[0], &bytes[..bytes.len() - 20]).unwrap();
     let synced = crate::wal::end(&store).unwrap();
@@ -472,7 +476,8 @@ fn source_and_target(records: u32) -> (Fixture, Fixture) {
     (source, target)
 }
 
-/// Returns each large table file of a store, with a copy of the store in which that file has a corrupt record.
+/// Returns each large table file of a store, with a copy of the store in which that file has a
+/// corrupt record.
 fn corrupted_copies(store: &Fixture) -> Vec<(PathBuf, TempDir)> {
     let mut copies = Vec::new();
     // Copy from a static image, because the live store may compact its files between two copies.

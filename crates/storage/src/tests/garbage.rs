@@ -1,4 +1,5 @@
-//! Garbage that no deletion signals: overwritten values, truncated logs, and leftovers after a restart.
+//! Garbage that no deletion signals: overwritten values, truncated logs, and leftovers after a
+//! restart.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -21,7 +21,8 @@ fn manifest(directory: &Path) -> PathBuf {
     directory.join("db").join(name.trim_end())
 }
 
-/// Returns a store that has ingested a snapshot, and a copy of its files from just before the ingestion.
+/// Returns a store that has ingested a snapshot, and a copy of its files from just before the
+/// ingestion.
 fn ingested() -> (Fixture, TempDir) {
     let mut fixture = Fixture::with_replica(1);
     fixture.put(1, KEY, record(1, b"v"));
@@ -35,7 +36,8 @@ fn ingested_into(fixture: Fixture) -> (Fixture, TempDir) {
     let mut installer =
         SnapshotInstaller::begin(&fixture.database, manifest, PARTITION, FRESH).unwrap();
     (0..).zip(&chunks).for_each(|(number, chunk)| installer.add_chunk(number, chunk).unwrap());
-    // Dropping the snapshot starts a compaction. Wait for it, so that the later manifest lists no file that was copied half-written.
+    // Dropping the snapshot starts a compaction. Wait for it, so that the later manifest lists no
+    // file that was copied half-written.
     fixture.database.inner.db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
     let before = fixture.crash();
     installer.finish().unwrap();
@@ -123,7 +125,8 @@ fn a_new_manifest_that_loses_its_end_before_it_is_marked_never_opens_without_the
     fixture.put(1, KEY, record(1, b"v"));
     fixture.database.sync_and_mark();
     let (killed, started) = (fixture.crash(), fixture.crash());
-    // The next start flushes the WAL and creates a new manifest. It is killed before it advances the marks.
+    // The next start flushes the WAL and creates a new manifest. It is killed before it advances
+    // the marks.
     drop(open(started.path()));
     for mark in ["SYNCED", "SYNCED-MANIFEST"] {
         fs::copy(killed.path().join(mark), started.path().join(mark)).unwrap();

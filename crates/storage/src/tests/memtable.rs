@@ -20,7 +20,8 @@ fn open(directory: &TempDir, has_index: bool) -> DB {
     DB::open(&options, directory).unwrap()
 }
 
-/// The empty key, keys that differ only in trailing zeros, and long keys that differ only at the end.
+/// The empty key, keys that differ only in trailing zeros, and long keys that differ only at the
+/// end.
 fn keys() -> Vec<Vec<u8>> {
     let long = (0..=255).map(|last| [&[7; 150][..], &[last]].concat());
     (0..30).map(|zeros| vec![0; zeros]).chain(long).collect()

@@ -115,7 +115,8 @@ pub fn copy_directory(from: &Path, to: &Path) {
     let entries = || fs::read_dir(from).unwrap().map(Result::unwrap);
     let is_manifest =
         |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("MANIFEST-");
-    // Copy the manifest first: a compaction may add files to it that did not exist when the directory was listed.
+    // Copy the manifest first: a compaction may add files to it that did not exist when the
+    // directory was listed.
     for manifest in entries().filter(is_manifest) {
         fs::copy(manifest.path(), to.join(manifest.file_name())).unwrap();
     }

@@ -1,4 +1,5 @@
-//! Invariants for runs with copied disks. Every write uses a unique key and no key is deleted, so a replica's keys identify the committed entries that it has applied.
+//! Invariants for runs with copied disks. Every write uses a unique key and no key is deleted, so a
+//! replica's keys identify the committed entries that it has applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +36,8 @@ pub struct Histories {
 }
 
 impl World {
-    /// Records the contents of a starting node without checking them, because its disk may have been restored.
+    /// Records the contents of a starting node without checking them, because its disk may have
+    /// been restored.
     pub fn record_contents(&mut self, number: usize) {
         let partitions: Vec<_> = self.initial_state.ring.partition_bits().partitions().collect();
         for partition in partitions {
@@ -71,7 +73,8 @@ impl World {
         audited
     }
 
-    /// I2: a follower has no keys that its leader lacks, because it serves linearizable reads once it has reached the leader's index.
+    /// I2: a follower has no keys that its leader lacks, because it serves linearizable reads once
+    /// it has reached the leader's index.
     fn a_follower_has_only_what_its_leader_has(
         &self,
         histories: &Histories,
@@ -153,7 +156,8 @@ impl World {
         Ok(())
     }
 
-    /// I14: a replica loses keys only by an operator's command, or if a replica in its own history has held all of them.
+    /// I14: a replica loses keys only by an operator's command, or if a replica in its own history
+    /// has held all of them.
     fn i14_only_what_survives_elsewhere_is_destroyed(
         &self,
         histories: &Histories,
@@ -184,7 +188,8 @@ impl World {
         Err(Violation::new("I14", seen))
     }
 
-    /// I15: after all handshakes, no two processes with one identity run beside a common peer, and no two rival recoveries run.
+    /// I15: after all handshakes, no two processes with one identity run beside a common peer, and
+    /// no two rival recoveries run.
     pub fn i15_one_process_and_one_history(&self) -> Result<(), Violation> {
         let running: Vec<usize> =
             (0..self.nodes.len()).filter(|it| self.nodes[*it].is_running()).collect();

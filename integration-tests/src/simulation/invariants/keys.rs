@@ -12,7 +12,8 @@ use crate::simulation::profile::MILLIS;
 use crate::simulation::report::Violation;
 use crate::simulation::world::World;
 
-/// The tolerance for expiry times, in either direction. Simulated clocks drift by up to 6%, and a node's last clock reading still counts after ten seconds of silence.
+/// The tolerance for expiry times, in either direction. Simulated clocks drift by up to 6%, and a
+/// node's last clock reading still counts after ten seconds of silence.
 const CLOCK_ERROR_MS: u64 = 1200;
 
 impl World {
@@ -38,10 +39,12 @@ impl World {
         Ok(())
     }
 
-    /// Returns the history of a key: the operations that clients observed, and the writes with an unknown outcome that took effect.
+    /// Returns the history of a key: the operations that clients observed, and the writes with an
+    /// unknown outcome that took effect.
     ///
     /// # Errors
-    /// If a read returned a value other than the one stored under its version, or a value has the wrong expiry time.
+    /// If a read returned a value other than the one stored under its version, or a value has the
+    /// wrong expiry time.
     pub fn history_of(&self, key: usize) -> Result<Vec<Operation>, Violation> {
         let writes = self.oracle.writes(&self.keys[key].bytes);
         let mut history = Vec::new();
@@ -88,7 +91,8 @@ impl World {
         }
         for write in writes.iter().filter(|write| write.value.is_none()) {
             if !deletions.contains(&write.version) {
-                // No client saw this deletion acknowledged, so it cannot be attributed to a request.
+                // No client saw this deletion acknowledged, so it cannot be attributed to a
+                // request.
                 let action = Action::Delete(slot(write.version), Expected::Anything);
                 history.push(Operation { invoked: 0, returned: NEVER, action });
             }
@@ -98,12 +102,15 @@ impl World {
     }
 }
 
-/// Maps a version to its slot in the history. The odd slot after it is reserved for the value's expiry.
+/// Maps a version to its slot in the history. The odd slot after it is reserved for the value's
+/// expiry.
 fn slot(version: Version) -> Version {
     Version(2 * version.get())
 }
 
-/// Models expiry as a deletion at the expiry time, for each value that was not overwritten or deleted before the partition's clock reached that time. A write can be applied so late that its value has already expired.
+/// Models expiry as a deletion at the expiry time, for each value that was not overwritten or
+/// deleted before the partition's clock reached that time. A write can be applied so late that its
+/// value has already expired.
 fn expiries(writes: &[AppliedWrite]) -> impl Iterator<Item = Operation> {
     writes.iter().enumerate().filter_map(|(index, write)| {
         let expires_at_ms = write.expires_at_ms?;

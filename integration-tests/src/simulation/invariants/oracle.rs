@@ -1,6 +1,8 @@
 //! The oracle: a reference copy of what each group has committed, built by observing the replicas.
 //!
-//! The first replica to apply an entry defines it. Every other replica must apply the same entry (I4) and reach the same state (I5). The oracle also applies the entries itself, so the next audit detects a snapshot or restart that changed the state.
+//! The first replica to apply an entry defines it. Every other replica must apply the same entry
+//! (I4) and reach the same state (I5). The oracle also applies the entries itself, so the next
+//! audit detects a snapshot or restart that changed the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,7 +53,8 @@ pub struct KeyChange {
 
 #[derive(Default)]
 struct Group {
-    /// The index at which the group was bootstrapped or recovered. Entries up to this index are not checked.
+    /// The index at which the group was bootstrapped or recovered. Entries up to this index are not
+    /// checked.
     initial_index: u64,
     /// The fingerprints of the entries after `initial_index`.
     entries: Vec<u64>,
@@ -86,7 +89,8 @@ impl Group {
         Self { initial_index, ..Self::default() }
     }
 
-    /// Returns the position of a log index in `entries`, or `None` if it is not after `initial_index`.
+    /// Returns the position of a log index in `entries`, or `None` if it is not after
+    /// `initial_index`.
     fn position(&self, index: u64) -> Option<usize> {
         let position = index.checked_sub(self.initial_index + 1)?;
         Some(usize::try_from(position).expect("logs fit memory"))
@@ -181,7 +185,9 @@ impl Oracle {
         }
     }
 
-    /// Returns the number of recoveries of the group before this replica was allocated. Terms are comparable only between replicas with the same count, because a recovery cuts off the earlier replicas.
+    /// Returns the number of recoveries of the group before this replica was allocated. Terms are
+    /// comparable only between replicas with the same count, because a recovery cuts off the
+    /// earlier replicas.
     #[must_use]
     pub fn recoveries(&self, group: GroupId, replica: ReplicaId) -> usize {
         let Some(state) = self.cluster() else { return 0 };
@@ -359,7 +365,8 @@ impl Oracle {
         i5_one_digest_per_index(group, applied, digest, expected, node_name)
     }
 
-    /// I5: compares a replica's configuration at an applied index with that of the other replicas. Returns whether it is newer than every configuration observed so far.
+    /// I5: compares a replica's configuration at an applied index with that of the other replicas.
+    /// Returns whether it is newer than every configuration observed so far.
     pub fn check_configuration(
         &mut self,
         group: GroupId,
@@ -404,7 +411,8 @@ impl Oracle {
         known.configurations.last_key_value().map(|(_, last)| last)
     }
 
-    /// Returns the cluster state before group 0's last entry, followed by the state after each of its commands.
+    /// Returns the cluster state before group 0's last entry, followed by the state after each of
+    /// its commands.
     #[must_use]
     pub fn cluster_steps(&self) -> Vec<Arc<ClusterState>> {
         self.groups.get(&GroupId::CLUSTER).map_or(Vec::new(), |known| known.steps.clone())

@@ -1,4 +1,5 @@
-//! Invariants of plans. They are checked whenever group 0 commits an entry, a group changes its configuration, or a replica is created or destroyed.
+//! Invariants of plans. They are checked whenever group 0 commits an entry, a group changes its
+//! configuration, or a replica is created or destroyed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,7 +84,8 @@ impl World {
         self.nodes.iter().position(|node| node.id == id)
     }
 
-    /// Returns whether a replica has durably applied or stored the entry at `index`. A lost or wiped disk cannot be checked and passes.
+    /// Returns whether a replica has durably applied or stored the entry at `index`. A lost or
+    /// wiped disk cannot be checked and passes.
     fn has_durably(&self, group: GroupId, member: Member, index: LogIndex) -> bool {
         let Some(number) = self.number_of(member.node) else { return true };
         let node = &self.nodes[number];
@@ -97,7 +99,8 @@ impl World {
             })
     }
 
-    /// I8: a partially transferred replica never counts. An epoch is published only if every new replica was compared with the remaining voters and still has the compared data.
+    /// I8: a partially transferred replica never counts. An epoch is published only if every new
+    /// replica was compared with the remaining voters and still has the compared data.
     fn i8_an_epoch_is_published_on_verified_replicas(
         &self,
         before: &ClusterState,
@@ -149,7 +152,8 @@ impl World {
         Err(Violation::new("I8", seen))
     }
 
-    /// I9: an old replica is retired only when all owners are voters and were verified after the swap.
+    /// I9: an old replica is retired only when all owners are voters and were verified after the
+    /// swap.
     fn i9_owners_are_verified_before_a_replica_retires(
         &self,
         state: &ClusterState,
@@ -175,7 +179,8 @@ impl World {
         Err(Violation::new("I9", seen))
     }
 
-    /// I9: a replica is destroyed only if it is in no committed configuration, is not an owner, and is not needed by a move.
+    /// I9: a replica is destroyed only if it is in no committed configuration, is not an owner, and
+    /// is not needed by a move.
     pub fn i9_only_unneeded_replicas_are_destroyed(
         &self,
         number: usize,
@@ -211,7 +216,8 @@ impl World {
         Err(Violation::new("I9", seen))
     }
 
-    /// Returns whether a replica's removal is committed, even if no remaining replica has applied it. A leader may announce the removal before its own log is durable.
+    /// Returns whether a replica's removal is committed, even if no remaining replica has applied
+    /// it. A leader may announce the removal before its own log is durable.
     fn removal_is_committed(&self, group: GroupId, replica: ReplicaId) -> bool {
         self.nodes.iter().any(|node| {
             let tables = node.disk.visible();
@@ -301,7 +307,8 @@ fn i6_epochs_increase_by_one(before: &ClusterState, after: &ClusterState) -> Res
     Err(Violation::new("I6", seen))
 }
 
-/// I7: a group's voters are owners in the published epoch or sources of unfinished moves. A former owner that a move brings back may remain a voter.
+/// I7: a group's voters are owners in the published epoch or sources of unfinished moves. A former
+/// owner that a move brings back may remain a voter.
 fn i7_voters_are_owners_or_sources(
     state: &ClusterState,
     ever_owned: &BTreeSet<ReplicaId>,
@@ -360,7 +367,8 @@ fn i10_partitions_outside_the_diff_do_not_move(
     Ok(())
 }
 
-/// I11: a partition's replicas are on distinct nodes, and in distinct zones where the topology allows.
+/// I11: a partition's replicas are on distinct nodes, and in distinct zones where the topology
+/// allows.
 fn i11_replicas_are_spread(state: &ClusterState) -> Result<(), Violation> {
     let zones: BTreeMap<NodeId, &Zone> =
         state.ring.nodes().iter().map(|node| (node.id, &node.zone)).collect();

@@ -63,7 +63,8 @@ impl World {
         i6_epochs_never_decrease(self, number)
     }
 
-    /// Checks that a replica has applied every entry that was visible to clients before its `complete_at` time.
+    /// Checks that a replica has applied every entry that was visible to clients before its
+    /// `complete_at` time.
     fn stale_reads_never_understate_their_age(
         &self,
         number: usize,
@@ -193,7 +194,8 @@ impl World {
         Ok(())
     }
 
-    /// I8: an entry that a leader commits is durable on a quorum of voters. Learners and wiped or replaced replicas do not count.
+    /// I8: an entry that a leader commits is durable on a quorum of voters. Learners and wiped or
+    /// replaced replicas do not count.
     fn i8_a_quorum_of_voters_has_it_durably(
         &self,
         number: usize,
@@ -202,7 +204,8 @@ impl World {
         let (group, index) = (summary.group, summary.commit.get());
         let Some(entry) = self.nodes[number].disk.entry(group, index) else { return Ok(()) };
         if entry.get_entry_type() != raft::eraftpb::EntryType::EntryNormal {
-            // A configuration change may have been committed by the quorum of the previous configuration.
+            // A configuration change may have been committed by the quorum of the previous
+            // configuration.
             return Ok(());
         }
         let term = entry.term;
@@ -217,7 +220,8 @@ impl World {
         if quorum(voters) && quorum(voters_outgoing) {
             return Ok(());
         }
-        // If this turn applied a configuration change, earlier entries were committed under the previous configuration.
+        // If this turn applied a configuration change, earlier entries were committed under the
+        // previous configuration.
         if summary.applied.get() > 0 && self.applied_configuration_change(number, summary) {
             return Ok(());
         }

@@ -1,4 +1,6 @@
-//! Tests operator advice in the states that random runs reach. Every command that `status`, `migrate why` or an error hint recommends must be accepted, and following the next step repeatedly must leave nothing to do.
+//! Tests operator advice in the states that random runs reach. Every command that `status`,
+//! `migrate why` or an error hint recommends must be accepted, and following the next step
+//! repeatedly must leave nothing to do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +22,8 @@ use super::seeds::{run_all, seeds};
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::{Outcome, Setup, Violation, World};
 
-/// A copy of the cluster state, on which commands are executed as `kvctl` and a node would execute them.
+/// A copy of the cluster state, on which commands are executed as `kvctl` and a node would execute
+/// them.
 #[derive(Clone)]
 struct Trial {
     state: ClusterState,
@@ -31,7 +34,8 @@ struct Trial {
 }
 
 impl Trial {
-    /// Returns the state as it would be a few seconds later: group 0 has detected which nodes are running, and no partition is read-only.
+    /// Returns the state as it would be a few seconds later: group 0 has detected which nodes are
+    /// running, and no partition is read-only.
     fn of(world: &World) -> Option<Self> {
         let state = ClusterState::clone(world.oracle.cluster()?);
         let mut reports = world.reports();
@@ -180,7 +184,8 @@ impl Trial {
         self.state.node_named(name).expect("it was just found").registration.id
     }
 
-    /// Runs the commands in a piece of advice in order. Alternatives are all tried, but only the first takes effect.
+    /// Runs the commands in a piece of advice in order. Alternatives are all tried, but only the
+    /// first takes effect.
     fn follow(&mut self, advice: &str) -> Result<(), Violation> {
         let rejected = |command: &str, error: CommandError| {
             Violation::new(
@@ -223,7 +228,8 @@ fn take_next_steps(world: &mut World) -> Result<(), Violation> {
             return Ok(());
         }
         if world.nodes.iter().any(|it| it.lost && trial.state.nodes.contains_key(&it.id)) {
-            // The simulator cannot start a node under a chosen name, so the simulated operator replaces lost nodes.
+            // The simulator cannot start a node under a chosen name, so the simulated operator
+            // replaces lost nodes.
             world.finish_plans();
         } else if let Some(leader) = world.leader(GroupId::CLUSTER) {
             trial.follow(&step)?;

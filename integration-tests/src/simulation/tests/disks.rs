@@ -1,4 +1,5 @@
-//! Disk scenarios: stalled syncs, truncated logs, interrupted snapshots, and damaged or wiped disks.
+//! Disk scenarios: stalled syncs, truncated logs, interrupted snapshots, and damaged or wiped
+//! disks.
 
 use kvcore::faults::Hold;
 use kvcore::group::Role;

@@ -1,4 +1,5 @@
-//! The simulator must detect every deliberate bug, as a violation of the invariant that the bug breaks.
+//! The simulator must detect every deliberate bug, as a violation of the invariant that the bug
+//! breaks.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -9,8 +10,9 @@ use crate::simulation::{Profile, Setup, run};
 /// The number of seeds within which a bug must be detected.
 const SEEDS_MAX: usize = 100;
 
-/// Runs the seeds of a profile, or of all profiles, until the fault causes a violation of `invariant` whose description
-/// contains `text`. Panics and other violations do not count, and the seed must pass without the fault.
+/// Runs the seeds of a profile, or of all profiles, until the fault causes a violation of
+/// `invariant` whose description contains `text`. Panics and other violations do not count, and the
+/// seed must pass without the fault.
 fn check(profile: Option<&str>, faults: Faults, invariant: &str, text: &str) {
     let fits = |seed: &u64| profile.is_none_or(|name| Profile::of_seed(*seed).name == name);
     for seed in (0..).filter(fits).take(SEEDS_MAX) {
@@ -84,7 +86,7 @@ fn a_follower_read_without_a_read_index_is_noticed() {
 #[test]
 fn a_watcher_that_misses_events_is_noticed() {
     let faults = Faults { events_incomplete: true, ..Faults::NONE };
-    check(None, faults, "I13", "is not told");
+    check(None, faults, "I13", "is not delivered");
 }
 
 #[test]

@@ -158,9 +158,10 @@ fn a_recovery_on_a_clone_is_ignored_when_another_node_forwards_it() -> Result<()
     Ok(())
 }
 
-/// The other nodes are cloned while n5 is replacing n4, and the originals finish that plan. The clones cancel it, and
-/// restart a few times, so their terms are later. They run for `longer` besides. Then the clone of n2 is recovered
-/// alone, and n5, which has the writes of the originals, receives its view. Before n5 starts, its operator may `decide`.
+/// The other nodes are cloned while n5 is replacing n4, and the originals finish that plan. The
+/// clones cancel it, and restart a few times, so their terms are later. They run for `longer`
+/// besides. Then the clone of n2 is recovered alone, and n5, which has the writes of the originals,
+/// receives its view. Before n5 starts, its operator may `decide`.
 fn recover_a_fork_with_later_terms(
     longer: u64,
     decide: impl FnOnce(&mut OperatorDecisions, &ClusterState),
@@ -230,7 +231,8 @@ fn an_accepted_recovery_exempts_no_other_replica_from_the_log_comparison() -> Re
 {
     let operator = recover_a_fork_with_later_terms(200 * SECONDS, |decisions, recovered| {
         assert!(recovered.recoveries.len() >= 2, "group 0 first, then the partitions");
-        // For each recovery, the operator discarded a different replica. The first decision is from below level 14.
+        // For each recovery, the operator discarded a different replica. The first decision is from
+        // below level 14.
         for (position, recovery) in recovered.recoveries.iter().enumerate() {
             let replicas = if position == 0 { Vec::new() } else { vec![ReplicaId(u64::MAX)] };
             let (recovery, partitions) = (recovery.info(), vec![PartitionId::new(0)]);

@@ -1,6 +1,8 @@
-//! The core's failure isolation matrix: while one component is sick, every feature must keep working on the healthy partitions, within a bound of simulated time.
+//! The core's failure isolation matrix: while one component is sick, every feature must keep
+//! working on the healthy partitions, within a bound of simulated time.
 //!
-//! The process tests of the same name cover what only the server has: routing, scans, Redis and clients that stop reading.
+//! The process tests of the same name cover what only the server has: routing, scans, Redis and
+//! clients that stop reading.
 
 use std::time::Duration;
 
@@ -25,9 +27,11 @@ const PARTITIONS: u32 = 1 << PARTITION_BITS;
 
 /// Longer than any test. [`TestCluster::heal_and_check`] heals the fault.
 const SICK_FOR: u64 = FOREVER / 2;
-/// The bound on a response. It is below the election timeout, so no request may wait for a sick node.
+/// The bound on a response. It is below the election timeout, so no request may wait for a sick
+/// node.
 const RESPONSE_BOUND: u64 = 300 * MILLIS;
-/// The time within which an event must reach every healthy replica, including the removal of an expired key.
+/// The time within which an event must reach every healthy replica, including the removal of an
+/// expired key.
 const EVENT_BOUND: u64 = 2 * SECONDS;
 /// A replica serves no watch if its leader has been silent for longer than this.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -137,7 +141,8 @@ impl Matrix {
         matrix
     }
 
-    /// Runs all features soon after the leaders have moved, and again once the sick nodes are marked down. Calls `background` before testing each healthy partition.
+    /// Runs all features soon after the leaders have moved, and again once the sick nodes are
+    /// marked down. Calls `background` before testing each healthy partition.
     fn check(mut self, sickness: &str, background: impl Fn(&mut Self)) {
         let healthy = self.healthy_without(&self.sick);
         assert!(!healthy.is_empty(), "no partition is healthy");

@@ -14,7 +14,8 @@ fn a_leader_killed_before_its_own_write_is_durable_loses_nothing() {
     cluster.world.stall(leader, 300 * MILLIS);
     let write = cluster.put(leader, "k", "committed");
     cluster.run(SHORT_DELAY);
-    // The followers have synced, so the entry is committed. The leader has not, so it cannot apply the entry or respond. It restarts well within the election timeout.
+    // The followers have synced, so the entry is committed. The leader has not, so it cannot apply
+    // the entry or respond. It restarts well within the election timeout.
     let summary = cluster.world.summary(leader, group()).expect("it leads");
     assert_eq!((summary.commit, cluster.response(write)), (summary.last, None));
     cluster.world.crash(leader, 0, 50 * MILLIS);
@@ -59,11 +60,13 @@ fn a_paused_leader_serves_nothing_stale_when_it_resumes() {
 fn a_leader_that_reaches_clients_but_no_followers_acknowledges_nothing() {
     // The old leader learns that its entry was overwritten when it applies the new leader's entry.
     assert_eq!(write_to_an_isolated_leader(0), Reply::Rejected(Rejection::Overwritten));
-    // Without a leader it cannot learn the outcome, and responds rather than keep the client waiting.
+    // Without a leader it cannot learn the outcome, and responds rather than keep the client
+    // waiting.
     assert_eq!(write_to_an_isolated_leader(2 * SECONDS), Reply::Unknown);
 }
 
-/// Returns the response to a write whose leader stays isolated for `isolated_for` after the failover.
+/// Returns the response to a write whose leader stays isolated for `isolated_for` after the
+/// failover.
 fn write_to_an_isolated_leader(isolated_for: u64) -> Reply {
     let mut cluster = TestCluster::of(3, 0);
     let leader = cluster.leader();
@@ -203,7 +206,8 @@ fn a_restarted_voter_neither_votes_nor_campaigns_for_an_election_timeout() {
     let followers = cluster.followers();
     let read = cluster.read(leader);
     assert_eq!(cluster.await_response(read), Reply::Readable);
-    // One follower is about to campaign. The other has just confirmed a heartbeat round, and restarts.
+    // One follower is about to campaign. The other has just confirmed a heartbeat round, and
+    // restarts.
     cluster.world.network.cut(leader, followers[0], FOREVER);
     cluster.run(600 * MILLIS);
     let read = cluster.read(leader);

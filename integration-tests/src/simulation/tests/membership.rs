@@ -153,7 +153,8 @@ fn a_leader_outside_its_configuration_serves_nothing_and_transfers_leadership() 
     cluster.wait_within(10 * SECONDS, "a joint configuration", |world| {
         world.summary(leaving, group()).is_some_and(|it| it.configuration.is_joint())
     });
-    // Only the outgoing voter receives the entry that leaves the joint configuration, so no other replica can be elected.
+    // Only the outgoing voter receives the entry that leaves the joint configuration, so no other
+    // replica can be elected.
     for other in (0..4).filter(|node| ![leader, leaving].contains(node)) {
         cluster.world.network.cut(leader, other, FOREVER);
     }
@@ -190,7 +191,8 @@ fn only_one_of_two_plans_for_an_epoch_is_accepted() {
 
 #[test]
 fn a_plan_continues_after_a_damaged_replica_is_replaced() {
-    // Damage a replica that stays, or the replaced one. The replaced one stops voting, but a rollback may need it.
+    // Damage a replica that stays, or the replaced one. The replaced one stops voting, but a
+    // rollback may need it.
     for (level, is_leaving) in
         [(Level::INITIAL, false), (Level::NEWEST, false), (Level::NEWEST, true)]
     {
@@ -432,7 +434,8 @@ fn a_sole_voter_that_lost_its_vote_does_not_lead_the_same_term_twice() {
     cluster.plan(&[cluster.join(1)]);
     cluster.wait_until("the learner to catch up", |world| stored(world, 1, "k").is_some());
     for round in 0..20 {
-        // The node elects itself while its sync hangs, sends messages, and then loses its unsynced state.
+        // The node elects itself while its sync hangs, sends messages, and then loses its unsynced
+        // state.
         cluster.world.kill(0, MILLIS);
         cluster.run(10 * MILLIS);
         cluster.hold(hold);

@@ -1,4 +1,5 @@
-//! Checks plan reviews against reality, by failing each node and zone whose failure a review calls harmless.
+//! Checks plan reviews against reality, by failing each node and zone whose failure a review calls
+//! harmless.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +42,8 @@ impl Scenario {
         (cluster, changes)
     }
 
-    /// Returns whether all partitions accept writes after the victims fail, either before the plan or while it is held at `step`.
+    /// Returns whether all partitions accept writes after the victims fail, either before the plan
+    /// or while it is held at `step`.
     fn survives(self, victims: &[usize], step: Option<Step>) -> bool {
         let (mut cluster, changes) = self.set_up();
         if let Some(step) = step {

@@ -19,7 +19,9 @@ fn number(variable: &str, default: u64) -> u64 {
     text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number"))
 }
 
-/// Returns the seeds that a test runs: the first `total`, or share `RINGKV_SIM_SHARE` of `RINGKV_SIM_SHARES` of them. `RINGKV_SIM_FIRST` and `RINGKV_SIM_SEEDS` override the start and the count.
+/// Returns the seeds that a test runs: the first `total`, or share `RINGKV_SIM_SHARE` of
+/// `RINGKV_SIM_SHARES` of them. `RINGKV_SIM_FIRST` and `RINGKV_SIM_SEEDS` override the start and
+/// the count.
 pub fn seeds(total: u64) -> Range<u64> {
     let shared = share(total, number("RINGKV_SIM_SHARE", 0), number("RINGKV_SIM_SHARES", 1));
     let first = number("RINGKV_SIM_FIRST", shared.start);
@@ -122,9 +124,9 @@ fn every_invariant_holds_in_every_profile() {
         ("lease reads", counters.lease_reads),
         ("reads after a round", counters.round_reads),
         ("reads served by followers", counters.follower_reads),
-        ("events delivered to watchers", counters.events_told),
+        ("events delivered to watchers", counters.events_delivered),
         ("writes to read-only partitions", counters.read_only_rejections),
-        ("restarted watches", counters.watches_begun_anew),
+        ("restarted watches", counters.watches_restarted),
         ("configuration changes", counters.configuration_changes),
         ("leaders killed in a joint configuration", counters.joint_leaders_killed),
         ("pauses", counters.pauses),
@@ -139,7 +141,8 @@ fn every_invariant_holds_in_every_profile() {
     }
     let evictions = counters.repairs_by_itself;
     assert!(evictions >= HITS_MIN / 10, "the seeds covered only {evictions} automatic evictions");
-    // Resumed transfers are rarer: the target must crash during a transfer while the source stays up.
+    // Resumed transfers are rarer: the target must crash during a transfer while the source stays
+    // up.
     let resumed = counters.snapshots_resumed;
     assert!(resumed >= HITS_MIN / 5, "the seeds covered only {resumed} resumed transfers");
 }

@@ -34,7 +34,8 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Creates a cluster with this many initial nodes and spares, and waits until every group has a leader.
+    /// Creates a cluster with this many initial nodes and spares, and waits until every group has a
+    /// leader.
     pub fn of(initial_nodes: usize, spares: usize) -> Self {
         Self::with(Setup { initial_nodes, spares, ..Setup::scripted(1) })
     }

@@ -39,7 +39,8 @@ impl TestCluster {
         leader
     }
 
-    /// Waits for the successor of an isolated leader. Returns how long the old leader kept its lease.
+    /// Waits for the successor of an isolated leader. Returns how long the old leader kept its
+    /// lease.
     fn await_successor(&mut self, old: usize) -> u64 {
         let (began, mut lease) = (self.world.now, 0);
         while self.world.leader(group()).is_none_or(|it| it == old) {
@@ -67,7 +68,8 @@ fn leases_and_elections_follow_the_timeout() {
 #[test]
 fn a_leader_that_misses_a_shorter_timeout_is_waited_for() {
     let mut cluster = TestCluster::slow();
-    // Move group 0's leadership to another node, so that the followers learn of the change immediately.
+    // Move group 0's leadership to another node, so that the followers learn of the change
+    // immediately.
     let leader = cluster.leader();
     if cluster.world.leader(GroupId::CLUSTER) == Some(leader) {
         let to = cluster.id(cluster.followers()[0]);
@@ -87,7 +89,8 @@ fn a_leader_that_misses_a_shorter_timeout_is_waited_for() {
         let timeout = |node: &usize| world.view_of(*node)?.settings.election_timeout_ms;
         followers.iter().all(|node| timeout(node) == Some(SHORT_MS))
     });
-    // A restarted follower loses its promise not to vote, but still knows the promise's maximum duration.
+    // A restarted follower loses its promise not to vote, but still knows the promise's maximum
+    // duration.
     cluster.run(SHORT_DELAY);
     assert!(cluster.holds_lease(leader));
     for follower in followers {

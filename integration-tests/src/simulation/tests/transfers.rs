@@ -12,7 +12,8 @@ use crate::simulation::{Profile, Setup, World};
 /// The initial and the maximum log retention for a transfer, in bytes. See `small_limits`.
 const LOG_KEPT: [u64; 2] = [40 << 10, 80 << 10];
 
-/// Sets up a follower that restarts after the entries it needs were truncated. `chunk` is the time per snapshot chunk.
+/// Sets up a follower that restarts after the entries it needs were truncated. `chunk` is the time
+/// per snapshot chunk.
 fn with_an_absent_follower(chunk: std::ops::Range<u64>) -> (TestCluster, usize, ReplicaId) {
     let profile = Profile { clients: 0, chunk, ..Profile::calm() };
     let mut cluster = TestCluster::with(Setup { profile, spares: 0, ..Setup::scripted(3) });
@@ -148,7 +149,8 @@ fn a_transfer_outpaced_by_writes_retains_more_log_and_then_backs_off() {
 fn failed_transfers_back_off_exponentially() {
     let (mut cluster, absent, replica) = with_an_absent_follower(100 * MILLIS..110 * MILLIS);
     let leader = cluster.leader();
-    // Keep deleting the leader's snapshot files, so that the follower accepts each offer but gets no chunk.
+    // Keep deleting the leader's snapshot files, so that the follower accepts each offer but gets
+    // no chunk.
     let mut pauses = Vec::new();
     for _ in 0..400 {
         cluster.run(20 * MILLIS);
@@ -164,7 +166,8 @@ fn failed_transfers_back_off_exponentially() {
     pauses.dedup_by_key(|(at, _)| *at);
     let pauses: Vec<u128> = pauses.into_iter().map(|(_, pause)| pause).collect();
     assert!(pauses.len() >= 4, "{pauses:?}");
-    // The backoff is 200, 400, 800, 1600 and then 2000 ms. It is observed up to 60 ms after it starts.
+    // The backoff is 200, 400, 800, 1600 and then 2000 ms. It is observed up to 60 ms after it
+    // starts.
     for (pause, expected) in pauses.iter().zip([200, 400, 800, 1600, 2000, 2000, 2000]) {
         assert!((expected - 60..=expected).contains(pause), "{pauses:?}");
     }
@@ -197,7 +200,8 @@ fn small_transfers_do_not_wait_for_round_trips() {
         world.oracle.cluster().is_some_and(|state| state.epoch().get() == 2)
     });
     assert_eq!(cluster.world.snapshots, 48);
-    // Eight transfers run at a time. Each waits for a few ticks of its leader and of group 0's leader.
+    // Eight transfers run at a time. Each waits for a few ticks of its leader and of group 0's
+    // leader.
     let rounds = 48 / 8;
     let taken = cluster.world.now - began;
     assert!(taken < (rounds + 2) * 500 * MILLIS, "{} ms", taken / MILLIS);

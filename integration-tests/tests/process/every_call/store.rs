@@ -1,6 +1,8 @@
-//! A short workload that uses the store as a node does: it opens the store, writes, flushes, replaces its data with a snapshot, and exits without closing the store.
+//! A short workload that uses the store as a node does: it opens the store, writes, flushes,
+//! replaces its data with a snapshot, and exits without closing the store.
 //!
-//! The workload records what must be durable in a file outside the faulty disk, and panics if any of that data is missing.
+//! The workload records what must be durable in a file outside the faulty disk, and panics if any
+//! of that data is missing.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -87,7 +89,8 @@ impl Replica<'_> {
         Ok(())
     }
 
-    /// Checks that the partial data of an interrupted transfer can be opened, then deletes it. The transfer cannot continue, because its source ended with the previous process.
+    /// Checks that the partial data of an interrupted transfer can be opened, then deletes it. The
+    /// transfer cannot continue, because its source ended with the previous process.
     fn resume(&self, manifest: SnapshotManifest, generation: Generation) -> anyhow::Result<()> {
         drop(SnapshotInstaller::begin(&self.database, manifest, PARTITION, generation)?);
         Ok(self.database.delete_generation(PARTITION, generation)?)

@@ -16,7 +16,8 @@ use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
 use super::fixture::{Fixture, LARGE, RESPONSE_TIMEOUT, large_value};
 
-/// Number of connections that read nothing. One large value per connection exceeds the 32 MiB of `response_buffer_bytes`.
+/// Number of connections that read nothing. One large value per connection exceeds the 32 MiB of
+/// `response_buffer_bytes`.
 const UNREAD_CONNECTIONS: usize = 40;
 /// Large values requested per connection. The kernel buffers at most four.
 const UNREAD_VALUES: usize = 6;
@@ -33,7 +34,8 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Creates an empty set of clients. Each client added later starts at most one request per `period`.
+    /// Creates an empty set of clients. Each client added later starts at most one request per
+    /// `period`.
     pub fn every(period: Duration) -> Self {
         Self { period, has_response: Vec::new(), clients: JoinSet::new() }
     }
@@ -99,7 +101,8 @@ pub enum Unread {
 impl Unread {
     pub const ALL: [Self; 4] = [Self::LargeGets, Self::Scans, Self::Watches, Self::RedisPipelines];
 
-    /// Opens connections to a node and makes the node fill their buffers. They stay stalled until they are dropped.
+    /// Opens connections to a node and makes the node fill their buffers. They stay stalled until
+    /// they are dropped.
     pub async fn stall(self, fixture: &Fixture, node: usize) -> anyhow::Result<Vec<TcpStream>> {
         let address = match self {
             Self::LargeGets | Self::Scans | Self::Watches => fixture.http_address(node),
@@ -111,7 +114,8 @@ impl Unread {
             socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
             let mut connection = socket.connect(address.parse()?).await?;
             connection.write_all(&self.requests(fixture, partition, &address)).await?;
-            // The first response shows that the requests are valid. All watches must be open before the writes.
+            // The first response shows that the requests are valid. All watches must be open before
+            // the writes.
             if connections.is_empty() || self == Self::Watches {
                 self.expect_success(&connection).await?;
             }

@@ -240,7 +240,8 @@ impl<'a> Probe<'a> {
         Ok(())
     }
 
-    /// Checks that the status has a report from each healthy node, and counts no healthy partition as lost.
+    /// Checks that the status has a report from each healthy node, and counts no healthy partition
+    /// as lost.
     async fn status(self) -> anyhow::Result<()> {
         let reply = self.expect(200, Request::get(kvapi::admin::STATUS_PATH)).await?;
         let status: ClusterStatus = serde_json::from_slice(&reply.body)?;

@@ -98,7 +98,8 @@ impl Fixture {
         Ok((Self::bootstrap(cluster, links.addresses()).await?, links))
     }
 
-    /// Restarts the empty nodes with per-node arguments, and bootstraps a cluster that uses these peer addresses.
+    /// Restarts the empty nodes with per-node arguments, and bootstraps a cluster that uses these
+    /// peer addresses.
     async fn bootstrap(mut cluster: Cluster, peers: Vec<String>) -> anyhow::Result<Self> {
         let mut redis_ports = Vec::new();
         for (node, peer) in peers.iter().enumerate() {
@@ -219,7 +220,8 @@ impl Fixture {
         Healthy { nodes, partitions: self.partitions().filter(has_majority).collect() }
     }
 
-    /// Waits until each healthy partition has a healthy leader, on which its healthy replicas agree.
+    /// Waits until each healthy partition has a healthy leader, on which its healthy replicas
+    /// agree.
     pub async fn wait_leaders(&self, healthy: &Healthy) -> anyhow::Result<Leaders> {
         wait_for("healthy leaders", READY_DEADLINE, async || self.leaders(healthy).await).await
     }
@@ -259,7 +261,8 @@ impl Fixture {
         }
     }
 
-    /// Waits until no healthy node considers the unresponsive node up. Until then, a node without a replica may forward a write to the old leader, and the write's outcome is unknown.
+    /// Waits until no healthy node considers the unresponsive node up. Until then, a node without a
+    /// replica may forward a write to the old leader, and the write's outcome is unknown.
     pub async fn wait_suspected(&self, faulty: usize, healthy: &Healthy) -> anyhow::Result<()> {
         let name = self.cluster.node(faulty).name.as_str();
         try_join_all(healthy.nodes.iter().map(|node| self.wait_not_up(*node, name))).await?;

@@ -1,4 +1,5 @@
-//! Proxies in front of the nodes' peer ports. They cut or slow all links of one node, and need no root privileges.
+//! Proxies in front of the nodes' peer ports. They cut or slow all links of one node, and need no
+//! root privileges.
 
 use std::io;
 use std::sync::{Arc, OnceLock};

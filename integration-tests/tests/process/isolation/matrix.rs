@@ -1,7 +1,7 @@
 //! Runs every feature through every healthy node, and reports all cells that fail.
 //!
-//! A rejection or a timeout is a failure. A cell runs again only if its partition had an election meanwhile, as happens
-//! on an overloaded machine.
+//! A rejection or a timeout is a failure. A cell runs again only if its partition had an election
+//! meanwhile, as happens on an overloaded machine.
 
 use anyhow::ensure;
 use futures_util::stream::{self, StreamExt};
@@ -9,9 +9,11 @@ use futures_util::stream::{self, StreamExt};
 use super::features::{Feature, Probe};
 use super::fixture::{Fixture, Healthy, Leaders};
 
-/// A cell that fails this many times is a failure despite the elections: the fault probably causes them.
+/// A cell that fails this many times is a failure despite the elections: the fault probably causes
+/// them.
 const ATTEMPTS_MAX: usize = 3;
-/// Large values in flight. They fit the smallest write budget, so the matrix itself overloads no node.
+/// Large values in flight. They fit the smallest write budget, so the matrix itself overloads no
+/// node.
 const LARGE_CONCURRENCY: usize = 2;
 /// Other cells in flight.
 const SMALL_CONCURRENCY: usize = 32;

@@ -1,4 +1,5 @@
-//! A watch on one node. Unlike the client library, it never resumes, so a stream that ends is a failure.
+//! A watch on one node. Unlike the client library, it never resumes, so a stream that ends is a
+//! failure.
 
 use anyhow::{Context, bail};
 use kvapi::watch::{EventKind, KeyChange};

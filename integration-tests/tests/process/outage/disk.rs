@@ -1,4 +1,5 @@
-//! The log that is kept for an absent node must not fill the other nodes' disks, and its snapshots must fit on its own.
+//! The log that is kept for an absent node must not fill the other nodes' disks, and its snapshots
+//! must fit on its own.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -81,8 +82,8 @@ async fn a_join_finishes_under_steady_writes_while_an_absent_node_needs_the_log_
     cluster.finish()
 }
 
-/// The old and the new data do not fit above the reserve together, so the last snapshots need the space that the first
-/// ones free.
+/// The old and the new data do not fit above the reserve together, so the last snapshots need the
+/// space that the first ones free.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_returning_node_replaces_all_its_data_by_snapshots_on_a_disk_of_the_recommended_size()
 -> anyhow::Result<()> {
@@ -141,7 +142,8 @@ pub(super) async fn start_on_small_disks() -> anyhow::Result<Option<(Vec<Volume>
     Box::pin(start_on_disks([DISK_BYTES; 3], &[])).await
 }
 
-/// Starts three nodes with disks of these sizes. If this user may not mount, the test is [skipped](skip) and the result is `None`.
+/// Starts three nodes with disks of these sizes. If this user may not mount, the test is
+/// [skipped](skip) and the result is `None`.
 async fn start_on_disks(
     disks: [u64; 3],
     more_arguments: &[&str],

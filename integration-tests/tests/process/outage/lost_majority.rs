@@ -16,8 +16,8 @@ use tokio::time::timeout;
 const PARTITIONS: u32 = 32;
 const WRITES_IN_FLIGHT: usize = 12;
 const LARGE_BYTES: usize = 1 << 20;
-/// The sizes that the healthy partitions must accept. A small write comes last too, because rejected large writes can
-/// shrink the write budget.
+/// The sizes that the healthy partitions must accept. A small write comes last too, because
+/// rejected large writes can shrink the write budget.
 const SIZES: [usize; 4] = [1, 100 << 10, LARGE_BYTES, 1];
 /// Time for the nodes to respond to the writes in flight.
 const RESPONSE_DEADLINE: Duration = Duration::from_secs(30);
@@ -76,7 +76,8 @@ async fn partitions_with_a_majority_accept_writes_after_two_nodes_die_with_write
         }
     }
 
-    // With only one follower back, the old leader has the longest log and commits all that it had proposed.
+    // With only one follower back, the old leader has the longest log and commits all that it had
+    // proposed.
     cluster.node(lost.followers()[0]).start()?;
     for (path, outcome) in &writes {
         let read = send_until(&cluster, lost.leader(), &Request::get(path), &[200, 404]).await?;
@@ -109,8 +110,8 @@ async fn wait_for_primaries(cluster: &Cluster) -> anyhow::Result<Vec<Partition>>
     Ok(partitions)
 }
 
-/// Kills both followers of a partition while its leader takes large writes. Returns the path and the reported outcome
-/// of each write.
+/// Kills both followers of a partition while its leader takes large writes. Returns the path and
+/// the reported outcome of each write.
 async fn kill_followers_during_writes(
     cluster: &Cluster,
     partition: &Partition,
@@ -118,7 +119,8 @@ async fn kill_followers_during_writes(
     let address = cluster.node(partition.leader()).client_address();
     let paths: Vec<String> =
         (0..WRITES_IN_FLIGHT).map(|number| partition.path(&format!("stuck{number}"))).collect();
-    // The last byte of each request is held back, so that all writes arrive before the leader steps down.
+    // The last byte of each request is held back, so that all writes arrive before the leader steps
+    // down.
     let mut connections = Vec::new();
     for path in &paths {
         let bytes = Request::put(path, vec![1_u8; LARGE_BYTES]).bytes(&address);
@@ -148,7 +150,8 @@ async fn kill_followers_during_writes(
     Ok(paths.into_iter().zip(outcomes).collect())
 }
 
-/// A write may be rejected before it is proposed, and may have been acknowledged before the followers stopped.
+/// A write may be rejected before it is proposed, and may have been acknowledged before the
+/// followers stopped.
 fn outcome_of(reply: &Reply) -> anyhow::Result<Outcome> {
     match (reply.status, reply.problem().map(|problem| problem.outcome)) {
         (204, None) => Ok(Outcome::Applied),

@@ -13,7 +13,8 @@ use integration_tests::skip::skip;
 use super::{ABSENT, CATCH_UP_DEADLINE, MIB, OTHERS, VALUE_BYTES, return_with_all_data};
 
 const MEMORY_BYTES: u64 = 256 * MIB;
-/// Enough that every partition's log stays below `log_retain_bytes_max`, so that the node catches up from the log.
+/// Enough that every partition's log stays below `log_retain_bytes_max`, so that the node catches
+/// up from the log.
 const PARTITIONS: u32 = 128;
 /// 32 MiB of data.
 const KEYS: usize = 512;

@@ -1,4 +1,5 @@
-//! A paused node accepts connections and never responds, so a write that is forwarded there can only time out.
+//! A paused node accepts connections and never responds, so a write that is forwarded there can
+//! only time out.
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -48,8 +49,8 @@ async fn no_write_goes_to_a_paused_node_while_leaderships_move_between_the_other
     cluster.finish()
 }
 
-/// Fills a leader's disk beyond the reserve until it has handed over. `kvctl` would reject maintenance mode, because a
-/// node is missing.
+/// Fills a leader's disk beyond the reserve until it has handed over. `kvctl` would reject
+/// maintenance mode, because a node is missing.
 async fn hand_over(cluster: &Cluster, volumes: &[Volume]) -> anyhow::Result<()> {
     let leader = async || cluster.leader_of(OTHERS[0], b"key").await.map_err(|it| it.to_string());
     let old = wait_for("a leader", CATCH_UP_DEADLINE, &leader).await?;

@@ -25,12 +25,14 @@ use super::Release;
 use crate::clock::{Clock, now_ms};
 use crate::offline_backup::{backup, restored};
 
-/// After this long the fixture's short-lived keys (10 minutes) have expired, but its watch (15 minutes) has not.
+/// After this long the fixture's short-lived keys (10 minutes) have expired, but its watch (15
+/// minutes) has not.
 const LATER_MS: u64 = 12 * 60_000;
 /// A key that expires this close to the time of a check may be present or absent.
 const EXPIRY_MARGIN_MS: u64 = 90_000;
 
-/// Starts the current binary on the release's data directories, and finishes their plan and the upgrade.
+/// Starts the current binary on the release's data directories, and finishes their plan and the
+/// upgrade.
 pub(super) async fn check_upgrade(release: Release) -> anyhow::Result<()> {
     let (fixture, clock) = (Fixture::unpack(release)?, Clock::build()?);
     let expected = &fixture.expected;
@@ -54,7 +56,8 @@ pub(super) async fn check_upgrade(release: Release) -> anyhow::Result<()> {
     check_redis(&redis, expected).await?;
     check_events(&cluster, expected, &[]).await?;
 
-    // At the newest feature level, the expiry index that the release wrote removes the short-lived keys.
+    // At the newest feature level, the expiry index that the release wrote removes the short-lived
+    // keys.
     kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
     let later_ms = expected.killed_at_ms + LATER_MS;
     cluster.nodes().iter().try_for_each(|node| node.kill())?;
@@ -161,7 +164,8 @@ impl Fixture {
         self.directory.path().join(name).display().to_string()
     }
 
-    /// Returns a stopped cluster with the fixture's data directories. Its nodes have new ports, and find each other as seeds.
+    /// Returns a stopped cluster with the fixture's data directories. Its nodes have new ports, and
+    /// find each other as seeds.
     async fn install(&self) -> anyhow::Result<Cluster> {
         let options = ClusterOptions { nodes: 4, is_secure: false, ..ClusterOptions::default() };
         let cluster = Cluster::start_without_bootstrap(options).await?;
@@ -206,7 +210,9 @@ fn single_node(redis: &Reservation) -> ClusterOptions {
     ClusterOptions { nodes: 1, partitions: 4, arguments, is_secure: false, ..Default::default() }
 }
 
-/// Starts all nodes with their clocks set to `unix_ms`. Idempotency keys last at most a day and watch events 15 minutes, so only at the fixture's own time can a test show that they survive an upgrade.
+/// Starts all nodes with their clocks set to `unix_ms`. Idempotency keys last at most a day and
+/// watch events 15 minutes, so only at the fixture's own time can a test show that they survive an
+/// upgrade.
 async fn start_at(cluster: &mut Cluster, clock: &Clock, unix_ms: u64) -> anyhow::Result<()> {
     let environment = clock.environment(unix_ms)?;
     for node in 0..cluster.nodes().len() {
@@ -226,7 +232,8 @@ async fn send(wire: &mut Wire, request: &Request) -> anyhow::Result<Reply> {
     }
 }
 
-/// Reads every expected key, and scans the cluster to check that it has no other keys, such as deleted ones.
+/// Reads every expected key, and scans the cluster to check that it has no other keys, such as
+/// deleted ones.
 async fn check_keys(
     cluster: &Cluster,
     expected: &Expected,
@@ -274,7 +281,8 @@ async fn check_replays(cluster: &Cluster, expected: &Expected) -> anyhow::Result
     Ok(())
 }
 
-/// Resumes the release's watch, which must report the fixture's events and then the expiry of these keys.
+/// Resumes the release's watch, which must report the fixture's events and then the expiry of these
+/// keys.
 async fn check_events(
     cluster: &Cluster,
     expected: &Expected,

@@ -1,8 +1,13 @@
 //! Every name that users of a pinned release can depend on still exists. Additions are allowed.
 //!
-//! A list has one entry per line, which starts with its kind. `surface.txt` has the names that the release's binaries list themselves, and `surface-hidden.txt` has the rest, taken from the release's source. An entry that the current binaries do not list is probed, so a hidden alias counts.
+//! A list has one entry per line, which starts with its kind. `surface.txt` has the names that the
+//! release's binaries list themselves, and `surface-hidden.txt` has the rest, taken from the
+//! release's source. An entry that the current binaries do not list is probed, so a hidden alias
+//! counts.
 //!
-//! To pin another release, run the newest release's tests with the new binaries in `KVNODE` and `KVCTL`, and with `RINGKV_SURFACE_TO=FILE`. The tests append the names that they find to the file. Then sort it with `LC_ALL=C sort -u`.
+//! To pin another release, run the newest release's tests with the new binaries in `KVNODE` and
+//! `KVCTL`, and with `RINGKV_SURFACE_TO=FILE`. The tests append the names that they find to the
+//! file. Then sort it with `LC_ALL=C sort -u`.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -26,10 +31,12 @@ const COMMAND_LINE_KINDS: &[&str] = &["command", "flag", "variable", "setting"];
 const API_KINDS: &[&str] = &["route", "parameter", "field", "error", "output"];
 const METRIC_KINDS: &[&str] = &["metric", "label"];
 const REDIS_KINDS: &[&str] = &["redis"];
-/// Names that no binary lists, such as a metric that appears only during a transfer. They are looked up in the source.
+/// Names that no binary lists, such as a metric that appears only during a transfer. They are
+/// looked up in the source.
 const LITERAL_KINDS: &[&str] = &["literal"];
 
-/// Commands whose JSON output is pinned, in the order in which they run. `DIR` stands for a temporary directory.
+/// Commands whose JSON output is pinned, in the order in which they run. `DIR` stands for a
+/// temporary directory.
 const JSON_COMMANDS: &[&str] = &[
     "put pinned/key value --ttl 1h",
     "get pinned/key",
@@ -185,7 +192,8 @@ fn missing(release: Release, kinds: &[&str], found: &Entries) -> anyhow::Result<
     Ok(entries)
 }
 
-/// Runs a command line of `kvnode` or `kvctl` that needs no cluster. Returns whether it succeeded, and all its output.
+/// Runs a command line of `kvnode` or `kvctl` that needs no cluster. Returns whether it succeeded,
+/// and all its output.
 fn run(line: &str) -> anyhow::Result<(bool, String)> {
     let (name, arguments) = split(line);
     run_with(name, arguments.split(' '))
@@ -238,7 +246,8 @@ fn describe_command(command: &str, found: &mut Entries) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns whether a binary accepts a command, flag or setting that its help does not list. No probe runs the command.
+/// Returns whether a binary accepts a command, flag or setting that its help does not list. No
+/// probe runs the command.
 fn is_accepted(entry: &str) -> anyhow::Result<bool> {
     Ok(match split(entry) {
         ("command", command) => run(&format!("{command} --help"))?.0,
@@ -270,8 +279,8 @@ async fn is_served(cluster: &Cluster, entry: &str) -> bool {
     }
 }
 
-/// Adds the routes of an OpenAPI document with their parameters and fields. Fields are named by their paths in a body,
-/// because the names of schemas are not visible on the wire.
+/// Adds the routes of an OpenAPI document with their parameters and fields. Fields are named by
+/// their paths in a body, because the names of schemas are not visible on the wire.
 fn describe_api(api: &Value, found: &mut Entries) -> anyhow::Result<()> {
     let mut schemas = Schemas { api, found, open: Vec::new() };
     for (path, item) in members(&api["paths"]) {

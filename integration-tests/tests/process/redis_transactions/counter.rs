@@ -1,6 +1,8 @@
-//! Clients increment one key, with a script or in a `WATCH` loop, while leaders are killed and a node joins.
+//! Clients increment one key, with a script or in a `WATCH` loop, while leaders are killed and a
+//! node joins.
 //!
-//! The key is a hash with a total and a field for each client. Every increment changes both, and returns the total.
+//! The key is a hash with a total and a field for each client. Every increment changes both, and
+//! returns the total.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -58,7 +60,8 @@ async fn increment(redis: &mut Redis, method: Method, name: &str) -> anyhow::Res
     Ok(if reply.starts_with('[') { format!(":{total}") } else { reply })
 }
 
-/// Increments until the test is over. Returns the acknowledged increments, and the number of unknown outcomes.
+/// Increments until the test is over. Returns the acknowledged increments, and the number of
+/// unknown outcomes.
 async fn count(
     mut redis: Redis,
     method: Method,
@@ -136,7 +139,8 @@ async fn count_through_faults(method: Method) -> anyhow::Result<()> {
     println!("{total} increments, {} acknowledged", all.len());
     ensure!(total == sum, "the total is {total}, but the clients have added {sum}");
 
-    // A counter is linearizable if no total was returned twice, and no total was returned before the request for a lower total began.
+    // A counter is linearizable if no total was returned twice, and no total was returned before
+    // the request for a lower total began.
     all.sort_by_key(|increment| increment.total);
     let mut latest = all.first().context("nothing was counted")?;
     for pair in all.windows(2) {

@@ -1,5 +1,5 @@
-//! Commands on several keys of one tag work wherever commands on one key do. The tests with Redis libraries check that
-//! they are atomic.
+//! Commands on several keys of one tag work wherever commands on one key do. The tests with Redis
+//! libraries check that they are atomic.
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{

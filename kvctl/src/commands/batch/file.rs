@@ -1,5 +1,5 @@
-//! Reads the operations of `kvctl batch`. The file is checked completely before any of it is executed, and the checked
-//! operations wait in a temporary file if they do not fit in one batch.
+//! Reads the operations of `kvctl batch`. The file is checked completely before any of it is
+//! executed, and the checked operations wait in a temporary file if they do not fit in one batch.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Lines, Seek, Write};
@@ -117,7 +117,8 @@ impl Batches {
     }
 }
 
-/// Parses an operation as the API does, but also accepts integers that are quoted or have a decimal point, and non-string values.
+/// Parses an operation as the API does, but also accepts integers that are quoted or have a decimal
+/// point, and non-string values.
 fn parse(item: &Item) -> Result<BatchOp, Error> {
     let invalid =
         |error| Error::at(item.line, format!("invalid operation: {}", json::reason(&error)));

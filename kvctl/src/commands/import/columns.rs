@@ -111,7 +111,8 @@ fn has_key_and_value(names: &[String], args: &Args) -> bool {
     has([Role::Key, Role::KeyBase64]) && has([Role::Value, Role::ValueBase64])
 }
 
-/// Returns the role of a column. Spreadsheets often have columns for notes, so most unknown columns only cause a warning.
+/// Returns the role of a column. Spreadsheets often have columns for notes, so most unknown columns
+/// only cause a warning.
 fn role(name: &str, args: &Args, sink: &mut Sink) -> Result<Role, String> {
     match Role::of(name, args).filter(|role| !role.is_foreign()) {
         Some(role) => Ok(role),

@@ -123,7 +123,8 @@ fn read_records(
     Ok(count)
 }
 
-/// The leading records of an etcd export, buffered until a record has a value. Writing a keys-only export would blank existing values.
+/// The leading records of an etcd export, buffered until a record has a value. Writing a keys-only
+/// export would blank existing values.
 #[derive(Default)]
 struct Held {
     entries: Vec<(Entry, u64)>,

@@ -1,4 +1,5 @@
-//! Reads the records of a JSON file: objects with a key and a value, or one object of keys and values.
+//! Reads the records of a JSON file: objects with a key and a value, or one object of keys and
+//! values.
 
 use kvinput::json::{self, Envelope, Item, Items};
 use kvinput::text::Text;
@@ -69,7 +70,8 @@ impl Json {
         }
     }
 
-    /// Treats `item` as a map of keys to values if it is the whole file and has no record fields. Returns whether it did.
+    /// Treats `item` as a map of keys to values if it is the whole file and has no record fields.
+    /// Returns whether it did.
     fn take_map(&mut self, item: &Item, args: &Args, sink: &mut Sink) -> Result<bool, Error> {
         let entries = item.entries()?;
         let is_record_field = |(name, value): &(String, &RawValue)| {
@@ -80,7 +82,8 @@ impl Json {
         };
         let is_renamed = args.key_column.is_some() || args.value_column.is_some();
         if is_renamed || entries.iter().any(is_record_field) || self.items.read()?.is_some() {
-            // An item that was read ahead can be dropped: `item` then has no key, so the import fails.
+            // An item that was read ahead can be dropped: `item` then has no key, so the import
+            // fails.
             return Ok(false);
         }
         let mut pairs = Vec::with_capacity(entries.len());
@@ -125,7 +128,8 @@ impl Json {
         Ok(record)
     }
 
-    /// Returns whether a record with `flags` is from Consul, whose values are base64. Other files have that field too.
+    /// Returns whether a record with `flags` is from Consul, whose values are base64. Other files
+    /// have that field too.
     fn is_consul(
         &self,
         mut fields: Vec<(String, &RawValue)>,

@@ -11,7 +11,8 @@ use kvinput::{quoted, value};
 use super::sink::Entry;
 use super::{Args, Encoding};
 
-/// An expiry time in this range is in the future as seconds, and in the early 1970s as milliseconds.
+/// An expiry time in this range is in the future as seconds, and in the early 1970s as
+/// milliseconds.
 const SECONDS_LIKE: std::ops::Range<u64> = 1_000_000_000..100_000_000_000;
 
 /// The meaning of a field.
@@ -137,7 +138,8 @@ impl Record {
         self.has(Role::Etcd) || self.has(Role::Consul)
     }
 
-    /// Whether this is an etcd record without a value. etcd omits the value both if it is empty and with `--keys-only`.
+    /// Whether this is an etcd record without a value. etcd omits the value both if it is empty and
+    /// with `--keys-only`.
     pub fn is_etcd_key_only(&self) -> bool {
         let lacks = |role| self.0.get(&role).is_none_or(Option::is_none);
         self.has(Role::Etcd) && lacks(Role::Value) && lacks(Role::ValueBase64)

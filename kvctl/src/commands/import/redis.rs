@@ -21,7 +21,8 @@ pub fn is_url(text: &str) -> bool {
     ["redis://", "rediss://", "redis+unix://"].iter().any(|scheme| text.starts_with(scheme))
 }
 
-/// Reads the database at `url` into `sink`. Messages must not include the URL, which may contain a password.
+/// Reads the database at `url` into `sink`. Messages must not include the URL, which may contain a
+/// password.
 pub fn read(url: &str, pattern: Option<&str>, sink: &mut Sink) -> Result<(), Failure> {
     let invalid = |error| Failure::usage(format!("invalid Redis URL: {error}"));
     if !url.starts_with("redis+") && url.contains(['?', '&']) && url.contains("db=") {

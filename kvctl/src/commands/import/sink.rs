@@ -1,4 +1,5 @@
-//! The destination of an import source. It groups keys into chunks for the cluster, and counts skipped keys.
+//! The destination of an import source. It groups keys into chunks for the cluster, and counts
+//! skipped keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -113,7 +114,8 @@ impl fmt::Display for Tally {
     }
 }
 
-/// Collects entries into chunks, and blocks while the cluster is behind. The default sink discards the entries.
+/// Collects entries into chunks, and blocks while the cluster is behind. The default sink discards
+/// the entries.
 #[derive(Default)]
 pub struct Sink {
     pub tally: Tally,

@@ -1,4 +1,5 @@
-//! `kvctl migrate pause`, `resume`, `cancel`, `rollback` and `end-grace`: commands that act on a plan.
+//! `kvctl migrate pause`, `resume`, `cancel`, `rollback` and `end-grace`: commands that act on a
+//! plan.
 
 use std::sync::Arc;
 
@@ -63,7 +64,8 @@ async fn old_owners_down(client: &Client, id: Option<u64>) -> Result<Option<Stri
     if down.is_empty() {
         return Ok(None);
     }
-    // A rollback needs every old owner of each moved partition: the owners that stayed, and the owner that was replaced.
+    // A rollback needs every old owner of each moved partition: the owners that stayed, and the
+    // owner that was replaced.
     let ring = client.ring().await.ok().map(|it| Ring::new(Arc::new(it.snapshot)));
     let is_needed = |node: &NodeStatus, moved: &MoveRecord| {
         let name = Some(node.name.as_str());
@@ -100,7 +102,8 @@ async fn confirmed(
     Ok(Some(plan.id))
 }
 
-/// Returns the plan that an action applies to. As on the server, the default is the last unfinished plan, or else the last plan.
+/// Returns the plan that an action applies to. As on the server, the default is the last unfinished
+/// plan, or else the last plan.
 async fn target_plan(client: &Client, id: Option<u64>) -> Result<PlanRecord, Failure> {
     if id.is_none() {
         let migrations: Migrations = client.ask(MIGRATIONS_PATH).await?;
@@ -144,7 +147,8 @@ async fn check_rollback(client: &Client, id: u64) -> Result<(), Failure> {
     }
 }
 
-/// Describes the effect of a destructive action for the prompt. Returns `None` if the action needs no confirmation.
+/// Describes the effect of a destructive action for the prompt. Returns `None` if the action needs
+/// no confirmation.
 fn consequence(action: PlanAction, plan: &str) -> Option<String> {
     match action {
         PlanAction::Pause | PlanAction::Resume => None,

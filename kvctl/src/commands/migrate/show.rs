@@ -88,7 +88,8 @@ fn node_names(names: BTreeSet<&str>) -> String {
     }
 }
 
-/// The moves to list in a summary, problems first, and the number of similar moves that are omitted.
+/// The moves to list in a summary, problems first, and the number of similar moves that are
+/// omitted.
 fn notable_moves(moves: &[MoveRecord]) -> (Vec<&MoveRecord>, u64) {
     let problems = moves.iter().filter(|it| needs_attention(it));
     let transfers =
@@ -170,7 +171,8 @@ fn move_cells(it: &MoveRecord) -> [Cell; 4] {
     ]
 }
 
-/// Formats the transfer progress as a percentage, because byte counts do not fit next to the node names.
+/// Formats the transfer progress as a percentage, because byte counts do not fit next to the node
+/// names.
 fn percent_copied(it: &MoveRecord) -> String {
     match it.bytes_total {
         0 => "-".to_owned(),

@@ -89,7 +89,9 @@ pub async fn change(
     }
 }
 
-/// Changes settings. A node times out a request after five seconds, and slow disks may need longer. After an unknown outcome, this polls until the change is visible instead of retrying, because a retry could undo another operator's concurrent change.
+/// Changes settings. A node times out a request after five seconds, and slow disks may need longer.
+/// After an unknown outcome, this polls until the change is visible instead of retrying, because a
+/// retry could undo another operator's concurrent change.
 async fn set(globals: &Globals, change: &SettingsRequest) -> Result<ClusterSettings, ClientError> {
     const POLL: Duration = Duration::from_millis(200);
     let (client, began) = (globals.client(), Instant::now());
@@ -164,7 +166,8 @@ fn describe(settings: &ClusterSettings, shown: Shown) -> String {
     text
 }
 
-/// Prompts before shortening the grace period while a plan is in it, because that plan's old replicas are then deleted earlier.
+/// Prompts before shortening the grace period while a plan is in it, because that plan's old
+/// replicas are then deleted earlier.
 async fn confirm_shorter_grace(client: &Client, grace_ms: u64) -> Result<(), Failure> {
     let settings: ClusterSettings = client.ask(SETTINGS_PATH).await?;
     if grace_ms >= settings.grace_ms {

@@ -1,4 +1,5 @@
-//! `kvctl migrate watch`: follows a plan. It redraws one line on a terminal, and prints a line per update elsewhere.
+//! `kvctl migrate watch`: follows a plan. It redraws one line on a terminal, and prints a line per
+//! update elsewhere.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,8 @@ const STALLED_AFTER: Duration = Duration::from_secs(5);
 /// Consecutive polls that may fail: one minute's worth.
 const FAILED_POLLS_MAX: u32 = 240;
 
-/// Follows a plan until its ring is in use or, with `until_finished`, until it is finished. An interrupt stops following, but the plan continues.
+/// Follows a plan until its ring is in use or, with `until_finished`, until it is finished. An
+/// interrupt stops following, but the plan continues.
 pub async fn follow(
     globals: &Globals,
     id: u64,
@@ -44,14 +46,16 @@ pub async fn follow(
     }
 }
 
-/// Polls a plan until it reaches an `End`, and keeps the latest record in `last`. Failed polls are retried, because a node may not have learned of the plan yet.
+/// Polls a plan until it reaches an `End`, and keeps the latest record in `last`. Failed polls are
+/// retried, because a node may not have learned of the plan yet.
 async fn watch(
     client: Client,
     id: u64,
     until_finished: bool,
     last: &mut Option<PlanRecord>,
 ) -> Result<(PlanRecord, End), Failure> {
-    // Fetch the ring, so that the client can fall back to other nodes if the endpoints leave the cluster.
+    // Fetch the ring, so that the client can fall back to other nodes if the endpoints leave the
+    // cluster.
     let _ = client.refresh().await;
     let is_drawn = terminal::has_status_line();
     let mut last_line = String::new();
@@ -133,7 +137,8 @@ fn unverified(plan: &PlanRecord) -> usize {
     plan.moves.iter().filter(|moved| moved.step.is_some() && moved.after_swap.is_none()).count()
 }
 
-/// Describes the progress of the verification after the cut-over. Returns `None` if it is complete or has not begun.
+/// Describes the progress of the verification after the cut-over. Returns `None` if it is complete
+/// or has not begun.
 pub fn verification(plan: &PlanRecord) -> Option<String> {
     let (left, all) = (unverified(plan), plan.moves.len());
     let time = plan.eta_ms.map(|left| format!(", {} left", span(left))).unwrap_or_default();
@@ -156,7 +161,8 @@ fn interrupted(id: u64, last: Option<&PlanRecord>) -> Failure {
     Failure::interrupted(format!("plan {id} continues in the cluster")).with_hint(hint)
 }
 
-/// Returns the completed and total steps of a plan's moves. Without `until_finished`, a move is complete once its new owner serves.
+/// Returns the completed and total steps of a plan's moves. Without `until_finished`, a move is
+/// complete once its new owner serves.
 fn steps(moves: impl Iterator<Item = Option<MoveStage>>, until_finished: bool) -> (u64, u64) {
     let wanted = if until_finished { STEPS } else { STEPS_TO_SERVE };
     moves.fold((0, 0), |(done, all), step| (done + steps_done(step).min(wanted), all + wanted))
@@ -180,7 +186,8 @@ fn steps_done(step: Option<MoveStage>) -> u64 {
     }
 }
 
-/// Formats a plan's progress as one line. The most important parts come first, because a terminal may truncate it.
+/// Formats a plan's progress as one line. The most important parts come first, because a terminal
+/// may truncate it.
 fn progress(plan: &PlanRecord) -> String {
     let paused = if plan.paused { " (paused)" } else { "" };
     let mut parts = Vec::new();

@@ -17,8 +17,9 @@ const WAIT_POLL: Duration = Duration::from_millis(500);
 
 /// The first commit index that each partition's leader has reported.
 ///
-/// The status tolerates some lag in each partition, which can add up to hundreds of MiB on one node. So the node must
-/// also reach a watermark. The watermark does not move, so the node reaches it under steady writes too.
+/// The status tolerates some lag in each partition, which can add up to hundreds of MiB on one
+/// node. So the node must also reach a watermark. The watermark does not move, so the node reaches
+/// it under steady writes too.
 #[derive(Debug, Default)]
 struct Watermark(BTreeMap<PartitionId, u64>);
 

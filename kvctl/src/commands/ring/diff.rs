@@ -156,7 +156,8 @@ struct Report {
     nodes_after: usize,
     partitions: u32,
     copies_per_partition: u8,
-    /// Minimum fraction of the data that must move: the share of the total weight that joined or left.
+    /// Minimum fraction of the data that must move: the share of the total weight that joined or
+    /// left.
     share_in_theory: f64,
     /// Fraction of all replicas that move.
     share_moved: f64,
@@ -280,7 +281,8 @@ impl Report {
 /// Maximum rows of the node table, about one screen. The nodes that change most are kept.
 const TABLE_ROWS_MAX: usize = 24;
 
-/// Returns the fraction of the data that must move by weight alone: the weight share of the added nodes or of the removed nodes, whichever is larger.
+/// Returns the fraction of the data that must move by weight alone: the weight share of the added
+/// nodes or of the removed nodes, whichever is larger.
 fn share_in_theory(old: &Ring, new: &Ring) -> f64 {
     let weight = |ring: &Ring, other: Option<&Ring>| -> f64 {
         let counts = |node: &&placement::NodeSpec| {

@@ -64,7 +64,8 @@ async fn query(client: &Client) -> Result<LiveCluster, Failure> {
     Ok(LiveCluster { ring, loads, notes })
 }
 
-/// Merges one node's statistics. A partition is reported twice if its leader has just changed; the larger entry is kept as the more complete.
+/// Merges one node's statistics. A partition is reported twice if its leader has just changed; the
+/// larger entry is kept as the more complete.
 fn collect(reported: &mut BTreeMap<PartitionId, PartitionStats>, list: &[PartitionStats]) {
     for stats in list {
         let known = reported.entry(stats.partition).or_insert(*stats);

@@ -6,7 +6,8 @@ use crate::exit::Failure;
 use crate::globals::{FormatArg, Globals};
 use crate::output;
 
-/// Longer sheets are printed only with `--sheet`, because they would push the other sheets off the screen.
+/// Longer sheets are printed only with `--sheet`, because they would push the other sheets off the
+/// screen.
 const ROWS_PRINTED_MAX: usize = 40;
 
 /// Prints a study in the format of `--output`. `sheet` selects one table.

@@ -1,4 +1,5 @@
-//! `kvctl status --watch`: redraws the status in place on a terminal, and elsewhere prints it whenever it changes.
+//! `kvctl status --watch`: redraws the status in place on a terminal, and elsewhere prints it
+//! whenever it changes.
 //!
 //! While no node responds, the terminal keeps the last status and shows its age.
 
@@ -48,7 +49,8 @@ impl Observation {
 
 /// Watches the cluster, starting with the report `first`, until the user quits.
 pub async fn run(globals: &Globals, client: Client, first: Report) -> Result<(), Failure> {
-    // Fetch the ring, so that the client can fall back to other nodes if the endpoints become unreachable.
+    // Fetch the ring, so that the client can fall back to other nodes if the endpoints become
+    // unreachable.
     let _ = client.refresh().await;
     match globals.output == Format::Table && Screen::is_available() {
         true => in_place(globals, client, first).await,

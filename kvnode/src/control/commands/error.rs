@@ -22,7 +22,8 @@ pub enum CommandError {
     Draft(#[from] DraftRejection),
     #[error("no node is named {name}")]
     NoSuchNode { name: NodeName },
-    /// The node cannot join, because it has registered as the replacement for a member with the same name.
+    /// The node cannot join, because it has registered as the replacement for a member with the
+    /// same name.
     #[error("{name} is down, and a new {name} can replace it")]
     Replaceable { name: NodeName },
     /// No replacement has registered for the member.
@@ -49,7 +50,8 @@ pub enum CommandError {
         /// The nodes that do not support it, or do not respond.
         nodes: Vec<NodeId>,
     },
-    /// Partitions would lose their majority without this node, because other owners are unavailable or behind.
+    /// Partitions would lose their majority without this node, because other owners are unavailable
+    /// or behind.
     #[error("{} partitions need {name} while these nodes are {}", why.partitions, awaited(why))]
     Needed { name: NodeName, why: StillNeeded },
     #[error("there is no plan")]

@@ -1,6 +1,7 @@
 //! Reads from and writes to group 0 on behalf of an operator.
 //!
-//! Consecutive commands may reach different nodes, and each command must see the effects of the earlier commands.
+//! Consecutive commands may reach different nodes, and each command must see the effects of the
+//! earlier commands.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +20,8 @@ pub(super) const VISIBLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to reach group 0's leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Returns the leader's view if one quick attempt gets it, and otherwise the local view. Used for reports, which must not wait.
+/// Returns the leader's view if one quick attempt gets it, and otherwise the local view. Used for
+/// reports, which must not wait.
 ///
 /// # Errors
 /// [`RequestError::NotInitialised`] before the bootstrap.
@@ -27,7 +29,9 @@ pub async fn newest_view(service: &dyn AdminService) -> Result<Arc<View>, Reques
     service.newest_view().await.ok_or(RequestError::NotInitialised)
 }
 
-/// Returns the view to base a command on. Waits out an election, or the first connections after a restart. If group 0 still has no leader, returns the local view, which is enough to explain what is wrong.
+/// Returns the view to base a command on. Waits out an election, or the first connections after a
+/// restart. If group 0 still has no leader, returns the local view, which is enough to explain what
+/// is wrong.
 ///
 /// # Errors
 /// [`RequestError::NotInitialised`] before the bootstrap.
@@ -54,7 +58,8 @@ pub(super) async fn confirmed_view(
     }
 }
 
-/// Submits a command to group 0, which applies it at most once. From feature level 14, the command is retried while its outcome is unknown.
+/// Submits a command to group 0, which applies it at most once. From feature level 14, the command
+/// is retried while its outcome is unknown.
 pub(crate) async fn submit(
     service: &dyn AdminService,
     command: ClusterCommand,
@@ -99,7 +104,8 @@ async fn send_with_retries(
     Err(RequestError::OutcomeUnknown)
 }
 
-/// Waits until the local view reflects an applied command, so that the next call sees it. A timeout is not an error, because the command was applied.
+/// Waits until the local view reflects an applied command, so that the next call sees it. A timeout
+/// is not an error, because the command was applied.
 pub(crate) async fn wait_until_visible(
     service: &dyn AdminService,
     is_visible: impl Fn(&ClusterState) -> bool,
@@ -118,8 +124,8 @@ mod tests {
     use super::*;
     use crate::http::tests::fake::{FakeNode, first_view};
 
-    /// Clears the draft and loses the response. Another operator stages a change before the retry is due. Returns the
-    /// result of the first command, and the number of staged changes.
+    /// Clears the draft and loses the response. Another operator stages a change before the retry
+    /// is due. Returns the result of the first command, and the number of staged changes.
     async fn clear_and_stage(level: Level) -> (Result<ClusterOutcome, CommandError>, usize) {
         let fake = FakeNode::uninitialised();
         let state = ClusterState::clone(&first_view().state);

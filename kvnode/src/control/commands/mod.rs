@@ -1,7 +1,7 @@
 //! Operator commands: stage and apply changes; pause, cancel and roll back plans; evict nodes.
 //!
-//! This node computes a plan from its own view. Group 0 accepts or rejects the plan, by the state and the rules that
-//! are current when it applies the command.
+//! This node computes a plan from its own view. Group 0 accepts or rejects the plan, by the state
+//! and the rules that are current when it applies the command.
 
 mod error;
 mod membership;
@@ -42,7 +42,8 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval for checking whether that node is reachable.
 const RETURN_POLL: Duration = Duration::from_millis(200);
 
-/// Returns the staged changes and the resulting plan. A draft that yields no valid plan is not an error.
+/// Returns the staged changes and the resulting plan. A draft that yields no valid plan is not an
+/// error.
 pub async fn draft(service: &dyn AdminService, rule: DiskRule) -> Result<Draft, CommandError> {
     let view = current_view(service).await?;
     let prepared = match view.state.draft.is_empty() {
@@ -87,7 +88,8 @@ async fn prepared_with(
     computed.map_err(|error| CommandError::Interrupted { reason: error.to_string() })
 }
 
-/// Stages changes atomically. Rejects them if, together with the changes already staged, they yield no valid plan.
+/// Stages changes atomically. Rejects them if, together with the changes already staged, they yield
+/// no valid plan.
 ///
 /// # Errors
 /// Nothing was staged, unless the error is an unknown outcome.
@@ -115,7 +117,8 @@ pub async fn stage(
 /// Returns the changes that a request adds to the draft.
 ///
 /// # Errors
-/// Fails if the request names a node that is unknown, or is not in the state that the change requires.
+/// Fails if the request names a node that is unknown, or is not in the state that the change
+/// requires.
 pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, CommandError> {
     let changes = changes.iter().map(|change| change_of(view, change));
     let mut changes = changes.collect::<Result<Vec<_>, _>>()?;
@@ -125,7 +128,8 @@ pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, C
     if let Some(node) = returned_node(&view.state, &changes) {
         return Err(ClusterRejection::NotDown { node }.into());
     }
-    // If a recovery has evicted the whole ring, no repair can remove its nodes: they leave when others join.
+    // If a recovery has evicted the whole ring, no repair can remove its nodes: they leave when
+    // others join.
     let is_ring_evicted = view.state.evicted_members().len() == view.ring.nodes().len();
     let joins = |change: &Change| is_ring_evicted && matches!(change, Change::Join(_));
     if changes.iter().any(|change| change.lost().is_some() || joins(change)) {
@@ -137,7 +141,8 @@ pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, C
     Ok(changes)
 }
 
-/// Returns the reason why a node cannot be evicted: it is not down, or group 0 has no leader that could mark it down.
+/// Returns the reason why a node cannot be evicted: it is not down, or group 0 has no leader that
+/// could mark it down.
 async fn not_down_error(
     service: &dyn AdminService,
     node: NodeId,
@@ -172,7 +177,8 @@ pub async fn apply(
     propose(service, prepared.proposal(level, clock::wall_ms()), deadline).await
 }
 
-/// Returns the staged plan with this base epoch and digest. The plan may have been reviewed on a node with a newer view, so this waits briefly for the local view to catch up.
+/// Returns the staged plan with this base epoch and digest. The plan may have been reviewed on a
+/// node with a newer view, so this waits briefly for the local view to catch up.
 async fn reviewed(
     service: &dyn AdminService,
     base_epoch: Epoch,
@@ -221,7 +227,8 @@ pub async fn evict(
     Ok(())
 }
 
-/// Applies an action to a plan, by default the latest. Returns the ID of that plan, or of the new plan for a rollback.
+/// Applies an action to a plan, by default the latest. Returns the ID of that plan, or of the new
+/// plan for a rollback.
 ///
 /// # Errors
 /// Fails if the plan's phase does not allow the action.
@@ -294,7 +301,8 @@ pub async fn check_rollback(service: &dyn AdminService, plan: PlanId) -> Result<
     }
 }
 
-/// Evicts the nodes that lost their disks while joining, so that each name refers to one node again. If that fails, they leave when their successors have joined.
+/// Evicts the nodes that lost their disks while joining, so that each name refers to one node
+/// again. If that fails, they leave when their successors have joined.
 async fn evict_restarted(service: &dyn AdminService, view: &View, deadline: Instant) {
     for node in view.state.nodes.keys().filter(|it| view.state.restarted_empty(**it).is_some()) {
         if submit(service, ClusterCommand::Evict(*node), deadline).await.is_ok() {
@@ -319,7 +327,8 @@ pub async fn configure(
     Ok(())
 }
 
-/// Raises the feature level to the newest that every node supports. Returns the old and the new level.
+/// Raises the feature level to the newest that every node supports. Returns the old and the new
+/// level.
 ///
 /// # Errors
 /// [`CommandError::NotUpgraded`] lists the nodes that support no newer level, or do not respond.
@@ -344,7 +353,8 @@ pub async fn finish_upgrade(
     Ok((before, to))
 }
 
-/// Queries the level that each node supports. Retries briefly, because the last node to be upgraded may have just restarted.
+/// Queries the level that each node supports. Retries briefly, because the last node to be upgraded
+/// may have just restarted.
 async fn supported_levels(
     service: &dyn AdminService,
     state: &ClusterState,
@@ -360,7 +370,8 @@ async fn supported_levels(
     }
 }
 
-/// Returns the nodes that block an upgrade: they support no newer feature level, or did not respond.
+/// Returns the nodes that block an upgrade: they support no newer feature level, or did not
+/// respond.
 #[must_use]
 pub fn not_upgraded(state: &ClusterState, levels: &BTreeMap<NodeId, Level>) -> Vec<NodeId> {
     let supports_more = |node: &NodeId| levels.get(node).is_some_and(|level| *level > state.level);
@@ -369,7 +380,8 @@ pub fn not_upgraded(state: &ClusterState, levels: &BTreeMap<NodeId, Level>) -> V
     waiting.into_iter().map(|(&node, _)| node).collect()
 }
 
-/// Turns maintenance mode, which keeps leaderships off a node, on or off. Returns how many groups the node still leads after waiting for the transfers.
+/// Turns maintenance mode, which keeps leaderships off a node, on or off. Returns how many groups
+/// the node still leads after waiting for the transfers.
 pub async fn set_maintenance(
     service: &dyn AdminService,
     name: &NodeName,
@@ -393,7 +405,8 @@ pub async fn set_maintenance(
     }
 }
 
-/// Waits briefly until no partition needs `node` for its majority. Another node may be just returning from a restart.
+/// Waits briefly until no partition needs `node` for its majority. Another node may be just
+/// returning from a restart.
 async fn wait_until_not_needed(
     service: &dyn AdminService,
     name: &NodeName,
@@ -469,7 +482,8 @@ fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError
     })
 }
 
-/// Builds the change that replaces a down member with the new node that has registered under its name.
+/// Builds the change that replaces a down member with the new node that has registered under its
+/// name.
 fn replace_lost(view: &View, name: &NodeName) -> Result<Change, CommandError> {
     let old = resolve_name(view, name)?;
     match view.state.successor(old) {

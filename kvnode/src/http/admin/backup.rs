@@ -131,7 +131,8 @@ pub async fn restore(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Parses backup records and their trailer. Returns `None` if the body is malformed or its digest does not match.
+/// Parses backup records and their trailer. Returns `None` if the body is malformed or its digest
+/// does not match.
 fn parse_records(mut bytes: Bytes) -> Option<Vec<RestoredRecord>> {
     let (mut records, mut digest) = (Vec::new(), backup_format::ContentDigest::default());
     loop {

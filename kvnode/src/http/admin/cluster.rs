@@ -29,9 +29,11 @@ use crate::status;
 use crate::status::partitions::partitions as describe_partitions;
 use crate::view::View;
 
-/// Timeout for collecting reports from other nodes. This is the delay that a hung node causes; a dead node causes none.
+/// Timeout for collecting reports from other nodes. This is the delay that a hung node causes; a
+/// dead node causes none.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pauses before partitions without a leader are checked again. A leadership transfer takes a sync and a round trip.
+/// Pauses before partitions without a leader are checked again. A leadership transfer takes a sync
+/// and a round trip.
 const RECHECKS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(200)];
 const RECHECK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of initial nodes. Further nodes join after the bootstrap.
@@ -121,7 +123,8 @@ pub async fn usage(
     Ok(Json(status::usage(&view, &reports)))
 }
 
-/// Builds the cluster status from the nodes' reports. Below the newest feature level, also queries the nodes for the levels that they support.
+/// Builds the cluster status from the nodes' reports. Below the newest feature level, also queries
+/// the nodes for the levels that they support.
 pub async fn status_of(
     service: &dyn AdminService,
     view: &Arc<View>,

@@ -11,7 +11,8 @@ use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
 use crate::rpc::scan::KeyRange;
 
-/// Rejects the request if an existing key would become part of a database, where `FLUSHDB` could delete it.
+/// Rejects the request if an existing key would become part of a database, where `FLUSHDB` could
+/// delete it.
 pub async fn require_unused(app: &App, deadline: Instant) -> Result<(), ApiError> {
     let view = app.service().newest_view().await;
     if view.as_ref().is_some_and(|view| view.state.settings.redis_databases) {

@@ -49,7 +49,8 @@ impl App {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct DraftParams {
-    /// Override the rule `disk-space` for this request. Transfers still stop at a node's disk reserve.
+    /// Override the rule `disk-space` for this request. Transfers still stop at a node's disk
+    /// reserve.
     ignore_disk_space: Option<bool>,
 }
 
@@ -318,7 +319,8 @@ pub async fn configure(
     settings(State(app), no_params).await
 }
 
-/// Raises a transfer rate so low that no plan would ever finish. A rate of 0 is kept, and pauses transfers.
+/// Raises a transfer rate so low that no plan would ever finish. A rate of 0 is kept, and pauses
+/// transfers.
 fn usable_rate(rate: u64) -> u64 {
     if !(1..TRANSFER_BYTES_PER_SECOND_MIN).contains(&rate) {
         return rate;

@@ -1,4 +1,5 @@
-//! Admin endpoints that create, list and revoke tokens. Tokens are checked in [`crate::frontend::auth`].
+//! Admin endpoints that create, list and revoke tokens. Tokens are checked in
+//! [`crate::frontend::auth`].
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -69,7 +70,8 @@ pub async fn create(
     Ok(Json(CreatedToken { token: secret.reveal(), info }))
 }
 
-/// Removes expired tokens that would block a new token: the token with the same name, or any expired tokens if the table is full.
+/// Removes expired tokens that would block a new token: the token with the same name, or any
+/// expired tokens if the table is full.
 async fn remove_expired(
     app: &App,
     name: &str,

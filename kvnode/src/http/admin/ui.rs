@@ -1,7 +1,7 @@
 //! The read-only web UI under `/ui/`, which `webui` renders.
 //!
-//! Its content security policy allows only its own stylesheet and script. A rejected request under `/ui/` gets an HTML
-//! response.
+//! Its content security policy allows only its own stylesheet and script. A rejected request under
+//! `/ui/` gets an HTML response.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -75,7 +75,8 @@ pub struct AssetParams {
     v: Option<String>,
 }
 
-/// Returns the permission that a request under `/ui/` requires. The stylesheet and the script are public, because error pages need them too.
+/// Returns the permission that a request under `/ui/` requires. The stylesheet and the script are
+/// public, because error pages need them too.
 pub fn required_permission(method: &Method, path: &str) -> Option<Permission<'static>> {
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     match path {
@@ -87,12 +88,14 @@ pub fn required_permission(method: &Method, path: &str) -> Option<Permission<'st
     }
 }
 
-/// Returns whether a path belongs to the web UI, where browsers send tokens by Basic authentication.
+/// Returns whether a path belongs to the web UI, where browsers send tokens by Basic
+/// authentication.
 pub fn is_ui_path(path: &str) -> bool {
     path == "/ui" || path.starts_with(PAGE_PATH)
 }
 
-/// Redirects `/` to the web UI. The redirect is temporary, so that browsers do not cache it for a reused address.
+/// Redirects `/` to the web UI. The redirect is temporary, so that browsers do not cache it for a
+/// reused address.
 pub async fn root() -> Response {
     let text = "The web UI is at /ui/, and the API is described at /openapi.json.\n";
     (StatusCode::TEMPORARY_REDIRECT, [(LOCATION, PAGE_PATH)], text).into_response()
@@ -131,7 +134,8 @@ pub async fn script(Params(AssetParams { v }): Params<AssetParams>) -> Response 
     asset_response(&SCRIPT, "text/javascript; charset=utf-8", v)
 }
 
-/// Serves a static asset. During a rolling upgrade, a page may request a newer asset from an older node, so the response is cacheable only if the version matches.
+/// Serves a static asset. During a rolling upgrade, a page may request a newer asset from an older
+/// node, so the response is cacheable only if the version matches.
 fn asset_response(asset: &Asset, content_type: &'static str, version: Option<String>) -> Response {
     let is_cacheable = version.is_some_and(|version| version == asset.version());
     let caching = if is_cacheable { "public, max-age=31536000, immutable" } else { "no-store" };
@@ -168,7 +172,8 @@ async fn page_data(
     Ok(Page::of(&cluster, &Selection { node, key: located }))
 }
 
-/// Returns the cached description of the cluster, and refreshes it if it has expired. Concurrent viewers wait for a single refresh.
+/// Returns the cached description of the cluster, and refreshes it if it has expired. Concurrent
+/// viewers wait for a single refresh.
 async fn cluster_info(app: &App) -> Result<Arc<Cluster>, ApiError> {
     let mut last = app.cluster_cache.0.lock().await;
     if let Some((at, cluster)) = &*last

@@ -207,7 +207,8 @@ fn parse_condition(
     Ok(Condition::Version(Version(version)))
 }
 
-/// Executes the operations of a non-atomic batch. Different keys run concurrently, so that writes to the same partition share a log entry.
+/// Executes the operations of a non-atomic batch. Different keys run concurrently, so that writes
+/// to the same partition share a log entry.
 async fn execute_independently(
     app: &App,
     writes: Vec<Write>,
@@ -242,7 +243,8 @@ async fn execute_for_key(
     let mut unresolved = None;
     loop {
         if unresolved.is_none() && !budget.take(0) {
-            // The response is full, so all remaining reads fail the same way and need not separate the writes.
+            // The response is full, so all remaining reads fail the same way and need not separate
+            // the writes.
             let (reads, writes): (VecDeque<_>, VecDeque<_>) =
                 ops.into_iter().partition(|(_, op)| op.action == Action::Read);
             let unread = |(index, _)| (index, op_result(WriteResult::ReadSkipped, false));
@@ -272,7 +274,8 @@ async fn execute_for_key(
     }
 }
 
-/// Pops the operations to execute next: a single read, or consecutive writes. Several writes share one command only if `may_combine` is set, and only up to `WRITE_BYTES_MAX`.
+/// Pops the operations to execute next: a single read, or consecutive writes. Several writes share
+/// one command only if `may_combine` is set, and only up to `WRITE_BYTES_MAX`.
 fn next_run(ops: &mut VecDeque<(usize, Write)>, may_combine: bool) -> (Vec<usize>, Vec<Write>) {
     let is_read = |write: &Write| write.action == Action::Read;
     let mut bytes = 0;
@@ -288,15 +291,18 @@ fn next_run(ops: &mut VecDeque<(usize, Write)>, may_combine: bool) -> (Vec<usize
     run
 }
 
-/// Whether every node can apply a [`Command::Series`], and keeps a separate idempotency record for an atomic batch.
+/// Whether every node can apply a [`Command::Series`], and keeps a separate idempotency record for
+/// an atomic batch.
 fn supports_write_series(app: &App) -> bool {
     app.service().view().is_some_and(|view| view.state.level >= Level::WRITE_SERIES)
 }
 
-/// Maximum bytes of writes that one batch has in flight. Every node admits this much if there are no other writes, however slow its disk is.
+/// Maximum bytes of writes that one batch has in flight. Every node admits this much if there are
+/// no other writes, however slow its disk is.
 const WRITE_BYTES_MAX: usize = 2 << 20;
 
-/// The limits of one non-atomic batch: the size of its response, and its concurrent reads and writes.
+/// The limits of one non-atomic batch: the size of its response, and its concurrent reads and
+/// writes.
 struct BatchBudget<'a> {
     response_bytes_left: AtomicUsize,
     reads: ReadPermits,
@@ -317,14 +323,16 @@ impl<'a> BatchBudget<'a> {
         }
     }
 
-    /// Releases the request memory of finished operations, so that one slow key does not hold the memory of the whole batch.
+    /// Releases the request memory of finished operations, so that one slow key does not hold the
+    /// memory of the whole batch.
     fn release(&self, bytes: usize) {
         let mut body = self.body.lock().unwrap_or_else(PoisonError::into_inner);
         let rest = body.count().saturating_sub(bytes);
         body.shrink_to(rest);
     }
 
-    /// Takes `bytes` of the response budget. Once a value does not fit, the budget is zero and all later calls fail.
+    /// Takes `bytes` of the response budget. Once a value does not fit, the budget is zero and all
+    /// later calls fail.
     fn take(&self, bytes: usize) -> bool {
         let taken =
             self.response_bytes_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
@@ -334,7 +342,8 @@ impl<'a> BatchBudget<'a> {
     }
 }
 
-/// Charges a read's value to the response buffer. Returns an `overloaded` result instead if the value does not fit.
+/// Charges a read's value to the response buffer. Returns an `overloaded` result instead if the
+/// value does not fit.
 fn charge_response(read: OpResult, response_quota: &mut Share) -> OpResult {
     let bytes: usize = [&read.value, &read.value_b64].into_iter().flatten().map(String::len).sum();
     let total = response_quota.count() + bytes;
@@ -395,7 +404,8 @@ async fn write(
     if let Err(rejection) = app.require_level(command.since(), "this operation") {
         return vec![failure(rejection.into_problem()); count];
     }
-    // Only the leader knows the size of a value that an append or touch rewrites. If the command is rejected as overloaded, it is retried while no other write of the batch is in flight.
+    // Only the leader knows the size of a value that an append or touch rewrites. If the command is
+    // rejected as overloaded, it is retried while no other write of the batch is in flight.
     let retry_command = (!command.rewritten_keys().is_empty()).then(|| command.clone());
     let mut served = write_with_permit(permit, app, command, options).await;
     if let (Err(RequestError::Overloaded), Some(command)) = (&served, retry_command) {
@@ -413,7 +423,8 @@ async fn write(
     }
 }
 
-/// Executes a write. A large write holds its permit for at most half of the remaining time, so that a partition without a leader does not fail the batch's other writes.
+/// Executes a write. A large write holds its permit for at most half of the remaining time, so that
+/// a partition without a leader does not fail the batch's other writes.
 async fn write_with_permit(
     permit: SemaphorePermit<'_>,
     app: &App,
@@ -431,7 +442,8 @@ async fn write_with_permit(
     write.await
 }
 
-/// Builds the command for a run of writes. Plain puts and deletes use the oldest commands, which every feature level supports.
+/// Builds the command for a run of writes. Plain puts and deletes use the oldest commands, which
+/// every feature level supports.
 fn command_of(mut writes: Vec<Write>) -> Command {
     if writes.len() != 1 {
         return Command::Series(writes);
@@ -464,7 +476,8 @@ fn result_of(outcome: WriteOutcome) -> OpResult {
     }
 }
 
-/// Maps the error of a command that was not applied or has an unknown outcome. A command with an idempotency key can be retried with the same key.
+/// Maps the error of a command that was not applied or has an unknown outcome. A command with an
+/// idempotency key can be retried with the same key.
 fn request_problem(app: &App, error: RequestError, is_idempotent: bool) -> Problem {
     let is_unknown = matches!(error, RequestError::OutcomeUnknown);
     let problem = request_rejection(error, app.service().view().as_deref()).into_problem();
@@ -474,7 +487,8 @@ fn request_problem(app: &App, error: RequestError, is_idempotent: bool) -> Probl
     }
 }
 
-/// The results of an atomic batch or its rejection, and whether the outcome is an idempotent replay.
+/// The results of an atomic batch or its rejection, and whether the outcome is an idempotent
+/// replay.
 type AtomicOutcome = (Result<Vec<OpResult>, ApiError>, bool);
 
 /// Executes an atomic batch: either all operations are applied or none.
@@ -596,7 +610,9 @@ fn failure(problem: Problem) -> OpResult {
     OpResult { status, outcome, version, problem: Some(problem), ..OpResult::default() }
 }
 
-/// Returns the result for an operation that is skipped because an earlier operation on its key may still take effect, now or when the batch is retried. Executing the later operation could reorder the two.
+/// Returns the result for an operation that is skipped because an earlier operation on its key may
+/// still take effect, now or when the batch is retried. Executing the later operation could reorder
+/// the two.
 fn skipped(earlier: ProblemCode) -> OpResult {
     let code = match earlier {
         ProblemCode::OutcomeUnknown => ProblemCode::NoLeader,

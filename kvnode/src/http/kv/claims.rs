@@ -10,7 +10,8 @@ use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
 use crate::router::{Consistency, RequestOptions};
 
-/// Rejects a write whose `KV-Claim` does not hold. Call this after the body has been received, with the write's deadline.
+/// Rejects a write whose `KV-Claim` does not hold. Call this after the body has been received, with
+/// the write's deadline.
 pub async fn require(app: &App, headers: &HeaderMap, deadline: Instant) -> Result<(), ApiError> {
     let Some(header) = headers.get(KV_CLAIM) else { return Ok(()) };
     let malformed =

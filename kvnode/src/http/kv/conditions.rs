@@ -33,7 +33,9 @@ impl ReadConditions {
 
 /// The conditions of a write, of which one must hold.
 ///
-/// A command has a single condition. If `If-Match` lists several versions, the write is tried with the lowest. If that fails and the key's current version is also listed, the write is retried with that version.
+/// A command has a single condition. If `If-Match` lists several versions, the write is tried with
+/// the lowest. If that fails and the key's current version is also listed, the write is retried
+/// with that version.
 #[derive(Debug)]
 pub struct WriteConditions {
     /// The condition of the first attempt.
@@ -43,7 +45,8 @@ pub struct WriteConditions {
 }
 
 impl WriteConditions {
-    /// Parses the conditional headers. `parse` handles single strong tags; this function handles weak tags and lists.
+    /// Parses the conditional headers. `parse` handles single strong tags; this function handles
+    /// weak tags and lists.
     pub fn of(
         headers: &HeaderMap,
         parse: fn(&HeaderMap) -> Result<Precondition, ConditionError>,
@@ -85,7 +88,8 @@ impl WriteConditions {
         !self.others.is_empty()
     }
 
-    /// Returns the command for the next attempt, given the key's `current` version. Returns `None` if that version is not listed.
+    /// Returns the command for the next attempt, given the key's `current` version. Returns `None`
+    /// if that version is not listed.
     pub fn retry(&self, mut command: Command, current: Version) -> Option<Command> {
         let index = self.others.binary_search(&current.get()).ok()?;
         let (condition, idempotency_key) = match &mut command {
@@ -100,7 +104,8 @@ impl WriteConditions {
             return None;
         }
         *condition = Condition::Version(current);
-        // Each attempt has its own idempotency record, so a retried request replays the attempts in the same order.
+        // Each attempt has its own idempotency record, so a retried request replays the attempts in
+        // the same order.
         if let Some(idempotency_key) = idempotency_key {
             idempotency_key.position = index as u32 + 1;
         }

@@ -55,8 +55,8 @@ pub struct Binary(Vec<u8>);
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct WriteParams {
-    /// Time to live in seconds, an expiry time as `@` followed by Unix milliseconds, or `keep` to keep the current
-    /// expiry.
+    /// Time to live in seconds, an expiry time as `@` followed by Unix milliseconds, or `keep` to
+    /// keep the current expiry.
     #[param(value_type = Option<TimeToLive>, inline)]
     pub ttl: Option<String>,
 }
@@ -80,8 +80,8 @@ pub struct ChangeParams {
     pub op: ChangeOp,
     /// For `incr`: the amount to add (default: 1).
     pub by: Option<i64>,
-    /// For `incr` and `touch`: time to live in seconds, or an expiry time as `@` followed by Unix milliseconds. For
-    /// `touch`, `none` removes the expiry.
+    /// For `incr` and `touch`: time to live in seconds, or an expiry time as `@` followed by Unix
+    /// milliseconds. For `touch`, `none` removes the expiry.
     #[param(value_type = Option<TimeToLive>, inline)]
     pub ttl: Option<String>,
 }
@@ -91,7 +91,8 @@ pub struct ChangeParams {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "the handlers read the header map")]
 pub struct WriteHeaders {
-    /// Makes the write idempotent: a retry with the same key is not applied again and returns the original response.
+    /// Makes the write idempotent: a retry with the same key is not applied again and returns the
+    /// original response.
     #[param(rename = "Idempotency-Key", pattern = r#"^([!-~]{1,64}|"[!-~]{1,64}")$"#)]
     idempotency_key: Option<String>,
     /// How long the idempotency key is retained, in seconds (default: 600).
@@ -109,7 +110,8 @@ pub fn request_options(app: &App, head: &Parts) -> Result<RequestOptions, ApiErr
     })
 }
 
-/// Parses the routing headers. The client's ring epoch is only a hint, but a malformed epoch is still rejected.
+/// Parses the routing headers. The client's ring epoch is only a hint, but a malformed epoch is
+/// still rejected.
 fn parse_route(app: &App, headers: &HeaderMap) -> Result<RouteMode, ApiError> {
     if let Some(epoch) = headers.get(KV_RING_EPOCH) {
         let epoch = epoch.to_str().ok().and_then(|text| text.parse::<u64>().ok());
@@ -123,7 +125,8 @@ fn parse_route(app: &App, headers: &HeaderMap) -> Result<RouteMode, ApiError> {
     })
 }
 
-/// Rejects `Content-Encoding` and `Content-Range`. These headers are not stored, so a later read would misrepresent the value.
+/// Rejects `Content-Encoding` and `Content-Range`. These headers are not stored, so a later read
+/// would misrepresent the value.
 pub fn reject_encoded_values(headers: &HeaderMap) -> Result<(), ApiError> {
     for name in [CONTENT_ENCODING, CONTENT_RANGE] {
         if headers.contains_key(&name) {

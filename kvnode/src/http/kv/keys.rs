@@ -1,8 +1,11 @@
-//! Single-key requests: `PUT`, `GET`, `HEAD`, `POST` and `DELETE` of `/v1/kv/{key}` and `/v1/kv64/{key}`.
+//! Single-key requests: `PUT`, `GET`, `HEAD`, `POST` and `DELETE` of `/v1/kv/{key}` and
+//! `/v1/kv64/{key}`.
 //!
-//! These requests are on the hot path. They take the key from the raw path and bypass the axum router.
+//! These requests are on the hot path. They take the key from the raw path and bypass the axum
+//! router.
 //!
-//! A put checks the caller's permission, validates the headers, reads the body, and builds a `Command`. It passes the command to `KeyService::write`, and maps the outcome to a response.
+//! A put checks the caller's permission, validates the headers, reads the body, and builds a
+//! `Command`. It passes the command to `KeyService::write`, and maps the outcome to a response.
 
 use std::time::Instant;
 
@@ -48,10 +51,12 @@ use crate::http::server::values::{decimal, etag};
 use crate::router::Served;
 use crate::rpc::error::RequestError;
 
-/// The most headers that a key response has. Reserved up front, so that the header map is allocated once.
+/// The most headers that a key response has. Reserved up front, so that the header map is allocated
+/// once.
 const RESPONSE_HEADERS_MAX: usize = 11;
 
-/// Handles a single-key request. Returns the response and, for a request with a body, the time when the body was fully received.
+/// Handles a single-key request. Returns the response and, for a request with a body, the time when
+/// the body was fully received.
 pub async fn handle(
     app: &App,
     head: &Parts,
@@ -445,7 +450,8 @@ fn value_response(
 ) -> Result<Response, ApiError> {
     let content_type = match record.content_type.map(HeaderValue::try_from) {
         Some(Ok(content_type)) => content_type,
-        // A stored type was a valid header value when it was written, so the `Err` case is only a fallback.
+        // A stored type was a valid header value when it was written, so the `Err` case is only a
+        // fallback.
         None | Some(Err(_)) => HeaderValue::from_static(CONTENT_TYPE_DEFAULT),
     };
     let value = match head.method {

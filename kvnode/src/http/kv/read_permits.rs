@@ -1,6 +1,8 @@
 //! Limits the concurrent reads of a batch, because each read may hold a value of the maximum size.
 //!
-//! Reads that wait for a leaderless partition must not use up all permits. So one read of each partition goes first as a probe, and releases its permit if it is slow. The partition's other reads wait for the probe without holding a permit.
+//! Reads that wait for a leaderless partition must not use up all permits. So one read of each
+//! partition goes first as a probe, and releases its permit if it is slow. The partition's other
+//! reads wait for the probe without holding a permit.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -13,7 +15,8 @@ use tokio::time::timeout;
 
 /// Maximum number of reads that hold a permit.
 const PERMITS: usize = 16;
-/// Maximum number of slow probes that wait without a permit. They are limited too, because they may still return values.
+/// Maximum number of slow probes that wait without a permit. They are limited too, because they may
+/// still return values.
 const SLOW_PROBES_MAX: usize = 48;
 /// How long a probe holds its permit.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);

@@ -28,7 +28,8 @@ use crate::http::server::values::{decimal, etag};
 use crate::status;
 use crate::view::View;
 
-/// A cache of the most recently requested ring in both encodings, so that a large ring is not serialized for each client.
+/// A cache of the most recently requested ring in both encodings, so that a large ring is not
+/// serialized for each client.
 #[derive(Debug, Default)]
 pub struct RenderedRing {
     current: ArcSwapOption<Rendered>,
@@ -133,7 +134,8 @@ pub async fn ring(
     })
 }
 
-/// Responds with the ring of `epoch`: the current ring, or a ring that a plan retains for rollback. The list of nodes is always the current one.
+/// Responds with the ring of `epoch`: the current ring, or a ring that a plan retains for rollback.
+/// The list of nodes is always the current one.
 fn ring_at_epoch(app: &App, headers: &HeaderMap, epoch: Epoch) -> Result<Response, ApiError> {
     let view = app.service().view().ok_or_else(not_initialised)?;
     let Some(ring) = status::retained_ring(&view.state, epoch) else {
@@ -184,7 +186,8 @@ pub fn locate(app: &App, head: &Parts, path: KeyPath<'_>) -> Result<Response, Ap
     Ok(response)
 }
 
-/// Waits up to `wait` for a view with an epoch greater than `after`. The wait ends immediately if the node is stopping.
+/// Waits up to `wait` for a view with an epoch greater than `after`. The wait ends immediately if
+/// the node is stopping.
 async fn newer_than(
     app: &App,
     extensions: &Extensions,

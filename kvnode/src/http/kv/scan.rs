@@ -53,7 +53,8 @@ pub struct ScanParams {
     /// `before` in base64.
     #[param(value_type = Option<Base64>, inline)]
     before_b64: Option<String>,
-    /// List the keys in descending order. `after` remains the lower bound, and `before` the upper bound.
+    /// List the keys in descending order. `after` remains the lower bound, and `before` the upper
+    /// bound.
     #[serde(default)]
     reverse: bool,
     /// Maximum number of keys per page (default: 100).
@@ -62,12 +63,14 @@ pub struct ScanParams {
     /// Omit the values.
     #[serde(default)]
     keys_only: bool,
-    /// `key` sorts by key. `partition` lists one partition after another, which is cheaper. Unless the prefix contains a
-    /// tag, the bound that takes `next` is then a position in that sequence, so pass nothing but `next` in it.
+    /// `key` sorts by key. `partition` lists one partition after another, which is cheaper. Unless
+    /// the prefix contains a tag, the bound that takes `next` is then a position in that sequence,
+    /// so pass nothing but `next` in it.
     #[serde(default)]
     #[param(inline)]
     order: ScanOrder,
-    /// Comma-separated partitions to skip. Use it to list the other keys while these partitions are unavailable.
+    /// Comma-separated partitions to skip. Use it to list the other keys while these partitions are
+    /// unavailable.
     #[param(pattern = "^[0-9]{1,5}(,[0-9]{1,5})*$")]
     skip_partitions: Option<String>,
 }
@@ -111,7 +114,8 @@ pub async fn scan(
     }
     let skipped = params.skip_partitions.as_deref().map(parse_partitions).transpose()?;
     let skipped = skipped.unwrap_or_default();
-    // A tag maps to a single partition, so the bounds are plain keys and not positions in partition order.
+    // A tag maps to a single partition, so the bounds are plain keys and not positions in partition
+    // order.
     let order = if key_tag(&range.prefix).is_some() { ScanOrder::Key } else { params.order };
     let quota = &app.quotas_of(&extensions).responses;
     let memory = ResponseMemory::new(quota, app.limits(), 1, deadline);

@@ -41,7 +41,8 @@ use crate::watch::{
     ValueField, WatchError, WatchHandle, Window, encode_anchor,
 };
 
-/// Maximum size of a resume token in a request body. A token for 4096 partitions takes at most about 50 KiB.
+/// Maximum size of a resume token in a request body. A token for 4096 partitions takes at most
+/// about 50 KiB.
 const TOKEN_BYTES_MAX: usize = 64 << 10;
 /// A server-sent events comment, which clients ignore.
 const COMMENT: &[u8] = b":\n\n";
@@ -59,13 +60,14 @@ pub struct WatchParams {
     /// The prefix in base64.
     #[param(value_type = Option<Base64>, inline)]
     prefix_b64: Option<String>,
-    /// Resume token. Without it, the watch starts now. With `POST`, send the token as the body instead.
+    /// Resume token. Without it, the watch starts now. With `POST`, send the token as the body
+    /// instead.
     from: Option<String>,
     /// Include the value in `put` events, if it is still the key's current value.
     #[serde(default)]
     values: bool,
-    /// Also send `touch` events, when a key's TTL changes, and `read-only` events, when a partition stops accepting
-    /// writes.
+    /// Also send `touch` events, when a key's TTL changes, and `read-only` events, when a partition
+    /// stops accepting writes.
     #[serde(default)]
     all: bool,
 }
@@ -75,11 +77,13 @@ pub struct WatchParams {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "the handlers read the header map")]
 struct WatchHeaders {
-    /// The client skips repeated events even after a `progress` event, and does not take 200 as proof that no writes
-    /// were lost. Some requests resume beside an unavailable partition only with this header.
+    /// The client skips repeated events even after a `progress` event, and does not take 200 as
+    /// proof that no writes were lost. Some requests resume beside an unavailable partition only
+    /// with this header.
     #[param(rename = "KV-Partial-Resume")]
     partial_resume: Option<bool>,
-    /// The longest time between two `progress` events, in milliseconds. The additional events have no token.
+    /// The longest time between two `progress` events, in milliseconds. The additional events have
+    /// no token.
     #[param(rename = "KV-Progress-Interval-Ms", minimum = 250, maximum = 10000, default = 10000)]
     progress_interval_ms: Option<u32>,
 }
@@ -153,7 +157,8 @@ pub async fn watch_from(
         .map_err(body_rejection)?;
     let token = std::str::from_utf8(&buffered.bytes).map_err(|_| invalid_token())?;
     let token = Some(token.trim().to_owned()).filter(|token| !token.is_empty());
-    // Clients of version 0.2.0 use such a request to check for a rollback, and treat 200 as proof that there was none.
+    // Clients of version 0.2.0 use such a request to check for a rollback, and treat 200 as proof
+    // that there was none.
     let may_be_check = token.is_some() && !params.values && !params.all;
     interest.needs_full_resume =
         !accepts_partial_resume(&headers)? && (may_be_check || has_anchor(token.as_deref()));
@@ -193,7 +198,9 @@ fn accepts_partial_resume(headers: &HeaderMap) -> Result<bool, ApiError> {
     parsed.ok_or_else(|| reject(ProblemCode::MalformedRequest, detail))
 }
 
-/// Returns whether a resume token includes an anchor. A client that sends an anchor skips the events that it has seen since the token. Clients of version 0.2.0 do so only until the first `progress` event.
+/// Returns whether a resume token includes an anchor. A client that sends an anchor skips the
+/// events that it has seen since the token. Clients of version 0.2.0 do so only until the first
+/// `progress` event.
 fn has_anchor(token: Option<&str>) -> bool {
     token.is_some_and(|token| token.contains('.'))
 }
@@ -291,17 +298,20 @@ fn watch_rejection(app: &App, error: WatchError) -> ApiError {
 
 /// The timer for keepalive comments. Only a write detects that a client has disconnected.
 ///
-/// The pauses grow with the age of the watch, so a short-lived client holds its connection for no longer than it used it.
+/// The pauses grow with the age of the watch, so a short-lived client holds its connection for no
+/// longer than it used it.
 struct Keepalive {
     pause: Duration,
-    /// The longest silence that the client asked for. Keepalives fill it while a resumed watch catches up and sends no token.
+    /// The longest silence that the client asked for. Keepalives fill it while a resumed watch
+    /// catches up and sends no token.
     interval: Option<Duration>,
     sleep: Pin<Box<Sleep>>,
 }
 
 impl Keepalive {
     const PAUSE_INITIAL: Duration = Duration::from_millis(100);
-    /// Keepalives stop once the pause exceeds this, because `progress` events are frequent enough by then.
+    /// Keepalives stop once the pause exceeds this, because `progress` events are frequent enough
+    /// by then.
     const PAUSE_MAX: Duration = Duration::from_secs(5);
 
     fn new(interval: Option<Duration>) -> Self {

@@ -1,4 +1,5 @@
-//! Code that all write requests share: TTLs, idempotency keys, and the mapping of results to problems.
+//! Code that all write requests share: TTLs, idempotency keys, and the mapping of results to
+//! problems.
 
 use std::str::FromStr;
 
@@ -15,12 +16,14 @@ use crate::http::server::app::App;
 /// Default retention of an idempotency key, in seconds.
 const WINDOW_SECONDS_DEFAULT: u64 = 600;
 
-/// Requires feature level 3, which added TTLs, idempotency keys and batches. Older nodes cannot decode such writes.
+/// Requires feature level 3, which added TTLs, idempotency keys and batches. Older nodes cannot
+/// decode such writes.
 pub fn require_extended_writes(app: &App, feature: &str) -> Result<(), ApiError> {
     app.require_level(Level::TTL_AND_BATCHES, feature)
 }
 
-/// Parses the `Idempotency-Key` and `KV-Idempotency-Window` headers. Returns `None` if the request has no idempotency key.
+/// Parses the `Idempotency-Key` and `KV-Idempotency-Window` headers. Returns `None` if the request
+/// has no idempotency key.
 pub fn parse_idempotency_key(
     app: &App,
     headers: &HeaderMap,
@@ -48,7 +51,8 @@ pub fn parse_idempotency_key(
                 })?
         }
     };
-    // Strip the quotes only from keys that would be too long with them. Earlier releases store shorter keys with their quotes, and a retry must find those records.
+    // Strip the quotes only from keys that would be too long with them. Earlier releases store
+    // shorter keys with their quotes, and a retry must find those records.
     let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix('"'));
     let name = unquoted.filter(|_| name.len() > IdempotencyKey::BYTES_MAX).unwrap_or(name);
     let (text, window_ms) = (name.to_owned(), window * 1000);

@@ -85,7 +85,8 @@ impl App {
         &self.security.host_names
     }
 
-    /// Returns the quotas for a request: its client's if dispatch attached them, otherwise the node's.
+    /// Returns the quotas for a request: its client's if dispatch attached them, otherwise the
+    /// node's.
     pub fn quotas_of<'a>(&'a self, extensions: &'a Extensions) -> &'a Quotas {
         extensions.get::<Arc<Quotas>>().map_or(self.quotas(), Arc::as_ref)
     }
@@ -95,7 +96,8 @@ impl App {
         &self.node_name_header
     }
 
-    /// Renders a rejection into `response`, and keeps the response's other headers. A problem without an epoch gets this node's current epoch.
+    /// Renders a rejection into `response`, and keeps the response's other headers. A problem
+    /// without an epoch gets this node's current epoch.
     pub fn write_problem(&self, rejection: ApiError, response: &mut Response) {
         let mut problem = rejection.into_problem();
         if problem.epoch == Epoch::ZERO {

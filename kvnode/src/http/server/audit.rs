@@ -1,4 +1,5 @@
-//! The audit log of operator commands: one JSON line before each request under `/v1/admin`, and one after it.
+//! The audit log of operator commands: one JSON line before each request under `/v1/admin`, and one
+//! after it.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -29,7 +30,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub struct AuditLog {
     file: Arc<PathBuf>,
-    /// Held by the writing thread, so that a stuck file system blocks one thread and not the whole pool that the store uses.
+    /// Held by the writing thread, so that a stuck file system blocks one thread and not the whole
+    /// pool that the store uses.
     writing: Arc<Mutex<()>>,
     failures: LogOnce<()>,
 }
@@ -119,7 +121,8 @@ impl AuditLog {
     }
 }
 
-/// Appends a line with a single write, so that lines do not interleave. Never blocks on the reader of a pipe.
+/// Appends a line with a single write, so that lines do not interleave. Never blocks on the reader
+/// of a pipe.
 fn append(file: &PathBuf, line: &[u8]) -> io::Result<()> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let mut options = File::options();

@@ -20,7 +20,8 @@ use crate::frontend::rejection::{ApiError, reject};
 use crate::http::admin::ui;
 use crate::tls::ConnectionSecurity;
 
-/// Returns the permission for any request except a single-key request, or `None` for an unknown path. Handlers of multi-key requests also check the permissions for their keys.
+/// Returns the permission for any request except a single-key request, or `None` for an unknown
+/// path. Handlers of multi-key requests also check the permissions for their keys.
 pub fn required_permission(method: &Method, path: &str) -> Option<Permission<'static>> {
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     match path {
@@ -42,7 +43,8 @@ impl Caller {
     /// Authenticates a request by its connection's security and its `Authorization` header.
     ///
     /// # Errors
-    /// 401 if the request has an invalid token, and `tls-required` if it should have been encrypted.
+    /// 401 if the request has an invalid token, and `tls-required` if it should have been
+    /// encrypted.
     pub async fn authenticate(
         app: &App,
         entrance: ConnectionSecurity,
@@ -69,7 +71,8 @@ impl Caller {
     }
 }
 
-/// Extracts the caller for handlers whose required permission depends on the body or the parameters.
+/// Extracts the caller for handlers whose required permission depends on the body or the
+/// parameters.
 impl<S: Sync> FromRequestParts<S> for Caller {
     type Rejection = Infallible;
 
@@ -78,7 +81,8 @@ impl<S: Sync> FromRequestParts<S> for Caller {
     }
 }
 
-/// Returns the only `Authorization` header. Several headers are rejected, because a proxy may have checked a different one.
+/// Returns the only `Authorization` header. Several headers are rejected, because a proxy may have
+/// checked a different one.
 fn authorization_header(headers: &HeaderMap) -> Result<Option<&HeaderValue>, ApiError> {
     let mut credentials = headers.get_all(AUTHORIZATION).iter();
     let first = credentials.next();
@@ -88,13 +92,15 @@ fn authorization_header(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Api
     }
 }
 
-/// Parses the token in an `Authorization` header. The web UI also accepts Basic credentials from the browser's login prompt.
+/// Parses the token in an `Authorization` header. The web UI also accepts Basic credentials from
+/// the browser's login prompt.
 fn parse_token(value: &HeaderValue, head: &Parts) -> Option<Token> {
     let (scheme, credentials) = value.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
         return Token::parse(credentials.trim());
     }
-    // Browsers attach Basic credentials to requests that any site triggers, so accept them only for reads of the web UI.
+    // Browsers attach Basic credentials to requests that any site triggers, so accept them only for
+    // reads of the web UI.
     let is_read = matches!(head.method, Method::GET | Method::HEAD);
     if !scheme.eq_ignore_ascii_case("basic") || !is_read || !ui::is_ui_path(head.uri.path()) {
         return None;

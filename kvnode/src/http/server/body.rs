@@ -1,7 +1,8 @@
 //! Reads request bodies, with limits on size, time and the total memory of all requests.
 //!
-//! The body of a rejected request is drained for a while as the response is sent. Otherwise a client that sends
-//! everything before it reads would get a connection reset, or a stream reset over HTTP/2, and never see the error.
+//! The body of a rejected request is drained for a while as the response is sent. Otherwise a
+//! client that sends everything before it reads would get a connection reset, or a stream reset
+//! over HTTP/2, and never see the error.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use crate::frontend::limits::{ClientLimits, DRAIN_BYTES_MAX, DRAIN_TIME_MAX};
 use crate::frontend::quotas::{Quota, Share};
 use crate::frontend::reading::{BodyError, ChunkTimer};
 
-/// Initial memory for a body, regardless of its declared length. The body gets more as its bytes arrive.
+/// Initial memory for a body, regardless of its declared length. The body gets more as its bytes
+/// arrive.
 const INITIAL_BYTES: usize = 16 << 10;
 
 /// A fully received body, and its share of the request buffer.
@@ -84,7 +86,8 @@ impl Drop for RequestBody {
     }
 }
 
-/// Reads a whole body into memory. Over HTTP/1, a large body waits for memory for up to the request timeout.
+/// Reads a whole body into memory. Over HTTP/1, a large body waits for memory for up to the request
+/// timeout.
 pub async fn read<B: Body<Data = Bytes> + Unpin>(
     body: &mut B,
     version: Version,
@@ -119,10 +122,11 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
             let growth = if length >= length_max / 8 { length_max } else { bytes.capacity() * 2 };
             let capacity = length.max(growth).min(length_max);
             if capacity > share.count() && !share.try_resize(capacity) {
-                // The unread data of a waiting HTTP/2 stream would fill the connection's flow control window, and stall
-                // the streams whose memory it waits for.
+                // The unread data of a waiting HTTP/2 stream would fill the connection's flow
+                // control window, and stall the streams whose memory it waits for.
                 if version != Version::HTTP_2 {
-                    // Release the memory first: bodies that hold some memory while waiting for more could deadlock.
+                    // Release the memory first: bodies that hold some memory while waiting for more
+                    // could deadlock.
                     share.shrink_to(0);
                     share = wait_for_memory(quota, length_max, limits).await?;
                 } else if !share.grow(capacity - share.count()) {

@@ -1,7 +1,8 @@
 //! The HTTP listener: connections, their limits and graceful shutdown.
 //!
-//! HTTP/1.1 and HTTP/2 with prior knowledge share a port. This module limits what hyper does not: the number of
-//! connections, idle time, slow request headers, and clients that do not read their responses.
+//! HTTP/1.1 and HTTP/2 with prior knowledge share a port. This module limits what hyper does not:
+//! the number of connections, idle time, slow request headers, and clients that do not read their
+//! responses.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -37,14 +38,16 @@ use crate::frontend::rejection::reject;
 use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::{Closed, Operation};
 
-/// Interval of keepalive pings on a silent HTTP/2 connection, and the timeout for their acknowledgments.
+/// Interval of keepalive pings on a silent HTTP/2 connection, and the timeout for their
+/// acknowledgments.
 const HTTP2_PING: Duration = Duration::from_secs(20);
 /// The connection limit divided by this is kept free, if necessary by closing unused connections.
 const RESERVE_DIVISOR: usize = 16;
 /// Maximum time spent on sending an error to a connection over the limit.
 const REJECTION_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Serves connections until `stop` is true, then gives in-flight requests up to `drain_timeout` to finish.
+/// Serves connections until `stop` is true, then gives in-flight requests up to `drain_timeout` to
+/// finish.
 ///
 /// Returns when all connections are closed.
 pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::Receiver<bool>) {
@@ -108,7 +111,8 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
             Err(error) => pause_after(&error, &accept_errors).await,
         }
     }
-    // Close the listener first, so that disconnected clients cannot reconnect to a node that is stopping.
+    // Close the listener first, so that disconnected clients cannot reconnect to a node that is
+    // stopping.
     drain_backlog(listener).into_iter().for_each(|stream| admit(stream, &mut tasks));
     close.send_replace(true);
     let all_ended = async { while tasks.join_next().await.is_some() {} };
@@ -145,7 +149,8 @@ struct Signals {
     activity: Arc<Activity>,
 }
 
-/// Closes the listener, and returns the connections in its backlog. Those clients may already have sent requests, and a reset would leave the outcome unknown to them.
+/// Closes the listener, and returns the connections in its backlog. Those clients may already have
+/// sent requests, and a reset would leave the outcome unknown to them.
 fn drain_backlog(listener: TcpListener) -> Vec<TcpStream> {
     let Ok(listener) = listener.into_std() else { return Vec::new() };
     let accept = || {
@@ -160,9 +165,11 @@ fn builder() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
-        // A client may close its write side after sending a request, and still wait for the response.
+        // A client may close its write side after sending a request, and still wait for the
+        // response.
         .half_close(true)
-        // Buffering the responses to pipelined requests would lose the last response before malformed input.
+        // Buffering the responses to pipelined requests would lose the last response before
+        // malformed input.
         .pipeline_flush(false)
         .max_buf_size(HEAD_BYTES_MAX)
         // The watchdog enforces the header timeout, which is cheaper than a timer per request.
@@ -286,7 +293,9 @@ async fn connection(
     }
 }
 
-/// Returns whether an HTTP/1.0 request needs a body but has no `Content-Length`. hyper assumes an empty body, so the value would be lost. Proxies send bodiless requests in this form, so operations that usually have no body are exempt.
+/// Returns whether an HTTP/1.0 request needs a body but has no `Content-Length`. hyper assumes an
+/// empty body, so the value would be lost. Proxies send bodiless requests in this form, so
+/// operations that usually have no body are exempt.
 fn lacks_length(request: &Request<Incoming>) -> bool {
     let needs_body = || {
         let operation = Operation::on_key(request.method(), request.uri().query());

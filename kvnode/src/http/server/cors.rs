@@ -17,7 +17,8 @@ pub fn allowed_origin<'a>(origins: &[String], headers: &'a HeaderMap) -> Option<
     headers.get(ORIGIN).filter(|origin| origins.iter().any(|allowed| *origin == allowed))
 }
 
-/// Returns the response to a preflight request from an allowed origin. Browsers send preflights without a token.
+/// Returns the response to a preflight request from an allowed origin. Browsers send preflights
+/// without a token.
 pub fn preflight(origins: &[String], head: &Parts) -> Option<Response> {
     if head.method != Method::OPTIONS || !head.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
         return None;

@@ -1,7 +1,7 @@
 //! Rejects cross-site requests from browsers.
 //!
-//! A browser sends any request that a page makes, even to a node that only the browser's machine can reach. But it
-//! always reports the host name that it used and the page's origin.
+//! A browser sends any request that a page makes, even to a node that only the browser's machine
+//! can reach. But it always reports the host name that it used and the page's origin.
 
 use std::net::IpAddr;
 
@@ -31,7 +31,8 @@ pub fn check(app: &App, head: &Parts) -> Result<(), ApiError> {
         ))
     };
     let Some(origin) = head.headers.get(ORIGIN) else {
-        // Requests for images and scripts have no `Origin`. Following a link is the user's action, not the page's, and is allowed.
+        // Requests for images and scripts have no `Origin`. Following a link is the user's action,
+        // not the page's, and is allowed.
         let header_is = |name: &str, expected: &str| text(head.headers.get(name)) == Some(expected);
         let is_cross_site =
             header_is("sec-fetch-site", "cross-site") && !header_is("sec-fetch-mode", "navigate");
@@ -59,7 +60,9 @@ fn host_of(authority: &str) -> &str {
     }
 }
 
-/// Returns whether the node accepts a host name. IP addresses and `localhost` are always safe. The owner of any other name could point it at this node (DNS rebinding), so other names must be known.
+/// Returns whether the node accepts a host name. IP addresses and `localhost` are always safe. The
+/// owner of any other name could point it at this node (DNS rebinding), so other names must be
+/// known.
 fn is_allowed_host(app: &App, host: &str) -> bool {
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     if bare.parse::<IpAddr>().is_ok() || host.eq_ignore_ascii_case("localhost") {

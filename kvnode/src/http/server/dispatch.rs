@@ -1,6 +1,9 @@
 //! Dispatches an HTTP request, from its headers to its response.
 //!
-//! Key requests are recognized by their raw path, before anything can rewrite it, and handled directly. All other requests go through the [`routes`](super::routes). An unauthorized request is rejected before its body is read. Every response leaves through [`HttpServer::handle`], the only place that renders problems, adds the common headers and records request metrics.
+//! Key requests are recognized by their raw path, before anything can rewrite it, and handled
+//! directly. All other requests go through the [`routes`](super::routes). An unauthorized request
+//! is rejected before its body is read. Every response leaves through [`HttpServer::handle`], the
+//! only place that renders problems, adds the common headers and records request metrics.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -84,7 +87,8 @@ impl HttpServer {
             Err(rejection) => Err(rejection),
         };
         let token = caller.as_ref().ok().and_then(Caller::token_id);
-        // An HTTP/1 connection has one request at a time, so without a token it needs only the node's quotas.
+        // An HTTP/1 connection has one request at a time, so without a token it needs only the
+        // node's quotas.
         if token.is_some() || head.version == Version::HTTP_2 {
             head.extensions.insert(app.quotas_of_client(&connection.quotas, token));
         }
@@ -142,7 +146,8 @@ impl HttpServer {
         response
     }
 
-    /// Handles any request except a single-key request: authorizes it, audits it and passes it to the router.
+    /// Handles any request except a single-key request: authorizes it, audits it and passes it to
+    /// the router.
     async fn handle_other(
         &self,
         mut head: Parts,
@@ -150,7 +155,8 @@ impl HttpServer {
         caller: Result<Caller, ApiError>,
         address: Option<SocketAddr>,
     ) -> Result<Response, ApiError> {
-        // An unknown path needs any token, because only the fact that it does not exist needs protection.
+        // An unknown path needs any token, because only the fact that it does not exist needs
+        // protection.
         let permission =
             required_permission(&head.method, head.uri.path()).unwrap_or(Permission::AnyToken);
         let caller = match caller {
@@ -199,13 +205,15 @@ impl HttpServer {
         if let Some((log, call)) = audit {
             let rejection = response.extensions().get::<ApiError>();
             let status = rejection.map_or(response.status().as_u16(), |rejection| rejection.status);
-            // The request has already run, so ignore a failure. The missing line shows that the outcome was not recorded.
+            // The request has already run, so ignore a failure. The missing line shows that the
+            // outcome was not recorded.
             let _ = log.write(&call.completed(status)).await;
         }
         Ok(response)
     }
 
-    /// Renders a rejection, adds the headers that all responses have, and records the request in the metrics.
+    /// Renders a rejection, adds the headers that all responses have, and records the request in
+    /// the metrics.
     fn finish(
         &self,
         mut response: Response,
@@ -228,7 +236,8 @@ impl HttpServer {
     }
 }
 
-/// Limits the number of headers. Over HTTP/2, where one client can have hundreds of requests in flight, also charges the headers to the request buffer.
+/// Limits the number of headers. Over HTTP/2, where one client can have hundreds of requests in
+/// flight, also charges the headers to the request buffer.
 fn reserve_header_memory(app: &App, head: &Parts) -> Result<Option<Share>, ApiError> {
     if head.headers.len() > HEADERS_MAX {
         let detail = format!("too many headers: the limit is {HEADERS_MAX}");

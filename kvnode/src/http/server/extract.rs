@@ -72,7 +72,8 @@ pub fn duration<'de, D: Deserializer<'de>>(text: D) -> Result<Option<Duration>, 
     })
 }
 
-/// The time by which a request must have its response. It is based on the client's timeout or the node's request timeout, whichever is shorter.
+/// The time by which a request must have its response. It is based on the client's timeout or the
+/// node's request timeout, whichever is shorter.
 #[derive(Clone, Copy, Debug)]
 pub struct Deadline(pub Instant);
 
@@ -141,7 +142,8 @@ pub async fn json_with_share<T: DeserializeOwned + Send + 'static>(
     app: &App,
     bytes_max: usize,
 ) -> Result<(T, Share), ApiError> {
-    // Pages of other sites can send any other content type without a CORS preflight. That is why every admin `POST` requires JSON, even if the body is empty.
+    // Pages of other sites can send any other content type without a CORS preflight. That is why
+    // every admin `POST` requires JSON, even if the body is empty.
     if !is_json(request.headers()) {
         let detail = "the body must be JSON, with `Content-Type: application/json`";
         return Err(reject(ProblemCode::UnsupportedMediaType, detail));
@@ -169,7 +171,8 @@ fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     })
 }
 
-/// Returns the path of the first invalid field, such as `ops[3].by`. Tracking the path slows parsing down, so this is a second pass that runs only after an error.
+/// Returns the path of the first invalid field, such as `ops[3].by`. Tracking the path slows
+/// parsing down, so this is a second pass that runs only after an error.
 fn error_path<T: DeserializeOwned>(document: &[u8]) -> String {
     let mut reader = serde_json::Deserializer::from_slice(document);
     match serde_path_to_error::deserialize::<_, T>(&mut reader) {

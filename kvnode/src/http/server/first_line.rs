@@ -1,8 +1,9 @@
 //! Detects request targets that contain a raw `#`.
 //!
-//! A client that does not escape its target sends `/v1/kv/order#17`, and hyper reports `/v1/kv/order`, so the request
-//! would read or write the wrong key. This module inspects the bytes before hyper parses them. It sees only the first
-//! of several pipelined requests, and no HTTP/2 requests.
+//! A client that does not escape its target sends `/v1/kv/order#17`, and hyper reports
+//! `/v1/kv/order`, so the request would read or write the wrong key. This module inspects the bytes
+//! before hyper parses them. It sees only the first of several pipelined requests, and no HTTP/2
+//! requests.
 
 use std::sync::{Mutex, PoisonError};
 

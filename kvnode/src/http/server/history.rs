@@ -15,7 +15,8 @@ pub fn current(app: &App) -> Option<History> {
     Some(History::new(view.state.cluster.0, Some(recoveries(&view.state))))
 }
 
-/// Counts the recoveries that may have lost keys. A recovery of only the membership service loses none.
+/// Counts the recoveries that may have lost keys. A recovery of only the membership service loses
+/// none.
 fn recoveries(state: &ClusterState) -> u64 {
     state.recoveries.iter().filter(|recovery| !recovery.survivors.is_empty()).count() as u64
 }

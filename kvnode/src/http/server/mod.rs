@@ -1,4 +1,5 @@
-//! The layers that every HTTP request passes through: connections, dispatch, authorization, bodies and error responses.
+//! The layers that every HTTP request passes through: connections, dispatch, authorization, bodies
+//! and error responses.
 
 pub mod app;
 pub mod audit;

@@ -1,7 +1,8 @@
 //! Encodes and parses large JSON documents away from the network threads.
 //!
-//! Those threads also carry the peers' heartbeats, and they check their sockets only after dozens of tasks. A few
-//! clients with large documents would silence the node for longer than an election timeout.
+//! Those threads also carry the peers' heartbeats, and they check their sockets only after dozens
+//! of tasks. A few clients with large documents would silence the node for longer than an election
+//! timeout.
 
 use std::future::pending;
 use std::panic::resume_unwind;
@@ -26,8 +27,8 @@ impl Offload {
         Self { permits: Arc::new(Semaphore::new(threads)) }
     }
 
-    /// Runs `work` for a document of about this size. The caller must have reserved the document's memory, because the
-    /// queue has no bound.
+    /// Runs `work` for a document of about this size. The caller must have reserved the document's
+    /// memory, because the queue has no bound.
     pub async fn run<T: Send + 'static>(
         &self,
         bytes: usize,

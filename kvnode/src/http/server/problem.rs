@@ -24,7 +24,8 @@ pub const RETRY_AFTER_SECONDS: u32 = 1;
 /// Maximum number of characters of an unknown path that the error repeats.
 const PATH_SHOWN_MAX: usize = 128;
 
-/// The response only carries the rejection as an extension. [`HttpServer`](super::dispatch::HttpServer) renders it.
+/// The response only carries the rejection as an extension.
+/// [`HttpServer`](super::dispatch::HttpServer) renders it.
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut response = Response::default();
@@ -39,7 +40,8 @@ pub async fn no_such_path(uri: Uri) -> ApiError {
     reject(ProblemCode::NoSuchRoute, format!("unknown API path `{shown}`"))
 }
 
-/// Returns the rejection for an unsupported method. The response's `Allow` header lists the supported ones.
+/// Returns the rejection for an unsupported method. The response's `Allow` header lists the
+/// supported ones.
 #[must_use]
 pub fn method_not_allowed() -> ApiError {
     reject(ProblemCode::MethodNotAllowed, "method not allowed for this path")

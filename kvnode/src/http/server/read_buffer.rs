@@ -1,7 +1,8 @@
 //! Bounds the memory of the connections' read buffers.
 //!
-//! hyper enlarges a connection's buffer whenever a read fills it, and keeps that buffer while the connection is idle.
-//! So a connection gets large reads only with a permit for the large buffer. Without a permit it needs more reads.
+//! hyper enlarges a connection's buffer whenever a read fills it, and keeps that buffer while the
+//! connection is idle. So a connection gets large reads only with a permit for the large buffer.
+//! Without a permit it needs more reads.
 
 use std::io;
 use std::pin::Pin;

@@ -12,7 +12,8 @@ use crate::frontend::quotas::{Quotas, Share};
 use crate::frontend::rejection::{ApiError, response_buffer_full};
 use crate::frontend::response_memory::ResponseMemory;
 
-/// Charges a value to the response buffer until the client has read it. Small values are exempt if the request has no client quotas, because its connection then has one response at a time.
+/// Charges a value to the response buffer until the client has read it. Small values are exempt if
+/// the request has no client quotas, because its connection then has one response at a time.
 pub fn charge(app: &App, extensions: &Extensions, value: Bytes) -> Result<Bytes, ApiError> {
     if value.len() < LARGE_RESPONSE_BYTES && extensions.get::<std::sync::Arc<Quotas>>().is_none() {
         return Ok(value);
@@ -50,7 +51,8 @@ pub async fn document(
     json_response(with_share(json, share))
 }
 
-/// Encodes the JSON response that `build` creates from values read through `memory`. The response is rejected if its encoding does not fit, so the request must have had no effect.
+/// Encodes the JSON response that `build` creates from values read through `memory`. The response
+/// is rejected if its encoding does not fit, so the request must have had no effect.
 pub async fn read_only_document<T: Serialize>(
     app: &App,
     extensions: &Extensions,

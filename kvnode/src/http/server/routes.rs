@@ -1,4 +1,5 @@
-//! The routes of all requests except key requests, and the OpenAPI description generated from their handlers.
+//! The routes of all requests except key requests, and the OpenAPI description generated from their
+//! handlers.
 
 use std::sync::Arc;
 
@@ -39,7 +40,8 @@ const KEY_PATHS: [(&str, &str); 2] =
 const BASE64_URL: &str =
     "^([A-Za-z0-9_-]{4})*([A-Za-z0-9_-][AQgw]|[A-Za-z0-9_-]{2}[AEIMQUYcgkosw048])?$";
 
-/// The OpenAPI description of the key requests, which bypass the router, and the schemas of problems and stream elements.
+/// The OpenAPI description of the key requests, which bypass the router, and the schemas of
+/// problems and stream elements.
 #[derive(OpenApi)]
 #[openapi(
     paths(keys::get, keys::put, keys::change, keys::delete, ring::locate),
@@ -113,7 +115,8 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .split_for_parts()
 }
 
-/// Completes the OpenAPI description with what all operations have in common, and encodes it as JSON.
+/// Completes the OpenAPI description with what all operations have in common, and encodes it as
+/// JSON.
 fn finish_description(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
     api.info = InfoBuilder::new()
         .title("ringkv")
@@ -138,7 +141,8 @@ fn finish_description(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
             if required_permission(&Method::GET, path) == Some(Permission::Public) {
                 operation.security = Some(Vec::new());
             }
-            // A handler can serve several methods and paths, but generated clients need a unique ID for each operation.
+            // A handler can serve several methods and paths, but generated clients need a unique ID
+            // for each operation.
             let name = operation.operation_id.take().unwrap_or_default();
             operation.operation_id = Some(format!("{method}{name}{encoding}"));
         }
@@ -169,7 +173,8 @@ fn finish_description(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
         }
     }
     correct_types(&mut api);
-    // These can reach 2^63, where a generated client would fail to decode the whole response as `int64`.
+    // These can reach 2^63, where a generated client would fail to decode the whole response as
+    // `int64`.
     for (schema, name) in [("LocateAnswer", "key_hash"), ("ClusterStatus", "read_only_until_ms")] {
         let field = &mut api["components"]["schemas"][schema]["properties"][name];
         let types = [
@@ -181,7 +186,8 @@ fn finish_description(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
     api.to_string().into_bytes()
 }
 
-/// Declares the headers of an operation's responses. Generated clients expose only declared headers.
+/// Declares the headers of an operation's responses. Generated clients expose only declared
+/// headers.
 fn describe_headers(path: &str, method: &str, operation: &mut Value) {
     let header = |kind: &str, description: &str| {
         let format = (kind == "integer").then_some(("format".to_owned(), json!("int64")));
@@ -220,7 +226,9 @@ fn describe_headers(path: &str, method: &str, operation: &mut Value) {
 
 /// Corrects the types that utoipa generates.
 ///
-/// utoipa describes an unsigned integer as a signed one with a minimum, which halves its range, and an optional parameter or body as nullable. Generators support no unsigned formats and fall back to 32 bits, so all these integers become `int64`.
+/// utoipa describes an unsigned integer as a signed one with a minimum, which halves its range, and
+/// an optional parameter or body as nullable. Generators support no unsigned formats and fall back
+/// to 32 bits, so all these integers become `int64`.
 fn correct_types(part: &mut Value) {
     if part["format"] == "int32" && part["minimum"].is_u64() && part["maximum"].is_null() {
         (part["format"], part["maximum"]) = (json!("int64"), json!(u32::MAX));
@@ -243,7 +251,8 @@ fn correct_types(part: &mut Value) {
     }
 }
 
-/// Returns the operations of a path, each with the ID prefix that distinguishes `HEAD` from the `GET` of the same handler.
+/// Returns the operations of a path, each with the ID prefix that distinguishes `HEAD` from the
+/// `GET` of the same handler.
 fn operations(item: &mut PathItem) -> impl Iterator<Item = (&'static str, &mut Operation)> {
     let PathItem { get, head, put, post, delete, .. } = item;
     let all = [("", get), ("head_", head), ("", put), ("", post), ("", delete)];

@@ -35,7 +35,8 @@ impl Slots {
         self.0.push_back(slot);
     }
 
-    /// Closes one connection to free its slot. Prefers a connection that has sent no request within `FIRST_REQUEST_WAIT`, then an idle one, and last one that has just opened.
+    /// Closes one connection to free its slot. Prefers a connection that has sent no request within
+    /// `FIRST_REQUEST_WAIT`, then an idle one, and last one that has just opened.
     pub fn free_one(&mut self) {
         let is_new = |slot: &Slot| !slot.activity.has_had_request();
         if let Some(silent) =

@@ -1,4 +1,5 @@
-//! The slow request log: the operation, its location, size and duration, but never the key or value.
+//! The slow request log: the operation, its location, size and duration, but never the key or
+//! value.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -28,7 +29,8 @@ struct Second {
 }
 
 impl SlowRequests {
-    /// Logs a slow request, subject to the rate limit. `took` is measured from when the request was fully received.
+    /// Logs a slow request, subject to the rate limit. `took` is measured from when the request was
+    /// fully received.
     pub fn log(&self, head: &Parts, response: &Response, took: Duration) {
         let Some(untold) = self.admit(Instant::now()) else { return };
         let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
@@ -45,7 +47,9 @@ impl SlowRequests {
         );
     }
 
-    /// Applies the rate limit. Returns `None` to suppress the line, otherwise the number of suppressed lines to report. Only the first line of a second reports those of the previous second that had slow requests.
+    /// Applies the rate limit. Returns `None` to suppress the line, otherwise the number of
+    /// suppressed lines to report. Only the first line of a second reports those of the previous
+    /// second that had slow requests.
     fn admit(&self, now: Instant) -> Option<u32> {
         let mut second = self.second.lock().unwrap_or_else(PoisonError::into_inner);
         match second.as_mut() {
@@ -62,7 +66,8 @@ impl SlowRequests {
     }
 }
 
-/// Formats the breakdown of a write's latency. Time that the leader did not measure is reported as queueing.
+/// Formats the breakdown of a write's latency. Time that the leader did not measure is reported as
+/// queueing.
 fn breakdown(timings: &WriteTimings, took: Duration) -> String {
     let seconds = |millis: u32| f64::from(millis) / 1000.0;
     format!(

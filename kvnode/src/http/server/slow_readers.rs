@@ -7,7 +7,8 @@ use super::watchdog::Activity;
 use crate::frontend::quotas::ConnectionQuotas;
 use crate::frontend::reading::Progress;
 
-/// Returns when the connection should be closed. Starts no timer until the connection has a large response.
+/// Returns when the connection should be closed. Starts no timer until the connection has a large
+/// response.
 pub async fn stalled(app: &App, activity: &Activity, quotas: &ConnectionQuotas) {
     loop {
         activity.large_response.notified().await;

@@ -1,6 +1,7 @@
 //! Encodes numbers for response headers, and bytes for JSON bodies.
 //!
-//! Every response has numeric headers, so each takes only one small allocation. Plain text is sent as text, and other bytes as base64.
+//! Every response has numeric headers, so each takes only one small allocation. Plain text is sent
+//! as text, and other bytes as base64.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -38,7 +39,8 @@ pub fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-/// Decodes bytes that a request sends either as text in the field `name` or as base64 in `name_b64`. The error is a message for the client.
+/// Decodes bytes that a request sends either as text in the field `name` or as base64 in
+/// `name_b64`. The error is a message for the client.
 pub fn decode_text_or_base64(
     text: Option<String>,
     base64: Option<String>,

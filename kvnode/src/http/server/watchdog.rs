@@ -1,6 +1,8 @@
 //! Detects a silent, idle or stalled connection without a timer per request.
 //!
-//! The connection records its activity in a few counters, and [`Watchdog::check`] periodically compares them with their previous values. A timeout is therefore accurate to one [`Watchdog::interval`].
+//! The connection records its activity in a few counters, and [`Watchdog::check`] periodically
+//! compares them with their previous values. A timeout is therefore accurate to one
+//! [`Watchdog::interval`].
 
 use std::io;
 use std::pin::Pin;
@@ -19,7 +21,8 @@ use crate::frontend::limits::ClientLimits;
 use crate::observability::metrics::Closed;
 use crate::runtime::memory::Pool;
 
-/// Copying a response of up to this size for `send` costs less than the kernel's longer path for `writev`.
+/// Copying a response of up to this size for `send` costs less than the kernel's longer path for
+/// `writev`.
 const JOINED_BYTES_MAX: usize = 2048;
 
 /// The activity counters of a connection.
@@ -30,7 +33,8 @@ pub struct Activity {
     is_write_blocked: AtomicBool,
     requests_begun: AtomicU64,
     requests_open: AtomicU32,
-    /// `bytes_read` when the last request ended. Any further bytes are the start of the next request.
+    /// `bytes_read` when the last request ended. Any further bytes are the start of the next
+    /// request.
     bytes_at_end: AtomicU64,
     is_multiplexed: AtomicBool,
     /// Whether the last two watchdog checks both found the connection idle.
@@ -47,7 +51,8 @@ pub struct OpenRequest {
 }
 
 impl Activity {
-    /// Records the start of a request. On a multiplexed connection, bytes also arrive between requests.
+    /// Records the start of a request. On a multiplexed connection, bytes also arrive between
+    /// requests.
     #[must_use]
     pub fn begin(self: &Arc<Self>, is_multiplexed: bool) -> OpenRequest {
         self.requests_open.fetch_add(1, Ordering::Relaxed);
@@ -128,13 +133,15 @@ pub struct MonitoredStream {
 }
 
 impl MonitoredStream {
-    /// Wraps `stream` to record its reads and writes in `activity`. A large read buffer counts against `read_buffers`.
+    /// Wraps `stream` to record its reads and writes in `activity`. A large read buffer counts
+    /// against `read_buffers`.
     #[must_use]
     pub fn new(stream: Stream, activity: Arc<Activity>, read_buffers: Pool) -> Self {
         Self { stream, activity, reads: ReadLimiter::new(read_buffers) }
     }
 
-    /// Flushes before writing. TLS would otherwise buffer up to 64 KiB for each client that reads nothing. Plain TCP has nothing to flush.
+    /// Flushes before writing. TLS would otherwise buffer up to 64 KiB for each client that reads
+    /// nothing. Plain TCP has nothing to flush.
     fn write_after_flush(
         &mut self,
         context: &mut Context<'_>,

@@ -1,4 +1,5 @@
-//! Tests of connections: ordering, limits, timeouts, malformed input, both protocols and graceful shutdown.
+//! Tests of connections: ordering, limits, timeouts, malformed input, both protocols and graceful
+//! shutdown.
 
 use std::time::{Duration, Instant};
 

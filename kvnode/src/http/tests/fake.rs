@@ -1,4 +1,5 @@
-//! A fake node that stores keys in a map. Special keys, such as `!overloaded`, make a request fail with that error.
+//! A fake node that stores keys in a map. Special keys, such as `!overloaded`, make a request fail
+//! with that error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -546,7 +547,8 @@ impl AdminService for FakeNode {
     }
 }
 
-/// Returns the reports of the nodes that are not `down`. Each group with a majority is led by its first live voter.
+/// Returns the reports of the nodes that are not `down`. Each group with a majority is led by its
+/// first live voter.
 pub fn reports(view: &View, down: &[u128]) -> BTreeMap<NodeId, NodeReport> {
     let is_live = |node: &NodeId| !down.contains(&node.as_u128());
     let raft = |group: GroupId, local: NodeId| {

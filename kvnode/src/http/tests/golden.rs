@@ -1,8 +1,8 @@
 //! Golden tests in `testdata/http/*.txt`: requests follow `>`, and responses follow `<`.
 //!
-//! A request has a request line without the protocol version, headers, and a body after an empty line. The runner adds
-//! `Host` and `Content-Length`. `{a*30}` stands for thirty times `a`, and `\xNN` for a byte. Set `REWRITE=1` to
-//! regenerate the responses, then review them.
+//! A request has a request line without the protocol version, headers, and a body after an empty
+//! line. The runner adds `Host` and `Content-Length`. `{a*30}` stands for thirty times `a`, and
+//! `\xNN` for a byte. Set `REWRITE=1` to regenerate the responses, then review them.
 
 use std::fmt::Write as _;
 use std::path::Path;

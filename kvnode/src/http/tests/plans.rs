@@ -354,7 +354,8 @@ async fn a_plan_that_does_not_fit_on_a_disk_is_rejected_at_every_step() {
     operator.rejected("/v1/admin/plan/apply", apply_request(&draft), rejected).await;
 }
 
-/// n1 reports 16 replicas of 1 MiB each before compression, and the node `spare` has 3 MiB above its reserve.
+/// n1 reports 16 replicas of 1 MiB each before compression, and the node `spare` has 3 MiB above
+/// its reserve.
 fn report_sizes(operator: &Operator, spare: u128, change: impl Fn(&mut NodeReport)) {
     let mut reported = operator.fake().reports.lock().unwrap();
     let source = reported.entry(NodeId::from_u128(1)).or_default();
@@ -521,7 +522,8 @@ async fn a_draft_reports_its_effect_on_the_previous_plan() {
 
     operator.serve().await;
     let join = operator.stage(json!([{ "change": "join", "node": "n5" }])).await;
-    // The plan was published in 2023, so its grace period is over and its old replicas are deleted anyway.
+    // The plan was published in 2023, so its grace period is over and its old replicas are deleted
+    // anyway.
     assert_eq!(ends(&join), (Value::Null, Value::Null));
     operator.post("/v1/admin/settings", json!({ "grace_ms": 3_153_600_000_000_u64 })).await;
     assert_eq!(ends(&operator.get("/v1/admin/plan").await), (json!(first), Value::Null));

@@ -66,7 +66,8 @@ impl RawClient {
         timeout(TIMEOUT, self.read_response(is_head)).await.expect("a response before the timeout")
     }
 
-    /// Waits until the server closes the connection, and returns the bytes that were not yet consumed.
+    /// Waits until the server closes the connection, and returns the bytes that were not yet
+    /// consumed.
     pub async fn read_until_closed(&mut self) -> Vec<u8> {
         let read = async {
             // A reset counts as a close.

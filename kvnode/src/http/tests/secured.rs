@@ -268,11 +268,12 @@ async fn tls_is_required_and_admin_requests_are_audited() {
     assert_eq!((&lines[2]["caller"], &lines[2]["outcome"]), (&"keys".into(), &"403".into()));
     assert!(!written.contains("rk_"), "{written}");
 
-    // If the audit log is not writable, admin requests are rejected, but data requests still succeed.
+    // If the audit log is not writable, admin requests are rejected, but data requests still
+    // succeed.
     std::fs::remove_file(&audit).unwrap();
-    for obstacle in ["a folder", "a pipe that nobody reads"] {
+    for obstacle in ["a directory", "a pipe that nobody reads"] {
         match obstacle {
-            "a folder" => std::fs::create_dir(&audit).unwrap(),
+            "a directory" => std::fs::create_dir(&audit).unwrap(),
             _ => rustix::fs::mkfifoat(rustix::fs::CWD, &audit, 0o600.into()).unwrap(),
         }
         let (status, response) = secured.request(Some("admin"), "GET /v1/admin/settings", "").await;

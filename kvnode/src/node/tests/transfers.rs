@@ -21,7 +21,8 @@ fn short_logs() -> Settings {
     }
 }
 
-/// Returns two running nodes whose logs are truncated past the position of the stopped third node, and that node's configuration.
+/// Returns two running nodes whose logs are truncated past the position of the stopped third node,
+/// and that node's configuration.
 async fn third_is_behind(faults: Faults) -> (Cluster, NodeConfig) {
     let mut cluster = cluster_with(&short_logs(), faults).await;
     let stopped = cluster.nodes.pop().unwrap();

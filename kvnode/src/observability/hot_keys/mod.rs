@@ -1,4 +1,5 @@
-//! Tracks the most read and written keys. Each node counts the requests that it executes, and the counts are aggregated for the cluster.
+//! Tracks the most read and written keys. Each node counts the requests that it executes, and the
+//! counts are aggregated for the cluster.
 
 mod sketch;
 
@@ -12,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use sketch::Sketch;
 
-/// Length of a counting window. Results include the previous window, so they cover one to two windows.
+/// Length of a counting window. Results include the previous window, so they cover one to two
+/// windows.
 const WINDOW: Duration = Duration::from_secs(30);
 /// Number of counted operations between two reads of the clock.
 const CLOCK_CHECK_INTERVAL: u32 = 64;

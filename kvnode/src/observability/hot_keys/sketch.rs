@@ -1,8 +1,11 @@
 //! Finds the heaviest keys of an unbounded key set in bounded memory.
 //!
-//! This is a Misra-Gries summary with batched decrements. A key that weighs more than the error is always present. No weight is underestimated by more than the error, which is at most 3/[`KEYS_MAX`] of the total.
+//! This is a Misra-Gries summary with batched decrements. A key that weighs more than the error is
+//! always present. No weight is underestimated by more than the error, which is at most
+//! 3/[`KEYS_MAX`] of the total.
 //!
-//! Most keys are rarely used and would churn the summary. Keys are therefore first counted in shared hash cells, and enter the summary only when their cell is full.
+//! Most keys are rarely used and would churn the summary. Keys are therefore first counted in
+//! shared hash cells, and enter the summary only when their cell is full.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -22,7 +25,8 @@ pub struct Sketch {
     weights: HashMap<Bytes, u64, RandomState>,
     /// Maximum underestimate in `weights`, excluding the key's share of a cell.
     error: u64,
-    /// Weight added to keys outside the summary, by key hash. A cell absorbs up to [`Sketch::cell_max`] without recording the keys.
+    /// Weight added to keys outside the summary, by key hash. A cell absorbs up to
+    /// [`Sketch::cell_max`] without recording the keys.
     cells: Vec<u64>,
     total: u64,
 }

@@ -1,4 +1,5 @@
-//! Parses the `log_level` setting: a default level, per-module levels, or both, as in `info,kvnode::http=debug`.
+//! Parses the `log_level` setting: a default level, per-module levels, or both, as in
+//! `info,kvnode::http=debug`.
 
 use thiserror::Error;
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -35,7 +36,8 @@ pub(crate) struct FilterError {
     word: String,
 }
 
-/// Parses the setting. A module without a level is rejected: it is more often a misspelled level, which would silence all logging.
+/// Parses the setting. A module without a level is rejected: it is more often a misspelled level,
+/// which would silence all logging.
 pub(super) fn parse(text: &str) -> Result<Targets, FilterError> {
     // `h2` warns about every client error, so a client could flood the log.
     let mut targets = Targets::new().with_target("h2", LevelFilter::OFF);

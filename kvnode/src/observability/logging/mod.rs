@@ -1,6 +1,8 @@
-//! Sets up logging to standard error. Lines go through a bounded queue, so a stuck reader never blocks a thread.
+//! Sets up logging to standard error. Lines go through a bounded queue, so a stuck reader never
+//! blocks a thread.
 //!
-//! One-time events are logged where they happen. State changes are logged by [`crate::status::changes`].
+//! One-time events are logged where they happen. State changes are logged by
+//! [`crate::status::changes`].
 
 mod filter;
 mod raft;

@@ -1,6 +1,7 @@
 //! Forwards the log of raft-rs to `tracing`. Enable it with `log_level=info,raft=debug`.
 //!
-//! raft-rs logs every election and vote of every partition, which is too verbose for normal operation. Only its errors are shown by default.
+//! raft-rs logs every election and vote of every partition, which is too verbose for normal
+//! operation. Only its errors are shown by default.
 
 use std::fmt::{self, Write};
 

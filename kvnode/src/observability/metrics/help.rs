@@ -103,7 +103,8 @@ const HISTOGRAMS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Counters of rare events. They are initialized to 0 because a rate needs a sample from before the first event.
+/// Counters of rare events. They are initialized to 0 because a rate needs a sample from before the
+/// first event.
 const RARE: &[&str] = &[
     "ringkv_alarms_total",
     "ringkv_copy_damaged_chunks_total",

@@ -1,6 +1,8 @@
-//! Prometheus metrics for the process, the frontends, and everything recorded through the `metrics` crate.
+//! Prometheus metrics for the process, the frontends, and everything recorded through the `metrics`
+//! crate.
 //!
-//! Requests are counted in a fixed table of atomics, which costs a few nanoseconds per request, uses constant memory, and needs no draining.
+//! Requests are counted in a fixed table of atomics, which costs a few nanoseconds per request,
+//! uses constant memory, and needs no draining.
 
 mod aliases;
 mod help;
@@ -227,7 +229,8 @@ impl Metrics {
     pub fn install() -> Result<Self, metrics::SetRecorderError<impl Sized>> {
         let bounds: Vec<f64> = BUCKETS.iter().map(|(bound, _)| bound.as_secs_f64()).collect();
         let mut builder = PrometheusBuilder::new();
-        // Without buckets they would be exported as quantiles, which cannot be aggregated across nodes.
+        // Without buckets they would be exported as quantiles, which cannot be aggregated across
+        // nodes.
         for (suffix, bounds) in [
             ("_seconds", &bounds[..]),
             ("_lookup_duration_seconds", &LOOKUP_BUCKETS),
@@ -251,7 +254,8 @@ impl Metrics {
         }
     }
 
-    /// Renders all metrics in the Prometheus text format, including the caller's `gauges` (name, help, value).
+    /// Renders all metrics in the Prometheus text format, including the caller's `gauges` (name,
+    /// help, value).
     #[must_use]
     pub fn render(&self, gauges: &[(&str, &str, u64)]) -> String {
         let mut text = self.recorder.as_ref().map(PrometheusHandle::render).unwrap_or_default();
@@ -451,7 +455,8 @@ fn series_index(operation: Operation, status: StatusCode) -> usize {
     operation as usize * STATUSES.len() + named.unwrap_or(STATUSES.len() - 1)
 }
 
-/// Appends a gauge with its help. Each series has a label string, such as `node="n1"`, which may be empty.
+/// Appends a gauge with its help. Each series has a label string, such as `node="n1"`, which may be
+/// empty.
 pub fn gauge(text: &mut String, name: &str, help: &str, series: &[(String, f64)]) {
     head(text, name, "gauge", help);
     for (labels, value) in series {

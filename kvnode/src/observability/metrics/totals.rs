@@ -1,4 +1,5 @@
-//! Counts and latencies of client requests since the process started. They are summed on demand from the existing metrics, so they add no cost per request.
+//! Counts and latencies of client requests since the process started. They are summed on demand
+//! from the existing metrics, so they add no cost per request.
 
 use serde::{Deserialize, Serialize};
 
@@ -96,7 +97,9 @@ impl Latencies {
         self.0.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// Returns a latency quantile in milliseconds, or `None` if there were no requests. Like Prometheus' `histogram_quantile`, it interpolates linearly within a bucket and clamps the overflow bucket to the last bound.
+    /// Returns a latency quantile in milliseconds, or `None` if there were no requests. Like
+    /// Prometheus' `histogram_quantile`, it interpolates linearly within a bucket and clamps the
+    /// overflow bucket to the last bound.
     #[must_use]
     pub fn quantile_ms(&self, quantile: f64) -> Option<f64> {
         let all = self.count();

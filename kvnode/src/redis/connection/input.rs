@@ -112,18 +112,21 @@ impl Connection {
             self.input.reserve(READ_BYTES_MAX / 2);
         }
         self.socket.take_backlog(&mut self.input);
-        // Yield, because commands such as `PING` never wait, and a backlog can hold millions of them.
+        // Yield, because commands such as `PING` never wait, and a backlog can hold millions of
+        // them.
         yield_now().await;
     }
 
-    /// Moves the input to a new buffer after a large request. Even an empty remainder keeps the whole old buffer alive.
+    /// Moves the input to a new buffer after a large request. Even an empty remainder keeps the
+    /// whole old buffer alive.
     fn shrink_input(&mut self) {
         if self.request_memory.is_some() {
             self.input = BytesMut::from(&self.input[..]);
         }
     }
 
-    /// Grows the input buffer for the request that is being read. Drops the request if the memory cannot be reserved.
+    /// Grows the input buffer for the request that is being read. Drops the request if the memory
+    /// cannot be reserved.
     async fn reserve_input(&mut self) {
         let arrived = self.input.len();
         let missing = self.parser.next_bytes().saturating_sub(arrived);

@@ -1,4 +1,5 @@
-//! Per-tag queues of the transactions and plain writes that wait for the next round, and the memory limits of rounds.
+//! Per-tag queues of the transactions and plain writes that wait for the next round, and the memory
+//! limits of rounds.
 
 use std::collections::{HashMap, VecDeque};
 use std::mem;
@@ -79,7 +80,9 @@ pub(super) struct QueuedTransaction {
     _memory: MemoryPermits,
 }
 
-/// Returns the time at which a transaction that arrives now is stopped. This is shortly before its deadline, so that the client learns that nothing was changed, and the writes held behind it do not time out.
+/// Returns the time at which a transaction that arrives now is stopped. This is shortly before its
+/// deadline, so that the client learns that nothing was changed, and the writes held behind it do
+/// not time out.
 pub(super) fn cutoff(deadline: Instant) -> Instant {
     deadline - (deadline.saturating_duration_since(Instant::now()) / 10).min(REPLY_TIME_MAX)
 }
@@ -138,7 +141,8 @@ impl TransactionQueues {
         self.0.pool.charge(bytes)
     }
 
-    /// Returns the allowance of a round. A large round waits for a permit, and is then subject only to the per-transaction limits.
+    /// Returns the allowance of a round. A large round waits for a permit, and is then subject only
+    /// to the per-transaction limits.
     pub(super) async fn allowance(&self, is_large: bool) -> Allowance<'_> {
         if is_large {
             let _permit = self.0.large_rounds.acquire().await.ok();
@@ -192,7 +196,8 @@ impl TransactionQueues {
     /// Returns the transactions for the next round, starting with those in `retries`.
     ///
     /// # Errors
-    /// Returns the held writes if no transaction is left. The queue is then removed, and its task must exit.
+    /// Returns the held writes if no transaction is left. The queue is then removed, and its task
+    /// must exit.
     pub(super) fn next_round(
         &self,
         tag: &Bytes,
@@ -219,7 +224,8 @@ impl TransactionQueues {
     }
 }
 
-/// Reserves `bytes`, but waits for at most half of the pool, so that a stream of small transactions cannot starve a huge transaction.
+/// Reserves `bytes`, but waits for at most half of the pool, so that a stream of small transactions
+/// cannot starve a huge transaction.
 async fn reserve(pool: &Pool, bytes: usize) -> Permit {
     let mut permit = pool.reserve(bytes.min(pool.limit() / 2)).await;
     permit.resize(bytes);

@@ -38,7 +38,8 @@ pub(crate) fn changes(old: &View, new: &View, here: NodeId) -> Vec<Line> {
     lines
 }
 
-/// Returns the bootstrap line for a node's first view, if the node is an initial node. A node that joins later logs its registration instead.
+/// Returns the bootstrap line for a node's first view, if the node is an initial node. A node that
+/// joins later logs its registration instead.
 pub(crate) fn bootstrapped(state: &ClusterState, here: NodeId) -> Option<Line> {
     if state.history.len() > 1 || state.ring.topology().get(here).is_none() {
         return None;
@@ -192,7 +193,8 @@ fn epoch_of(plan: &Plan) -> Option<Epoch> {
     }
 }
 
-/// Adds a line for each milestone that the plan has reached since `old`, which is `None` for a new plan.
+/// Adds a line for each milestone that the plan has reached since `old`, which is `None` for a new
+/// plan.
 fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>) {
     let mut emit = |line: Line| lines.push(line.with_plan(new.id));
     let was_paused = old.is_some_and(|plan| plan.paused);
@@ -246,7 +248,8 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
     }
 }
 
-/// Adds a line for each cause that has started or stopped blocking moves, however many moves it affects.
+/// Adds a line for each cause that has started or stopped blocking moves, however many moves it
+/// affects.
 fn blocked(old: &View, new: &View, before: Option<&Plan>, plan: &Plan, lines: &mut Vec<Line>) {
     let known = before.map(|plan| blockers(old, plan)).unwrap_or_default();
     let now = blockers(new, plan);
@@ -291,7 +294,8 @@ fn blockers(view: &View, plan: &Plan) -> BTreeMap<(Option<NodeId>, &'static str)
     causes
 }
 
-/// Returns the key that identifies a cause. It omits numbers and messages, which may change while the cause persists.
+/// Returns the key that identifies a cause. It omits numbers and messages, which may change while
+/// the cause persists.
 fn cause(reason: &Obstacle) -> (Option<NodeId>, &'static str) {
     let (node, cause) = match reason {
         Obstacle::NoMajority => return (None, "no majority"),

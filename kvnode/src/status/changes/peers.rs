@@ -16,7 +16,9 @@ pub(crate) struct Reachability {
 }
 
 impl Reachability {
-    /// Takes the unreachable peers with their errors, and returns the lines to log. A peer is logged only if it is unreachable in two consecutive polls: a connection that is refused once while a node starts is harmless.
+    /// Takes the unreachable peers with their errors, and returns the lines to log. A peer is
+    /// logged only if it is unreachable in two consecutive polls: a connection that is refused once
+    /// while a node starts is harmless.
     pub fn poll(&mut self, errors: BTreeMap<NodeId, String>, view: &View) -> Vec<Line> {
         let mut lines = Vec::new();
         let mut unreachable = BTreeSet::new();

@@ -57,7 +57,8 @@ impl Replicas {
         let mut lines: Vec<Line> = self.leaderless(at).into_iter().collect();
         if is_same(&self.logged, &self.last) {
             self.changing_since = None;
-            // During an election, keep the previous leaders, so that the line can name the nodes that the leaderships were won from.
+            // During an election, keep the previous leaders, so that the line can name the nodes
+            // that the leaderships were won from.
             if self.all_have_leader {
                 self.logged = Arc::clone(&self.last);
             }
@@ -116,7 +117,8 @@ fn is_same(old: &[GroupSummary], new: &[GroupSummary]) -> bool {
     old.len() == new.len() && old.iter().zip(new).all(is_same)
 }
 
-/// Whether the replica has installed a snapshot. A bootstrapped replica has generation 1, and a replica that is waiting for its snapshot has applied nothing.
+/// Whether the replica has installed a snapshot. A bootstrapped replica has generation 1, and a
+/// replica that is waiting for its snapshot has applied nothing.
 fn has_installed_snapshot(summary: &GroupSummary) -> bool {
     summary.generation > Generation(1) && summary.applied > LogIndex(0)
 }
@@ -138,7 +140,8 @@ impl Tally {
         self.nodes.extend(other);
     }
 
-    /// Returns a line, unless the tally is empty. `describe` formats the change for a number of groups.
+    /// Returns a line, unless the tally is empty. `describe` formats the change for a number of
+    /// groups.
     fn line(
         &self,
         describe: impl Fn(usize) -> String,

@@ -43,7 +43,8 @@ fn status(view: &View, reports: &Reports) -> ClusterStatus {
     status::status(view, Duration::ZERO, reports, false)
 }
 
-/// Returns both sentences (with numbers replaced by N), the hint and the number of alarms when the nodes `down` are down.
+/// Returns both sentences (with numbers replaced by N), the hint and the number of alarms when the
+/// nodes `down` are down.
 fn summarize(down: &[u128]) -> (String, String, Option<String>, usize) {
     let view = six();
     let status = status(&view, &reports(&view, down));

@@ -61,7 +61,8 @@ pub async fn socket() -> (TcpListener, String) {
 /// How a test service handles requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Behavior {
-    /// Collects a few requests, and responds in reverse order. Each response identifies its request.
+    /// Collects a few requests, and responds in reverse order. Each response identifies its
+    /// request.
     Reverse,
     /// Holds every request without responding.
     Silent,

@@ -1,13 +1,17 @@
-//! Computes the minimum number of replica moves from one ring to the loads of another, as a minimum-cost flow. It is slow but exact, and independent of the allocator.
+//! Computes the minimum number of replica moves from one ring to the loads of another, as a
+//! minimum-cost flow. It is slow but exact, and independent of the allocator.
 
 use std::collections::VecDeque;
 
 use crate::{Balance, NodeId, Ring, Zone};
 
-/// An edge cost below any total move cost, which forces the flow to fill each zone's required replicas.
+/// An edge cost below any total move cost, which forces the flow to fill each zone's required
+/// replicas.
 const REQUIRED_COST: i64 = -1_000_000;
 
-/// Returns the minimum number of replicas that must move to get from `base` to *any* ring in which each node has as many replicas as in `target`, and each partition is spread over the zones as the ring rule requires.
+/// Returns the minimum number of replicas that must move to get from `base` to *any* ring in which
+/// each node has as many replicas as in `target`, and each partition is spread over the zones as
+/// the ring rule requires.
 pub(super) fn min_moves(base: &Ring, target: &Ring) -> u64 {
     let nodes = target.nodes();
     let partitions = target.partition_bits().count() as usize;
@@ -23,7 +27,8 @@ pub(super) fn min_moves(base: &Ring, target: &Ring) -> u64 {
     let rounds = (0..).find(|rounds| replicas_in_rounds(&sizes, rounds + 1) > owners).unwrap_or(0);
     let has_extras = replicas_in_rounds(&sizes, rounds) < owners;
 
-    // Vertices: the source, the sink and the nodes; then, per partition, the partition itself and one vertex per zone.
+    // Vertices: the source, the sink and the nodes; then, per partition, the partition itself and
+    // one vertex per zone.
     let node_vertex = |node: usize| 2 + node;
     let partition_vertex = |partition: usize| 2 + nodes.len() + partition * (1 + zones.len());
     let mut flow = Flow::new(partition_vertex(partitions));
@@ -82,7 +87,8 @@ impl Flow {
         self.edges.push(Edge { to: from, capacity: 0, cost: -cost });
     }
 
-    /// Saturates the cheapest path from vertex 0 to vertex 1 until no path remains. Returns the flow and its cost.
+    /// Saturates the cheapest path from vertex 0 to vertex 1 until no path remains. Returns the
+    /// flow and its cost.
     fn run(&mut self) -> (i64, i64) {
         let (mut total_flow, mut cost) = (0, 0);
         while let Some(path) = self.cheapest_path() {

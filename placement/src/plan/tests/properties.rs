@@ -104,7 +104,8 @@ fn is_rounded(number: u32, share: f64, slack: f64) -> bool {
     (least..=most).contains(&f64::from(number))
 }
 
-/// Checks that replicas follow the weights as far as the zones allow, and primaries as far as the replicas allow.
+/// Checks that replicas follow the weights as far as the zones allow, and primaries as far as the
+/// replicas allow.
 fn check_even(ring: &Ring, slack: f64) -> Result<(), TestCaseError> {
     let loads: BTreeMap<NodeId, _> =
         Balance::of(ring).nodes.into_iter().map(|load| (load.id, load)).collect();
@@ -113,7 +114,8 @@ fn check_even(ring: &Ring, slack: f64) -> Result<(), TestCaseError> {
         prop_assert!(is_rounded(replicas, share, slack), "{} replicas, share {}", replicas, share);
     }
     for (id, share) in shares::primaries(ring) {
-        // Allow a slack of one: a node cannot give a primary away if the partition's other owners do not need it.
+        // Allow a slack of one: a node cannot give a primary away if the partition's other owners
+        // do not need it.
         let primaries = loads[&id].primaries;
         prop_assert!(is_rounded(primaries, share, 1.0), "{} primaries, share {}", primaries, share);
     }
@@ -146,7 +148,8 @@ proptest! {
         run_scenario(&scenario, |_, plan| check_even(&plan.target, 0.0))?;
     }
 
-    /// Both a zone's total and a node's part of it are rounded, for a combined error below two replicas.
+    /// Both a zone's total and a node's part of it are rounded, for a combined error below two
+    /// replicas.
     #[test]
     fn weighted_nodes_stay_balanced_after_every_plan(scenario in scenarios(1..=4)) {
         run_scenario(&scenario, |_, plan| check_even(&plan.target, 1.0))?;

@@ -1,4 +1,5 @@
-//! Computes each node's share in floating point from the closed form, as an independent check of the integer quotas.
+//! Computes each node's share in floating point from the closed form, as an independent check of
+//! the integer quotas.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ fn level(total: f64, highest: f64, filled: impl Fn(f64) -> f64) -> f64 {
     low
 }
 
-/// Returns each node's share of the replicas, in proportion to its weight. A node holds at most one replica of a partition, and a zone holds one per full round and at most one more.
+/// Returns each node's share of the replicas, in proportion to its weight. A node holds at most one
+/// replica of a partition, and a zone holds one per full round and at most one more.
 pub(super) fn replicas(ring: &Ring) -> BTreeMap<NodeId, f64> {
     let partitions = f64::from(ring.partition_bits().count());
     let mut zones: BTreeMap<&Zone, Vec<&NodeSpec>> = BTreeMap::new();
@@ -55,7 +57,8 @@ pub(super) fn replicas(ring: &Ring) -> BTreeMap<NodeId, f64> {
     shares
 }
 
-/// Returns each node's share of the primaries, in proportion to its weight and capped by its replicas.
+/// Returns each node's share of the primaries, in proportion to its weight and capped by its
+/// replicas.
 pub(super) fn primaries(ring: &Ring) -> BTreeMap<NodeId, f64> {
     let partitions = f64::from(ring.partition_bits().count());
     let loads = Balance::of(ring).nodes;

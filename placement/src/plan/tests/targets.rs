@@ -8,7 +8,8 @@ const BITS: u8 = 12;
 
 fn check_balance(ring: &Ring, scenario: &str) {
     let balance = Balance::of(ring);
-    // With one replica per partition, the mean is 34.1 replicas, so the busiest node has at least 35.
+    // With one replica per partition, the mean is 34.1 replicas, so the busiest node has at
+    // least 35.
     let bound = if ring.owners_per_partition() == 1 { 1.03 } else { 1.01 };
     assert!(balance.copies_max_over_mean <= bound, "{scenario}: {}", balance.copies_max_over_mean);
     let primaries = balance.primaries_max_over_mean;

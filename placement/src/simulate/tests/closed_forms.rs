@@ -1,4 +1,5 @@
-//! Tests the closed forms of [`super::super::theory`] against their stated values, and rings against the closed forms.
+//! Tests the closed forms of [`super::super::theory`] against their stated values, and rings
+//! against the closed forms.
 
 use super::rules;
 use crate::simulate::theory::{
@@ -43,7 +44,8 @@ fn of_24_tebibytes_modulo_moves_nearly_all_and_the_ring_203_gibibytes() {
     assert_near(modulo_moved(120, 121) * 24.0, 23.8, 0.05);
     let (share, _) = new_node_share(120, 100);
     assert_near(share * 24.0 * TIB / GIB, 203.0, 0.5);
-    // The same in replicas: a node joins three zones of 40 nodes, each of which holds every key once.
+    // The same in replicas: a node joins three zones of 40 nodes, each of which holds every key
+    // once.
     let mut spec = FleetSpec::equal(120, 3, 1);
     let before = spec.topology().unwrap();
     spec.nodes = 121;
@@ -52,7 +54,8 @@ fn of_24_tebibytes_modulo_moves_nearly_all_and_the_ring_203_gibibytes() {
     assert_near(replicas, 1.0 / 41.0, 1e-12);
 }
 
-/// Returns the nodes' shares, relative to the mean, on a ring without partitions: the arcs between sorted hashes.
+/// Returns the nodes' shares, relative to the mean, on a ring without partitions: the arcs between
+/// sorted hashes.
 fn unpartitioned_shares(nodes: u32, tokens: u32, draw: u32) -> Vec<f64> {
     let mut positions: Vec<(u64, u32)> = (0..nodes * tokens)
         .map(|token| {
@@ -71,7 +74,8 @@ fn unpartitioned_shares(nodes: u32, tokens: u32, draw: u32) -> Vec<f64> {
     shares
 }
 
-/// Returns the probability density of a share relative to its mean, with T tokens. This is the density of Gamma(T, T), which the scaled Beta(T, (S-1) T) approaches for many nodes.
+/// Returns the probability density of a share relative to its mean, with T tokens. This is the
+/// density of Gamma(T, T), which the scaled Beta(T, (S-1) T) approaches for many nodes.
 fn density(tokens: u32, at: f64) -> f64 {
     let t = f64::from(tokens);
     let ln_gamma: f64 = (1..tokens).map(|k| f64::from(k).ln()).sum();
@@ -93,12 +97,14 @@ fn the_spread_of_a_thousand_buckets_matches_the_jump_paper() {
             (0..DRAWS).flat_map(|draw| unpartitioned_shares(1000, points, draw)).collect();
         shares.sort_by(f64::total_cmp);
         let variation = Spread::of_weighted(shares.iter().map(|share| (*share, 1.0))).variation;
-        // A standard deviation estimated from n samples has a relative error of sqrt((k - 1) / 4n), where k = 3 + 6/T is the kurtosis of a Gamma variable. Both figures are such estimates.
+        // A standard deviation estimated from n samples has a relative error of sqrt((k - 1) / 4n),
+        // where k = 3 + 6/T is the kurtosis of a Gamma variable. Both figures are such estimates.
         let kurtosis = 3.0 + 6.0 / f64::from(points);
         let tolerance = 3.0 * (2.0 * (kurtosis - 1.0) / (4.0 * samples)).sqrt();
         assert_near(variation / deviation, 1.0, tolerance);
         assert_near(variation / share_variation(1000, points), 1.0, tolerance);
-        // The standard error of a quantile is sqrt(p (1 - p) / n) divided by the density at that point. Add half a digit for rounding.
+        // The standard error of a quantile is sqrt(p (1 - p) / n) divided by the density at that
+        // point. Add half a digit for rounding.
         let edge = (0.005 * samples) as usize;
         for (found, stated) in [(shares[edge], low), (shares[shares.len() - edge], high)] {
             let deviation = (2.0 * 0.005 * 0.995 / samples).sqrt() / density(points, stated);
@@ -107,7 +113,9 @@ fn the_spread_of_a_thousand_buckets_matches_the_jump_paper() {
     }
 }
 
-/// Returns the bucket sizes, relative to their mean, of a jump hash that draws `bits` random bits per jump. From bucket b, the next bucket is at least k for floor((b + 1) 2^bits / k) of the draws, so no sampling is needed.
+/// Returns the bucket sizes, relative to their mean, of a jump hash that draws `bits` random bits
+/// per jump. From bucket b, the next bucket is at least k for floor((b + 1) 2^bits / k) of the
+/// draws, so no sampling is needed.
 fn jump_sizes(bits: u32) -> Vec<f64> {
     const BUCKETS: u64 = 1000;
     let reaches = |from: u64, to: u64| (((from + 1) << bits) / to) as f64 / (1_u64 << bits) as f64;
@@ -124,7 +132,9 @@ fn jump_sizes(bits: u32) -> Vec<f64> {
         .collect()
 }
 
-/// The paper's table gives jump hash a deviation of 0.00000000764. The paper's published code, which this crate uses, draws 31 bits and has a deviation of 0.000000244, still too small to show in any load. The paper's figure lies between the deviations for 36 and 37 bits.
+/// The paper's table gives jump hash a deviation of 0.00000000764. The paper's published code,
+/// which this crate uses, draws 31 bits and has a deviation of 0.000000244, still too small to show
+/// in any load. The paper's figure lies between the deviations for 36 and 37 bits.
 #[test]
 fn the_deviation_of_jump_follows_from_the_bits_that_it_draws() {
     let variation =

@@ -36,7 +36,8 @@ fn shrunk(strategy: Strategy, from: u32, index: u32) -> (f64, f64) {
     (fraction(comparison.moved.keys), fraction(comparison.moved_between_others.keys))
 }
 
-/// Returns three standard deviations of a fraction estimated from [`KEYS`] keys, plus three of the share itself if random tokens determine it. A partition is 1/4096 of the keys.
+/// Returns three standard deviations of a fraction estimated from [`KEYS`] keys, plus three of the
+/// share itself if random tokens determine it. A partition is 1/4096 of the keys.
 fn tolerance(strategy: Strategy, expected: f64, nodes: u32) -> f64 {
     let sampling = 3.0 * (expected * (1.0 - expected) / f64::from(KEYS)).sqrt();
     sampling
@@ -113,7 +114,8 @@ fn shares_follow_weights_of_one_two_and_four_if_a_strategy_supports_weights() {
             let share = load.keys as f64 / f64::from(KEYS);
             let requested = f64::from(node.weight.get()) / 7.0;
             let sampling = 3.0 * (requested * (1.0 - requested) / f64::from(KEYS)).sqrt();
-            // With 512 w of 7 x 512 random tokens, the share is Beta(512 w, 512 (7 - w)). Rounding to 4096 partitions adds one draw per partition.
+            // With 512 w of 7 x 512 random tokens, the share is Beta(512 w, 512 (7 - w)). Rounding
+            // to 4096 partitions adds one draw per partition.
             let tokens = if strategy == Strategy::RingRandom {
                 let variance = requested * (1.0 - requested) * (1.0 / (7.0 * 512.0) + 1.0 / 4096.0);
                 3.0 * variance.sqrt()
@@ -197,7 +199,8 @@ fn when_a_cache_server_leaves_the_ring_misses_its_share_and_modulo_nearly_all() 
         fleet.set_placer(&after);
         1.0 - fleet.access_all(hashes()).ratio()
     };
-    // At a fraction of 0.1, three standard deviations of 10,000 keys are 0.009; a partition is 0.0002.
+    // At a fraction of 0.1, three standard deviations of 10,000 keys are 0.009; a partition is
+    // 0.0002.
     let ring = misses_after(Strategy::RingBalanced);
     assert!((ring - 0.1).abs() < 0.0095, "{ring}");
     let modulo = misses_after(Strategy::Modulo);

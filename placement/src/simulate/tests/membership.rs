@@ -77,7 +77,8 @@ fn sent_and_received_loads_match_the_diff() {
         );
         let moved = movement.replicas.keys as f64 / movement.total.keys as f64;
         let expected = transition.expected_moves_per_key();
-        // Shares are whole partitions, so each of at most 13 nodes is off by less than one partition in 256. With 78 keys per partition, each partition's size deviates by 11%.
+        // Shares are whole partitions, so each of at most 13 nodes is off by less than one
+        // partition in 256. With 78 keys per partition, each partition's size deviates by 11%.
         assert!((moved / expected - 1.0).abs() < 0.15, "{change:?}: {moved}, expected {expected}");
     }
 }

@@ -1,4 +1,5 @@
-//! Tests that a snapshot is its canonical bytes in a binary serde format. The test format accepts a single byte string and rejects everything else.
+//! Tests that a snapshot is its canonical bytes in a binary serde format. The test format accepts a
+//! single byte string and rejects everything else.
 
 use serde::ser::Impossible;
 use serde::{

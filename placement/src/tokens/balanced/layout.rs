@@ -66,7 +66,8 @@ impl Layout {
         layout
     }
 
-    /// Computes the quotas. A node holds at most one replica of a partition, and a zone holds its base or one more.
+    /// Computes the quotas. A node holds at most one replica of a partition, and a zone holds its
+    /// base or one more.
     fn set_quotas(&mut self, before: &Rows) {
         let mut held = vec![0; self.quota.len()];
         for node in before.iter().flatten() {
@@ -93,7 +94,8 @@ impl Layout {
         }
     }
 
-    /// Returns the number of primaries that each node should have: proportional to its weight, and capped by its replicas.
+    /// Returns the number of primaries that each node should have: proportional to its weight, and
+    /// capped by its replicas.
     pub(super) fn primary_quotas(&self, replicas: &[usize], held: &[usize]) -> Vec<usize> {
         let claims: Vec<Claim> = (0..self.nodes())
             .map(|node| Claim { weight: self.weights[node], cap: replicas[node], held: held[node] })
@@ -110,7 +112,8 @@ impl Layout {
     }
 }
 
-/// Owners are chosen in rounds, each taking one node from every zone that has a node left. Returns the number of complete rounds, and the number of owners that the final, incomplete round adds.
+/// Owners are chosen in rounds, each taking one node from every zone that has a node left. Returns
+/// the number of complete rounds, and the number of owners that the final, incomplete round adds.
 fn full_rounds(nodes_in_zone: &[Vec<Node>], owners: usize) -> (usize, usize) {
     let mut rounds = 0;
     let mut left = owners;

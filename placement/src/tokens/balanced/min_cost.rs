@@ -1,8 +1,14 @@
-//! Reduces the number of moves by reassigning units along cycles of nodes, which leaves every node's count unchanged.
+//! Reduces the number of moves by reassigning units along cycles of nodes, which leaves every
+//! node's count unchanged.
 //!
-//! An assignment with the right counts moves the fewest units if and only if no cycle of nodes, each passing a unit to the next, saves a move (Klein's cycle canceling for minimum-cost flows). Cycles are searched in a graph whose only vertices are the nodes. Two edges of a cycle may need the same partition in conflicting ways. Such cycles are skipped, so the result is very close to the minimum, but not proven minimal.
+//! An assignment with the right counts moves the fewest units if and only if no cycle of nodes,
+//! each passing a unit to the next, saves a move (Klein's cycle canceling for minimum-cost flows).
+//! Cycles are searched in a graph whose only vertices are the nodes. Two edges of a cycle may need
+//! the same partition in conflicting ways. Such cycles are skipped, so the result is very close to
+//! the minimum, but not proven minimal.
 //!
-//! Only replicas are worth optimizing. Changing the primary among a partition's owners costs just one leader change, and there are many ways to balance the primaries.
+//! Only replicas are worth optimizing. Changing the primary among a partition's owners costs just
+//! one leader change, and there are many ways to balance the primaries.
 
 use super::Node;
 use super::rebalance::Units;
@@ -11,7 +17,8 @@ use super::rebalance::Units;
 pub(super) trait Movable: Units {
     /// Returns the number of units that a node held in the previous assignment.
     fn held_before(&self, node: Node) -> usize;
-    /// Returns the number of units that must move, because their assigned node does not have them yet.
+    /// Returns the number of units that must move, because their assigned node does not have them
+    /// yet.
     fn moves(&self) -> usize;
     /// Returns the change in the number of moves if a unit is reassigned to an eligible `target`.
     fn moves_added(&self, partition: usize, source: Node, target: Node) -> i8;
@@ -20,7 +27,9 @@ pub(super) trait Movable: Units {
 /// The moves added by reassigning one unit: -1, 0 or 1. `None` if no unit can be reassigned.
 type Cost = Option<i8>;
 
-/// How many times an edge may turn out to have no unit at its cost before the search stops. This bounds the running time. In comparisons with an exact flow, for up to 43 nodes, the limit cost no extra moves.
+/// How many times an edge may turn out to have no unit at its cost before the search stops. This
+/// bounds the running time. In comparisons with an exact flow, for up to 43 nodes, the limit cost
+/// no extra moves.
 const EDGE_FAILURES_MAX: usize = 256;
 
 /// Reassigns units along cycles as long as that saves moves.
@@ -30,7 +39,8 @@ pub(super) fn minimize_moves(units: &mut impl Movable) {
     while moves_in_excess(units) > 0 && cancel_cycles(units, &mut failures_left) {}
 }
 
-/// Returns the number of moves above the lower bound, which is the total growth of all nodes. The excess cannot always be saved, but if it is zero, nothing can.
+/// Returns the number of moves above the lower bound, which is the total growth of all nodes. The
+/// excess cannot always be saved, but if it is zero, nothing can.
 fn moves_in_excess(units: &impl Movable) -> usize {
     let growth = |node: Node| units.held(node).saturating_sub(units.held_before(node));
     let minimum: usize = (0..units.nodes()).map(growth).sum();
@@ -84,13 +94,15 @@ impl Graph {
         self.costs[source * self.nodes + target]
     }
 
-    /// Raises the cost of an edge that has no unit left at its current cost. A more expensive unit may still exist.
+    /// Raises the cost of an edge that has no unit left at its current cost. A more expensive unit
+    /// may still exist.
     fn raise_cost(&mut self, source: Node, target: Node) {
         let cost = &mut self.costs[source * self.nodes + target];
         *cost = cost.filter(|cost| *cost < 1).map(|cost| cost + 1);
     }
 
-    /// Finds a cycle with a negative total cost, using Bellman-Ford from all nodes simultaneously. The nodes are in cycle order, and the first node is not repeated at the end.
+    /// Finds a cycle with a negative total cost, using Bellman-Ford from all nodes simultaneously.
+    /// The nodes are in cycle order, and the first node is not repeated at the end.
     fn negative_cycle(&self) -> Option<Vec<Node>> {
         if !self.costs.iter().flatten().any(|cost| *cost < 0) {
             return None;
@@ -115,7 +127,8 @@ impl Graph {
             }
             last_improved?;
         }
-        // A node still improved after as many rounds as there are nodes, so its predecessors lead into a cycle.
+        // A node still improved after as many rounds as there are nodes, so its predecessors lead
+        // into a cycle.
         let back = |node: Node| predecessor[node].expect("a node on a cycle has a predecessor");
         let on_cycle = (0..self.nodes).fold(last_improved?, |node, _| back(node));
         let mut cycle = vec![on_cycle];
@@ -129,7 +142,8 @@ impl Graph {
     }
 }
 
-/// Reassigns one unit along each edge of the cycle, at the edge's cost in the graph. If an edge cannot carry a unit, undoes all reassignments and returns that edge.
+/// Reassigns one unit along each edge of the cycle, at the edge's cost in the graph. If an edge
+/// cannot carry a unit, undoes all reassignments and returns that edge.
 fn reassign_along_cycle(
     units: &mut impl Movable,
     graph: &Graph,

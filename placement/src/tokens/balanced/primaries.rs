@@ -4,14 +4,16 @@ use super::layout::Layout;
 use super::rebalance::{Fill, Units, rebalance};
 use super::{Node, Rows};
 
-/// Orders each row with the primary first. Primaries are balanced, and change as little as possible.
+/// Orders each row with the primary first. Primaries are balanced, and change as little as
+/// possible.
 pub(super) fn assign(layout: &Layout, rows: &mut Rows, before: &Rows) {
     let mut primaries = Primaries::new(layout, rows, before);
     rebalance(&mut primaries);
     primaries.share_excess(layout);
     let primary_of = primaries.primary_of;
     for (partition, row) in rows.iter_mut().enumerate() {
-        // Order the other owners differently for each partition, so that a failed primary's load spreads over many nodes. The order does not change when other nodes join or leave.
+        // Order the other owners differently for each partition, so that a failed primary's load
+        // spreads over many nodes. The order does not change when other nodes join or leave.
         row.sort_unstable_by_key(|&node| {
             (Some(node) != primary_of[partition], layout.tie_break(node, partition))
         });
@@ -29,7 +31,8 @@ struct Primaries<'a> {
 }
 
 impl<'a> Primaries<'a> {
-    /// Keeps the previous primaries that are still owners. Every other partition goes to its emptiest owner.
+    /// Keeps the previous primaries that are still owners. Every other partition goes to its
+    /// emptiest owner.
     fn new(layout: &'a Layout, rows: &'a Rows, before: &Rows) -> Self {
         let still_owner = |(row, before): (&Vec<Node>, &Vec<Node>)| {
             before.first().copied().filter(|primary| row.contains(primary))
@@ -56,7 +59,9 @@ impl<'a> Primaries<'a> {
 }
 
 impl Primaries<'_> {
-    /// Balances primaries among nodes that stay above their quota. If the same few nodes own many partitions, no chain leads from them to a node below its quota, but they can still share the excess evenly.
+    /// Balances primaries among nodes that stay above their quota. If the same few nodes own many
+    /// partitions, no chain leads from them to a node below its quota, but they can still share the
+    /// excess evenly.
     fn share_excess(&mut self, layout: &Layout) {
         // This terminates because each step reduces the sum of primaries squared over weight.
         let mut improved = true;

@@ -12,11 +12,15 @@ pub(super) trait Units {
     fn held(&self, node: Node) -> usize;
     /// Returns the number of units that a node should hold.
     fn quota(&self, node: Node) -> usize;
-    /// Returns the partitions whose unit a node may give away, with the first choice last. The list may include units that were already reassigned.
+    /// Returns the partitions whose unit a node may give away, with the first choice last. The list
+    /// may include units that were already reassigned.
     fn partitions_of(&self, node: Node) -> &[usize];
-    /// Appends to `targets` the nodes in `among` that may take a partition's unit from `source`. Appends nothing if `source` does not hold the unit.
+    /// Appends to `targets` the nodes in `among` that may take a partition's unit from `source`.
+    /// Appends nothing if `source` does not hold the unit.
     fn targets(&self, partition: usize, source: Node, among: &[Node], targets: &mut Vec<Node>);
-    /// Returns whether two nodes compete for the same units, as nodes in one zone do. Units move between such nodes first, because a unit that leaves the zone forces another unit to move in.
+    /// Returns whether two nodes compete for the same units, as nodes in one zone do. Units move
+    /// between such nodes first, because a unit that leaves the zone forces another unit to move
+    /// in.
     fn are_close(&self, source: Node, target: Node) -> bool;
     /// Reassigns a partition's unit from `source` to an eligible `target`.
     fn reassign(&mut self, partition: usize, source: Node, target: Node);
@@ -24,7 +28,9 @@ pub(super) trait Units {
 
 /// How full a node is relative to its quota, for comparison by [`Fill::cmp`].
 ///
-/// Less than one unit of jitter is added to the node's count. Without jitter, nodes whose quotas differ by one would always be chosen in the same order, and the same few nodes would share partitions.
+/// Less than one unit of jitter is added to the node's count. Without jitter, nodes whose quotas
+/// differ by one would always be chosen in the same order, and the same few nodes would share
+/// partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Fill {
     held: usize,
@@ -88,7 +94,8 @@ fn emptiest_below(units: &impl Units, nodes: &[Node]) -> Option<Node> {
     below.min_by_key(|&node| Fill::new(units.held(node), units.quota(node), 0))
 }
 
-/// Reassigns a node's surplus directly to nodes below their quota, in one pass over its partitions. This does nearly all of the rebalancing.
+/// Reassigns a node's surplus directly to nodes below their quota, in one pass over its partitions.
+/// This does nearly all of the rebalancing.
 fn shed_surplus(units: &mut impl Units, source: Node, close_only: bool) {
     let surplus = surplus(units, source);
     let may_receive =
@@ -117,7 +124,8 @@ fn reassign_to(units: &mut impl Units, source: Node, receivers: &[Node], units_m
     }
 }
 
-/// Finds the shortest chain of nodes from `from` to any node below its quota, in which each node can pass a unit to the next. Uses breadth-first search.
+/// Finds the shortest chain of nodes from `from` to any node below its quota, in which each node
+/// can pass a unit to the next. Uses breadth-first search.
 fn shortest_chain(units: &impl Units, from: Node) -> Option<Vec<Node>> {
     let mut predecessor: Vec<Option<Node>> = vec![None; units.nodes()];
     let mut unreached: Vec<Node> = (0..units.nodes()).filter(|node| *node != from).collect();
@@ -149,7 +157,8 @@ fn shortest_chain(units: &impl Units, from: Node) -> Option<Vec<Node>> {
     None
 }
 
-/// Reassigns as many units as every edge of the chain can carry. Starts at the far end, so that no intermediate node exceeds its current count, and each is below its quota when it receives.
+/// Reassigns as many units as every edge of the chain can carry. Starts at the far end, so that no
+/// intermediate node exceeds its current count, and each is below its quota when it receives.
 fn reassign_along_chain(units: &mut impl Units, chain: &[Node]) {
     let (Some(&first), Some(&last)) = (chain.first(), chain.last()) else {
         return;

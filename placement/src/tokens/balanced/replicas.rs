@@ -5,7 +5,8 @@ use super::min_cost::{Movable, minimize_moves};
 use super::rebalance::{Fill, Units, rebalance};
 use super::{Node, Rows};
 
-/// Returns the assignment closest to `before` that satisfies the layout. The order within a row is arbitrary.
+/// Returns the assignment closest to `before` that satisfies the layout. The order within a row is
+/// arbitrary.
 pub(super) fn assign(layout: &Layout, before: &Rows) -> Rows {
     let mut replicas = Replicas::new(layout, before);
     for partition in 0..layout.partitions {
@@ -31,7 +32,8 @@ struct Replicas<'a> {
     /// Replicas per node.
     held: Vec<usize>,
     held_before: Vec<usize>,
-    /// The partitions that each node may give away. Reassigned partitions are not removed from the list.
+    /// The partitions that each node may give away. Reassigned partitions are not removed from the
+    /// list.
     partitions_of: Vec<Vec<usize>>,
 }
 
@@ -60,13 +62,15 @@ impl<'a> Replicas<'a> {
         self.in_zone(partition, zone) > self.layout.base[zone]
     }
 
-    /// Returns a node's fill level with a per-partition tie-break, so equally full nodes sort differently for each partition.
+    /// Returns a node's fill level with a per-partition tie-break, so equally full nodes sort
+    /// differently for each partition.
     fn fill(&self, node: Node, partition: usize) -> (Fill, u64) {
         let jitter = self.layout.tie_break(node, partition);
         (Fill::new(self.held[node], self.layout.quota[node], jitter), jitter)
     }
 
-    /// Drops the replicas that the layout does not allow: a zone holds too many, or too many zones hold one more than their base. The fullest nodes lose their replicas first.
+    /// Drops the replicas that the layout does not allow: a zone holds too many, or too many zones
+    /// hold one more than their base. The fullest nodes lose their replicas first.
     fn drop_excess(&mut self, partition: usize) {
         let layout = self.layout;
         for zone in 0..layout.base.len() {
@@ -132,7 +136,9 @@ impl<'a> Replicas<'a> {
         }
     }
 
-    /// Orders each node's partitions for reassignment. A node first gives away replicas that it has not received yet, then as many of its primaries as it has in excess, and then the rest. This keeps moves low, and balances the primaries without further changes.
+    /// Orders each node's partitions for reassignment. A node first gives away replicas that it has
+    /// not received yet, then as many of its primaries as it has in excess, and then the rest. This
+    /// keeps moves low, and balances the primaries without further changes.
     fn sort_candidates(&mut self) {
         let before = self.before;
         let surplus = self.primary_surplus();
@@ -173,7 +179,8 @@ impl Units for Replicas<'_> {
         self.layout.quota[node]
     }
 
-    /// A replica may move to another node in its zone. It may move to another zone only if its own zone holds an extra replica beyond its base and the other zone does not.
+    /// A replica may move to another node in its zone. It may move to another zone only if its own
+    /// zone holds an extra replica beyond its base and the other zone does not.
     fn targets(&self, partition: usize, source: Node, among: &[Node], targets: &mut Vec<Node>) {
         let (layout, row) = (self.layout, &self.rows[partition]);
         if !row.contains(&source) {

@@ -5,7 +5,8 @@ use super::primaries;
 use crate::tests::support::node;
 use crate::{NodeSpec, ReplicationFactor};
 
-/// Two of four nodes own three quarters of the partitions. By weight, each node should have two primaries. The two nodes cannot pass any to the others, so they must share theirs equally.
+/// Two of four nodes own three quarters of the partitions. By weight, each node should have two
+/// primaries. The two nodes cannot pass any to the others, so they must share theirs equally.
 #[test]
 fn primaries_that_cannot_reach_the_others_are_shared_among_their_owners() {
     let nodes: Vec<NodeSpec> = (0..4).map(|number| node(number, 0, 1)).collect();

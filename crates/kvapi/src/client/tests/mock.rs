@@ -52,12 +52,14 @@ pub enum Reply {
     RespondAndClose(Response<Bytes>),
 }
 
-/// How long a node waits for a leader if the request has no timeout. Longer than the deadlines in these tests.
+/// How long a node waits for a leader if the request has no timeout. Longer than the deadlines in
+/// these tests.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Script = Arc<dyn Fn(&ReceivedRequest, usize) -> Reply + Send + Sync>;
 
-/// A mock node. It serves `/v1/ring` from its document, and passes all other requests to its script.
+/// A mock node. It serves `/v1/ring` from its document, and passes all other requests to its
+/// script.
 pub struct MockNode {
     pub name: &'static str,
     pub address: String,
@@ -105,7 +107,8 @@ impl MockNode {
         node
     }
 
-    /// Replaces the script, which receives each request and the number of scripted requests before it.
+    /// Replaces the script, which receives each request and the number of scripted requests before
+    /// it.
     pub fn reply(&self, script: impl Fn(&ReceivedRequest, usize) -> Reply + Send + Sync + 'static) {
         *self.script.lock().unwrap() = Arc::new(script);
     }

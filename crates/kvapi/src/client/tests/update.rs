@@ -7,7 +7,8 @@ use super::mock::{MockCluster, ReceivedRequest, Reply, acknowledged, problem, va
 use super::*;
 use crate::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW, KV_TIMEOUT_MS};
 
-/// Starts a cluster in which the key exists. `script` receives the number of each write and returns its reply.
+/// Starts a cluster in which the key exists. `script` receives the number of each write and returns
+/// its reply.
 async fn cluster_with(script: fn(usize) -> Reply) -> MockCluster {
     let (cluster, writes) = (MockCluster::start().await, Arc::new(AtomicUsize::new(0)));
     for node in &cluster.nodes {

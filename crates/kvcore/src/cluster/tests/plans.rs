@@ -26,7 +26,8 @@ fn id(number: u128) -> NodeId {
 }
 
 impl Log {
-    /// Creates a cluster with this many initial nodes in zones a, b and c, and one spare in each zone.
+    /// Creates a cluster with this many initial nodes in zones a, b and c, and one spare in each
+    /// zone.
     fn new(initial_nodes: usize) -> Self {
         let zones = ["a", "b", "c", "a", "b", "c"];
         let mut log = Self { state: bootstrapped(&zones[..initial_nodes]), index: 1 };
@@ -93,7 +94,8 @@ impl Log {
         }
     }
 
-    /// Advances all moves of a plan that are in step `from`, except those of partitions without a majority.
+    /// Advances all moves of a plan that are in step `from`, except those of partitions without a
+    /// majority.
     fn advance(&mut self, plan: PlanId, from: Step, advance: &Advance) {
         self.advance_if(plan, advance, |stage| {
             stage.step() == Some(from) && !stage.lacks_majority()
@@ -155,7 +157,8 @@ fn rejection(outcome: ClusterOutcome) -> ClusterRejection {
     }
 }
 
-/// Returns six nodes of which 4 and 5, in different zones, are down, and the partitions that have lost their majority.
+/// Returns six nodes of which 4 and 5, in different zones, are down, and the partitions that have
+/// lost their majority.
 fn two_dead() -> (Log, BTreeSet<PartitionId>) {
     let mut log = Log::new(6);
     log.set_health(4, Health::Down);

@@ -1,6 +1,8 @@
 //! Deferred apply: a follower that serves no reads applies its entries in batches.
 //!
-//! A batch is cheaper to apply, and the group's progress is written only once for it. The follower therefore ignores the commit index in an append and uses the commit index of the next heartbeat. This is safe: to Raft, the follower has not learned of the commit yet.
+//! A batch is cheaper to apply, and the group's progress is written only once for it. The follower
+//! therefore ignores the commit index in an append and uses the commit index of the next heartbeat.
+//! This is safe: to Raft, the follower has not learned of the commit yet.
 
 use std::time::Duration;
 
@@ -11,7 +13,8 @@ use crate::group::replication::validate::Contents;
 use crate::ids::LogIndex;
 use crate::time::Time;
 
-/// Limits on deferred entries and bytes. The heartbeats of all groups arrive together, and the turn that handles them must stay short.
+/// Limits on deferred entries and bytes. The heartbeats of all groups arrive together, and the turn
+/// that handles them must stay short.
 const ENTRIES_MAX: u64 = 16;
 const BYTES_MAX: usize = 32 << 10;
 /// How long deferral stays disabled after a read.
@@ -28,12 +31,14 @@ pub(crate) struct Deferral {
 }
 
 impl Deferral {
-    /// The entries up to `last` were in the log at startup. Their contents are unknown, so they are not deferred.
+    /// The entries up to `last` were in the log at startup. Their contents are unknown, so they are
+    /// not deferred.
     pub fn new(last: LogIndex) -> Self {
         Self { awaited: last, eager_until: Time::ZERO, pending_bytes: (LogIndex(0), 0) }
     }
 
-    /// Lowers an append's commit index to this replica's commit index if applying can wait. `is_urgent` prevents deferral.
+    /// Lowers an append's commit index to this replica's commit index if applying can wait.
+    /// `is_urgent` prevents deferral.
     pub fn defer(
         &mut self,
         raft: &RaftGroup,
@@ -47,7 +52,8 @@ impl Deferral {
             return;
         };
         let committed = raft.committed();
-        // Only writes are deferred. This also preserves Raft's rule that a replica with a configuration change in its log knows that the previous change is committed.
+        // Only writes are deferred. This also preserves Raft's rule that a replica with a
+        // configuration change in its log knows that the previous change is committed.
         if contents != Contents::OnlyWrites {
             self.awaited = self.awaited.max(LogIndex(last.index));
         }

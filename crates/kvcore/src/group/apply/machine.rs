@@ -33,7 +33,8 @@ pub(crate) struct StateMachine {
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "all replicas but one are partitions")]
 pub(crate) enum MachineKind {
-    /// Group 0's cluster state. `None` on an added replica until it has installed its first snapshot.
+    /// Group 0's cluster state. `None` on an added replica until it has installed its first
+    /// snapshot.
     Cluster(Option<Arc<ClusterState>>),
     /// A partition. Its rows are in the store, overlaid by the changes of the current turn.
     Partition { overlay: WriteOverlay },
@@ -59,7 +60,8 @@ impl StateMachine {
         }
     }
 
-    /// Returns the cluster state with the whole log applied, including uncommitted entries. A recovery from this replica alone starts from that state.
+    /// Returns the cluster state with the whole log applied, including uncommitted entries. A
+    /// recovery from this replica alone starts from that state.
     pub fn cluster_state_at_log_end(&self, raft: &RaftGroup) -> Option<Arc<ClusterState>> {
         let mut state = Arc::clone(self.cluster_state()?);
         for entry in raft.log().unapplied() {
@@ -87,13 +89,15 @@ impl StateMachine {
         self.committed.iter().map(|entry| ENTRY_BYTES + entry.data.len() as u64).sum()
     }
 
-    /// Returns whether this group must stop applying for this turn: the turn has reached its byte limit, and the group has changed at least one row in it.
+    /// Returns whether this group must stop applying for this turn: the turn has reached its byte
+    /// limit, and the group has changed at least one row in it.
     pub fn is_turn_budget_spent<R>(&self, turn: &Turn<'_, R>) -> bool {
         let MachineKind::Partition { overlay } = &self.kind else { return false };
         turn.record_bytes >= turn.settings.turn_bytes_max && !overlay.is_empty()
     }
 
-    /// Applies the commands of an entry atomically. If a row that they need is unavailable, none of them is applied.
+    /// Applies the commands of an entry atomically. If a row that they need is unavailable, none of
+    /// them is applied.
     pub(crate) fn apply_commands<R, S: Store>(
         &mut self,
         raft: &mut RaftGroup,

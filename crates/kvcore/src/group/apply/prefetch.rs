@@ -1,10 +1,16 @@
 //! Prefetches rows from disk for committed entries that wait to be applied.
 //!
-//! Applying reads only from memory. If a row is missing, the entry is rolled back and the partition parks: it stops applying, but still appends, votes and sends heartbeats. The driver reads the missing row and the rows that later entries will need, and returns them in an event. The rows are kept here, so it does not matter if the store's cache evicts them.
+//! Applying reads only from memory. If a row is missing, the entry is rolled back and the partition
+//! parks: it stops applying, but still appends, votes and sends heartbeats. The driver reads the
+//! missing row and the rows that later entries will need, and returns them in an event. The rows
+//! are kept here, so it does not matter if the store's cache evicts them.
 //!
-//! A parked partition is not written to, so the rows are current when they arrive. A prefetched row, or its recorded absence, is invalidated when its key is written or a snapshot is installed.
+//! A parked partition is not written to, so the rows are current when they arrive. A prefetched
+//! row, or its recorded absence, is invalidated when its key is written or a snapshot is installed.
 //!
-//! Parking costs a turn. While misses are frequent, the driver therefore also warms the cache as entries are appended, so that the read overlaps with replication. Warming is only an optimization.
+//! Parking costs a turn. While misses are frequent, the driver therefore also warms the cache as
+//! entries are appended, so that the read overlaps with replication. Warming is only an
+//! optimization.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -20,10 +26,12 @@ use crate::storage::{FetchedRow, Prefetch, PrefetchTicket, Unreadable};
 /// A request stops including further entries once it has this many rows.
 const ROWS_AHEAD_MAX: usize = 1024;
 
-/// Each miss on a node enables cache warming for this many of its next entries, up to [`WARM_ENTRIES_MAX`].
+/// Each miss on a node enables cache warming for this many of its next entries, up to
+/// [`WARM_ENTRIES_MAX`].
 const WARM_ENTRIES_PER_MISS: u32 = 32;
 const WARM_ENTRIES_MAX: u32 = 1024;
-/// The cache is not warmed for an entry that reads more rows than this. The rows might evict each other, and an extra turn costs little by comparison.
+/// The cache is not warmed for an entry that reads more rows than this. The rows might evict each
+/// other, and an extra turn costs little by comparison.
 const WARM_ROWS_MAX: usize = 64;
 
 /// The prefetched rows of a partition.
@@ -77,7 +85,8 @@ impl Prefetched {
         self.is_parked
     }
 
-    /// Parks the partition, and requests the `missing` row and the rows that the `committed` entries will need.
+    /// Parks the partition, and requests the `missing` row and the rows that the `committed`
+    /// entries will need.
     pub fn park<R>(
         &mut self,
         raft: &RaftGroup,
@@ -127,7 +136,8 @@ impl Prefetched {
         rows.filter_map(|row| row.value.as_ref().ok()?.as_ref()).map(Bytes::len).sum()
     }
 
-    /// Builds a request for the `wanted` rows that are not prefetched yet. The first wanted row is always missing.
+    /// Builds a request for the `wanted` rows that are not prefetched yet. The first wanted row is
+    /// always missing.
     fn request(&mut self, ticket: PrefetchTicket, wanted: Vec<RowRead>, share: usize) -> Prefetch {
         let is_same_entry = self.request.replace(ticket) == Some(ticket);
         self.is_parked = true;

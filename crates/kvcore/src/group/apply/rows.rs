@@ -1,4 +1,5 @@
-//! Buffers a partition's row changes during a turn. Each row is written to the store once, with its final value.
+//! Buffers a partition's row changes during a turn. Each row is written to the store once, with its
+//! final value.
 
 use std::collections::HashMap;
 
@@ -12,9 +13,11 @@ use crate::partition::system::{Expiration, IdempotencyRecord};
 use crate::partition::{Need, Record, RecordHead, Records, RowKind, RowRead};
 use crate::storage::{ReadError, Store, Unreadable, WriteOp};
 
-/// The memory overhead of a changed row in this buffer, the turn's batch and the store's batch together.
+/// The memory overhead of a changed row in this buffer, the turn's batch and the store's batch
+/// together.
 const ROW_BYTES: usize = 384;
-/// The capacity, in rows, that is kept after a turn. Otherwise every partition would keep its peak capacity.
+/// The capacity, in rows, that is kept after a turn. Otherwise every partition would keep its peak
+/// capacity.
 const ROWS_KEPT: usize = 28;
 
 /// The changed rows that have not been written to the store yet.
@@ -28,7 +31,8 @@ pub(crate) struct WriteOverlay {
     undo_log: Vec<(RowKind, Bytes, Option<Row>)>,
     /// The earliest expiry time that the current entry has written, in Unix milliseconds.
     first_expiry_ms: Option<u64>,
-    /// The rows that were read from disk for the next entries. Changed rows take precedence over them.
+    /// The rows that were read from disk for the next entries. Changed rows take precedence over
+    /// them.
     pub(crate) prefetched: Prefetched,
 }
 
@@ -82,7 +86,8 @@ impl WriteOverlay {
         self.end_entry();
     }
 
-    /// Moves all changes into `ops`. They are sorted by key, because the store inserts neighboring keys faster.
+    /// Moves all changes into `ops`. They are sorted by key, because the store inserts neighboring
+    /// keys faster.
     pub fn take_into(
         &mut self,
         ops: &mut Vec<WriteOp>,
@@ -122,7 +127,8 @@ impl WriteOverlay {
     }
 }
 
-/// A partition's rows as a command sees them: the turn's changes first, then prefetched rows, then the store's memory.
+/// A partition's rows as a command sees them: the turn's changes first, then prefetched rows, then
+/// the store's memory.
 pub(crate) struct TurnRecords<'a, 'b, R, S> {
     pub partition: PartitionId,
     pub generation: Generation,

@@ -1,6 +1,9 @@
 //! Reads log entries from disk for followers that are catching up, limited by byte credits.
 //!
-//! raft-rs limits the messages in flight per follower, which does not bound the memory of a node with many partitions. Entries read from disk therefore hold a credit until the follower acknowledges them. Each peer has a credit limit, and so does the host. A peer's partitions are served round-robin, and an empty window admits an entry of any size.
+//! raft-rs limits the messages in flight per follower, which does not bound the memory of a node
+//! with many partitions. Entries read from disk therefore hold a credit until the follower
+//! acknowledges them. Each peer has a credit limit, and so does the host. A peer's partitions are
+//! served round-robin, and an empty window admits an entry of any size.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,9 +23,11 @@ use crate::time::Time;
 const READS_MAX: usize = 4;
 /// One peer may hold the host's credit limit divided by this.
 const PEER_SHARE_DIVISOR: u64 = 4;
-/// A message costs at least the peer's credit limit divided by this, which bounds the number of credits.
+/// A message costs at least the peer's credit limit divided by this, which bounds the number of
+/// credits.
 const MESSAGE_SHARE_DIVISOR: u64 = 256;
-/// The credit of a message is released if the message is not acknowledged within this time. Scaled with the election timeout.
+/// The credit of a message is released if the message is not acknowledged within this time. Scaled
+/// with the election timeout.
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The log reads of all leaders on a host.
@@ -101,7 +106,8 @@ impl LogFetches {
         while self.reads.len() < READS_MAX
             && let Some(follower) = self.next_follower(turn)
         {
-            // Skip an unresponsive follower, which would hold each credit until it expires. Its next response queues it again.
+            // Skip an unresponsive follower, which would hold each credit until it expires. Its
+            // next response queues it again.
             let raft = raft_of(follower.group).filter(|it| it.is_alive(follower.replica, turn.now));
             let Some((raft, low)) = raft.zip(raft.and_then(|it| follower.next_on_disk(it))) else {
                 self.queued.remove(&follower);
@@ -113,7 +119,8 @@ impl LogFetches {
         }
     }
 
-    /// Dequeues the first follower of the peer that holds the least credit, if that peer and the host are below their limits.
+    /// Dequeues the first follower of the peer that holds the least credit, if that peer and the
+    /// host are below their limits.
     fn next_follower<R>(&mut self, turn: &Turn<'_, R>) -> Option<Follower> {
         let limit = turn.settings.catch_up_bytes_max;
         let held = |node: NodeId, peer: &Peer| {
@@ -133,7 +140,8 @@ impl LogFetches {
         self.peers.get_mut(&node)?.waiting.pop_front()
     }
 
-    /// Sends the entries that a read returned. `raft` is `None` if the replica was removed in the meantime.
+    /// Sends the entries that a read returned. `raft` is `None` if the replica was removed in the
+    /// meantime.
     pub fn fetched<R>(
         &mut self,
         (group, low): (GroupId, LogIndex),
@@ -145,7 +153,8 @@ impl LogFetches {
         let Some(position) = self.reads.iter().position(is_match) else { return };
         let Read { follower, .. } = self.reads.swap_remove(position);
         self.queued.remove(&follower);
-        // No entries means that the log was truncated. The next heartbeat response then triggers a snapshot.
+        // No entries means that the log was truncated. The next heartbeat response then triggers a
+        // snapshot.
         let (Some(raft), Some(last)) = (raft, entries.last()) else { return };
         if follower.next_on_disk(raft) == Some(low) {
             let least =
@@ -178,7 +187,8 @@ impl Follower {
 }
 
 impl Credit {
-    /// Returns `false` once the entries are acknowledged, the credit has expired, or the leader has rewound to resend them.
+    /// Returns `false` once the entries are acknowledged, the credit has expired, or the leader has
+    /// rewound to resend them.
     fn is_in_flight(&self, raft: &RaftGroup, now: Time) -> bool {
         let Some(progress) = raft.raw.raft.prs().get(self.follower.replica.get()) else {
             return false;

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //!
-//! - Unapplied entries are always in memory, so raft-rs can get every entry that it needs synchronously. Older entries are fetched without blocking the core.
+//! - Unapplied entries are always in memory, so raft-rs can get every entry that it needs
+//!   synchronously. Older entries are fetched without blocking the core.
 //! - The term of every entry is known without a disk read.
 
 pub(super) mod fetch;
@@ -73,7 +74,8 @@ impl GroupLog {
         self.last
     }
 
-    /// Appends entries, overwriting any conflicting suffix. Returns the old last index if stale entries remain after the new end, and whether `record.terms` changed.
+    /// Appends entries, overwriting any conflicting suffix. Returns the old last index if stale
+    /// entries remain after the new end, and whether `record.terms` changed.
     pub fn append(&mut self, entries: &[Entry]) -> (Option<LogIndex>, bool) {
         let Some(first) = entries.first().map(|entry| LogIndex(entry.index)) else {
             return (None, false);
@@ -121,7 +123,8 @@ impl GroupLog {
         self.tail.iter().filter(move |entry| entry.index > applied)
     }
 
-    /// Evicts applied entries from memory until the tail fits in `bytes_max`. Applied entries up to `unneeded` are always evicted.
+    /// Evicts applied entries from memory until the tail fits in `bytes_max`. Applied entries up to
+    /// `unneeded` are always evicted.
     pub fn trim(&mut self, bytes_max: u64, unneeded: LogIndex) {
         while self.first_in_tail() <= self.progress.applied.index
             && (self.tail_bytes > bytes_max || self.first_in_tail() <= unneeded)
@@ -147,7 +150,8 @@ impl GroupLog {
         self.record.truncated.index < index && index < self.first_in_tail()
     }
 
-    /// Truncates the log up to and including `through`, but not past the applied index. Returns the half-open range of removed indexes.
+    /// Truncates the log up to and including `through`, but not past the applied index. Returns the
+    /// half-open range of removed indexes.
     pub fn truncate(&mut self, through: LogIndex) -> Option<(LogIndex, LogIndex)> {
         let through = through.min(self.progress.applied.index);
         let from = self.record.truncated.index.next();
@@ -172,7 +176,8 @@ impl GroupLog {
         Some((from, through.next()))
     }
 
-    /// Replaces the whole log with a snapshot at `position`. Returns the half-open range of removed indexes.
+    /// Replaces the whole log with a snapshot at `position`. Returns the half-open range of removed
+    /// indexes.
     pub fn restore(&mut self, position: LogPosition) -> (LogIndex, LogIndex) {
         let applied = self.progress.applied.index;
         assert!(position.index >= applied, "a snapshot never lowers the applied index");
@@ -199,7 +204,8 @@ impl GroupLog {
         self.record.terms.iter().rev().find(|run| run.index <= index).map(|run| run.term)
     }
 
-    /// Makes entries that were read from disk available to raft-rs until `clear_fetched`. Drops those that a new leader overwrote during the read.
+    /// Makes entries that were read from disk available to raft-rs until `clear_fetched`. Drops
+    /// those that a new leader overwrote during the read.
     pub fn set_fetched(&mut self, low: LogIndex, mut entries: Vec<Entry>) {
         let is_overwritten = |it: &Entry| self.term_of(LogIndex(it.index)) != Some(Term(it.term));
         let kept = entries.iter().position(is_overwritten).unwrap_or(entries.len());
@@ -216,7 +222,8 @@ impl GroupLog {
         self.wanted_entries.take()
     }
 
-    /// Returns whether raft-rs has requested a snapshot that does not exist yet since the last call.
+    /// Returns whether raft-rs has requested a snapshot that does not exist yet since the last
+    /// call.
     pub fn take_wanted_snapshot(&self) -> bool {
         self.wanted_snapshot.take()
     }
@@ -321,7 +328,8 @@ impl Storage for GroupLog {
     }
 }
 
-/// Returns whether a configuration contains a replica. A replica cannot use a snapshot from before it was added.
+/// Returns whether a configuration contains a replica. A replica cannot use a snapshot from before
+/// it was added.
 fn contains_replica(state: &ConfState, replica: u64) -> bool {
     [
         state.get_voters(),
@@ -346,7 +354,8 @@ fn limit_size<'a>(entries: impl Iterator<Item = &'a Entry>, bytes_max: u64) -> V
     taken
 }
 
-/// Frees the capacity left over from a backlog. Otherwise every partition would keep its peak capacity.
+/// Frees the capacity left over from a backlog. Otherwise every partition would keep its peak
+/// capacity.
 pub(super) fn release_capacity(entries: &mut VecDeque<Entry>) {
     if entries.capacity() > CAPACITY_KEPT.max(4 * entries.len()) {
         entries.shrink_to(CAPACITY_KEPT.max(2 * entries.len()));

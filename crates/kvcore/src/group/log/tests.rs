@@ -12,7 +12,8 @@ fn entry(index: u64, term: u64) -> Entry {
     Entry { index, term, data: Bytes::from_static(&[7; 76]), ..Entry::default() }
 }
 
-/// Returns a log that starts at (1, 1), has entries 2..=`last` of term 2, and is applied through `applied`.
+/// Returns a log that starts at (1, 1), has entries 2..=`last` of term 2, and is applied through
+/// `applied`.
 fn log(last: u64, applied: u64) -> GroupLog {
     let init = ReplicaInit::Bootstrap(BOOTSTRAP_POSITION, Configuration::default());
     let (record, progress) = init.records(ReplicaId(1), 0, Generation(1));

@@ -1,6 +1,7 @@
 //! Decides how much log a leader keeps for lagging replicas.
 //!
-//! Two limits apply: the partition's own limit, and a limit that depends on the free space of the nodes that store the log ([`crate::flow::log_space`]).
+//! Two limits apply: the partition's own limit, and a limit that depends on the free space of the
+//! nodes that store the log ([`crate::flow::log_space`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,10 +19,12 @@ use crate::time::Time;
 /// The factor by which the partition's limit grows while a member is in maintenance.
 const MAINTENANCE_LOG_FACTOR: u64 = 8;
 
-/// The log is always kept for this many full append messages that are in flight or follow a running transfer.
+/// The log is always kept for this many full append messages that are in flight or follow a running
+/// transfer.
 const MESSAGES_BEHIND_MIN: u64 = 4;
 
-/// How long a follower has to receive a dropped append again, even if the disks have no space for its log. Scaled with the election timeout.
+/// How long a follower has to receive a dropped append again, even if the disks have no space for
+/// its log. Scaled with the election timeout.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// The start of the grace period of each follower that lags by more log than the disks allow.
@@ -59,7 +62,8 @@ pub(crate) fn truncation_index<R>(
     needed.chain(floor).fold(log.progress.applied.index, LogIndex::min)
 }
 
-/// Returns the index after which the log is kept for a follower, or `None` if the follower will need a snapshot.
+/// Returns the index after which the log is kept for a follower, or `None` if the follower will
+/// need a snapshot.
 fn kept_after<R>(
     raft: &RaftGroup,
     follower: ReplicaId,
@@ -80,11 +84,14 @@ fn kept_after<R>(
             !is_cut_off && lag_bytes <= retained.min(disks_allow(RetentionReason::Absent));
         return is_kept.then_some(LogIndex(progress.matched));
     }
-    // Keep some log even for a follower that needs a snapshot, or the snapshot would be outdated before it is offered. A single entry can exceed the partition's limit, and a follower that drops it must be able to receive it again.
+    // Keep some log even for a follower that needs a snapshot, or the snapshot would be outdated
+    // before it is offered. A single entry can exceed the partition's limit, and a follower that
+    // drops it must be able to receive it again.
     let in_flight = MESSAGES_BEHIND_MIN * log.large_entry_bytes();
     let own_limit = retained.max(in_flight);
     let allowed = own_limit.min(disks_allow(RetentionReason::Lagging));
-    // A healthy follower must not need a snapshot. The memory pools bound the entries in flight for the whole node.
+    // A healthy follower must not need a snapshot. The memory pools bound the entries in flight for
+    // the whole node.
     let is_close = !is_cut_off && lag_bytes <= own_limit.min(in_flight_bytes_max(turn));
     let is_all_sent = progress.state == ProgressState::Replicate && progress.next_idx > last;
     if lag_bytes <= allowed || (is_close && (is_all_sent || has_grace())) {
@@ -94,7 +101,9 @@ fn kept_after<R>(
     Some(LogIndex(last.saturating_sub(kept).max(progress.matched)))
 }
 
-/// Returns how many log bytes the other members' disks allow on behalf of a lagging replica. That replica's own disk is ignored: it does not store this log, and a snapshot would need more of its space.
+/// Returns how many log bytes the other members' disks allow on behalf of a lagging replica. That
+/// replica's own disk is ignored: it does not store this log, and a snapshot would need more of its
+/// space.
 fn bytes_allowed_by_disks<R>(
     raft: &RaftGroup,
     behind: ReplicaId,
@@ -108,7 +117,8 @@ fn bytes_allowed_by_disks<R>(
         false => space.of(member.node).filter(|_| raft.is_alive(member.replica, turn.now)),
     });
     let allowed = pressures.map(|it| it.bytes_allowed(claim)).min().unwrap_or(u64::MAX);
-    // Each partition gets a minimum. The minimum for a transfer is larger, because only a few transfers run at a time, while a node can lag in all partitions.
+    // Each partition gets a minimum. The minimum for a transfer is larger, because only a few
+    // transfers run at a time, while a node can lag in all partitions.
     allowed.max(match claim {
         RetentionReason::Absent | RetentionReason::Lagging => turn.settings.short_log_bytes(),
         RetentionReason::Transfer => in_flight_bytes_max(turn),
@@ -119,7 +129,8 @@ fn in_flight_bytes_max<R>(turn: &Turn<'_, R>) -> u64 {
     MESSAGES_BEHIND_MIN * turn.settings.append_bytes_max
 }
 
-/// Returns the partition's own limit. A node in maintenance is expected back soon, so the limit is higher, as long as every member's disk has enough free space.
+/// Returns the partition's own limit. A node in maintenance is expected back soon, so the limit is
+/// higher, as long as every member's disk has enough free space.
 fn retained_bytes_max<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> u64 {
     let nodes = || raft.configuration().members.iter().map(|member| member.node);
     let in_maintenance = |node| turn.view.as_ref().is_some_and(|it| it.maintenance.contains(&node));

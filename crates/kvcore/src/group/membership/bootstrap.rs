@@ -5,17 +5,22 @@ use crate::ids::{Generation, LogIndex, LogPosition, ReplicaId, Term, Version};
 use crate::partition::PartitionState;
 use crate::storage::{Comparison, Progress, ReplicaRecord};
 
-/// The first position of every group's log. A group starts from a synthetic snapshot at this position, so a replica that is added later also needs a snapshot, from which it learns the configuration.
+/// The first position of every group's log. A group starts from a synthetic snapshot at this
+/// position, so a replica that is added later also needs a snapshot, from which it learns the
+/// configuration.
 pub(crate) const BOOTSTRAP_POSITION: LogPosition =
     LogPosition { index: LogIndex(1), term: Term(1) };
 
 /// How a new replica is initialized.
 pub(crate) enum ReplicaInit {
-    /// An initial member of a new group. It starts from a synthetic snapshot of an empty partition, or of the cluster state.
+    /// An initial member of a new group. It starts from a synthetic snapshot of an empty partition,
+    /// or of the cluster state.
     Bootstrap(LogPosition, Configuration),
-    /// A member of a partition that restarts empty. The partition issues only versions above the given version.
+    /// A member of a partition that restarts empty. The partition issues only versions above the
+    /// given version.
     Restart(Version, Configuration),
-    /// A replica that is added to an existing group. It has no state until the leader sends a snapshot.
+    /// A replica that is added to an existing group. It has no state until the leader sends a
+    /// snapshot.
     Uninitialized,
 }
 

@@ -1,4 +1,5 @@
-//! Configuration changes. A leader proposes one change at a time, and enters and leaves joint configurations explicitly.
+//! Configuration changes. A leader proposes one change at a time, and enters and leaves joint
+//! configurations explicitly.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ use crate::time::Time;
 pub(crate) enum ConfigurationChange {
     /// Adds a replica as a learner.
     AddLearner(Member),
-    /// Enters a joint configuration. The `promote` replicas vote immediately, and the `demote` replicas become learners when the group leaves the joint configuration.
+    /// Enters a joint configuration. The `promote` replicas vote immediately, and the `demote`
+    /// replicas become learners when the group leaves the joint configuration.
     Swap {
         /// Learners that become voters.
         promote: Vec<ReplicaId>,
@@ -42,7 +44,8 @@ struct LivenessCheck {
     since: Time,
 }
 
-/// A slower acknowledgement does not show that the voter is still alive. Scaled with the election timeout.
+/// A slower acknowledgement does not show that the voter is still alive. Scaled with the election
+/// timeout.
 const LIVENESS_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The data in the `context` field of a `ConfChangeV2`.
@@ -62,7 +65,8 @@ pub(crate) struct ChangeProposer {
 }
 
 impl ChangeProposer {
-    /// Proposes a configuration change that was decided under the view with `revision`. Does nothing unless this leader may propose and the change applies to the current configuration.
+    /// Proposes a configuration change that was decided under the view with `revision`. Does
+    /// nothing unless this leader may propose and the change applies to the current configuration.
     pub fn propose<R>(
         &self,
         raft: &mut RaftGroup,
@@ -91,9 +95,11 @@ impl ChangeProposer {
         }
     }
 
-    /// Returns whether all `voters` have just acknowledged a new entry. Proposes that entry if no check is in progress.
+    /// Returns whether all `voters` have just acknowledged a new entry. Proposes that entry if no
+    /// check is in progress.
     ///
-    /// A group with fewer voters may depend on a voter that has failed since its last heartbeat response.
+    /// A group with fewer voters may depend on a voter that has failed since its last heartbeat
+    /// response.
     pub fn confirm_liveness<R>(
         &mut self,
         raft: &mut RaftGroup,

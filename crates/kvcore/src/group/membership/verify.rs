@@ -1,6 +1,9 @@
 //! Compares the replicas of a partition by digest.
 //!
-//! The leader proposes a command that ends the write batch in which it is applied. Every replica computes the digest of its state at that index, and the leader compares the digests with its own. A comparison runs for the checksum gate of a move, and periodically for all voters as the scrub.
+//! The leader proposes a command that ends the write batch in which it is applied. Every replica
+//! computes the digest of its state at that index, and the leader compares the digests with its
+//! own. A comparison runs for the checksum gate of a move, and periodically for all voters as the
+//! scrub.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,9 +26,11 @@ use crate::partition::{Command, Digest, EntryPayload, PartitionDigest, WriteOutc
 use crate::storage::Comparison;
 use crate::time::Time;
 
-/// The comparison timeout is doubled at most this many times. That gives over three days, which is enough to read any disk.
+/// The comparison timeout is doubled at most this many times. That gives over three days, which is
+/// enough to read any disk.
 const DOUBLINGS_MAX: u32 = 16;
-/// Another replica may take this many times as long as the leader to compute its digest, because a new node computes digests for many leaders.
+/// Another replica may take this many times as long as the leader to compute its digest, because a
+/// new node computes digests for many leaders.
 const SLOWDOWN_MAX: u32 = 16;
 /// The range that is reported if a replica's data is unreadable.
 const UNREADABLE_RANGE: &str = "all of its data: it cannot be read";
@@ -34,7 +39,8 @@ const UNREADABLE_RANGE: &str = "all of its data: it cannot be read";
 const UNKNOWN_RANGE: &str = "unknown: the replicas are being compared again";
 /// The initial timeout of a scrub, which reads the data at a limited rate.
 const SCRUB_TIMEOUT: Duration = Duration::from_secs(600);
-/// Replicas that differ are compared again after this time, because an operator may have replaced some of them, or the result may be outdated.
+/// Replicas that differ are compared again after this time, because an operator may have replaced
+/// some of them, or the result may be outdated.
 const DIFFERENCE_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// The comparison state of one replica.
@@ -46,7 +52,8 @@ pub(crate) struct Verifier {
     last: Option<Verification>,
     /// The number of consecutive comparisons that timed out.
     timeouts: u32,
-    /// The due time of the last completed scrub, in Unix milliseconds. It is kept because the requester's clock may have been ahead of the partition's.
+    /// The due time of the last completed scrub, in Unix milliseconds. It is kept because the
+    /// requester's clock may have been ahead of the partition's.
     scrubbed_ms: u64,
     /// The difference that this leader last found, and when to compare again.
     difference: Option<(Difference, Time)>,
@@ -70,7 +77,8 @@ struct PendingComparison {
     since: Time,
     /// How long this replica took to compute its own digest.
     own_duration: Option<Duration>,
-    /// For a scrub, the time at which it became due, in Unix milliseconds. `None` for a comparison that a move waits for.
+    /// For a scrub, the time at which it became due, in Unix milliseconds. `None` for a comparison
+    /// that a move waits for.
     scrub_due_ms: Option<u64>,
     replicas: Vec<Member>,
     digests: BTreeMap<ReplicaId, Option<PartitionDigest>>,
@@ -113,7 +121,8 @@ impl Verifier {
         self.last.take_if(|last| matches!(last, Verification::Differs { .. }));
     }
 
-    /// Handles a replica that discards its data and requests a snapshot. Drops the results about that replica, and any comparison that would wait for its digest.
+    /// Handles a replica that discards its data and requests a snapshot. Drops the results about
+    /// that replica, and any comparison that would wait for its digest.
     pub fn data_discarded(&mut self, replica: ReplicaId) {
         self.last.take_if(|last| last.depends_on(replica));
         let includes_replica = |pending: &mut PendingComparison| {
@@ -194,7 +203,8 @@ impl Verifier {
         });
     }
 
-    /// Starts to compare `replicas` with this leader for a move, unless such a comparison is in progress.
+    /// Starts to compare `replicas` with this leader for a move, unless such a comparison is in
+    /// progress.
     pub fn start<R>(
         &mut self,
         raft: &mut RaftGroup,
@@ -209,7 +219,8 @@ impl Verifier {
         }
     }
 
-    /// Starts a scrub that became due at `due_ms`. A scrub compares all voters, and no move waits for it.
+    /// Starts a scrub that became due at `due_ms`. A scrub compares all voters, and no move waits
+    /// for it.
     pub fn start_scrub<R>(
         &mut self,
         raft: &mut RaftGroup,
@@ -259,7 +270,8 @@ impl Verifier {
         });
     }
 
-    /// Returns whether a scrub should start: all voters are available, and they were last compared before `due_ms` or a difference needs to be checked again.
+    /// Returns whether a scrub should start: all voters are available, and they were last compared
+    /// before `due_ms` or a difference needs to be checked again.
     pub fn is_scrub_due<R>(
         &self,
         raft: &RaftGroup,
@@ -320,7 +332,8 @@ impl Verifier {
                     && !raft.is_alive(member.replica, turn.now))
         };
         if pending.replicas.iter().any(silent) || (pending.is_scrub() && is_sending_snapshot) {
-            // A participant was removed, has failed or is receiving a snapshot, so its digest will not arrive.
+            // A participant was removed, has failed or is receiving a snapshot, so its digest will
+            // not arrive.
             self.pending = None;
         } else if pending.term != raft.term() {
             self.pending = None;
@@ -333,7 +346,8 @@ impl Verifier {
         }
     }
 
-    /// Handles this replica's own digest. The leader records it, and a follower sends it to the leader.
+    /// Handles this replica's own digest. The leader records it, and a follower sends it to the
+    /// leader.
     pub fn own_digest<R>(
         &mut self,
         raft: &RaftGroup,
@@ -366,7 +380,8 @@ impl Verifier {
         }
     }
 
-    /// Records a replica's digest, and compares the digests once all have arrived. A difference raises an alarm immediately, whether or not a move waits for the comparison.
+    /// Records a replica's digest, and compares the digests once all have arrived. A difference
+    /// raises an alarm immediately, whether or not a move waits for the comparison.
     pub fn digest_arrived<R>(
         &mut self,
         raft: &RaftGroup,
@@ -385,7 +400,8 @@ impl Verifier {
         }
         let has_source = raft.configuration().voters.iter().any(|voter| *voter != replica);
         if digest.is_none() && has_source && !pending.is_scrub() {
-            // Unreadable data is not a difference here: the replica receives a snapshot, and the move is compared again.
+            // Unreadable data is not a difference here: the replica receives a snapshot, and the
+            // move is compared again.
             self.pending = None;
             return;
         }
@@ -421,7 +437,8 @@ impl Verifier {
         }
         let compared = raft.log().record.compared;
         let differ = self.difference.is_some() || (compared.differ && !is_complete);
-        // A replica that started from a snapshot has no record of earlier comparisons, so `at_ms` is 0.
+        // A replica that started from a snapshot has no record of earlier comparisons, so `at_ms`
+        // is 0.
         let needs_update =
             pending.is_scrub() || differ != compared.differ || (is_complete && compared.at_ms == 0);
         if needs_update && turn.level >= Level::SCRUBS {
@@ -497,7 +514,8 @@ fn matching(raft: &RaftGroup, pending: &PendingComparison) -> Vec<Vec<NodeId>> {
     matching.into_iter().map(|(_, nodes)| nodes).collect()
 }
 
-/// Returns how long to wait for the digests after `timeouts` consecutive comparisons have timed out.
+/// Returns how long to wait for the digests after `timeouts` consecutive comparisons have timed
+/// out.
 fn timeout(first: Duration, timeouts: u32) -> Duration {
     first * (1 << timeouts.min(DOUBLINGS_MAX))
 }

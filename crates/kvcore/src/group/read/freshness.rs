@@ -1,9 +1,16 @@
 //! Computes an upper bound on a replica's staleness, for stale reads.
 //!
-//! A replica is fresh as of time t if it has applied everything that was committed before t. The arrival time of a message proves nothing, because the message may have been queued or sent by a deposed leader. Instead, timestamps make a round trip, and each is compared only with the clock that produced it:
+//! A replica is fresh as of time t if it has applied everything that was committed before t. The
+//! arrival time of a message proves nothing, because the message may have been queued or sent by a
+//! deposed leader. Instead, timestamps make a round trip, and each is compared only with the clock
+//! that produced it:
 //!
-//! 1. A heartbeat carries the leader's timestamp, and the response returns it. Once a majority has returned a timestamp, the leadership is confirmed as of that time: no other leader can have committed anything before it.
-//! 2. A response also carries the follower's timestamp. Once the leadership is confirmed as of a time after the response arrived, the next heartbeat returns that timestamp, with the leader's last index.
+//! 1. A heartbeat carries the leader's timestamp, and the response returns it. Once a majority has
+//!    returned a timestamp, the leadership is confirmed as of that time: no other leader can have
+//!    committed anything before it.
+//! 2. A response also carries the follower's timestamp. Once the leadership is confirmed as of a
+//!    time after the response arrived, the next heartbeat returns that timestamp, with the leader's
+//!    last index.
 //! 3. When the follower has applied that index, it is fresh as of the returned timestamp.
 //!
 //! The timestamps travel in heartbeat fields that raft-rs does not use.
@@ -24,7 +31,8 @@ pub(crate) struct Freshness {
     started: Time,
     /// On a follower: the sender, term and timestamp of the last heartbeat.
     last_heartbeat: Option<(ReplicaId, Term, Time)>,
-    /// A confirmed time, and the index that must be applied before the replica is fresh as of that time.
+    /// A confirmed time, and the index that must be applied before the replica is fresh as of that
+    /// time.
     confirmed: Option<(Time, LogIndex)>,
     /// On a leader: the followers' timestamps in `term`.
     followers: BTreeMap<ReplicaId, Follower>,
@@ -72,7 +80,8 @@ impl Freshness {
         }
     }
 
-    /// Returns the follower's confirmed timestamp, which the leader of `term` sends back in its heartbeats.
+    /// Returns the follower's confirmed timestamp, which the leader of `term` sends back in its
+    /// heartbeats.
     pub fn confirmed_time_of(&self, follower: ReplicaId, term: Term) -> Time {
         let follower = self.followers.get(&follower).filter(|_| self.term == term);
         follower.map_or(Time::ZERO, |follower| follower.confirmed)
@@ -81,18 +90,21 @@ impl Freshness {
     /// Handles a heartbeat from the leader of the current term.
     fn on_heartbeat(&mut self, times: &HeartbeatTimes, now: Time) {
         self.last_heartbeat = Some((times.from, times.term, times.sent));
-        // A timestamp from before this process started may predate a reboot, which makes it meaningless.
+        // A timestamp from before this process started may predate a reboot, which makes it
+        // meaningless.
         if times.returned >= self.started && times.returned <= now {
             self.confirm(times.returned, times.last);
         }
     }
 
-    /// Records a confirmed time unless an earlier one is still pending. Under continuous writes, the newest index would never be applied before it is replaced.
+    /// Records a confirmed time unless an earlier one is still pending. Under continuous writes,
+    /// the newest index would never be applied before it is replaced.
     fn confirm(&mut self, at: Time, last: LogIndex) {
         self.confirmed.get_or_insert((at, last));
     }
 
-    /// On a term change, discards the followers' timestamps and the pending index. The new leader's log may be shorter, and an idle group would never reach that index.
+    /// On a term change, discards the followers' timestamps and the pending index. The new leader's
+    /// log may be shorter, and an idle group would never reach that index.
     fn begin_term(&mut self, term: Term) {
         if self.term != term {
             self.followers.clear();
@@ -124,7 +136,8 @@ impl Freshness {
         }
     }
 
-    /// Returns the latest leader timestamp that a majority has returned. A joint configuration needs a majority of both voter sets.
+    /// Returns the latest leader timestamp that a majority has returned. A joint configuration
+    /// needs a majority of both voter sets.
     fn quorum_time(&self, leader: ReplicaId, configuration: &Configuration, now: Time) -> Time {
         let returned = |id: &ReplicaId| match *id == leader {
             true => now,
@@ -184,7 +197,8 @@ impl HeartbeatTimes {
 }
 
 impl Freshness {
-    /// Updates the leader's own freshness. Called on every tick, because a sole voter receives no responses.
+    /// Updates the leader's own freshness. Called on every tick, because a sole voter receives no
+    /// responses.
     pub fn note_leadership(&mut self, raft: &RaftGroup, now: Time) {
         if !raft.is_leader() {
             return;
@@ -197,7 +211,8 @@ impl Freshness {
         }
     }
 
-    /// Records the timestamps of a heartbeat or response, after the message itself has been handled.
+    /// Records the timestamps of a heartbeat or response, after the message itself has been
+    /// handled.
     pub fn note_times(&mut self, raft: &RaftGroup, times: &HeartbeatTimes, now: Time) {
         if times.term != raft.term() {
             return;
@@ -216,7 +231,8 @@ impl Freshness {
         self.confirmed.is_some()
     }
 
-    /// Publishes the confirmed time to the read gate once its index is applied, unless the replica serves no reads.
+    /// Publishes the confirmed time to the read gate once its index is applied, unless the replica
+    /// serves no reads.
     pub fn publish(&mut self, raft: &RaftGroup) {
         if raft.is_damaged() || raft.is_set_aside() {
             return;

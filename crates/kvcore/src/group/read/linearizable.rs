@@ -1,6 +1,8 @@
 //! Linearizable reads through ReadIndex rounds.
 //!
-//! In a round, a quorum confirms the leader. Each read then waits until everything that was committed when it arrived is applied. A confirmed round also grants the lease, under which reads need no round. At most one round is in flight.
+//! In a round, a quorum confirms the leader. Each read then waits until everything that was
+//! committed when it arrived is applied. A confirmed round also grants the lease, under which reads
+//! need no round. At most one round is in flight.
 
 use std::time::Duration;
 
@@ -31,7 +33,8 @@ pub(crate) struct Reads<R> {
 struct Round<R> {
     context: Vec<u8>,
     term: Term,
-    /// When the round was sent. `None` if the configuration has changed since, in which case the round grants no lease.
+    /// When the round was sent. `None` if the configuration has changed since, in which case the
+    /// round grants no lease.
     sent: Option<Time>,
     /// The shortest promise among the responses so far.
     promised: Duration,
@@ -70,7 +73,8 @@ impl<R> Reads<R> {
 
     /// Starts the next round if one is needed and none is in flight.
     ///
-    /// Waits until the leader has committed an entry of its own term, because raft-rs drops earlier ReadIndex requests. A context is never reused.
+    /// Waits until the leader has committed an entry of its own term, because raft-rs drops earlier
+    /// ReadIndex requests. A context is never reused.
     pub fn start_round(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
         if raft.is_leader() && !raft.may_serve(turn) {
             self.reject(raft, turn);
@@ -101,7 +105,8 @@ impl<R> Reads<R> {
         raft.raw.read_index(context);
     }
 
-    /// Revokes the lease after a configuration change. A lease needs promises from a quorum of the current configuration, so only a new round can grant it again.
+    /// Revokes the lease after a configuration change. A lease needs promises from a quorum of the
+    /// current configuration, so only a new round can grant it again.
     pub fn end_lease(&mut self, raft: &RaftGroup) {
         raft.gate.set_lease(Time::ZERO);
         if let Some(round) = &mut self.round {
@@ -118,7 +123,8 @@ impl<R> Reads<R> {
         }
     }
 
-    /// Handles a round that a quorum has confirmed: grants the lease, and queues the reads until `index` is applied.
+    /// Handles a round that a quorum has confirmed: grants the lease, and queues the reads until
+    /// `index` is applied.
     pub fn round_confirmed(
         &mut self,
         raft: &RaftGroup,
@@ -145,7 +151,8 @@ impl<R> Reads<R> {
         }
     }
 
-    /// Responds to the reads whose index is applied. Entries applied in this turn count, because the turn's batch is written before its effects are executed.
+    /// Responds to the reads whose index is applied. Entries applied in this turn count, because
+    /// the turn's batch is written before its effects are executed.
     pub fn release(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         if self.confirmed.is_empty() {
             return;
@@ -161,7 +168,8 @@ impl<R> Reads<R> {
         }
     }
 
-    /// Responds with `NotLeader` to all unconfirmed reads. Confirmed reads stay valid after a leader change, so they are kept.
+    /// Responds with `NotLeader` to all unconfirmed reads. Confirmed reads stay valid after a
+    /// leader change, so they are kept.
     pub fn reject(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         self.renewal_wanted = false;
         let leader = if raft.is_leader() { None } else { raft.leader_node() };

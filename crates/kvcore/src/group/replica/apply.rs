@@ -20,7 +20,8 @@ use crate::ids::{LogIndex, LogPosition, Term};
 use crate::storage::{Store, StoreError, Unreadable, WriteOp};
 
 impl<R> Replica<R> {
-    /// Applies committed entries until a digest boundary, the turn's byte limit or a row that is not in memory. The rest waits for a later turn.
+    /// Applies committed entries until a digest boundary, the turn's byte limit or a row that is
+    /// not in memory. The rest waits for a later turn.
     pub(super) fn apply<S: Store>(
         &mut self,
         turn: &mut Turn<'_, R>,
@@ -80,7 +81,8 @@ impl<R> Replica<R> {
                 self.machine.committed.clear();
                 break;
             }
-            // A digest covers the state at exactly one index, so later entries wait for the next batch.
+            // A digest covers the state at exactly one index, so later entries wait for the next
+            // batch.
             self.verifier.note_applied(&mut self.raft, position.index, &outcomes);
         }
         if let MachineKind::Partition { overlay } = &mut self.machine.kind
@@ -107,7 +109,8 @@ impl<R> Replica<R> {
         } else {
             codec::decode(&change.context).map_err(|error| undecodable(entry, &error))?
         };
-        // A correct leader never proposes an invalid change, but a faulty node might. All replicas skip the change deterministically.
+        // A correct leader never proposes an invalid change, but a faulty node might. All replicas
+        // skip the change deterministically.
         let Ok(conf_state) = self.raft.raw.apply_conf_change(&change) else {
             return Ok(Outcomes::Empty);
         };

@@ -12,17 +12,21 @@ use crate::message::LARGE_APPEND_BYTES;
 use crate::storage::{Store, StoreError, WriteOp};
 use crate::time::Time;
 
-/// A group yields until the next turn after this many `Ready`s, so that other groups are not starved.
+/// A group yields until the next turn after this many `Ready`s, so that other groups are not
+/// starved.
 const READIES_PER_TURN: usize = 32;
 
-/// The number of fully replicated entries that stay in memory, in case a follower becomes leader. Keeping more would only evict other data from the CPU caches.
+/// The number of fully replicated entries that stay in memory, in case a follower becomes leader.
+/// Keeping more would only evict other data from the CPU caches.
 const ENTRIES_KEPT: u64 = 2;
 
 impl<R> Replica<R> {
-    /// Proposes waiting commands, handles raft-rs's `Ready`s and applies committed entries. Returns whether work remains for the next turn.
+    /// Proposes waiting commands, handles raft-rs's `Ready`s and applies committed entries. Returns
+    /// whether work remains for the next turn.
     ///
     /// # Errors
-    /// Fails if the log has lost acknowledged entries or a committed entry cannot be applied. The node must then stop.
+    /// Fails if the log has lost acknowledged entries or a committed entry cannot be applied. The
+    /// node must then stop.
     pub fn drive<S: Store>(
         &mut self,
         turn: &mut Turn<'_, R>,
@@ -83,7 +87,9 @@ impl<R> Replica<R> {
         // 2. Publish the commit index to readers before any message reveals it to other nodes.
         self.raft.gate.note_commit(LogIndex(self.raft.raw.raft.raft_log.committed));
 
-        // 3. Send a leader's messages immediately, and hold all others until what they promise is durable. A sole voter leads before its own vote is durable, so its first messages are held too.
+        // 3. Send a leader's messages immediately, and hold all others until what they promise is
+        //    durable. A sole voter leads before its own vote is durable, so its first messages are
+        //    held too.
         let number = ready.number();
         let must_sync = ready.must_sync();
         let mut immediate = ready.take_messages();
@@ -99,17 +105,20 @@ impl<R> Replica<R> {
         }
         self.hold(number, must_sync, after_persist, turn);
 
-        // 4. Apply the committed entries. They share a batch with the applied index, so each is applied exactly once.
+        // 4. Apply the committed entries. They share a batch with the applied index, so each is
+        //    applied exactly once.
         let committed_bytes: usize = committed.iter().map(|entry| entry.data.len()).sum();
         self.machine.committed.extend(committed);
         self.apply(turn, disk)?;
         self.raft.advance_applied();
         if committed_bytes > LARGE_APPEND_BYTES && self.raft.is_leader() && !self.is_removed {
-            // Announce a large commit now. Otherwise followers keep the entries in memory until the next heartbeat.
+            // Announce a large commit now. Otherwise followers keep the entries in memory until the
+            // next heartbeat.
             self.raft.raw.raft.bcast_append();
         }
 
-        // 5. Handle a role change, then the confirmed ReadIndex rounds, which grant the lease and release reads.
+        // 5. Handle a role change, then the confirmed ReadIndex rounds, which grant the lease and
+        //    release reads.
         if role_changed {
             self.role_changed(turn);
         }
@@ -159,7 +168,8 @@ impl<R> Replica<R> {
         self.leadership.note_role(leader_term, turn.now);
     }
 
-    /// Ends the group's part of the turn: adds its remaining writes to the batch, publishes its clock to readers, and trims the log in memory.
+    /// Ends the group's part of the turn: adds its remaining writes to the batch, publishes its
+    /// clock to readers, and trims the log in memory.
     pub fn end_turn(&mut self, turn: &mut Turn<'_, R>) {
         let group = self.raft.group;
         if self.raft.record_dirty {
@@ -184,7 +194,8 @@ impl<R> Replica<R> {
         release_capacity(&mut self.machine.committed);
     }
 
-    /// Publishes the applied state to the read gate after the batch was written. Returns whether to notify a watch.
+    /// Publishes the applied state to the read gate after the batch was written. Returns whether to
+    /// notify a watch.
     pub fn publish_applied(&mut self) -> bool {
         if self.raft.is_damaged() || self.raft.is_set_aside() {
             // Readers treat a closed gate, whose applied index is 0, as a missing replica.

@@ -56,7 +56,8 @@ impl<R> Replica<R> {
         }
         let is_urgent = self.freshness.awaits_entries();
         self.deferral.defer(&self.raft, &mut message, (contents, is_urgent), turn.now);
-        // Group 0's snapshot is complete in the message. A partition's snapshot must be downloaded first.
+        // Group 0's snapshot is complete in the message. A partition's snapshot must be downloaded
+        // first.
         if message.get_msg_type() == MessageType::MsgSnapshot && self.raft.group != GroupId::CLUSTER
         {
             match self.incoming.on_offer(&self.raft, &mut self.leadership, &message, turn) {
@@ -70,7 +71,8 @@ impl<R> Replica<R> {
         self.step_raft(message, turn);
     }
 
-    /// Steps an acknowledgement of entries that are already committed. Returns whether the group still needs to be driven.
+    /// Steps an acknowledgement of entries that are already committed. Returns whether the group
+    /// still needs to be driven.
     pub fn step_late_response(
         &mut self,
         from: NodeId,

@@ -1,6 +1,9 @@
-//! `Replica` combines the components of one replica, and implements the operations that span several of them.
+//! `Replica` combines the components of one replica, and implements the operations that span
+//! several of them.
 //!
-//! Each component owns its fields, operates on the [`RaftGroup`], and does not depend on `Replica`. The submodules call the components in the order of a turn: step messages and ticks, handle each `Ready`, send, and apply.
+//! Each component owns its fields, operates on the [`RaftGroup`], and does not depend on `Replica`.
+//! The submodules call the components in the order of a turn: step messages and ticks, handle each
+//! `Ready`, send, and apply.
 
 mod apply;
 mod drive;
@@ -72,11 +75,13 @@ pub(crate) struct Replica<R> {
     is_dirty: bool,
     /// Whether the last heartbeat was coalesced, and so bypassed raft-rs.
     is_coalescing: bool,
-    /// The number of consecutive ticks without a new entry or a lease renewal, and the last log index during those ticks.
+    /// The number of consecutive ticks without a new entry or a lease renewal, and the last log
+    /// index during those ticks.
     quiet: (usize, LogIndex),
     /// Whether appends to learners may be held for longer, because no move waits for them.
     defer_learner_appends: bool,
-    /// Whether a leader's append has matched the local log since startup, which shows that no acknowledged entries were lost.
+    /// Whether a leader's append has matched the local log since startup, which shows that no
+    /// acknowledged entries were lost.
     is_log_confirmed: bool,
     /// Whether the replica has applied its own removal.
     is_removed: bool,
@@ -132,7 +137,9 @@ impl<R> Replica<R> {
         replica
     }
 
-    /// Returns the persisted state with which this replica restarts as the sole voter `member` in a recovery. The log is unchanged: all of it will be committed, and its configuration changes are skipped.
+    /// Returns the persisted state with which this replica restarts as the sole voter `member` in a
+    /// recovery. The log is unchanged: all of it will be committed, and its configuration changes
+    /// are skipped.
     pub fn as_sole_voter(&self, member: Member, revision: Revision) -> BootReplica {
         let log = self.raft.log();
         let configuration = Configuration {
@@ -186,7 +193,8 @@ impl<R> Replica<R> {
         self.proposer.submit(&self.raft, work, reply, turn);
     }
 
-    /// Stops the replica's work: responds to all waiting clients, drops its snapshots and revokes its lease.
+    /// Stops the replica's work: responds to all waiting clients, drops its snapshots and revokes
+    /// its lease.
     pub fn abandon(&mut self, turn: &mut Turn<'_, R>) {
         self.proposer.reject_waiting(&self.raft, turn);
         self.reads.abandon(&self.raft, turn);
@@ -202,7 +210,8 @@ impl<R> Replica<R> {
         self.replace_data(turn);
     }
 
-    /// Stops serving until a snapshot from another replica replaces the data. A sole voter keeps serving, because no other replica has the data.
+    /// Stops serving until a snapshot from another replica replaces the data. A sole voter keeps
+    /// serving, because no other replica has the data.
     pub fn replace_data(&mut self, turn: &mut Turn<'_, R>) {
         if self.raft.configuration().voters.iter().any(|voter| *voter != self.raft.id) {
             self.stop_serving(turn);

@@ -1,6 +1,9 @@
-//! Sends outgoing messages. Invariant: no message is sent before the state that it promises is durable.
+//! Sends outgoing messages. Invariant: no message is sent before the state that it promises is
+//! durable.
 //!
-//! A completed sync rarely requires driving the group. A follower's acknowledgements are attached to the sync itself, and a leader commits nothing before an acknowledgement arrives. A replica therefore processes completed syncs lazily, when it next has other work.
+//! A completed sync rarely requires driving the group. A follower's acknowledgements are attached
+//! to the sync itself, and a leader commits nothing before an acknowledgement arrives. A replica
+//! therefore processes completed syncs lazily, when it next has other work.
 
 use std::time::Duration;
 
@@ -19,7 +22,8 @@ impl<R> Replica<R> {
         self.held.push_back(HeldReady { sync, ready: 0, messages: Vec::new() });
     }
 
-    /// Returns the sync after which the group must be driven, if any. Each sync is returned only once.
+    /// Returns the sync after which the group must be driven, if any. Each sync is returned only
+    /// once.
     pub fn take_awaited_sync(&mut self) -> Option<SyncId> {
         let first = self.held.front().filter(|held| held.sync != self.awaited_sync)?.sync;
         self.is_blocked_on_sync().then(|| self.awaited_sync = first).map(|()| first)
@@ -40,7 +44,8 @@ impl<R> Replica<R> {
             || (self.raft.is_leader() && may_commit())
     }
 
-    /// Holds the messages of a `Ready` until it and all earlier `Ready`s are durable. Sends them immediately if no sync is pending.
+    /// Holds the messages of a `Ready` until it and all earlier `Ready`s are durable. Sends them
+    /// immediately if no sync is pending.
     pub(super) fn hold(
         &mut self,
         ready: u64,
@@ -78,7 +83,8 @@ impl<R> Replica<R> {
         self.held.push_back(HeldReady { sync, ready, messages });
     }
 
-    /// Sends the messages that completed syncs have released, and advances raft-rs's persisted index. Returns whether any held `Ready` became durable.
+    /// Sends the messages that completed syncs have released, and advances raft-rs's persisted
+    /// index. Returns whether any held `Ready` became durable.
     pub fn process_completed_syncs(&mut self, turn: &mut Turn<'_, R>) -> bool {
         let mut persisted = None;
         self.vote_sync.take_if(|vote| turn.completed_syncs.completed_at(*vote).is_some());
@@ -124,7 +130,8 @@ impl<R> Replica<R> {
                 && message.entries.is_empty()
                 && turn.learner_batches.holds(to, self.raft.group)
             {
-                // A heartbeat response triggered this empty append, but the missing entries are already held.
+                // A heartbeat response triggered this empty append, but the missing entries are
+                // already held.
                 return;
             }
             if is_learner && !message.entries.is_empty() {
@@ -132,7 +139,8 @@ impl<R> Replica<R> {
                 turn.learner_batches.hold(to, self.raft.group, message, due, turn.effects);
                 return;
             }
-            // The recipient was just promoted or is being probed. Send any held append first, to keep the order.
+            // The recipient was just promoted or is being probed. Send any held append first, to
+            // keep the order.
             turn.learner_batches.release_group(to, self.raft.group, turn.effects);
         }
         let message = PeerMessage::Raft { group: self.raft.group, message };
@@ -145,7 +153,8 @@ impl<R> Replica<R> {
         if is_deferred { DEFERRED_APPEND_DELAY } else { Duration::ZERO }
     }
 
-    /// Sets whether appends to learners may be deferred, which they may while no move waits for them. Sends the held appends when deferral ends.
+    /// Sets whether appends to learners may be deferred, which they may while no move waits for
+    /// them. Sends the held appends when deferral ends.
     pub fn set_defer_learner_appends(&mut self, is_deferred: bool, turn: &mut Turn<'_, R>) {
         let was_deferred = std::mem::replace(&mut self.defer_learner_appends, is_deferred);
         if was_deferred && !is_deferred {

@@ -23,7 +23,8 @@ impl<R> Replica<R> {
         self.raft.gate.is_catching_up()
     }
 
-    /// Describes this replica for a recovery. A snapshot that this turn is about to install counts as installed.
+    /// Describes this replica for a recovery. A snapshot that this turn is about to install counts
+    /// as installed.
     pub fn surviving_replica(&self) -> SurvivingReplica {
         let surviving_replica = self.summary().surviving_replica();
         let Some(snapshot) = self.raft.raw.raft.snap() else { return surviving_replica };
@@ -64,7 +65,8 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Reports this replica's generation and applied index to its leader, unless its data cannot be trusted.
+    /// Reports this replica's generation and applied index to its leader, unless its data cannot be
+    /// trusted.
     pub fn report_installation(&self, to: NodeId, turn: &mut Turn<'_, R>) {
         let (raft, log) = (&self.raft, self.raft.log());
         if raft.leader_node() != Some(to) || raft.is_damaged() || raft.is_set_aside() {
@@ -76,7 +78,8 @@ impl<R> Replica<R> {
         turn.effects.push(Effect::Send { to, message });
     }
 
-    /// Returns the observed state of this leader's group, for reconciling moves. `is_healthy` tests a node, and `destroyed` lists the replicas that have reported their data destroyed.
+    /// Returns the observed state of this leader's group, for reconciling moves. `is_healthy` tests
+    /// a node, and `destroyed` lists the replicas that have reported their data destroyed.
     pub fn observed(
         &self,
         is_healthy: impl Fn(NodeId) -> bool,

@@ -1,4 +1,5 @@
-//! Decides when an idle replica may sleep (hibernate, in TiKV's terms), and accounts for the skipped heartbeats when it wakes.
+//! Decides when an idle replica may sleep (hibernate, in TiKV's terms), and accounts for the
+//! skipped heartbeats when it wakes.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use super::Replica;
 use crate::group::turn::Turn;
 use crate::time::Time;
 
-/// A group may sleep after this many quiet ticks. By then its followers have confirmed their freshness.
+/// A group may sleep after this many quiet ticks. By then its followers have confirmed their
+/// freshness.
 const QUIET_TICKS: usize = 10;
 /// A shorter sleep is not worth the messages that it costs.
 const SLEEP_MIN: Duration = Duration::from_secs(2);
@@ -18,7 +20,8 @@ const SLEEP_MIN: Duration = Duration::from_secs(2);
 pub(crate) struct LastContact {
     /// Raft ticks since the last heartbeat or response.
     pub silent_ticks: usize,
-    /// Until when that message counts as evidence that a follower is alive, or as a promise to a leader.
+    /// Until when that message counts as evidence that a follower is alive, or as a promise to a
+    /// leader.
     pub until: Time,
 }
 
@@ -88,7 +91,8 @@ impl<R> Replica<R> {
         self.note_followers(alive, usize::MAX);
     }
 
-    /// Wakes this leader. A follower that has been silent for `silent_ticks_max` ticks or more does not count toward its quorum.
+    /// Wakes this leader. A follower that has been silent for `silent_ticks_max` ticks or more does
+    /// not count toward its quorum.
     pub fn wake_as_leader(
         &mut self,
         contact: impl Fn(NodeId) -> LastContact,
@@ -114,7 +118,8 @@ impl<R> Replica<R> {
         self.raft.raw.raft.election_elapsed = 0;
     }
 
-    /// Wakes this follower. It votes and campaigns as if it had received every heartbeat that its leader's node sent.
+    /// Wakes this follower. It votes and campaigns as if it had received every heartbeat that its
+    /// leader's node sent.
     pub fn wake_as_follower(&mut self, contact: LastContact) {
         self.raft.gate.note_awake();
         self.leadership.promise_until(contact.until);

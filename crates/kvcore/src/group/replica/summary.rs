@@ -52,7 +52,8 @@ pub struct GroupSummary {
     pub difference: Option<Difference>,
     /// Whether the replica was set aside because its log contradicts its leader's.
     pub is_set_aside: bool,
-    /// Whether the log contradicts that of a leader that has no majority, or that this replica does not follow.
+    /// Whether the log contradicts that of a leader that has no majority, or that this replica does
+    /// not follow.
     pub is_disputed: bool,
 }
 

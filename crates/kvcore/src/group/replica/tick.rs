@@ -1,6 +1,7 @@
 //! Ticks, periodic tasks and coalesced heartbeats.
 //!
-//! A node has thousands of groups, and few of them have work at any given tick. The node runs the periodic tasks of dirty replicas on every tick, and of the other replicas less often.
+//! A node has thousands of groups, and few of them have work at any given tick. The node runs the
+//! periodic tasks of dirty replicas on every tick, and of the other replicas less often.
 
 use placement::NodeId;
 use raft::eraftpb::{Message, MessageType};
@@ -37,7 +38,8 @@ impl<R> Replica<R> {
             self.freshness.publish(&self.raft);
             return;
         }
-        // raft-rs randomizes the timeout again when a leader loses its quorum or a replica campaigns.
+        // raft-rs randomizes the timeout again when a leader loses its quorum or a replica
+        // campaigns.
         self.leadership.pin_election_timeout(&mut self.raft, turn.settings);
         let inner = &mut self.raft.raw.raft;
         let would_campaign = inner.state != StateRole::Leader
@@ -55,7 +57,8 @@ impl<R> Replica<R> {
         self.freshness.note_leadership(&self.raft, turn.now);
     }
 
-    /// Runs all periodic work other than the Raft tick. Returns whether the group needs to be driven.
+    /// Runs all periodic work other than the Raft tick. Returns whether the group needs to be
+    /// driven.
     pub fn run_periodic_tasks(&mut self, turn: &mut Turn<'_, R>) -> bool {
         self.process_completed_syncs(turn);
         self.raft.request_snapshot_if_damaged();
@@ -74,7 +77,8 @@ impl<R> Replica<R> {
         self.is_dirty
     }
 
-    /// Returns whether this replica leads and its heartbeats would only assert its leadership: all entries are committed and replicated, and no read or transfer is pending.
+    /// Returns whether this replica leads and its heartbeats would only assert its leadership: all
+    /// entries are committed and replicated, and no read or transfer is pending.
     pub(super) fn can_coalesce_heartbeats(&self, turn: &Turn<'_, R>) -> bool {
         let inner = &self.raft.raw.raft;
         let last = inner.raft_log.last_index();
@@ -92,12 +96,14 @@ impl<R> Replica<R> {
             })
     }
 
-    /// Ticks a leader without raft-rs, and queues coalesced heartbeats. Returns `false` if raft-rs must handle the tick instead.
+    /// Ticks a leader without raft-rs, and queues coalesced heartbeats. Returns `false` if raft-rs
+    /// must handle the tick instead.
     pub fn tick_coalesced(&mut self, turn: &mut Turn<'_, R>) -> bool {
         let is_due = turn.is_heartbeat_tick || !self.is_coalescing;
         if (self.is_dirty || is_due) && !self.can_coalesce_heartbeats(turn) {
             if std::mem::take(&mut self.is_coalescing) {
-                // Send a heartbeat now, because raft-rs has not counted the ticks since the last one.
+                // Send a heartbeat now, because raft-rs has not counted the ticks since the last
+                // one.
                 self.raft.raw.ping();
             }
             return false;
@@ -134,7 +140,8 @@ impl<R> Replica<R> {
         })
     }
 
-    /// Returns whether a heartbeat is from this follower's current leader, and the response can be sent immediately.
+    /// Returns whether a heartbeat is from this follower's current leader, and the response can be
+    /// sent immediately.
     fn is_expected_heartbeat(&self, heartbeat: &GroupHeartbeat) -> bool {
         let inner = &self.raft.raw.raft;
         heartbeat.to == self.raft.id
@@ -145,7 +152,9 @@ impl<R> Replica<R> {
             && self.held.is_empty()
     }
 
-    /// Adopts a heartbeat's commit index if it commits the last local entry and that entry is from the leader's term. Returns whether the commit index advanced. When writes are rare, followers learn of every commit this way.
+    /// Adopts a heartbeat's commit index if it commits the last local entry and that entry is from
+    /// the leader's term. Returns whether the commit index advanced. When writes are rare,
+    /// followers learn of every commit this way.
     pub fn learn_commit(&mut self, heartbeat: &GroupHeartbeat) -> bool {
         let (log, commit) = (&self.raft.raw.raft.raft_log, heartbeat.commit.get());
         let is_new_commit = log.committed < commit
@@ -158,7 +167,8 @@ impl<R> Replica<R> {
         is_new_commit
     }
 
-    /// Handles a coalesced heartbeat and returns the response, or `None` if raft-rs must handle the heartbeat.
+    /// Handles a coalesced heartbeat and returns the response, or `None` if raft-rs must handle the
+    /// heartbeat.
     pub fn step_heartbeat(
         &mut self,
         heartbeat: &GroupHeartbeat,
@@ -180,7 +190,8 @@ impl<R> Replica<R> {
         Some(GroupHeartbeat { from, to, echoed: sent, ..*heartbeat })
     }
 
-    /// Handles the response to a coalesced heartbeat. Returns `false` if raft-rs must handle the response.
+    /// Handles the response to a coalesced heartbeat. Returns `false` if raft-rs must handle the
+    /// response.
     pub fn step_heartbeat_response(
         &mut self,
         response: &GroupHeartbeat,

@@ -1,6 +1,10 @@
 //! Coalesced heartbeats: the heartbeats of idle groups, batched into one message per node.
 //!
-//! A leader coalesces its heartbeats while every follower has all entries and no read waits for a ReadIndex round. The heartbeats then only prevent elections and track the followers' staleness. With thousands of groups they are most of an idle node's work, so `Replica` handles them and their responses without raft-rs. An unexpected heartbeat or response is converted to the equivalent Raft message and stepped into raft-rs.
+//! A leader coalesces its heartbeats while every follower has all entries and no read waits for a
+//! ReadIndex round. The heartbeats then only prevent elections and track the followers' staleness.
+//! With thousands of groups they are most of an idle node's work, so `Replica` handles them and
+//! their responses without raft-rs. An unexpected heartbeat or response is converted to the
+//! equivalent Raft message and stepped into raft-rs.
 
 use std::collections::BTreeMap;
 

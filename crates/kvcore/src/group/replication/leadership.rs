@@ -1,8 +1,12 @@
 //! Rules for voting, campaigning and holding a lease, and leadership transfer.
 //!
-//! A lease relies on a promise by the followers. A follower that receives a message from its leader at time t neither votes nor campaigns before t + `Settings::no_vote_period`. It uses the setting as of t, and measures the time on its own clock, not in ticks. A restarted node has lost t, so it waits one election timeout after it starts.
+//! A lease relies on a promise by the followers. A follower that receives a message from its leader
+//! at time t neither votes nor campaigns before t + `Settings::no_vote_period`. It uses the setting
+//! as of t, and measures the time on its own clock, not in ticks. A restarted node has lost t, so
+//! it waits one election timeout after it starts.
 //!
-//! Only a leadership transfer overrides the promise. A leader that has started a transfer therefore holds no lease for the rest of its term.
+//! Only a leadership transfer overrides the promise. A leader that has started a transfer therefore
+//! holds no lease for the rest of its term.
 
 use raft::CAMPAIGN_TRANSFER;
 use std::hash::Hasher;
@@ -64,7 +68,8 @@ impl<R> Leadership<R> {
         self.promised_until = self.promised_until.max(Some(until));
     }
 
-    /// Adds the remaining duration of the promise to a response to a ReadIndex round. If it is omitted, the leader assumes the minimum.
+    /// Adds the remaining duration of the promise to a response to a ReadIndex round. If it is
+    /// omitted, the leader assumes the minimum.
     pub fn attach_promise(&self, message: &mut Message, turn: &Turn<'_, R>) {
         if confirms_round(message) {
             let remaining = self.promised_until.unwrap_or(Time::ZERO).since(turn.now);
@@ -88,7 +93,8 @@ impl<R> Leadership<R> {
         self.transfer.is_some()
     }
 
-    /// Returns whether this replica has led long enough to judge whether another replica should lead.
+    /// Returns whether this replica has led long enough to judge whether another replica should
+    /// lead.
     pub fn has_led_long_enough(&self, now: Time, settings: &Settings) -> bool {
         self.leader_since.is_some_and(|(_, since)| now.since(since) >= settings.no_vote_period())
     }
@@ -120,7 +126,8 @@ impl<R> Leadership<R> {
 }
 
 impl<R> Leadership<R> {
-    /// Sets this replica's rank among the partition's owners, which determines its election timeout.
+    /// Sets this replica's rank among the partition's owners, which determines its election
+    /// timeout.
     pub fn set_rank(&mut self, raft: &mut RaftGroup, rank: u8, settings: &Settings) {
         if self.rank != rank {
             self.rank = rank;
@@ -136,7 +143,9 @@ impl<R> Leadership<R> {
             && (turn.faults.lease_after_aborted_transfer() || self.no_lease_in != Some(raft.term()))
     }
 
-    /// Replaces raft-rs's randomized election timeout with one derived from the rank, group, replica and term. The ranges of different ranks are disjoint, so the first campaign wins. The result is deterministic, so equal inputs give equal traces.
+    /// Replaces raft-rs's randomized election timeout with one derived from the rank, group,
+    /// replica and term. The ranges of different ranks are disjoint, so the first campaign wins.
+    /// The result is deterministic, so equal inputs give equal traces.
     pub fn pin_election_timeout(&mut self, raft: &mut RaftGroup, settings: &Settings) {
         let term = raft.term();
         let known = self.election_ticks.filter(|(of, _)| *of == term);
@@ -209,14 +218,17 @@ fn confirms_round(message: &Message) -> bool {
     message.get_msg_type() == MessageType::MsgHeartbeatResponse && !message.context.is_empty()
 }
 
-/// Returns how long the sender of a response to a ReadIndex round has promised not to vote. Zero means the minimum. The duration travels in a field that raft-rs does not use.
+/// Returns how long the sender of a response to a ReadIndex round has promised not to vote. Zero
+/// means the minimum. The duration travels in a field that raft-rs does not use.
 pub(crate) fn promise_in(message: &Message) -> Option<Duration> {
     confirms_round(message).then(|| Duration::from_millis(message.index))
 }
 
-/// Returns the best target for a leadership transfer: the active, eligible voter with the highest matched index.
+/// Returns the best target for a leadership transfer: the active, eligible voter with the highest
+/// matched index.
 ///
-/// Ties are broken differently in each term, so that a voter that hands the leadership on is not chosen every time.
+/// Ties are broken differently in each term, so that a voter that hands the leadership on is not
+/// chosen every time.
 pub(crate) fn successor(
     raft: &RaftGroup,
     is_eligible: impl Fn(ReplicaId) -> bool,

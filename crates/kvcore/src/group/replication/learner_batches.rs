@@ -1,6 +1,8 @@
 //! Batches appends to learners, and sends them at most a few times a second.
 //!
-//! A learner counts toward no quorum, so no write waits for its acknowledgement. The learner handles all entries of a frame with one write batch, one sync and one acknowledgement. It therefore costs both nodes a fraction of what a voter costs.
+//! A learner counts toward no quorum, so no write waits for its acknowledgement. The learner
+//! handles all entries of a frame with one write batch, one sync and one acknowledgement. It
+//! therefore costs both nodes a fraction of what a voter costs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,9 +15,11 @@ use crate::ids::{GroupId, LogIndex, Term};
 use crate::message::PeerMessage;
 use crate::time::Time;
 
-/// The limit on entry bytes held for one node. Reaching it sends all of the node's appends immediately.
+/// The limit on entry bytes held for one node. Reaching it sends all of the node's appends
+/// immediately.
 const BYTES_MAX: usize = 1 << 20;
-/// The limit on entries held for one learner. Reaching it sends them immediately, so that a healthy learner is never far behind.
+/// The limit on entries held for one learner. Reaching it sends them immediately, so that a healthy
+/// learner is never far behind.
 const ENTRIES_MAX: usize = 64;
 /// How long an append is held while no move waits for the learner.
 pub(crate) const DEFERRED_APPEND_DELAY: Duration = Duration::from_secs(1);
@@ -84,7 +88,9 @@ impl LearnerBatches {
         effects.push(send_effect(to, group, append));
     }
 
-    /// Updates the commit index of the held appends, so that learners apply the entries in the turn that appends them. `committed` returns a group's commit index if its local replica leads the given term.
+    /// Updates the commit index of the held appends, so that learners apply the entries in the turn
+    /// that appends them. `committed` returns a group's commit index if its local replica leads the
+    /// given term.
     pub fn note_commits(&mut self, committed: impl Fn(GroupId, Term) -> Option<LogIndex>) {
         for held in self.held.values_mut() {
             for (group, HeldAppend { append, due: _ }) in &mut held.appends {
@@ -127,7 +133,8 @@ fn bytes_of(append: &Message) -> usize {
     append.entries.iter().map(|entry| entry.data.len()).sum()
 }
 
-/// Merges two appends if `later` starts where `earlier` ends, like raft-rs's own batching. Otherwise returns both, and `earlier` must be sent first.
+/// Merges two appends if `later` starts where `earlier` ends, like raft-rs's own batching.
+/// Otherwise returns both, and `earlier` must be sent first.
 fn merge(mut earlier: Message, mut later: Message) -> (Option<Message>, Message) {
     let end = earlier.index + earlier.entries.len() as u64;
     let is_contiguous = earlier.term == later.term

@@ -1,8 +1,12 @@
-//! Detects diverged logs. A replica follows a leader only after it has compared their logs, once per term and process.
+//! Detects diverged logs. A replica follows a leader only after it has compared their logs, once
+//! per term and process.
 //!
-//! A new leader sends its [`LogSummary`] ahead of its first entry, so the comparison does not slow down elections. A replica that lacks the summary drops the leader's messages and requests it.
+//! A new leader sends its [`LogSummary`] ahead of its first entry, so the comparison does not slow
+//! down elections. A replica that lacks the summary drops the leader's messages and requests it.
 //!
-//! If a replica's log contradicts the log of a leader that has a majority, the replica is set aside: it keeps its data, but takes no part in the group until an operator replaces it. A request to destroy a replica requires the same comparison.
+//! If a replica's log contradicts the log of a leader that has a majority, the replica is set
+//! aside: it keeps its data, but takes no part in the group until an operator replaces it. A
+//! request to destroy a replica requires the same comparison.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +26,8 @@ use crate::log_summary::{LogSummary, TERM_RANGES_MAX, TermRange};
 use crate::message::PeerMessage;
 use crate::time::Time;
 
-/// How many matching leaders are tracked: the current leader, and deposed leaders that have not stepped down yet.
+/// How many matching leaders are tracked: the current leader, and deposed leaders that have not
+/// stepped down yet.
 const MATCHED_MAX: usize = 4;
 /// How long this replica denies its vote to a replica whose log contradicted its own.
 const DISPUTE_DURATION: Duration = Duration::from_secs(10);
@@ -58,7 +63,8 @@ impl LogMatcher {
         Self::is_exempt(raft, turn) || self.matched.iter().any(|(leader, _)| leader.node == node)
     }
 
-    /// Returns whether a leader's log recently contradicted this log without either replica being set aside.
+    /// Returns whether a leader's log recently contradicted this log without either replica being
+    /// set aside.
     pub fn is_disputed(&self) -> bool {
         !self.disputed.is_empty()
     }
@@ -68,7 +74,8 @@ impl LogMatcher {
         self.disputed.retain(|_, at| now.since(*at) < DISPUTE_DURATION);
     }
 
-    /// Returns whether a message may be stepped into raft-rs. If the sender is a leader whose log has not been compared yet, requests its log summary.
+    /// Returns whether a message may be stepped into raft-rs. If the sender is a leader whose log
+    /// has not been compared yet, requests its log summary.
     pub fn admits<R>(
         &mut self,
         raft: &RaftGroup,
@@ -81,7 +88,8 @@ impl LogMatcher {
         let is_empty = raft.log().last() == LogIndex(0);
         match message.get_msg_type() {
             _ if raft.is_set_aside() => false,
-            // An empty replica does not vote, because it may have replaced a replica that acknowledged entries.
+            // An empty replica does not vote, because it may have replaced a replica that
+            // acknowledged entries.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 !is_empty && !self.disputed.contains_key(&sender)
             }
@@ -108,7 +116,8 @@ impl LogMatcher {
         }
     }
 
-    /// Marks a new leader's first entry with its incarnation, and sends the log summary to the other members. Must run before raft-rs returns that entry in a `Ready`.
+    /// Marks a new leader's first entry with its incarnation, and sends the log summary to the
+    /// other members. Must run before raft-rs returns that entry in a `Ready`.
     pub fn mark_term_start<R>(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
         let term = raft.term();
         if !raft.is_leader() || self.marked_term == term {
@@ -128,7 +137,8 @@ impl LogMatcher {
         for entry in sent.filter(|entry| entry.index == index && entry.term == term.get()) {
             entry.context = context.clone();
         }
-        // A sole voter becomes leader before its term is durable, so it sends nothing yet. Its learners request the summary later.
+        // A sole voter becomes leader before its term is durable, so it sends nothing yet. Its
+        // learners request the summary later.
         if raft.log().progress.term == term {
             for member in raft.configuration().members.iter().filter(|it| it.replica != raft.id) {
                 self.send_log_summary(raft, member.node, member.replica, turn);
@@ -173,7 +183,8 @@ impl LogMatcher {
         turn: &Turn<'_, R>,
     ) -> bool {
         let is_known = self.matched.contains(&(leader, leader_summary.term));
-        // While a snapshot waits to be installed, the local summary still describes the log that it replaces.
+        // While a snapshot waits to be installed, the local summary still describes the log that it
+        // replaces.
         if is_known || raft.is_set_aside() || raft.raw.raft.snap().is_some() {
             return false;
         }
@@ -194,7 +205,8 @@ impl LogMatcher {
         false
     }
 
-    /// Discards the comparisons with a node after a new process of that node was admitted, because the process may have a different log.
+    /// Discards the comparisons with a node after a new process of that node was admitted, because
+    /// the process may have a different log.
     pub fn peer_replaced(&mut self, raft: &mut RaftGroup, node: NodeId) {
         self.matched.retain(|(leader, _)| leader.node != node);
         if raft.leader_node() == Some(node) && !raft.is_leader() {
@@ -225,7 +237,8 @@ fn log_summary(raft: &RaftGroup) -> LogSummary {
     }
 }
 
-/// Records the term range that an entry starts, if any. Must run before the applied index advances to the entry.
+/// Records the term range that an entry starts, if any. Must run before the applied index advances
+/// to the entry.
 pub(crate) fn note_term_range(raft: &mut RaftGroup, entry: &Entry) {
     let log = raft.raw.mut_store();
     let (term_range, term_ranges) = (TermRange::starting_at(entry), &mut log.record.term_ranges);

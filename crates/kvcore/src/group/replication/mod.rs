@@ -1,4 +1,5 @@
-//! What a replica adds to raft-rs's protocol: leases, batched messages, and checks on the messages of peers.
+//! What a replica adds to raft-rs's protocol: leases, batched messages, and checks on the messages
+//! of peers.
 
 pub(super) mod heartbeats;
 pub(super) mod leadership;

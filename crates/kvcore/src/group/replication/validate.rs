@@ -1,6 +1,8 @@
 //! Validates messages from other replicas before they reach raft-rs.
 //!
-//! raft-rs trusts its peers. Some invalid messages make it panic, and others add an entry to the log that crashes every replica that applies it. A peer may be outdated, faulty or compromised, so such messages are rejected here.
+//! raft-rs trusts its peers. Some invalid messages make it panic, and others add an entry to the
+//! log that crashes every replica that applies it. A peer may be outdated, faulty or compromised,
+//! so such messages are rejected here.
 
 use placement::NodeId;
 use protobuf::Message as _;
@@ -19,7 +21,8 @@ use crate::snapshot::SnapshotManifest;
 
 /// How far a peer's term may be ahead of the local term. No group holds this many elections.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
-/// The maximum size of an encoded configuration change, which names only a few replicas. The limit matters because the protobuf decoder recurses when it skips unknown fields.
+/// The maximum size of an encoded configuration change, which names only a few replicas. The limit
+/// matters because the protobuf decoder recurses when it skips unknown fields.
 const CHANGE_BYTES_MAX: usize = 2 << 10;
 
 /// The kind of entries that a message appends.
@@ -117,7 +120,8 @@ fn check_entries(raft: &RaftGroup, message: &Message) -> Result<Contents, Invali
     Ok(all)
 }
 
-/// Returns whether a snapshot's payload is valid and has the same configuration as its metadata. raft-rs uses the payload's configuration after a restart.
+/// Returns whether a snapshot's payload is valid and has the same configuration as its metadata.
+/// raft-rs uses the payload's configuration after a restart.
 fn is_valid_snapshot(raft: &RaftGroup, snapshot: &Snapshot) -> bool {
     let payload_configuration = match raft.group.partition() {
         None => decode_cluster_snapshot(&snapshot.data).map(|it| it.configuration),

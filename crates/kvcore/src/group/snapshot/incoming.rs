@@ -1,8 +1,12 @@
 //! Receives snapshots on a follower that cannot catch up from the log.
 //!
-//! A snapshot is downloaded into a generation of its own, and one batch then switches the replica to that generation. [`super::offers`] builds and offers snapshots, and [`super::transfers`] tracks transfers on the leader.
+//! A snapshot is downloaded into a generation of its own, and one batch then switches the replica
+//! to that generation. [`super::offers`] builds and offers snapshots, and [`super::transfers`]
+//! tracks transfers on the leader.
 //!
-//! A transfer can resume after an interruption. Its chunks stay on disk until the generation is swept. If any leader offers the same manifest again, the download continues in the same generation.
+//! A transfer can resume after an interruption. Its chunks stay on disk until the generation is
+//! swept. If any leader offers the same manifest again, the download continues in the same
+//! generation.
 
 use placement::NodeId;
 use raft::eraftpb::Message;
@@ -29,7 +33,8 @@ pub(crate) struct IncomingSnapshots {
 
 /// The result of handling a leader's snapshot offer.
 pub(crate) enum OfferResult {
-    /// The snapshot or its sender's term is outdated. raft-rs can handle the message without the data.
+    /// The snapshot or its sender's term is outdated. raft-rs can handle the message without the
+    /// data.
     Outdated,
     /// A download into this generation has started.
     Started(Generation),
@@ -46,7 +51,8 @@ struct Download {
     bytes: u64,
     /// When progress was last reported, and to which leader.
     last_report: (Time, Option<ReplicaId>),
-    /// Whether all data has arrived and the offer was passed to raft-rs. A complete download cannot be superseded.
+    /// Whether all data has arrived and the offer was passed to raft-rs. A complete download cannot
+    /// be superseded.
     complete: bool,
 }
 
@@ -62,7 +68,9 @@ impl Download {
 
     /// Returns whether an offer from the current leader supersedes this download.
     ///
-    /// A leader makes no offer to a replica that is receiving a usable snapshot, except briefly before it learns of the download. Only a newer snapshot wins, because an offer that was delayed in transit is older than the current one.
+    /// A leader makes no offer to a replica that is receiving a usable snapshot, except briefly
+    /// before it learns of the download. Only a newer snapshot wins, because an offer that was
+    /// delayed in transit is older than the current one.
     fn is_superseded_by(&self, index: u64, manifest: &SnapshotManifest) -> bool {
         let newer = index > self.index()
             || index == self.index()
@@ -110,7 +118,8 @@ impl IncomingSnapshots {
         self.partial = Some(Partial { manifest, generation, since: now });
     }
 
-    /// Handles a leader's offer of a partition snapshot. The message must not reach raft-rs before the data has arrived.
+    /// Handles a leader's offer of a partition snapshot. The message must not reach raft-rs before
+    /// the data has arrived.
     pub fn on_offer<R>(
         &mut self,
         raft: &RaftGroup,
@@ -131,7 +140,8 @@ impl IncomingSnapshots {
         let Ok(manifest) = codec::decode::<SnapshotManifest>(&message.get_snapshot().data) else {
             return OfferResult::Ignored;
         };
-        // The offer counts as contact from the leader, although raft-rs does not see it until the download ends.
+        // The offer counts as contact from the leader, although raft-rs does not see it until the
+        // download ends.
         if inner.term == message.term && inner.leader_id == message.from {
             leadership.note_leader_contact(turn);
         }
@@ -252,7 +262,8 @@ impl IncomingSnapshots {
         if is_streamed {
             self.report_progress(raft, turn);
         }
-        // A snapshot contains only committed state, so an earlier leader's offer is as valid as the current leader's.
+        // A snapshot contains only committed state, so an earlier leader's offer is as valid as the
+        // current leader's.
         if offer.term < raft.raw.raft.term
             && let Some(leader) = raft.leader()
         {
@@ -275,7 +286,8 @@ impl IncomingSnapshots {
         }
     }
 
-    /// Reports progress to the leader, and deletes an interrupted download that was not resumed in time.
+    /// Reports progress to the leader, and deletes an interrupted download that was not resumed in
+    /// time.
     pub fn tick<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let leader = raft.leader();
         let due = self.current.as_ref().is_some_and(|incoming| {
@@ -302,7 +314,8 @@ impl IncomingSnapshots {
     }
 }
 
-/// Returns the interval between progress reports. It is short enough that a few lost messages do not look like a stall.
+/// Returns the interval between progress reports. It is short enough that a few lost messages do
+/// not look like a stall.
 fn progress_interval(settings: &Settings) -> std::time::Duration {
     settings.snapshot_stall / 4
 }

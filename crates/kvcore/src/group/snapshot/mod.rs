@@ -1,4 +1,5 @@
-//! Snapshots: building and offering them, tracking their transfers on the leader, and receiving them.
+//! Snapshots: building and offering them, tracking their transfers on the leader, and receiving
+//! them.
 
 mod incoming;
 mod offers;

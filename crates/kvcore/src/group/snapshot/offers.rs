@@ -1,6 +1,8 @@
 //! Builds snapshots when a follower needs one, and keeps them while a transfer may use them.
 //!
-//! A snapshot can serve every follower in its configuration. It survives a leader change, but not a restart of the process. An unused snapshot is dropped, because it prevents the store from reclaiming space.
+//! A snapshot can serve every follower in its configuration. It survives a leader change, but not a
+//! restart of the process. An unused snapshot is dropped, because it prevents the store from
+//! reclaiming space.
 
 use std::time::Duration;
 
@@ -28,7 +30,8 @@ const OFFER_STALLS_MAX: u32 = 6;
 /// A new leader waits this many Raft ticks for progress reports before it builds a snapshot.
 const REPORT_WAIT_TICKS: u32 = 3;
 
-/// The maximum number of snapshots per group. A follower that was added after a snapshot needs a newer one, but each snapshot pins overwritten values on disk.
+/// The maximum number of snapshots per group. A follower that was added after a snapshot needs a
+/// newer one, but each snapshot pins overwritten values on disk.
 const OFFERS_MAX: usize = 3;
 
 /// The payload of group 0's snapshot. The state is small enough to travel in the Raft message.
@@ -68,7 +71,8 @@ impl Offers {
         self.leader_since = is_leader.then(|| self.leader_since.unwrap_or(now));
     }
 
-    /// Returns whether followers have had time to report their downloads to this new leader. Waiting for the reports avoids an expensive build that no follower needs.
+    /// Returns whether followers have had time to report their downloads to this new leader.
+    /// Waiting for the reports avoids an expensive build that no follower needs.
     fn has_waited_for_reports<R>(&self, turn: &Turn<'_, R>) -> bool {
         self.leader_since.is_some_and(|since| {
             turn.now.since(since) >= turn.settings.raft_tick() * REPORT_WAIT_TICKS
@@ -184,7 +188,8 @@ impl Offers {
         self.set_used(index, Some(now));
     }
 
-    /// Records that a replica has installed the snapshot at `index`. The snapshot is dropped unless another transfer needs it.
+    /// Records that a replica has installed the snapshot at `index`. The snapshot is dropped unless
+    /// another transfer needs it.
     pub fn note_installed(&mut self, index: LogIndex) {
         self.set_used(index, None);
     }
@@ -207,7 +212,8 @@ impl Offers {
         offered.iter().find(|offer| offer.index() == index).map(|offer| offer.manifest.bytes)
     }
 
-    /// Drops the snapshots that are unused, are older than the start of the log, or exceed `OFFERS_MAX`. The `wanted` snapshots count as used.
+    /// Drops the snapshots that are unused, are older than the start of the log, or exceed
+    /// `OFFERS_MAX`. The `wanted` snapshots count as used.
     pub fn tick<R>(&mut self, raft: &mut RaftGroup, wanted: &[LogIndex], turn: &mut Turn<'_, R>) {
         if self.offered.is_empty() && raft.group != GroupId::CLUSTER {
             return;
@@ -230,7 +236,8 @@ impl Offers {
             },
             turn,
         );
-        // Keep group 0's snapshot for a while. It is sent on the follower's next response, which is more than a tick away.
+        // Keep group 0's snapshot for a while. It is sent on the follower's next response, which is
+        // more than a tick away.
         let built_at = self.cluster_built_at;
         if raft.group == GroupId::CLUSTER && now.since(built_at) >= turn.settings.snapshot_stall {
             raft.raw.mut_store().offer_snapshots(Vec::new());
@@ -238,7 +245,8 @@ impl Offers {
     }
 }
 
-/// Makes raft-rs retry the followers whose next entry was truncated. Otherwise it would wait for their next heartbeat response.
+/// Makes raft-rs retry the followers whose next entry was truncated. Otherwise it would wait for
+/// their next heartbeat response.
 fn send_to_followers(raft: &mut RaftGroup) {
     if !raft.is_leader() {
         return;

@@ -1,8 +1,13 @@
-//! Tracks snapshot transfers on the leader: which replica receives which snapshot, its progress, failures and retries, and how much log is kept for it.
+//! Tracks snapshot transfers on the leader: which replica receives which snapshot, its progress,
+//! failures and retries, and how much log is kept for it.
 //!
-//! A transfer starts with the offer. It ends when the replica has every entry that the log had when the snapshot was installed. Until then the log is kept for the replica, up to a limit that doubles each time the transfer fails because the log was truncated. The backoff after a failure doubles too, so that nothing is retried in a tight loop.
+//! A transfer starts with the offer. It ends when the replica has every entry that the log had when
+//! the snapshot was installed. Until then the log is kept for the replica, up to a limit that
+//! doubles each time the transfer fails because the log was truncated. The backoff after a failure
+//! doubles too, so that nothing is retried in a tight loop.
 //!
-//! A new leader starts with no transfers, and learns from progress reports which snapshots the replicas are receiving.
+//! A new leader starts with no transfers, and learns from progress reports which snapshots the
+//! replicas are receiving.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,7 +42,8 @@ pub struct TransferState {
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     by_replica: BTreeMap<ReplicaId, Transfer>,
-    /// The sizes of completed transfers. A short transfer completes before its move has recorded any progress.
+    /// The sizes of completed transfers. A short transfer completes before its move has recorded
+    /// any progress.
     completed_bytes: BTreeMap<ReplicaId, u64>,
 }
 
@@ -66,7 +72,8 @@ struct Transfer {
 enum Phase {
     /// The replica is receiving a snapshot.
     Receiving,
-    /// The snapshot is installed. The replica has the log up to `matched`, and is caught up at `through`.
+    /// The snapshot is installed. The replica has the log up to `matched`, and is caught up at
+    /// `through`.
     CatchingUp { matched: LogIndex, through: LogIndex },
     /// The last attempt failed, and the next attempt does not start before `until`.
     Waiting { until: Time },
@@ -87,7 +94,9 @@ impl Transfers {
         self.by_replica.is_empty()
     }
 
-    /// Returns the highest index through which the transfers allow truncating a log of `bytes` bytes. `disks_allow` returns the disks' byte limit for a replica, given whether its transfer has started.
+    /// Returns the highest index through which the transfers allow truncating a log of `bytes`
+    /// bytes. `disks_allow` returns the disks' byte limit for a replica, given whether its transfer
+    /// has started.
     pub fn log_floor(
         &mut self,
         bytes: u64,
@@ -117,7 +126,8 @@ impl Transfers {
         wanted.map(|transfer| transfer.index).collect()
     }
 
-    /// Returns the replicas that must not simply be offered the newest snapshot, and the choice for each.
+    /// Returns the replicas that must not simply be offered the newest snapshot, and the choice for
+    /// each.
     pub fn snapshot_choices(&self, now: Time) -> BTreeMap<ReplicaId, SnapshotChoice> {
         let snapshot_choices =
             self.by_replica.iter().filter_map(|(replica, transfer)| match transfer.phase {
@@ -182,7 +192,8 @@ impl Transfer {
         if let (TransferFailure::LogOverrun { kept_bytes }, Some(bytes)) =
             (&mut failure, cut_at_bytes)
         {
-            // Report the disk's limit. A higher limit for the transfer would not have helped, and the disk may have space again soon.
+            // Report the disk's limit. A higher limit for the transfer would not have helped, and
+            // the disk may have space again soon.
             *kept_bytes = bytes;
         } else if let TransferFailure::LogOverrun { .. } = failure {
             if self.log_bytes_max >= settings.log_transfer_bytes_max {
@@ -200,7 +211,8 @@ impl Transfer {
 }
 
 impl Transfers {
-    /// Returns the state of the transfer to a replica, or `None` if there is no transfer or this replica does not lead.
+    /// Returns the state of the transfer to a replica, or `None` if there is no transfer or this
+    /// replica does not lead.
     #[must_use]
     pub fn state_for(&self, raft: &RaftGroup, replica: ReplicaId) -> Option<TransferState> {
         if !raft.is_leader() {
@@ -221,7 +233,8 @@ impl Transfers {
         known.filter_map(|replica| Some((*replica, self.state_for(raft, *replica)?))).collect()
     }
 
-    /// Resets the backoff of all waiting transfers, because the cause of their failure may be resolved. Their attempt counts and last failures are kept.
+    /// Resets the backoff of all waiting transfers, because the cause of their failure may be
+    /// resolved. Their attempt counts and last failures are kept.
     pub fn retry(&mut self, raft: &mut RaftGroup, now: Time) {
         for transfer in self.by_replica.values_mut() {
             if let Phase::Waiting { until } = &mut transfer.phase {
@@ -232,7 +245,8 @@ impl Transfers {
         self.publish_snapshot_choices(raft, now);
     }
 
-    /// Records that node `to` fetched a chunk from this node. The receiver requests chunks ahead, so only its reports update the progress.
+    /// Records that node `to` fetched a chunk from this node. The receiver requests chunks ahead,
+    /// so only its reports update the progress.
     pub fn chunk_served(&mut self, raft: &RaftGroup, offers: &mut Offers, to: NodeId, now: Time) {
         let members = &raft.configuration().members;
         let replica = members.iter().find(|member| member.node == to).map(|it| it.replica);
@@ -244,7 +258,8 @@ impl Transfers {
                 let index = transfer.index;
                 offers.note_used(index, now);
             }
-            // This node serves a transfer that it does not track, so it keeps all of its snapshots rather than identify the right one.
+            // This node serves a transfer that it does not track, so it keeps all of its snapshots
+            // rather than identify the right one.
             Some(_) | None => {
                 for snapshot in raft.log().offered_snapshots().to_vec() {
                     offers.note_used(LogIndex(snapshot.get_metadata().index), now);
@@ -312,7 +327,8 @@ impl Transfers {
 
     /// Updates the transfers from raft-rs's progress.
     pub fn tick<R>(&mut self, raft: &mut RaftGroup, offers: &mut Offers, turn: &mut Turn<'_, R>) {
-        // Drop the size once the replica is a voter. A rollback may reuse that replica without transferring anything.
+        // Drop the size once the replica is a voter. A rollback may reuse that replica without
+        // transferring anything.
         self.completed_bytes.retain(|replica, _| !raft.configuration().voters.contains(replica));
         let has_transfers = !self.by_replica.is_empty();
         if !raft.is_leader() {
@@ -380,7 +396,8 @@ impl Transfers {
                 offers.note_installed(transfer.index);
                 transfer.phase = Phase::CatchingUp { matched, through: last };
                 if pending.is_some_and(|pending| pending > matched) {
-                    // The replica installed an older snapshot than raft-rs sent. Reporting a failure makes raft-rs continue from `matched`.
+                    // The replica installed an older snapshot than raft-rs sent. Reporting a
+                    // failure makes raft-rs continue from `matched`.
                     raft.raw.report_snapshot(replica.get(), SnapshotStatus::Failure);
                 }
             }

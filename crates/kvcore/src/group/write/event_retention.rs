@@ -25,7 +25,8 @@ impl EventRetention {
         self.trimming_since = None;
     }
 
-    /// Submits a `TrimEvents` command if there are events to remove and no such command is in flight.
+    /// Submits a `TrimEvents` command if there are events to remove and no such command is in
+    /// flight.
     pub fn tick<R>(
         &mut self,
         raft: &RaftGroup,

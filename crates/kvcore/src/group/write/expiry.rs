@@ -1,6 +1,8 @@
 //! Removal of expired rows.
 //!
-//! The leader proposes a command that lists the expired rows, so that all replicas remove them at the same log index. Readers do not wait for the removal: they compare expiry times with the partition's clock.
+//! The leader proposes a command that lists the expired rows, so that all replicas remove them at
+//! the same log index. Readers do not wait for the removal: they compare expiry times with the
+//! partition's clock.
 
 use std::time::Duration;
 
@@ -15,9 +17,11 @@ use crate::partition::Command;
 use crate::partition::system::Expiration;
 use crate::time::Time;
 
-/// The maximum number of rows that one command removes. That is about a millisecond of work, so other commands are not delayed for long.
+/// The maximum number of rows that one command removes. That is about a millisecond of work, so
+/// other commands are not delayed for long.
 pub const EXPIRED_ROWS_MAX: usize = 128;
-/// A search or a command that has not completed within this time is considered lost in a leader change.
+/// A search or a command that has not completed within this time is considered lost in a leader
+/// change.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long after its expiry a row may remain before its removal counts as late and gets priority.
 const LATE_MS: u64 = 60_000;
@@ -27,7 +31,8 @@ const LATE_MS: u64 = 60_000;
 pub(crate) struct ExpiryTracker {
     /// A lower bound for the next expiry time, in Unix milliseconds, or 0 if unknown.
     next_ms: u64,
-    /// All rows that expired before this time have been removed. The next search starts here, because the store would otherwise scan their tombstones until they are compacted.
+    /// All rows that expired before this time have been removed. The next search starts here,
+    /// because the store would otherwise scan their tombstones until they are compacted.
     removed_ms: u64,
     /// The value that `removed_ms` can advance to once the rows from the last search are removed.
     found_ms: u64,
@@ -36,13 +41,15 @@ pub(crate) struct ExpiryTracker {
 }
 
 impl ExpiryTracker {
-    /// Records that a row expires at `at_ms`. Clients can set any expiry time, even one before `removed_ms`.
+    /// Records that a row expires at `at_ms`. Clients can set any expiry time, even one before
+    /// `removed_ms`.
     pub fn note_expiry(&mut self, at_ms: u64) {
         self.next_ms = self.next_ms.min(at_ms);
         self.removed_ms = self.removed_ms.min(at_ms);
     }
 
-    /// Returns when the leader must search again, in Unix milliseconds, or 0 while a search is in progress.
+    /// Returns when the leader must search again, in Unix milliseconds, or 0 while a search is in
+    /// progress.
     pub fn next_ms(&self) -> u64 {
         if self.in_progress_since.is_some() { 0 } else { self.next_ms }
     }
@@ -73,7 +80,8 @@ impl ExpiryTracker {
         self.note_expiry(at_ms);
     }
 
-    /// Records that the rows from the search were removed, if they had expired by the partition's `clock_ms`. Another search is then due.
+    /// Records that the rows from the search were removed, if they had expired by the partition's
+    /// `clock_ms`. Another search is then due.
     pub fn note_removed(&mut self, clock_ms: u64) {
         // Do not skip rows that were written after the search started.
         let removed_ms = self.found_ms.min(clock_ms).min(self.next_ms).max(self.removed_ms);
@@ -109,7 +117,8 @@ impl ExpiryTracker {
         turn.effects.push(Effect::FindExpired { group, generation, from_ms, through_ms });
     }
 
-    /// Proposes the removal of the `due` rows that a search found. If it found none, `next_ms` is the next expiry time.
+    /// Proposes the removal of the `due` rows that a search found. If it found none, `next_ms` is
+    /// the next expiry time.
     pub fn search_completed<R>(
         &mut self,
         raft: &RaftGroup,

@@ -1,6 +1,8 @@
-//! The write path on a leader: admitting commands, putting them into entries, and replying once they are applied.
+//! The write path on a leader: admitting commands, putting them into entries, and replying once
+//! they are applied.
 //!
-//! Expiry and event retention are here too, because the leader proposes them like any other command.
+//! Expiry and event retention are here too, because the leader proposes them like any other
+//! command.
 
 pub(super) mod clock;
 pub(super) mod event_retention;

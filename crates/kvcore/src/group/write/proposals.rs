@@ -11,7 +11,8 @@ use crate::partition::{Command, WriteOutcome};
 use crate::rejection::Rejection;
 use crate::time::Time;
 
-/// How many election timeouts an entry may wait for a majority before its clients get `Reply::Unknown`.
+/// How many election timeouts an entry may wait for a majority before its clients get
+/// `Reply::Unknown`.
 const COMMIT_TIMEOUTS: u32 = 5;
 
 /// A command for a partition or for group 0.
@@ -47,9 +48,12 @@ pub(crate) struct Proposal<R> {
 pub(crate) struct Proposals<R> {
     /// The proposals of the current leadership, in index order.
     current: VecDeque<Proposal<R>>,
-    /// The proposals of earlier leaderships. An orphan is resolved when an entry at its index, or any entry of a later term, is applied. Until then it can still be committed from another replica's log, even if it was overwritten here.
+    /// The proposals of earlier leaderships. An orphan is resolved when an entry at its index, or
+    /// any entry of a later term, is applied. Until then it can still be committed from another
+    /// replica's log, even if it was overwritten here.
     orphans: Vec<Proposal<R>>,
-    /// Since when there have been orphans, no leader and no message from another replica, as of the last tick.
+    /// Since when there have been orphans, no leader and no message from another replica, as of the
+    /// last tick.
     leaderless_since: Option<Time>,
 }
 
@@ -111,12 +115,14 @@ impl<R> Proposals<R> {
         self.leaderless_since = None;
     }
 
-    /// Returns whether the oldest proposal has timed out waiting for a majority. Further writes would only queue up behind it.
+    /// Returns whether the oldest proposal has timed out waiting for a majority. Further writes
+    /// would only queue up behind it.
     pub fn is_stalled(&self) -> bool {
         self.current.front().is_some_and(|proposal| proposal.is_overdue)
     }
 
-    /// Times out writes that cannot reach a majority, so that they release the node's write budget. Their entries can still commit, so the outcome is unknown.
+    /// Times out writes that cannot reach a majority, so that they release the node's write budget.
+    /// Their entries can still commit, so the outcome is unknown.
     pub fn expire(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let (now, timeout) = (turn.now, turn.settings.election_timeout);
         self.leaderless_since = (!self.orphans.is_empty() && raft.leader().is_none())
@@ -156,7 +162,8 @@ impl<R> Proposals<R> {
         if self.orphans.is_empty() {
             return;
         }
-        // Terms never decrease along a log, so no entry of an earlier term can commit after this entry.
+        // Terms never decrease along a log, so no entry of an earlier term can commit after this
+        // entry.
         let (resolved, orphans) = std::mem::take(&mut self.orphans)
             .into_iter()
             .partition(|it| it.index <= index || it.term < term);
@@ -167,7 +174,8 @@ impl<R> Proposals<R> {
         }
     }
 
-    /// Responds with `Reply::Unknown` to the proposals up to `index`. A snapshot has replaced those entries, so this replica cannot learn their outcomes.
+    /// Responds with `Reply::Unknown` to the proposals up to `index`. A snapshot has replaced those
+    /// entries, so this replica cannot learn their outcomes.
     pub fn abandon_through(&mut self, index: LogIndex, turn: &mut Turn<'_, R>) {
         self.orphan_all();
         let (compacted, orphans) =

@@ -19,7 +19,8 @@ use crate::partition::{Command, Condition, EntryPayload, EntryTime, SpaceNeed, W
 use crate::rejection::Rejection;
 use crate::time::Time;
 
-/// Waiting commands count as large, and carry a truncation with them, from `log_truncate_bytes` divided by this.
+/// Waiting commands count as large, and carry a truncation with them, from `log_truncate_bytes`
+/// divided by this.
 const LARGE_ENTRY_DIVISOR: u64 = 8;
 
 /// Queues and proposes the commands of one replica.
@@ -27,7 +28,8 @@ const LARGE_ENTRY_DIVISOR: u64 = 8;
 pub(crate) struct Proposer<R> {
     waiting: Waiting<R>,
     pub(crate) proposals: Proposals<R>,
-    /// The index of the truncation in flight. Cleared whenever an internal command is dropped, so that the truncation is proposed again.
+    /// The index of the truncation in flight. Cleared whenever an internal command is dropped, so
+    /// that the truncation is proposed again.
     truncating: Option<LogIndex>,
     grace_periods: truncation::GracePeriods,
 }
@@ -104,7 +106,8 @@ impl<R> Proposer<R> {
             Some(Reply::Rejected(Rejection::Overloaded))
         } else {
             match throttle::admit(raft, &command, turn) {
-                // Only the first waiting command sets the delay. Later commands are proposed with it, and delay the next batch instead.
+                // Only the first waiting command sets the delay. Later commands are proposed with
+                // it, and delay the next batch instead.
                 Ok(at) if self.waiting.is_empty() => {
                     self.waiting.not_before = at;
                     None
@@ -221,7 +224,8 @@ impl<R> Proposer<R> {
             }
             Some(_) => {
                 let mut payload = EntryPayload { commands: Vec::new(), clock_ms, ahead_ms };
-                // The partition's clock never goes back, so it may be further ahead of the wall clock than the entry's offset.
+                // The partition's clock never goes back, so it may be further ahead of the wall
+                // clock than the entry's offset.
                 let ahead_ms =
                     ahead_ms + raft.log().progress.state.clock_ms.saturating_sub(clock_ms);
                 let mut bytes = 0;
@@ -259,7 +263,8 @@ impl<R> Proposer<R> {
         self.truncate_if_at_least(raft, transfers, turn.settings.log_truncate_bytes, turn);
     }
 
-    /// Adds a truncation to the waiting commands if they are large. The extra command is cheap, and entries that are still in the log at a memtable flush are written to disk a second time.
+    /// Adds a truncation to the waiting commands if they are large. The extra command is cheap, and
+    /// entries that are still in the log at a memtable flush are written to disk a second time.
     pub fn piggyback_truncation(
         &mut self,
         raft: &RaftGroup,
@@ -300,7 +305,8 @@ impl<R> Proposer<R> {
     }
 }
 
-/// Rejects client writes while the partition is read-only, so that they do not fill its log. Writes that are already in the log are rejected when they are applied.
+/// Rejects client writes while the partition is read-only, so that they do not fill its log. Writes
+/// that are already in the log are rejected when they are applied.
 fn reject_if_read_only<R>(
     raft: &RaftGroup,
     command: &GroupCommand,
@@ -313,7 +319,8 @@ fn reject_if_read_only<R>(
     command.changes_keys().then_some(Reply::Written(WriteOutcome::ReadOnly { until_ms }))
 }
 
-/// Rejects a command if the voters' disks lack space for it. New values need a majority of disks that are not below their reserve. A delete frees space, so it may use half of the reserve.
+/// Rejects a command if the voters' disks lack space for it. New values need a majority of disks
+/// that are not below their reserve. A delete frees space, so it may use half of the reserve.
 fn reject_if_disk_full<R>(
     raft: &RaftGroup,
     command: &GroupCommand,

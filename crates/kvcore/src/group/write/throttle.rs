@@ -1,4 +1,5 @@
-//! Flow control within one group: which writes the leader admits, and which followers are sent no entries.
+//! Flow control within one group: which writes the leader admits, and which followers are sent no
+//! entries.
 
 use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
@@ -13,7 +14,8 @@ use crate::level::Level;
 use crate::message::FreeSpace;
 use crate::time::Time;
 
-/// Returns when a command may be proposed, or the limit that rejects it. Internal commands are never delayed.
+/// Returns when a command may be proposed, or the limit that rejects it. Internal commands are
+/// never delayed.
 pub(crate) fn admit<R>(
     raft: &RaftGroup,
     command: &GroupCommand,
@@ -46,13 +48,16 @@ pub(crate) fn admit<R>(
     turn.flow.admit(flow::pressure_of_group(own, &voters), bytes, turn.now)
 }
 
-/// Returns whether this replica currently rejects entries, because its node is out of disk space or behind on writes.
+/// Returns whether this replica currently rejects entries, because its node is out of disk space or
+/// behind on writes.
 pub(crate) fn rejects_entries<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
     raft.group != GroupId::CLUSTER
         && (turn.free_space.local == FreeSpace::Full || turn.flow.local().rejects_entries())
 }
 
-/// Steps a message into raft-rs, but sends no entries to a follower that rejects them. raft-rs would otherwise follow each of that follower's heartbeat responses with a full append, read from disk.
+/// Steps a message into raft-rs, but sends no entries to a follower that rejects them. raft-rs
+/// would otherwise follow each of that follower's heartbeat responses with a full append, read from
+/// disk.
 pub(crate) fn step_throttled<R>(raft: &mut RaftGroup, message: Message, turn: &Turn<'_, R>) {
     let from = message.from;
     let is_throttled = turn.flow.is_active()
@@ -68,7 +73,8 @@ pub(crate) fn step_throttled<R>(raft: &mut RaftGroup, message: Message, turn: &T
     let progress = raft.raw.raft.mut_prs().get_mut(from);
     let throttled = progress
         .filter(|it| is_throttled && it.state != ProgressState::Snapshot && it.matched < last);
-    // `Snapshot` is the only state in which a heartbeat response does not resume the follower, so use it during this step.
+    // `Snapshot` is the only state in which a heartbeat response does not resume the follower, so
+    // use it during this step.
     let is_throttled = throttled.is_some_and(|progress| {
         if progress.state == ProgressState::Replicate {
             progress.become_probe();
@@ -76,7 +82,8 @@ pub(crate) fn step_throttled<R>(raft: &mut RaftGroup, message: Message, turn: &T
         progress.state = ProgressState::Snapshot;
         true
     });
-    // A message that raft-rs rejects, for example from an unknown replica, changes nothing. The sender learns the current state from other responses.
+    // A message that raft-rs rejects, for example from an unknown replica, changes nothing. The
+    // sender learns the current state from other responses.
     let _ = raft.raw.step(message);
     if is_throttled && let Some(progress) = raft.raw.raft.mut_prs().get_mut(from) {
         progress.state = ProgressState::Probe;

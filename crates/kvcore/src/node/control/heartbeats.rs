@@ -1,4 +1,5 @@
-//! Sending and receiving node heartbeats, which carry liveness, load, clock samples and the view revision.
+//! Sending and receiving node heartbeats, which carry liveness, load, clock samples and the view
+//! revision.
 
 use std::time::Duration;
 
@@ -31,7 +32,8 @@ impl<R> Control<R> {
             return;
         };
         if view.is_evicted(from) {
-            // Send the view, so that the node learns of its eviction. Its heartbeat does not count as liveness.
+            // Send the view, so that the node learns of its eviction. Its heartbeat does not count
+            // as liveness.
             self.view_requested(from, heartbeat.revision, turn);
             return;
         }
@@ -64,14 +66,16 @@ impl<R> Control<R> {
         }
     }
 
-    /// Compares the logs of all shards with their disk budget. A significant rise triggers a heartbeat in this tick.
+    /// Compares the logs of all shards with their disk budget. A significant rise triggers a
+    /// heartbeat in this tick.
     pub fn measure_logs(&mut self, logs: RetainedLogs, turn: &mut Turn<'_, R>) {
         if turn.flow.log_space.measure(logs) && turn.level >= Level::FAILURE_ISOLATION {
             self.next_heartbeat = turn.now;
         }
     }
 
-    /// Records a wall clock reading. Returns whether a step was accepted, which triggers a heartbeat in the next tick.
+    /// Records a wall clock reading. Returns whether a step was accepted, which triggers a
+    /// heartbeat in the next tick.
     pub fn read_clock(&mut self, unix_ms: u64, turn: &mut Turn<'_, R>) -> bool {
         let has_stepped = turn.clocks.record_wall_clock(unix_ms, turn.now);
         if has_stepped {
@@ -80,14 +84,16 @@ impl<R> Control<R> {
         has_stepped
     }
 
-    /// Whether heartbeats are due. Group 0's leader announces a new view revision without waiting for the interval.
+    /// Whether heartbeats are due. Group 0's leader announces a new view revision without waiting
+    /// for the interval.
     pub fn is_heartbeat_due(&self, turn: &Turn<'_, R>) -> bool {
         let Some(view) = &self.host.view else { return false };
         let now = if turn.is_heartbeat_tick { turn.now + turn.settings.tick } else { turn.now };
         now >= self.next_heartbeat || (self.leads_group0() && self.announced < view.revision)
     }
 
-    /// Sends a heartbeat to every peer. On group 0's leader, also evaluates the health of all nodes.
+    /// Sends a heartbeat to every peer. On group 0's leader, also evaluates the health of all
+    /// nodes.
     pub fn send_heartbeats(&mut self, led: LedPartitions, turn: &mut Turn<'_, R>) {
         let Some(view) = self.host.view.clone() else { return };
         self.next_heartbeat = turn.now + heartbeat_interval(&view, turn);

@@ -1,6 +1,7 @@
 //! Protects this node's data from a recovered history that does not include it.
 //!
-//! A node does not adopt a view that would make it lose data. It is fenced instead, and its data directory keeps the history that the data belongs to.
+//! A node does not adopt a view that would make it lose data. It is fenced instead, and its data
+//! directory keeps the history that the data belongs to.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::shard_message::Change;
 use crate::time::Time;
 
 impl<R> Control<R> {
-    /// Whether the recoveries in a view allow this node to adopt it. Fences the node if they conflict with its data or history. `from` is the node that sent the view.
+    /// Whether the recoveries in a view allow this node to adopt it. Fences the node if they
+    /// conflict with its data or history. `from` is the node that sent the view.
     pub(super) fn may_adopt(
         &mut self,
         next: &ClusterState,
@@ -71,7 +73,8 @@ impl<R> Control<R> {
             let left_out = self.left_out_by(recovery, next, surviving_replicas).into_iter();
             let (partitions, mut replicas): (Vec<_>, Vec<_>) =
                 left_out.filter(|it| !discarded.contains(it)).unzip();
-            // The fence is persisted and sent to peers, so it must be readable at the current level.
+            // The fence is persisted and sent to peers, so it must be readable at the current
+            // level.
             if current.level < Level::ACCEPTED_LOSSES {
                 replicas.clear();
             }
@@ -84,11 +87,13 @@ impl<R> Control<R> {
         left_out.map(|fence| self.fence(fence, turn)).is_none()
     }
 
-    /// Whether a recovery of group 0 was made by a clone of a node, rather than by the incarnation that this node has admitted.
+    /// Whether a recovery of group 0 was made by a clone of a node, rather than by the incarnation
+    /// that this node has admitted.
     fn is_by_clone(&self, recovery: &Recovery, from: Option<NodeId>, now: Time) -> bool {
         let made_by = recovery.origin.as_ref().and_then(|origin| origin.incarnation);
         let Some((survivor, incarnation)) = recovery.group0.zip(made_by) else { return false };
-        // The real survivor's view would contain the recovery from the time that the recovery was made.
+        // The real survivor's view would contain the recovery from the time that the recovery was
+        // made.
         let runs_without_it = self.host.peers.is_healthy(survivor, now)
             && self
                 .host
@@ -152,9 +157,12 @@ impl<R> Control<R> {
         }
     }
 
-    /// Repairs views that are ahead of group 0's log, which can happen after a restore from disk snapshots.
+    /// Repairs views that are ahead of group 0's log, which can happen after a restore from disk
+    /// snapshots.
     ///
-    /// Group 0's leader raises its revision until every node sees the real state as newer. If a lost view has spread with a later ring, groups may already have moved, so the state adopts that ring.
+    /// Group 0's leader raises its revision until every node sees the real state as newer. If a
+    /// lost view has spread with a later ring, groups may already have moved, so the state adopts
+    /// that ring.
     pub(super) fn overtake_lost_views(&mut self, turn: &mut Turn<'_, R>) {
         let Some(replica) = self.group0() else { return };
         let is_idle = replica.raft.is_established_leader()
@@ -181,7 +189,8 @@ impl<R> Control<R> {
                 && revision >= state.overtaken_at
                 && (revision > state.revision || epoch > state.epoch())
         };
-        // Nodes adopt only a higher revision, so matching the revision of a lost view is not enough.
+        // Nodes adopt only a higher revision, so matching the revision of a lost view is not
+        // enough.
         let marks = |it: &ClusterState| (it.overtaken_at, it.directory_revision);
         let is_tied = self
             .host

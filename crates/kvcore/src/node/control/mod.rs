@@ -1,4 +1,5 @@
-//! The node's control plane: group 0, the view, node health, plans and clocks. A node has one control, however many shards it has.
+//! The node's control plane: group 0, the view, node health, plans and clocks. A node has one
+//! control, however many shards it has.
 
 mod heartbeats;
 mod histories;
@@ -26,7 +27,8 @@ use crate::message::{GroupReport, PeerMessage};
 use crate::shard_message::{Change, ControlMessage, ShardReport};
 use crate::time::Time;
 
-/// A node's knowledge of the cluster, and its decisions about it. It reaches partitions only through [`ControlMessage`]s.
+/// A node's knowledge of the cluster, and its decisions about it. It reaches partitions only
+/// through [`ControlMessage`]s.
 pub(super) struct Control<R> {
     pub host: Host<R>,
     /// The share of requests that reached this node by an outdated route.
@@ -47,7 +49,8 @@ pub(super) struct Control<R> {
     to_shards: VecDeque<ControlMessage>,
 }
 
-/// Views with different recoveries, which wait until every shard has listed the replicas that they might discard.
+/// Views with different recoveries, which wait until every shard has listed the replicas that they
+/// might discard.
 struct RecoveryCheck {
     views: Vec<OfferedView>,
     replicas: Vec<(PartitionId, SurvivingReplica)>,
@@ -131,7 +134,8 @@ impl<R> Control<R> {
         self.overtake_lost_views(turn);
     }
 
-    /// Returns the cluster time, in unix milliseconds: the median clock of group 0's voters. Until a majority of those clocks is known, the last cluster time is extrapolated.
+    /// Returns the cluster time, in unix milliseconds: the median clock of group 0's voters. Until
+    /// a majority of those clocks is known, the last cluster time is extrapolated.
     pub fn cluster_ms(&self, clocks: &Clocks, now: Time) -> u64 {
         match self.host.view.as_ref().filter(|view| view.level >= Level::CLUSTER_CLOCK) {
             Some(view) => {

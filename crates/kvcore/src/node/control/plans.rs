@@ -1,6 +1,8 @@
 //! The plan controller, which runs on group 0's leader.
 //!
-//! On every tick it compares the reports of partition leaders with the replicated plans, and proposes the next steps. Recent reports are its only other input. A new leader starts without any, and receives them again within a heartbeat interval.
+//! On every tick it compares the reports of partition leaders with the replicated plans, and
+//! proposes the next steps. Recent reports are its only other input. A new leader starts without
+//! any, and receives them again within a heartbeat interval.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -66,7 +68,8 @@ impl PlanController {
         at_ms: u64,
         turn: &Turn<'_, R>,
     ) -> Vec<ClusterCommand> {
-        // A leader's state is current only once it has applied everything that earlier leaders committed.
+        // A leader's state is current only once it has applied everything that earlier leaders
+        // committed.
         let leader =
             host.replicas.get(GroupId::CLUSTER).filter(|it| it.raft.is_established_leader());
         let has_work = |state: &&Arc<ClusterState>| {
@@ -221,7 +224,8 @@ impl<R> Evaluation<'_, R> {
         }
     }
 
-    /// Whether the plan's records and fresh reports allow publishing its ring. A new replica that fell behind, or a remaining voter that is down, blocks publication.
+    /// Whether the plan's records and fresh reports allow publishing its ring. A new replica that
+    /// fell behind, or a remaining voter that is down, blocks publication.
     fn is_publishable(
         &self,
         state: &ClusterState,
@@ -246,7 +250,8 @@ impl<R> Evaluation<'_, R> {
             let signals = self.signals(state, plan);
             let partitions = state.ring.partition_bits().count();
             let finishes = signals.pass(partitions) && plan.moves.iter().all(Move::is_over);
-            // The backlog fluctuates with the load, so a change in the backlog alone is not recorded.
+            // The backlog fluctuates with the load, so a change in the backlog alone is not
+            // recorded.
             let reported =
                 plan.signals.map(|reported| Signals { backlog: signals.backlog, ..reported });
             if finishes || reported != Some(signals) {

@@ -17,7 +17,8 @@ use crate::storage::WriteOp;
 use crate::time::Time;
 
 impl<R> Control<R> {
-    /// Restarts group 0 with this node as its only voter, from the newest cluster state that this node has.
+    /// Restarts group 0 with this node as its only voter, from the newest cluster state that this
+    /// node has.
     pub fn recover_group0(
         &mut self,
         lost_nodes: &BTreeSet<NodeId>,
@@ -25,7 +26,8 @@ impl<R> Control<R> {
         turn: &mut Turn<'_, R>,
     ) {
         let replica = self.group0();
-        // Only a voter's known leader is evidence: voters forget a silent leader, but learners do not. A node without a replica knows no leader, but can see whether the voters are alive.
+        // Only a voter's known leader is evidence: voters forget a silent leader, but learners do
+        // not. A node without a replica knows no leader, but can see whether the voters are alive.
         let votes = |replica: &&Replica<R>| replica.raft.configuration().is_voter(replica.raft.id);
         let leader = replica.filter(votes).and_then(|it| it.raft.leader());
         let has_leader = leader.is_some() || self.has_group0_majority(turn.now);
@@ -60,7 +62,8 @@ impl<R> Control<R> {
         let is_up = |node| {
             (node == self.host.node || self.host.peers.is_healthy(node, now)) && !is_voteless(node)
         };
-        // The voters in the view may not be promoted yet, so a member of the group prefers its own configuration.
+        // The voters in the view may not be promoted yet, so a member of the group prefers its own
+        // configuration.
         let is_member = |replica: &&Replica<R>| {
             view.may_be_member(GroupId::CLUSTER, replica.raft.id)
                 && replica.raft.configuration().contains(replica.raft.id)

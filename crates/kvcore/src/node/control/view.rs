@@ -21,7 +21,8 @@ impl<R> Control<R> {
         self.receive_view(OfferedView { view, from: None, changes: Vec::new() }, turn);
     }
 
-    /// Handles a view from a peer. `changes` is the delta that produced the view, if the peer sent one.
+    /// Handles a view from a peer. `changes` is the delta that produced the view, if the peer sent
+    /// one.
     pub fn view_arrived(
         &mut self,
         from: NodeId,
@@ -45,7 +46,8 @@ impl<R> Control<R> {
         }
     }
 
-    /// Records a shard's replicas. After the last shard, decides on the waiting views and resumes the shards.
+    /// Records a shard's replicas. After the last shard, decides on the waiting views and resumes
+    /// the shards.
     pub(super) fn replicas_listed(
         &mut self,
         replicas: Vec<(PartitionId, SurvivingReplica)>,
@@ -65,7 +67,8 @@ impl<R> Control<R> {
         self.to_shards.push_back(ControlMessage::Resume);
     }
 
-    /// Adopts a view if its recoveries are compatible with the local `surviving_replicas`. If the view is not adopted, it is not requested again from its sender immediately.
+    /// Adopts a view if its recoveries are compatible with the local `surviving_replicas`. If the
+    /// view is not adopted, it is not requested again from its sender immediately.
     fn consider_view(
         &mut self,
         offered: OfferedView,
@@ -156,7 +159,8 @@ impl<R> Control<R> {
         }
     }
 
-    /// Requests a peer's view if the peer's last heartbeat had a newer revision. Only one request is outstanding at a time, however many peers are ahead.
+    /// Requests a peer's view if the peer's last heartbeat had a newer revision. Only one request
+    /// is outstanding at a time, however many peers are ahead.
     pub fn request_view_if_newer(&mut self, node: NodeId, turn: &mut Turn<'_, R>) {
         let known = self.host.view_revision();
         let heartbeat = self.host.peers.last_heartbeat(node);
@@ -168,7 +172,8 @@ impl<R> Control<R> {
         }
     }
 
-    /// Handles a view request. Responds with the missing changes if they are still available, and with the full view otherwise.
+    /// Handles a view request. Responds with the missing changes if they are still available, and
+    /// with the full view otherwise.
     pub fn view_requested(&mut self, from: NodeId, known: Revision, turn: &mut Turn<'_, R>) {
         let Some(view) = self.host.view.clone().filter(|view| view.revision > known) else {
             return;

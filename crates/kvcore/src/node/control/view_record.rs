@@ -9,7 +9,8 @@ use crate::ids::Revision;
 use crate::storage::WriteOp;
 use crate::time::Time;
 
-/// The minimum interval between writes of views that differ only in the progress of plans and the state of nodes.
+/// The minimum interval between writes of views that differ only in the progress of plans and the
+/// state of nodes.
 const WRITE_EVERY: Duration = Duration::from_secs(1);
 /// Tracks the view on disk. During a plan, views change faster than they need to be written.
 #[derive(Debug, Default)]
@@ -25,7 +26,8 @@ impl ViewRecord {
         self.written = Some((Arc::clone(view), Time::ZERO));
     }
 
-    /// Whether `view` must be written now. A write can be deferred briefly if the node could safely restart with the view on disk.
+    /// Whether `view` must be written now. A write can be deferred briefly if the node could safely
+    /// restart with the view on disk.
     pub fn is_due(&self, view: &ClusterState, now: Time) -> bool {
         self.written.as_ref().is_none_or(|(written, at)| {
             written.revision < view.revision

@@ -76,7 +76,8 @@ impl DesiredReplicas {
         });
     }
 
-    /// Records that a local replica was removed. The view may require a new replica of the same group.
+    /// Records that a local replica was removed. The view may require a new replica of the same
+    /// group.
     pub fn replica_removed(&mut self) {
         self.may_be_missing = true;
     }

@@ -21,7 +21,8 @@ impl<R> Host<R> {
     ///
     /// - All leaderships, without a limit, if the node is shutting down or its disk stalls.
     /// - The leadership of a replica that is outside its configuration or has unreadable data.
-    /// - All leaderships, a few at a time, if the node is in maintenance, low on disk space or behind with its writes.
+    /// - All leaderships, a few at a time, if the node is in maintenance, low on disk space or
+    ///   behind with its writes.
     /// - Any leadership that belongs to a healthy primary on another node.
     pub fn tick_leaderships(&mut self, turn: &mut Turn<'_, R>) {
         let transfer_all = self.is_handing_over || turn.is_disk_stalled;
@@ -108,14 +109,16 @@ impl<R> Host<R> {
         wanted.then_some(primary.replica)
     }
 
-    /// Whether a node should receive leaderships: it is healthy, is not in maintenance, has enough free space, and keeps up with writes.
+    /// Whether a node should receive leaderships: it is healthy, is not in maintenance, has enough
+    /// free space, and keeps up with writes.
     fn may_lead(&self, node: NodeId, now: Time) -> bool {
         self.peers.is_healthy(node, now)
             && !self.avoids_leading(node)
             && !self.peers.is_behind(node)
     }
 
-    /// Whether a node should lead only groups that no other node can lead, because it is in maintenance or low on disk space.
+    /// Whether a node should lead only groups that no other node can lead, because it is in
+    /// maintenance or low on disk space.
     fn avoids_leading(&self, node: NodeId) -> bool {
         let in_maintenance = |view: &Arc<ClusterState>| view.maintenance.contains(&node);
         self.view.as_ref().is_some_and(in_maintenance)

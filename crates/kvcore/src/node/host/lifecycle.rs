@@ -12,9 +12,11 @@ use crate::read_gate::ReadGate;
 use crate::storage::{BootReplica, Progress, WriteOp};
 
 impl<R> Host<R> {
-    /// Creates this node's replicas from the bootstrap view. Called once. The replicas are durable before they send any message, because their messages wait for this turn's sync.
+    /// Creates this node's replicas from the bootstrap view. Called once. The replicas are durable
+    /// before they send any message, because their messages wait for this turn's sync.
     ///
-    /// A node that finds the view on disk must also find all of these replicas. The first shard shares the control's batch, so it also writes the records of the other shards' replicas.
+    /// A node that finds the view on disk must also find all of these replicas. The first shard
+    /// shares the control's batch, so it also writes the records of the other shards' replicas.
     pub fn bootstrap_replicas(&mut self, view: &Arc<ClusterState>, turn: &mut Turn<'_, R>) {
         let scope = self.scope;
         let is_written =
@@ -69,7 +71,8 @@ impl<R> Host<R> {
         self.start_replica(boot, machine, turn);
     }
 
-    /// Starts a replica whose records are written in this turn. Its messages are held until those records are durable.
+    /// Starts a replica whose records are written in this turn. Its messages are held until those
+    /// records are durable.
     pub fn start_replica(
         &mut self,
         boot: BootReplica,
@@ -91,7 +94,9 @@ impl<R> Host<R> {
         self.dirty.insert(group);
     }
 
-    /// Tombstones a removed replica, even if the replica has not applied its removal or never existed on this node. Returns `false` if the replica is set aside, because only an operator may discard such a replica.
+    /// Tombstones a removed replica, even if the replica has not applied its removal or never
+    /// existed on this node. Returns `false` if the replica is set aside, because only an operator
+    /// may discard such a replica.
     pub fn tombstone_replica(
         &mut self,
         group: GroupId,
@@ -107,7 +112,8 @@ impl<R> Host<R> {
                 return false;
             }
             Some(local) if local.raft.id == replica => self.remove_replica(group, turn),
-            // The replica's successor exists here, which prevents any other replica of the group from being created.
+            // The replica's successor exists here, which prevents any other replica of the group
+            // from being created.
             Some(_) => {}
             None => {
                 if self.tombstones.insert((group, replica)) {
@@ -118,13 +124,16 @@ impl<R> Host<R> {
         true
     }
 
-    /// Whether a recovery has replaced a replica. Group 0 holds no keys, so its replicas always count as replaced.
+    /// Whether a recovery has replaced a replica. Group 0 holds no keys, so its replicas always
+    /// count as replaced.
     pub fn is_superseded(&self, replica: &Replica<R>) -> bool {
         let Some(partition) = replica.raft.group.partition() else { return true };
         self.recoveries().any(|it| it.supersedes(partition, replica.raft.id))
     }
 
-    /// Whether a replica may be deleted regardless of its contents, because the operator discarded it for a recovery in the view. Any other replica may belong to another history even if it seems merely behind, so its log must be compared first.
+    /// Whether a replica may be deleted regardless of its contents, because the operator discarded
+    /// it for a recovery in the view. Any other replica may belong to another history even if it
+    /// seems merely behind, so its log must be compared first.
     pub fn is_discarded(&self, replica: &Replica<R>) -> bool {
         let Some(partition) = replica.raft.group.partition() else { return true };
         self.recoveries().any(|recovery| match recovery.origin {
@@ -138,7 +147,8 @@ impl<R> Host<R> {
         self.view.iter().flat_map(|view| &view.recoveries)
     }
 
-    /// Removes a replica permanently: writes its tombstone, and deletes its data once the tombstone is durable.
+    /// Removes a replica permanently: writes its tombstone, and deletes its data once the tombstone
+    /// is durable.
     pub fn remove_replica(&mut self, group: GroupId, turn: &mut Turn<'_, R>) {
         let Some(mut replica) = self.take_replica(group) else { return };
         self.desired.replica_removed();
@@ -153,7 +163,8 @@ impl<R> Host<R> {
         turn.effects.push(Effect::ReplicaRemoved { group });
     }
 
-    /// Deletes the log and data of a replica that was set aside. The replica then needs a snapshot, and cannot vote until it has installed one.
+    /// Deletes the log and data of a replica that was set aside. The replica then needs a snapshot,
+    /// and cannot vote until it has installed one.
     pub fn wipe_replica(&mut self, group: GroupId, turn: &mut Turn<'_, R>) {
         let Some(old) = self.take_replica(group) else { return };
         let (log, generation) =

@@ -1,6 +1,8 @@
 //! Accounts for the memory and disk space that a host's Raft logs use.
 //!
-//! A follower accepts entries only as fast as it persists and applies them. Entries that are only waiting for a majority do not count against that limit: they may need later entries in order to commit, and a partition without a majority must not block other partitions.
+//! A follower accepts entries only as fast as it persists and applies them. Entries that are only
+//! waiting for a majority do not count against that limit: they may need later entries in order to
+//! commit, and a partition without a majority must not block other partitions.
 
 use raft::eraftpb::Message;
 
@@ -24,14 +26,16 @@ pub(in crate::node) struct LogUsage {
 }
 
 impl LogUsage {
-    /// Removes the entries from an append if there is no memory for them. The leader will resend them.
+    /// Removes the entries from an append if there is no memory for them. The leader will resend
+    /// them.
     pub fn admit<R>(&mut self, replica: &Replica<R>, message: &mut Message, settings: &Settings) {
         let bytes = entries_memory(message) as u64;
         if bytes == 0 {
             return;
         }
         let limit = settings.log_memory_bytes;
-        // The last quarter is reserved for small appends, however far a large append has exceeded its own limit.
+        // The last quarter is reserved for small appends, however far a large append has exceeded
+        // its own limit.
         let is_large = bytes > LARGE_APPEND_BYTES as u64;
         let shared_limit = if is_large { limit / 4 * 3 } else { limit + self.large_bytes };
         if self.backlog_bytes + self.admitted_bytes > shared_limit

@@ -1,4 +1,5 @@
-//! A host: a set of replicas that is kept in line with the view. The host creates, ticks, drives and removes its replicas, and transfers their leaderships.
+//! A host: a set of replicas that is kept in line with the view. The host creates, ticks, drives
+//! and removes its replicas, and transfers their leaderships.
 //!
 //! The control has a host for group 0, and each shard has a host for its partitions.
 
@@ -71,7 +72,8 @@ pub(super) struct Host<R> {
     desired: DesiredReplicas,
     sleep: Sleep<R>,
     tombstones: BTreeSet<(GroupId, ReplicaId)>,
-    /// The highest generation that a removed replica of each group used since this process started. A new replica starts above it, and so never sees its predecessor's data.
+    /// The highest generation that a removed replica of each group used since this process started.
+    /// A new replica starts above it, and so never sees its predecessor's data.
     generations: BTreeMap<GroupId, Generation>,
     transferring: BTreeSet<GroupId>,
     /// Groups with committed but unapplied entries.
@@ -123,7 +125,8 @@ impl<R> Host<R> {
         };
         for replica in boot.replicas.extract_if(.., |replica| scope.has(replica.group)) {
             let machine = match scope.shard {
-                // A wiped replica's old cluster state stays on disk until a snapshot replaces it, and must be ignored.
+                // A wiped replica's old cluster state stays on disk until a snapshot replaces it,
+                // and must be ignored.
                 None => MachineKind::Cluster(
                     boot.cluster.clone().filter(|_| replica.progress.applied.index.get() > 0),
                 ),
@@ -146,7 +149,9 @@ impl<R> Host<R> {
     pub fn apply_change(&mut self, change: Change, turn: &mut Turn<'_, R>) {
         match change {
             Change::View(view) => {
-                // An initial node creates its replicas directly from the bootstrap view, which it has durably accepted. A spare's first view is a later revision, and its replicas receive snapshots.
+                // An initial node creates its replicas directly from the bootstrap view, which it
+                // has durably accepted. A spare's first view is a later revision, and its replicas
+                // receive snapshots.
                 let is_bootstrap = self.view.is_none() && view.revision == BOOTSTRAP_REVISION;
                 self.view = Some(Arc::clone(&view));
                 self.apply_view(turn.settings);
@@ -157,7 +162,8 @@ impl<R> Host<R> {
             Change::Heartbeat(node, heartbeat) => {
                 self.peers.record(node, heartbeat, turn);
                 if heartbeat.free_space < self.peers.free_space.of(node) {
-                    // The node has freed disk space, so transfers that did not fit can skip their backoff.
+                    // The node has freed disk space, so transfers that did not fit can skip their
+                    // backoff.
                     self.retry_transfers(turn.now);
                 }
                 self.peers.free_space.note(node, heartbeat.free_space);
@@ -230,7 +236,8 @@ impl<R> Host<R> {
         self.hold.filter(|_| cfg!(feature = "faults"))
     }
 
-    /// Whether this node accepts group messages from a peer, which requires that neither node is evicted.
+    /// Whether this node accepts group messages from a peer, which requires that neither node is
+    /// evicted.
     pub fn may_communicate(&self, from: NodeId) -> bool {
         !self.is_evicted(from) && !self.is_evicted(self.node)
     }
@@ -255,7 +262,8 @@ impl<R> Host<R> {
         replicas.map(|replica| replica.machine.unapplied_bytes()).sum()
     }
 
-    /// Handles a Raft message. A message for a replica that does not exist here is dropped, and never creates a replica.
+    /// Handles a Raft message. A message for a replica that does not exist here is dropped, and
+    /// never creates a replica.
     pub fn step(
         &mut self,
         group: GroupId,
@@ -289,7 +297,8 @@ impl<R> Host<R> {
         self.fetches.fetched((group, low), entries, raft, turn);
     }
 
-    /// Handles an idle group's heartbeat. Returns the response, or `None` if the replica does not exist or the heartbeat was passed to raft-rs.
+    /// Handles an idle group's heartbeat. Returns the response, or `None` if the replica does not
+    /// exist or the heartbeat was passed to raft-rs.
     pub fn group_heartbeat(
         &mut self,
         from: NodeId,
@@ -329,7 +338,8 @@ impl<R> Host<R> {
         }
     }
 
-    /// Advances the awake replicas by `ticks` Raft ticks, and runs the periodic checks that are due.
+    /// Advances the awake replicas by `ticks` Raft ticks, and runs the periodic checks that are
+    /// due.
     pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
         // An evicted node must not campaign, and stops soon.
         let ticks = if self.is_evicted(self.node) { 0 } else { ticks };
@@ -368,7 +378,8 @@ impl<R> Host<R> {
         Ok(())
     }
 
-    /// Destroys the replicas that applied their own removal in this turn, and reports leader changes. Returns whether any group was driven.
+    /// Destroys the replicas that applied their own removal in this turn, and reports leader
+    /// changes. Returns whether any group was driven.
     pub fn after_drive(&mut self, turn: &mut Turn<'_, R>) -> bool {
         self.driven.sort_unstable();
         self.driven.dedup();
@@ -398,7 +409,8 @@ impl<R> Host<R> {
         }
     }
 
-    /// Runs after the turn's batch is written. Makes the new applied indexes visible to readers, and registers the groups that wait for a sync.
+    /// Runs after the turn's batch is written. Makes the new applied indexes visible to readers,
+    /// and registers the groups that wait for a sync.
     pub fn batch_written(&mut self, disk: &mut DiskMonitor<R>, effects: &mut Vec<Effect<R>>) {
         self.log_usage.end_turn();
         for group in self.driven.drain(..) {

@@ -10,9 +10,11 @@ use crate::group::{ClusterFreeSpace, Turn};
 use crate::message::NodeHeartbeat;
 use crate::time::Time;
 
-/// A node counts as unhealthy after this many heartbeat intervals of silence. Scaled with the election timeout.
+/// A node counts as unhealthy after this many heartbeat intervals of silence. Scaled with the
+/// election timeout.
 const FRESH_INTERVALS: u32 = 3;
-/// For this long after its disk stalls, a node is not preferred as leader over another node whose disk stalls.
+/// For this long after its disk stalls, a node is not preferred as leader over another node whose
+/// disk stalls.
 const STALL_PENALTY: Duration = Duration::from_secs(10);
 
 /// The last heartbeat and the free disk space of each node.
@@ -40,7 +42,8 @@ impl Peers {
         self.heartbeats.get(&node).map(|(_, heartbeat)| *heartbeat)
     }
 
-    /// Whether a node's last heartbeat is fresh and reported a working disk. Only healthy nodes receive leaderships.
+    /// Whether a node's last heartbeat is fresh and reported a working disk. Only healthy nodes
+    /// receive leaderships.
     pub fn is_healthy(&self, node: NodeId, now: Time) -> bool {
         self.heartbeats
             .get(&node)

@@ -1,6 +1,8 @@
 //! Reconciles a host's groups, including group 0, with the view.
 //!
-//! On every tick, a group's leader compares its configuration with the view and takes the next step. The decision depends on no state that a restart would lose. A leader whose view is older than its group's configuration takes no step.
+//! On every tick, a group's leader compares its configuration with the view and takes the next
+//! step. The decision depends on no state that a restart would lose. A leader whose view is older
+//! than its group's configuration takes no step.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,15 +25,18 @@ use crate::level::Level;
 use crate::message::{GroupReport, PeerMessage};
 use crate::settings::Settings;
 
-/// `Destroy` and `Orphan` messages are resent once in this many heartbeat intervals. A response takes only a round trip, and nothing urgent waits for it.
+/// `Destroy` and `Orphan` messages are resent once in this many heartbeat intervals. A response
+/// takes only a round trip, and nothing urgent waits for it.
 const RESEND_EVERY_HEARTBEATS: u32 = 1;
-/// The maximum number of concurrent digest comparisons that a node starts. Each scans a partition on every owner.
+/// The maximum number of concurrent digest comparisons that a node starts. Each scans a partition
+/// on every owner.
 const VERIFICATIONS_MAX: usize = 16;
 /// How long a checksum gate waits for an old replica that is behind.
 const OLD_REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<R> Host<R> {
-    /// Applies a new view: updates each replica's election rank, and finds the replicas that the view does not include.
+    /// Applies a new view: updates each replica's election rank, and finds the replicas that the
+    /// view does not include.
     pub fn apply_view(&mut self, settings: &Settings) {
         let Some(view) = self.view.clone() else { return };
         self.desired.view_changed(&view, self.node, |group| self.scope.has(group));
@@ -52,7 +57,8 @@ impl<R> Host<R> {
         }
     }
 
-    /// Creates missing replicas, and reconciles the groups that this host leads and checked in this tick. Returns the reports for group 0.
+    /// Creates missing replicas, and reconciles the groups that this host leads and checked in this
+    /// tick. Returns the reports for group 0.
     pub fn reconcile(&mut self, turn: &mut Turn<'_, R>) -> Vec<GroupReport> {
         let Some(view) = self.view.clone() else { return Vec::new() };
         self.create_wanted(&view, turn);
@@ -97,7 +103,8 @@ impl<R> Host<R> {
         }
     }
 
-    /// Compares one group with the view and takes the next step. Returns a report for group 0, if one is due.
+    /// Compares one group with the view and takes the next step. Returns a report for group 0, if
+    /// one is due.
     fn reconcile_group(
         &mut self,
         view: &Arc<ClusterState>,
@@ -113,7 +120,8 @@ impl<R> Host<R> {
         let is_current = view.revision >= replica.raft.configuration().revision;
         let term = replica.raft.term();
         if is_current {
-            // Use only this group's moves instead of scanning all plans, because every leader runs this on every tick.
+            // Use only this group's moves instead of scanning all plans, because every leader runs
+            // this on every tick.
             let desired = match group.partition() {
                 Some(_) => Desired::of(view.members(group), moves.iter().map(|open| &open.moved)),
                 None => view.desired(group),
@@ -135,7 +143,8 @@ impl<R> Host<R> {
             }
         }
         let partition = group.partition()?;
-        // Every write changes some log index. Such changes are reported immediately only if a move waits for them.
+        // Every write changes some log index. Such changes are reported immediately only if a move
+        // waits for them.
         let is_report_due = self.desired.reported.get(&partition).is_none_or(|(reported, at)| {
             (!is_deferrable && *reported != observed)
                 || turn.now.since(*at) >= turn.settings.node_heartbeat
@@ -248,7 +257,9 @@ impl<R> Host<R> {
         );
     }
 
-    /// Whether the checksum gate should wait for a lagging old replica. If that replica misses the gate, a rollback has to read the whole partition. But a plan must also be able to drain a slow or dead node, so the wait is short, and only for a node that was recently healthy.
+    /// Whether the checksum gate should wait for a lagging old replica. If that replica misses the
+    /// gate, a rollback has to read the whole partition. But a plan must also be able to drain a
+    /// slow or dead node, so the wait is short, and only for a node that was recently healthy.
     fn is_gate_delayed(
         &mut self,
         group: GroupId,
@@ -269,7 +280,8 @@ impl<R> Host<R> {
                 < timeout
     }
 
-    /// Requests the destruction of condemned replicas. The request is repeated until their nodes confirm it.
+    /// Requests the destruction of condemned replicas. The request is repeated until their nodes
+    /// confirm it.
     fn destroy_condemned(
         &mut self,
         view: &ClusterState,
@@ -320,9 +332,12 @@ impl<R> Host<R> {
         }
     }
 
-    /// Returns the index of the committed configuration that proves that a replica is permanently out of its group.
+    /// Returns the index of the committed configuration that proves that a replica is permanently
+    /// out of its group.
     ///
-    /// The proof requires that this leader has committed in its own term and applied every configuration change, that its view is not older than the configuration, and that neither includes the replica.
+    /// The proof requires that this leader has committed in its own term and applied every
+    /// configuration change, that its view is not older than the configuration, and that neither
+    /// includes the replica.
     fn proof_of_removal(
         &self,
         view: &ClusterState,
@@ -337,11 +352,13 @@ impl<R> Host<R> {
         proven.then_some(configuration.changed_at)
     }
 
-    /// For each local replica that the view does not include, queries its group whether the replica was removed.
+    /// For each local replica that the view does not include, queries its group whether the replica
+    /// was removed.
     fn query_orphans(&mut self, view: &ClusterState, turn: &mut Turn<'_, R>) {
         for group in self.desired.orphans.clone() {
             let Some(replica) = self.replicas.get(group).map(|it| it.raft.id) else { continue };
-            // If a partition was recovered from a replica that is about to be removed, that replica leads until another can.
+            // If a partition was recovered from a replica that is about to be removed, that replica
+            // leads until another can.
             let moves = self.desired.moves_of(group).iter();
             let condemned = moves.filter_map(|open| open.moved.replica_to_destroy());
             let others = view.participants(group).into_iter().chain(condemned);
@@ -398,7 +415,8 @@ impl<R> Host<R> {
     }
 }
 
-/// Whether a move does not depend on the current log positions of its replicas, because it only waits for the rest of its plan or for the end of the grace period.
+/// Whether a move does not depend on the current log positions of its replicas, because it only
+/// waits for the rest of its plan or for the end of the grace period.
 fn may_defer_learners(moved: &Move) -> bool {
     match moved.stage {
         Stage::Running(Step::Verified) => true,

@@ -1,10 +1,19 @@
-//! Idle partitions sleep, like hibernating regions in TiKV: they are not ticked, and one heartbeat between two nodes covers all sleeping groups that the nodes share.
+//! Idle partitions sleep, like hibernating regions in TiKV: they are not ticked, and one heartbeat
+//! between two nodes covers all sleeping groups that the nodes share.
 //!
-//! The leader's node decides which groups sleep. Its heartbeat carries the changes to that set and a checksum of the whole set. The follower's node responds with the groups in the set that are awake on its side. Any event wakes a replica before it is handled. A checksum mismatch, as after a lost message or a restart, wakes the whole set, and so does silence. Awake groups use their own heartbeats again, and only awake groups detect failures and outdated disks.
+//! The leader's node decides which groups sleep. Its heartbeat carries the changes to that set and
+//! a checksum of the whole set. The follower's node responds with the groups in the set that are
+//! awake on its side. Any event wakes a replica before it is handled. A checksum mismatch, as after
+//! a lost message or a restart, wakes the whole set, and so does silence. Awake groups use their
+//! own heartbeats again, and only awake groups detect failures and outdated disks.
 //!
-//! If nodes have several shards, this protocol runs between pairs of shards. The leader computes the follower's shard from the shard count in that node's heartbeats. If the result is wrong, the addressed shard lacks the groups and reports them as awake.
+//! If nodes have several shards, this protocol runs between pairs of shards. The leader computes
+//! the follower's shard from the shard count in that node's heartbeats. If the result is wrong, the
+//! addressed shard lacks the groups and reports them as awake.
 //!
-//! Sleep heartbeats grant no lease. They prove freshness in the same way as a single group's heartbeats (see `group/freshness.rs`): a time is proven once every follower node has confirmed its set after that time, and only for groups that were already asleep at that time.
+//! Sleep heartbeats grant no lease. They prove freshness in the same way as a single group's
+//! heartbeats (see `group/read/freshness.rs`): a time is proven once every follower node has
+//! confirmed its set after that time, and only for groups that were already asleep at that time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -24,9 +33,11 @@ use crate::read_gate::SharedFreshness;
 use crate::shards::ShardId;
 use crate::time::Time;
 
-/// Raft ticks of silence after which a set wakes: two missed heartbeats, and well within the election timeout.
+/// Raft ticks of silence after which a set wakes: two missed heartbeats, and well within the
+/// election timeout.
 const SILENT_TICKS: usize = 5;
-/// The slot in `SharedFreshness` for the groups that this shard leads. Each peer that leads sleeping groups gets one of the other slots.
+/// The slot in `SharedFreshness` for the groups that this shard leads. Each peer that leads
+/// sleeping groups gets one of the other slots.
 const LED_SLOT: usize = 0;
 const SLOTS: usize = 1024;
 /// The maximum number of a follower's timestamps that wait to be proven.
@@ -67,7 +78,8 @@ struct Follower {
     contact: LastContact,
     /// The send time of the last heartbeat that the follower has confirmed.
     confirmed: Time,
-    /// The follower's timestamps that wait to be proven, each with its local arrival time. The latest proven timestamp moves to `proven`.
+    /// The follower's timestamps that wait to be proven, each with its local arrival time. The
+    /// latest proven timestamp moves to `proven`.
     unproven: VecDeque<(Time, Time)>,
     proven: Time,
 }
@@ -136,7 +148,8 @@ impl Leader {
 }
 
 impl<R> Sleep<R> {
-    /// Advances the proven time of the groups that this shard leads, and the timestamps that are echoed to their followers. Replies to the reads that the proven time covers.
+    /// Advances the proven time of the groups that this shard leads, and the timestamps that are
+    /// echoed to their followers. Replies to the reads that the proven time covers.
     fn prove(&mut self, turn: &mut Turn<'_, R>) {
         let sharing = self.followers.values().filter(|it| !it.set.hashes.is_empty());
         let confirmed = sharing.map(|it| it.confirmed).min();
@@ -240,14 +253,16 @@ impl<R> Host<R> {
         self.sleep.leaders.remove(&peer);
     }
 
-    /// Wakes a group only if it sleeps in this peer's set. The group may have moved to another leader's set.
+    /// Wakes a group only if it sleeps in this peer's set. The group may have moved to another
+    /// leader's set.
     fn wake_if_led_by(&mut self, peer: Peer, group: GroupId) {
         if self.sleep.leaders.get(&peer).is_some_and(|it| it.has_asleep(group)) {
             self.wake(group);
         }
     }
 
-    /// Wakes the groups that are due, puts idle groups to sleep, and sends sleep heartbeats. Runs before the awake replicas are ticked.
+    /// Wakes the groups that are due, puts idle groups to sleep, and sends sleep heartbeats. Runs
+    /// before the awake replicas are ticked.
     pub fn tick_sleep(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
         let own_shard = self.shard();
         if turn.level < if own_shard == 0 { Level::SLEEPING_PARTITIONS } else { Level::SHARDS } {
@@ -271,12 +286,14 @@ impl<R> Host<R> {
         self.sleep.send_heartbeats(own_shard, turn.now, turn);
     }
 
-    /// Replies once each sleeping group that this shard leads has been confirmed by a quorum or has woken.
+    /// Replies once each sleeping group that this shard leads has been confirmed by a quorum or has
+    /// woken.
     pub fn confirm_sleeping(&mut self, reply: R, turn: &mut Turn<'_, R>) {
         if self.sleep.followers.is_empty()
             || self.sleep.reads.len() >= turn.settings.reads_per_group_max
         {
-            // The gates will show no newer proven time, so the reader falls back to each group's own heartbeat round.
+            // The gates will show no newer proven time, so the reader falls back to each group's
+            // own heartbeat round.
             return turn.reply(reply, Reply::Done);
         }
         self.sleep.reads.push_back((before_turn(turn), reply));
@@ -316,7 +333,8 @@ impl<R> Host<R> {
         }
     }
 
-    /// Returns until when a leader may sleep. Its group must match the view, and all members must be healthy.
+    /// Returns until when a leader may sleep. Its group must match the view, and all members must
+    /// be healthy.
     fn may_sleep_until(&self, replica: &Replica<R>, turn: &Turn<'_, R>) -> Option<Time> {
         let is_healthy = |node| node == self.node || self.peers.is_healthy(node, turn.now);
         let is_settled = self.is_settled(replica)
@@ -362,7 +380,8 @@ impl<R> Host<R> {
             let message = PeerMessage::SleepResponse(response);
             return turn.effects.push(Effect::Send { to: from, message });
         };
-        // The leader's pulse may be faster than this node's, so respond now if the previous response is still pending.
+        // The leader's pulse may be faster than this node's, so respond now if the previous
+        // response is still pending.
         let is_overdue = leader.pending_response.replace(beat.sent).is_some();
         if beat.is_urgent || is_overdue {
             leader.respond(peer, shards.follower, turn);
@@ -372,7 +391,8 @@ impl<R> Host<R> {
         }
     }
 
-    /// Applies the changes in a heartbeat to a peer's set. Returns that peer's state, or `None` if the checksum differs or no slot is free.
+    /// Applies the changes in a heartbeat to a peer's set. Returns that peer's state, or `None` if
+    /// the checksum differs or no slot is free.
     fn apply_set_changes(
         &mut self,
         from: Peer,
@@ -460,7 +480,8 @@ fn shards_of(node: NodeId) -> RangeInclusive<Peer> {
     (node, 0)..=(node, ShardId::MAX)
 }
 
-/// Returns a time just before this turn, which proves nothing for a group that falls asleep later in the turn.
+/// Returns a time just before this turn, which proves nothing for a group that falls asleep later
+/// in the turn.
 fn before_turn<R>(turn: &Turn<'_, R>) -> Time {
     turn.now - Duration::from_nanos(1)
 }

@@ -1,7 +1,7 @@
 //! The replicas of a host, indexed by group.
 //!
-//! A turn looks up each replica many times, so every group of the shard has a slot. There are at most thousands of
-//! slots, because only the view defines groups.
+//! A turn looks up each replica many times, so every group of the shard has a slot. There are at
+//! most thousands of slots, because only the view defines groups.
 
 use crate::group::Replica;
 use crate::ids::GroupId;
@@ -11,7 +11,8 @@ use crate::shards::Shards;
 pub(in crate::node) struct Replicas<R> {
     /// Boxed, because a replica takes several kilobytes.
     slots: Vec<Option<Box<Replica<R>>>>,
-    /// Stored separately, so that iterating over awake replicas does not touch the memory of sleeping replicas.
+    /// Stored separately, so that iterating over awake replicas does not touch the memory of
+    /// sleeping replicas.
     asleep: Vec<bool>,
     count: usize,
     shards: u32,

@@ -1,11 +1,13 @@
-//! Schedules the removal of expired keys, a few partitions at a time, because a million keys may expire in the same minute.
+//! Schedules the removal of expired keys, a few partitions at a time, because a million keys may
+//! expire in the same minute.
 
 use crate::group::Turn;
 use crate::ids::GroupId;
 use crate::level::Level;
 use crate::node::host::Host;
 
-/// The number of partitions searched per tick. Expired keys are already invisible to readers, so removing them must not delay other work.
+/// The number of partitions searched per tick. Expired keys are already invisible to readers, so
+/// removing them must not delay other work.
 const SEARCHES_PER_TICK: usize = 4;
 /// The higher limit for when removal has fallen behind in some partitions.
 const LATE_SEARCHES_PER_TICK: usize = 16;

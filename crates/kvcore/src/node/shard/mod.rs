@@ -1,4 +1,5 @@
-//! A shard: a subset of a node's partition replicas, and the work that only partitions need (expiry, scrubbing and recovery).
+//! A shard: a subset of a node's partition replicas, and the work that only partitions need
+//! (expiry, scrubbing and recovery).
 
 mod expiry;
 mod recovery;
@@ -14,7 +15,8 @@ use crate::message::LedPartitions;
 use crate::shard_message::{Change, ControlMessage, ShardReport};
 use crate::time::Time;
 
-/// A subset of a node's partition replicas. It learns of the rest of the node only through [`ControlMessage`]s.
+/// A subset of a node's partition replicas. It learns of the rest of the node only through
+/// [`ControlMessage`]s.
 pub(super) struct Shard<R> {
     pub host: Host<R>,
     survivors: Survivors,
@@ -54,7 +56,8 @@ impl<R> Shard<R> {
         }
     }
 
-    /// Responds to [`ControlMessage::ListReplicas`], if the control is waiting for that. The shard is then paused.
+    /// Responds to [`ControlMessage::ListReplicas`], if the control is waiting for that. The shard
+    /// is then paused.
     pub fn list_replicas(&mut self) -> Option<ShardReport> {
         if self.state != State::ListRequested {
             return None;
@@ -74,7 +77,8 @@ impl<R> Shard<R> {
         self.expiry.tick(&mut self.host, turn);
     }
 
-    /// Advances the replicas by `ticks` Raft ticks, and sends the deferred messages to learners that are due. Returns the bytes of committed but unapplied entries.
+    /// Advances the replicas by `ticks` Raft ticks, and sends the deferred messages to learners
+    /// that are due. Returns the bytes of committed but unapplied entries.
     pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) -> u64 {
         self.host.tick_sleep(ticks, turn);
         self.host.tick_replicas(ticks, turn);
@@ -91,7 +95,8 @@ impl<R> Shard<R> {
         self.host.unapplied_bytes()
     }
 
-    /// Brings leaderships and configurations in line with the view, and reports the progress of moves.
+    /// Brings leaderships and configurations in line with the view, and reports the progress of
+    /// moves.
     pub fn reconcile(&mut self, turn: &mut Turn<'_, R>) -> Option<ShardReport> {
         self.host.tick_leaderships(turn);
         let view = self.host.view.clone()?;
@@ -102,7 +107,8 @@ impl<R> Shard<R> {
 
     /// Returns the totals over the partitions that this shard leads.
     pub fn led_partitions(&self, now: Time) -> LedPartitions {
-        // Sleeping groups only add to the count, because a group sleeps only while all of its members are healthy.
+        // Sleeping groups only add to the count, because a group sleeps only while all of its
+        // members are healthy.
         let count = u32::try_from(self.host.led_asleep()).expect("there are thousands of groups");
         let mut led = LedPartitions { count, ..LedPartitions::default() };
         let Some(view) = &self.host.view else { return led };

@@ -1,4 +1,5 @@
-//! Disaster recovery of partitions, after an operator declared their majority permanently lost. Each partition continues from a single replica.
+//! Disaster recovery of partitions, after an operator declared their majority permanently lost.
+//! Each partition continues from a single replica.
 
 use std::collections::BTreeSet;
 
@@ -64,7 +65,8 @@ fn restart_empty<R>(
     }
     let configuration =
         Configuration { revision: view.revision, ..Configuration::of_voters(&[member]) };
-    // As in a restore, derive the version from the clock. No partition issues a million versions per second, so no lost version is reused.
+    // As in a restore, derive the version from the clock. No partition issues a million versions
+    // per second, so no lost version is reused.
     let version =
         Version(turn.clocks.own_ms(turn.now).saturating_mul(1000)).min(Version::RAISED_MAX);
     host.create_replica(

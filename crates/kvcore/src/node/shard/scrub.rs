@@ -1,6 +1,8 @@
-//! Scrubbing: periodically compares the replicas of every partition, even if nothing moves. This detects silent data loss or corruption on one disk while other replicas still have the data.
+//! Scrubbing: periodically compares the replicas of every partition, even if nothing moves. This
+//! detects silent data loss or corruption on one disk while other replicas still have the data.
 //!
-//! Each node scrubs the partitions that it leads, one at a time. The time of a partition's last scrub is replicated in its log, so it survives a leader change.
+//! Each node scrubs the partitions that it leads, one at a time. The time of a partition's last
+//! scrub is replicated in its log, so it survives a leader change.
 
 use std::time::Duration;
 
@@ -12,7 +14,8 @@ use crate::node::host::Host;
 use crate::shards::Shards;
 use crate::time::Time;
 
-/// How long to wait before checking again when no partition is due. An operator's scrub command ends the wait.
+/// How long to wait before checking again when no partition is due. An operator's scrub command
+/// ends the wait.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// A shard's progress in scrubbing the partitions that it leads.
@@ -42,7 +45,8 @@ impl Scrubber {
         let requested_ms = view.scrub_requested_ms;
         if requested_ms != self.requested_ms {
             (self.requested_ms, self.next_check) = (requested_ms, turn.now);
-            // The running scrub may be waiting for a lost digest, and must not block the requested scrub.
+            // The running scrub may be waiting for a lost digest, and must not block the requested
+            // scrub.
             if let Some(replica) = self.last.and_then(|last| host.replicas.get_mut(last)) {
                 replica.verifier.abandon_scrub();
             }

@@ -56,7 +56,8 @@ fn leaders_send_a_returning_node_no_more_at_a_time_than_its_credits() {
     trio.run_until("catching up", |trio| {
         let in_this_turn = trio.bytes_sent[AWAY] - sent;
         sent += in_this_turn;
-        // Each of the two leaders has credits for two values, and one more value may exceed that limit.
+        // Each of the two leaders has credits for two values, and one more value may exceed that
+        // limit.
         assert!(in_this_turn < 7 * VALUE_BYTES, "{in_this_turn} bytes");
         has_caught_up(trio).then_some(())
     });

@@ -1,4 +1,5 @@
-//! What must be durable, and what must wait for durability. Random crashes rarely hit these windows.
+//! What must be durable, and what must wait for durability. Random crashes rarely hit these
+//! windows.
 
 use std::sync::Arc;
 
@@ -108,7 +109,8 @@ fn a_sole_voter_sends_its_learners_nothing_before_its_vote_is_durable() {
     let effects = voter.ticks(20);
     assert_eq!(voter.summary().unwrap().role, Role::Leader);
     assert!(!sends(&effects, MessageType::MsgAppend));
-    // The sync hung long enough to mute the leader, which resumes in the turn after the sync completes.
+    // The sync hung long enough to mute the leader, which resumes in the turn after the sync
+    // completes.
     voter.sync(&effects);
     assert!(sends(&voter.ticks(3), MessageType::MsgHeartbeat));
 }
@@ -146,7 +148,8 @@ fn a_removed_replica_stays_removed_although_the_view_still_includes_it() {
 #[test]
 fn a_token_that_was_just_revoked_is_not_valid_again_after_a_restart() {
     let mut follower = Follower::new();
-    // Wait out the write interval, so that the first of the two views is written regardless of its contents.
+    // Wait out the write interval, so that the first of the two views is written regardless of its
+    // contents.
     follower.ticks(10);
     let mut revoked = (**follower.trio.view(follower.number)).clone();
     let (mut granted, scopes) = (revoked.clone(), Scopes::default());

@@ -97,7 +97,8 @@ fn true_ms(trio: &Trio) -> u64 {
     trio.now.as_nanos() / 1_000_000 - 1000
 }
 
-/// Returns a partition whose key expired while all clocks were an hour ahead, for long enough that the step was accepted.
+/// Returns a partition whose key expired while all clocks were an hour ahead, for long enough that
+/// the step was accepted.
 fn after_clocks_were_ahead() -> (Trio, usize) {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, put("0", 600_000, None));

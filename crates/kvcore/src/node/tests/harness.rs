@@ -1,4 +1,6 @@
-//! A single-threaded test cluster of three cores over in-memory stores, without fault injection. It checks that the parts work together. The simulator in `integration-tests` tests them under faults.
+//! A single-threaded test cluster of three cores over in-memory stores, without fault injection. It
+//! checks that the parts work together. The simulator in `integration-tests` tests them under
+//! faults.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -89,7 +91,8 @@ impl Trio {
         Self::bootstrap_at(Level::NEWEST, bits)
     }
 
-    /// Bootstraps a cluster at a feature level. A level below the newest simulates an unfinished upgrade.
+    /// Bootstraps a cluster at a feature level. A level below the newest simulates an unfinished
+    /// upgrade.
     pub fn bootstrap_at(level: Level, bits: u8) -> Self {
         Self::bootstrap_with(Settings::default(), level, bits)
     }
@@ -219,7 +222,8 @@ impl Trio {
         }
     }
 
-    /// Runs a turn on one node without executing its effects: its messages are lost, and its sync never completes.
+    /// Runs a turn on one node without executing its effects: its messages are lost, and its sync
+    /// never completes.
     pub fn isolated_turn(&mut self, number: usize) -> Vec<Effect<u64>> {
         let (node, mut effects) = (&mut self.nodes[number], Vec::new());
         let turn = node.core.turn(self.now, &mut node.inbox, &mut node.store, &mut effects);

@@ -58,7 +58,8 @@ fn a_leader_whose_followers_reject_entries_times_out_its_writes_and_accepts_no_m
     let (mut trio, leader, followers) = stable_cluster();
     let term = |trio: &Trio| trio.summary(leader, group()).map(|it| it.term);
     let before = term(&trio);
-    // The write is accepted before the leader learns of the pressure, and arrives after the followers' next tick.
+    // The write is accepted before the leader learns of the pressure, and arrives after the
+    // followers' next tick.
     followers
         .into_iter()
         .for_each(|node| trio.inject(node, Event::StorePressure(Pressure::STALLED)));

@@ -76,7 +76,8 @@ fn a_write_invalidates_a_prefetched_row() {
     let (mut trio, leader) = cold(0);
     trio.slow_reads = Some(Vec::new());
     send(&mut trio, leader, Command::Write(on("other", INCREMENT)));
-    // One prefetch finds the counter absent for both batches. Each batch is applied in a separate turn.
+    // One prefetch finds the counter absent for both batches. Each batch is applied in a separate
+    // turn.
     for _ in 0..2 {
         trio.run_for(SECOND);
         let long = Action::Put {

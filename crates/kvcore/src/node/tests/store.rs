@@ -1,4 +1,5 @@
-//! An in-memory [`Store`] for the core's unit tests and the fuzz targets. Every write is durable immediately.
+//! An in-memory [`Store`] for the core's unit tests and the fuzz targets. Every write is durable
+//! immediately.
 //!
 //! The simulator in `integration-tests` has its own disk, which can lose unsynced writes.
 
@@ -83,8 +84,8 @@ impl MemoryStore {
         self.records.get(&key).map(|bytes| Record::decode(bytes.clone()).expect("it was encoded"))
     }
 
-    /// Executes `Sync`, `FetchEntries`, `FindExpired` or `ComputeDigest`, and returns the completion event. Returns
-    /// `None` for any other effect.
+    /// Executes `Sync`, `FetchEntries`, `FindExpired` or `ComputeDigest`, and returns the
+    /// completion event. Returns `None` for any other effect.
     #[must_use]
     pub fn execute<R>(&self, effect: Effect<R>) -> Option<Event<R>> {
         Some(match effect {

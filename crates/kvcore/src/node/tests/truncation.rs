@@ -47,7 +47,8 @@ fn more_log_is_kept_for_a_node_in_maintenance() {
     }
 }
 
-/// Writes 4 MiB while one node is down, and returns the largest log size on the other two. `small` selects the node that has a log budget of 1 MiB.
+/// Writes 4 MiB while one node is down, and returns the largest log size on the other two. `small`
+/// selects the node that has a log budget of 1 MiB.
 fn log_after_an_outage(level: Level, small: impl Fn(usize, usize) -> Option<usize>) -> usize {
     let mut trio = Trio::bootstrap_at(level, 0);
     trio.run_for(Duration::from_secs(5));

@@ -1,4 +1,5 @@
-//! Tests malformed input. Commands and entries come from other nodes, and none may crash a partition.
+//! Tests malformed input. Commands and entries come from other nodes, and none may crash a
+//! partition.
 
 use bytes::Bytes;
 use proptest::prelude::*;

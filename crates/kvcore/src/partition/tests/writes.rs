@@ -47,7 +47,8 @@ impl Partition {
         self.apply(Command::Expire { due });
     }
 
-    /// Asserts that the expiry index has exactly one row per expiring record and per idempotency record.
+    /// Asserts that the expiry index has exactly one row per expiring record and per idempotency
+    /// record.
     fn assert_index_is_exact(&self) {
         let records = self.rows.records.values().map(|it| Record::decode(it.clone()).unwrap());
         let expiring = records.filter(|record| record.expires_at_ms.is_some()).count();
@@ -155,7 +156,8 @@ fn increments_add_to_numbers_and_reject_other_values() {
     partition.write("text", put("7 apples", Lifetime::Unlimited));
     assert_eq!(partition.write("text", increment(1)), WriteResult::NotANumber(Version(3)));
 
-    // The lifetime applies only if the increment creates the key, so a single call implements a rate limiter.
+    // The lifetime applies only if the increment creates the key, so a single call implements a
+    // rate limiter.
     let limited = || Action::Increment { by: 1, lifetime: Lifetime::Millis(1000) };
     assert_eq!(partition.at(5000).write("r", limited()), counted(4, 1));
     assert_eq!(partition.at(5900).write("r", limited()), counted(5, 2));
@@ -252,7 +254,8 @@ fn a_retry_returns_the_first_result() {
     let rejected = WriteOutcome::Rejected(IdempotencyError::KeyReused);
     assert_eq!(partition.apply(Command::Write(other)), rejected);
 
-    // A write that was in flight for longer than its window is rejected, because it may already have taken effect.
+    // A write that was in flight for longer than its window is rejected, because it may already
+    // have taken effect.
     let late = WriteOutcome::Rejected(IdempotencyError::WindowExpired);
     assert_eq!(partition.at(1100).apply(count(100)), late);
     partition.sweep();
@@ -284,7 +287,8 @@ fn a_series_stops_at_the_idempotency_record_limit() {
     };
     partition.at(100).apply(Command::Write(keyed("old", 100)));
     partition.state.idempotency_records = IDEMPOTENCY_RECORDS_MAX;
-    // The second write would free a slot for itself, because its idempotency key has an expired record.
+    // The second write would free a slot for itself, because its idempotency key has an expired
+    // record.
     let series = vec![keyed("new", 2000), keyed("old", 2000)];
     let full = WriteOutcome::Rejected(IdempotencyError::Full);
     let outcome = partition.at(2000).apply(Command::Series(series));

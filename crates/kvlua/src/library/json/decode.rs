@@ -1,4 +1,5 @@
-//! `cjson.decode`. Like Lua CJSON, it accepts any bytes in strings, and numbers such as `+1`, `0x10` and `nan`.
+//! `cjson.decode`. Like Lua CJSON, it accepts any bytes in strings, and numbers such as `+1`,
+//! `0x10` and `nan`.
 
 use mlua::{Error, Lua, Result, Table, Value};
 
@@ -53,7 +54,8 @@ impl Decoder<'_> {
         Ok(root)
     }
 
-    /// Returns the value that starts with `token`. A table is returned empty and pushed onto the stack.
+    /// Returns the value that starts with `token`. A table is returned empty and pushed onto the
+    /// stack.
     fn value(&mut self, token: Token, stack: &mut Vec<Open>) -> Result<Value> {
         let close = match token {
             Token::Scalar(value) => return Ok(value),
@@ -73,7 +75,8 @@ impl Decoder<'_> {
         Ok(Value::Table(table))
     }
 
-    /// Parses the key of the next entry and the first token of its value, given that `count` entries precede it. Returns `None` at the closing bracket.
+    /// Parses the key of the next entry and the first token of its value, given that `count`
+    /// entries precede it. Returns `None` at the closing bracket.
     fn entry(&mut self, close: u8, count: i64) -> Result<Option<(Value, Token)>> {
         let is_array = close == b']';
         let first = match self.token()? {

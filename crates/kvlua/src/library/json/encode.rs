@@ -6,7 +6,8 @@ use super::Settings;
 use crate::budget::{Limit, Meter, REPLY_BYTES_MAX};
 use crate::value::{as_number, format_number, type_name};
 
-/// Encodes a value iteratively, so that deep nesting cannot overflow the thread's stack. `next` is Lua's `next` function.
+/// Encodes a value iteratively, so that deep nesting cannot overflow the thread's stack. `next` is
+/// Lua's `next` function.
 pub(super) fn encode(
     lua: &Lua,
     value: Value,

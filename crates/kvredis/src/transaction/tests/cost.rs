@@ -1,4 +1,5 @@
-//! Tests the cost of commands on large values. Cost is measured in allocated bytes, which every copy and every parse increases.
+//! Tests the cost of commands on large values. Cost is measured in allocated bytes, which every
+//! copy and every parse increases.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::{Cell, RefCell};
@@ -16,7 +17,8 @@ struct Counting;
 static ALLOCATOR: Counting = Counting;
 
 #[expect(unsafe_code, reason = "an allocator has no safe interface")]
-// SAFETY: every call is passed on to the system's allocator unchanged, and the counter does not allocate.
+// SAFETY: every call is passed on to the system's allocator unchanged, and the counter does not
+// allocate.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATED.set(ALLOCATED.get() + layout.size());

@@ -1,6 +1,7 @@
 //! Inspects the source Redis: whether it has all keys, and how much memory it can spare.
 //!
-//! Hosted services and restricted users may forbid `INFO`, so each check has a fallback or a warning.
+//! Hosted services and restricted users may forbid `INFO`, so each check has a fallback or a
+//! warning.
 
 use std::collections::HashMap;
 
@@ -108,7 +109,8 @@ fn is_link_down(info: &InfoDict) -> bool {
     info.get::<String>("master_link_status").is_some_and(|status| status != "up")
 }
 
-/// Returns the bytes that Redis can still allocate before it evicts keys, or `None` if it does not report them.
+/// Returns the bytes that Redis can still allocate before it evicts keys, or `None` if it does not
+/// report them.
 pub fn spare_memory(redis: &mut Connection) -> Option<usize> {
     let info: InfoDict = cmd("INFO").arg("memory").query(redis).ok()?;
     match info.get::<usize>("maxmemory")? {

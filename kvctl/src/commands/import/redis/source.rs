@@ -1,8 +1,9 @@
 //! Copies the keys of a Redis without making it evict any.
 //!
-//! Redis counts the replies that it has not sent yet toward `maxmemory`. So each pipeline is sized by the memory that
-//! Redis can spare, and a value that does not fit is read in pieces. Redis 7 also allocates 25 KB of statistics for
-//! each command that it runs for the first time, so the import uses as few different commands as it can.
+//! Redis counts the replies that it has not sent yet toward `maxmemory`. So each pipeline is sized
+//! by the memory that Redis can spare, and a value that does not fit is read in pieces. Redis 7
+//! also allocates 25 KB of statistics for each command that it runs for the first time, so the
+//! import uses as few different commands as it can.
 
 use std::collections::HashSet;
 
@@ -17,7 +18,8 @@ use super::server::spare_memory;
 use crate::commands::import::sink::{Entry, Sink};
 use crate::exit::Failure;
 
-/// Bounds on the reply bytes of one pipeline. The minimum fits in the buffer that every connection already has.
+/// Bounds on the reply bytes of one pipeline. The minimum fits in the buffer that every connection
+/// already has.
 const REPLY_BYTES_MIN: usize = 8 << 10;
 const REPLY_BYTES_MAX: usize = 4 << 20;
 /// Reply bytes of one pipeline if Redis does not report its memory.
@@ -27,12 +29,15 @@ const KEY_BYTES: usize = 64;
 const PAGE_KEYS_MAX: usize = 1000;
 /// The first page is small, because key lengths are still unknown.
 const FIRST_PAGE_KEYS: usize = 8;
-/// Overhead per hash field beyond its name and value: the maximum in Redis, and the minimum in ringkv.
+/// Overhead per hash field beyond its name and value: the maximum in Redis, and the minimum in
+/// ringkv.
 const FIELD_OVERHEAD_MAX: usize = 128;
 const FIELD_OVERHEAD_MIN: usize = 6;
-/// Number of fields that `MEMORY USAGE` samples. A hash with more fields is never read in one piece.
+/// Number of fields that `MEMORY USAGE` samples. A hash with more fields is never read in one
+/// piece.
 const SAMPLES: usize = 100_000;
-/// A string may grow by this much between measuring and reading it, as a busy counter or document does.
+/// A string may grow by this much between measuring and reading it, as a busy counter or document
+/// does.
 const GROWTH_BYTES: usize = 64 << 10;
 /// Maximum number of skipped keys that are named in warnings.
 const NAMED_MAX: u64 = 10;
@@ -62,7 +67,8 @@ pub struct Source {
     reply_bytes: usize,
 }
 
-/// Which optional commands are available. Each is probed with the first key that needs it, because the user's ACL may not allow any other key.
+/// Which optional commands are available. Each is probed with the first key that needs it, because
+/// the user's ACL may not allow any other key.
 #[derive(Default)]
 struct Commands {
     /// `PEXPIRETIME` exists since Redis 7, and keeps expiry times exact.
@@ -223,7 +229,8 @@ impl Source {
             let read = match value {
                 Value::ServerError(_) => Read::Changed,
                 fields if found.is_hash => hash_of(from_redis_value(fields)?),
-                // A value that fills the range may be truncated, and an empty value may mean that the key was deleted.
+                // A value that fills the range may be truncated, and an empty value may mean that
+                // the key was deleted.
                 value => match from_redis_value::<Vec<u8>>(value)? {
                     value
                         if value.len() > found.length + GROWTH_BYTES
@@ -244,7 +251,8 @@ impl Source {
         Ok(changed)
     }
 
-    /// Copies a large value in pieces, and returns the key if it changed. The pieces are read twice to detect a value torn by a concurrent write.
+    /// Copies a large value in pieces, and returns the key if it changed. The pieces are read twice
+    /// to detect a value torn by a concurrent write.
     fn copy_in_pieces(
         &mut self,
         found: ScannedKey,
@@ -326,7 +334,8 @@ impl Source {
         }
     }
 
-    /// Passes a value to the sink, or records why it was skipped. Returns the key if it must be read again.
+    /// Passes a value to the sink, or records why it was skipped. Returns the key if it must be
+    /// read again.
     fn store(
         &self,
         found: ScannedKey,
@@ -362,7 +371,8 @@ impl Source {
         Ok(None)
     }
 
-    /// Sends a pipeline. `WRONGTYPE` is returned as a reply, and any other error fails the pipeline.
+    /// Sends a pipeline. `WRONGTYPE` is returned as a reply, and any other error fails the
+    /// pipeline.
     fn query(&mut self, commands: impl Iterator<Item = Cmd>) -> Result<Vec<Value>, RedisError> {
         let mut pipeline = pipe();
         for command in commands {

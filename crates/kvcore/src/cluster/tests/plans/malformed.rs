@@ -1,4 +1,5 @@
-//! Any member can propose any command. Whatever a command contains, group 0 must not panic, and its state must stay consistent.
+//! Any member can propose any command. Whatever a command contains, group 0 must not panic, and its
+//! state must stay consistent.
 
 use proptest::prelude::*;
 

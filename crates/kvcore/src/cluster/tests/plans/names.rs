@@ -1,4 +1,5 @@
-//! Tests of a new node that has the name of a node that is down: when it may register, and how it replaces that node.
+//! Tests of a new node that has the name of a node that is down: when it may register, and how it
+//! replaces that node.
 
 use super::*;
 

@@ -173,7 +173,8 @@ fn a_recovered_cluster_state_is_newer_than_any_state_of_the_old_majority() {
     assert!(surviving.next_replica > log.state.next_replica && surviving.is_evicted(id(1)));
 }
 
-/// The voters may be n1, n2 and n3; n11, n2 and n3; or n11, n12 and n3. Only the second set has lost its majority.
+/// The voters may be n1, n2 and n3; n11, n2 and n3; or n11, n12 and n3. Only the second set has
+/// lost its majority.
 #[test]
 fn a_partition_that_is_stuck_between_the_swaps_of_two_plans_can_be_recovered() {
     for level in [Level::BACKUPS_AND_MIRRORS, Level::OVERLAPPING_PLAN_RECOVERY] {

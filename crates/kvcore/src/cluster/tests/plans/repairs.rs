@@ -196,7 +196,8 @@ fn a_retired_replica_is_not_a_member_even_if_the_move_that_added_it_is_open() {
     let (group, old) = (GroupId::of_partition(moved.partition), moved.lose.unwrap());
     assert!(log.state.may_be_member(group, old.replica));
     log.advance(second, Step::Serving, &Advance::to(Transition::Retire));
-    // If n1 is lost now, the first plan waits for a repair, which must be able to place a new replica on n11.
+    // If n1 is lost now, the first plan waits for a repair, which must be able to place a new
+    // replica on n11.
     assert!(!log.state.may_be_member(group, old.replica));
 }
 
