@@ -53,7 +53,7 @@ pub struct Lock {
 impl LockInfo {
     /// Returns whether the owner has stopped renewing the lock and is presumed dead.
     fn is_expired(&self) -> bool {
-        self.seen_ms + EXPIRY_MS < now_ms()
+        self.seen_ms.saturating_add(EXPIRY_MS) < now_ms()
     }
 }
 
@@ -140,15 +140,15 @@ pub async fn unfinished(target: &Target) -> Result<Vec<LockInfo>, Error> {
     Ok(locks(target).await?.into_iter().map(|(_, info)| info).collect())
 }
 
-/// Returns all locks in a target, with their paths. A lock that cannot be parsed counts as a fresh
-/// backup lock.
+/// Returns all locks in a target, with their paths. A lock that cannot be parsed counts as a
+/// backup that was last renewed when the file was written.
 pub async fn locks(target: &Target) -> Result<Vec<(String, LockInfo)>, Error> {
     let mut locks = Vec::new();
     for file in target.list(LOCKS).await? {
         let path = format!("{LOCKS}/{}", file.name);
         if let Some(bytes) = target.read(&path).await? {
-            let unknown =
-                LockInfo { work: LockKind::Create, began_ms: now_ms(), seen_ms: now_ms() };
+            let seen_ms = file.modified_ms;
+            let unknown = LockInfo { work: LockKind::Create, began_ms: seen_ms, seen_ms };
             locks.push((path, serde_json::from_slice(&bytes).unwrap_or(unknown)));
         }
     }

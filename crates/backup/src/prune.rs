@@ -151,6 +151,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_unreadable_lock_blocks_a_prune_only_until_it_expires() {
+        let directory = tempfile::tempdir().unwrap();
+        let target = Target::open(directory.path()).unwrap();
+        let observer: Arc<dyn Observer> = Arc::new(Silent);
+        target.write("running/damaged", "{".into()).await.unwrap();
+        let blocked = Lock::acquire(&target, LockKind::Prune, &observer).await.unwrap_err();
+        assert_eq!(blocked.kind, ErrorKind::Conflict);
+
+        let an_hour_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);
+        let file = std::fs::File::open(directory.path().join("running/damaged")).unwrap();
+        file.set_modified(an_hour_ago).unwrap();
+        Lock::acquire(&target, LockKind::Prune, &observer).await.unwrap();
+    }
+
+    #[tokio::test]
     async fn a_prune_that_lost_its_lock_deletes_no_chunks() {
         let directory = tempfile::tempdir().unwrap();
         let target = Target::open(directory.path()).unwrap();

@@ -30,6 +30,8 @@ pub struct TargetFile {
     /// The file name, without its directory.
     pub name: String,
     pub bytes: u64,
+    /// When the file was last written, in Unix milliseconds.
+    pub modified_ms: u64,
 }
 
 impl Target {

@@ -294,6 +294,12 @@ impl Client {
         }
     }
 
+    /// Returns this handle's [`ClientOptions::deadline`].
+    #[must_use]
+    pub fn deadline(&self) -> Duration {
+        self.deadline
+    }
+
     /// Returns a handle with another [`ClientOptions::deadline`].
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Self {

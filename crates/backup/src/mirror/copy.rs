@@ -10,7 +10,7 @@ use kvapi::paths::encode_key64;
 use kvapi::{ErrorKind, GetOptions, Ttl, bulk};
 use tokio::time::sleep;
 
-use super::Mirror;
+use super::{Mirror, Side};
 use crate::{Error, Observer};
 
 /// Number of keys that are read in one request.
@@ -19,9 +19,8 @@ const KEYS_PER_BATCH: usize = 200;
 const CONCURRENT_BATCHES: usize = 8;
 /// Delay before retrying a request to an unavailable cluster.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How long a write with an unknown outcome may still be applied. Equal to the window of its
-/// idempotency key.
-const UNKNOWN_OUTCOME_WAIT: Duration = Duration::from_secs(60);
+/// The shortest window of a write's idempotency key.
+const IDEMPOTENCY_WINDOW_MIN: Duration = Duration::from_secs(60);
 
 impl Mirror {
     /// Copies the current state of these keys from the source to the destination.
@@ -30,7 +29,7 @@ impl Mirror {
         stream::iter(keys.chunks(KEYS_PER_BATCH).map(Ok))
             .try_for_each_concurrent(CONCURRENT_BATCHES, async |keys| {
                 let read = async || self.read(keys).await;
-                let ops = with_retries(&self.from.name, self.observer.as_ref(), read).await?;
+                let ops = with_retries(&self.from, self.observer.as_ref(), read).await?;
                 self.write(ops).await
             })
             .await
@@ -39,7 +38,7 @@ impl Mirror {
     /// Writes to the destination, and retries through any outage.
     pub(super) async fn write(&self, ops: Vec<BatchOp>) -> Result<(), Error> {
         let write = async || Ok(bulk::execute(&self.writer(), ops.clone()).await?);
-        with_retries(&self.to.name, self.observer.as_ref(), write).await
+        with_retries(&self.to, self.observer.as_ref(), write).await
     }
 
     /// Reads these keys from the source, and returns the puts and deletes that reproduce them in
@@ -89,10 +88,11 @@ pub fn ttl_until(expires_at_ms: Option<u64>) -> Option<TtlField> {
 /// Retries transient failures indefinitely. A mirror can run for days, during which nodes fail and
 /// restart.
 async fn with_retries<T>(
-    cluster: &str,
+    side: &Side,
     observer: &dyn Observer,
     attempt: impl AsyncFn() -> Result<T, Error>,
 ) -> Result<T, Error> {
+    let cluster = &side.name;
     let mut is_reported = false;
     loop {
         let error = match attempt().await {
@@ -103,7 +103,7 @@ async fn with_retries<T>(
             ErrorKind::Unavailable => RETRY_PAUSE,
             // Wait until the write cannot be applied anymore, so that it does not overwrite a later
             // write.
-            ErrorKind::OutcomeUnknown => UNKNOWN_OUTCOME_WAIT,
+            ErrorKind::OutcomeUnknown => unknown_outcome_wait(side.client().deadline()),
             _ => {
                 let message = format!("{cluster}: {}", error.message);
                 return Err(Error { message, ..error });
@@ -113,5 +113,22 @@ async fn with_retries<T>(
             observer.note(&format!("waiting for {cluster}: {}", error.message));
         }
         sleep(pause).await;
+    }
+}
+
+/// How long a write with an unknown outcome may still be applied: the window of its idempotency
+/// key, which the client extends to twice its deadline.
+fn unknown_outcome_wait(deadline: Duration) -> Duration {
+    IDEMPOTENCY_WINDOW_MIN.max(deadline.saturating_mul(2))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wait_after_an_unknown_outcome_covers_a_long_deadline() {
+        let wait = |seconds| unknown_outcome_wait(Duration::from_secs(seconds)).as_secs();
+        assert_eq!((wait(5), wait(300)), (60, 600));
     }
 }

@@ -71,6 +71,7 @@ impl Bucket {
         let files = self.store.list(Some(&directory.into())).map_ok(|object| TargetFile {
             name: object.location.filename().unwrap_or_default().to_owned(),
             bytes: object.size,
+            modified_ms: u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0),
         });
         files.try_collect().await.map_err(|error| self.error("list", directory, &error))
     }

@@ -152,7 +152,10 @@ fn list_into(directory: &Path, files: &mut Vec<TargetFile>) -> io::Result<()> {
             Ok(metadata) if metadata.is_dir() => list_into(&entry.path(), files)?,
             Ok(metadata) => {
                 let name = entry.file_name().to_string_lossy().into_owned();
-                files.push(TargetFile { name, bytes: metadata.len() });
+                let modified =
+                    metadata.modified()?.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+                let modified_ms = u64::try_from(modified.as_millis()).unwrap_or(u64::MAX);
+                files.push(TargetFile { name, bytes: metadata.len(), modified_ms });
             }
             // The file was deleted after it was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -183,7 +186,8 @@ mod tests {
         target.write("a/b/c", Bytes::from_static(b"news")).await.unwrap();
         assert_eq!(target.read("a/b/c").await.unwrap(), Some(Bytes::from_static(b"news")));
         let listed = target.list("a").await.unwrap();
-        assert_eq!(listed, [TargetFile { name: "c".to_owned(), bytes: 4 }]);
+        let listed: Vec<_> = listed.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
+        assert_eq!(listed, [("c", 4)]);
         assert_eq!(target.list(UNFINISHED).await.unwrap(), []);
         target.delete("a/b/c").await.unwrap();
         target.delete("a/b/c").await.unwrap();
