@@ -1,8 +1,8 @@
 //! Copies data out of and into a running cluster through its HTTP API: backups, restores and
 //! mirrors.
 //!
-//! The `backup` crate defines the format. This crate does the I/O: it reads partitions from a
-//! [`Source`] and stores files in a [`Target`]. The `s3` feature adds S3 targets.
+//! The `backup-format` crate defines the format. This crate does the I/O: it reads partitions from
+//! a [`Source`] and stores files in a [`Target`]. The `s3` feature adds S3 targets.
 //!
 //! Invariants:
 //! - A backup exists only if all of its chunks were durable when its manifest was written.

@@ -1,8 +1,8 @@
 //! Reading and writing whole partitions for backups: `/v1/admin/contents`.
 //!
 //! `GET` returns one line of JSON ([`PartitionHead`]) followed by the partition's records in the
-//! encoding of the `backup` crate. The records end with their count and digest; a response without
-//! this trailer is truncated. `PUT` stores records in the same encoding.
+//! encoding of the `backup-format` crate. The records end with their count and digest; a response
+//! without this trailer is truncated. `PUT` stores records in the same encoding.
 
 use placement::PartitionId;
 use serde::{Deserialize, Serialize};

@@ -122,6 +122,8 @@ impl Level {
     pub const REDIS_TRANSACTIONS: Self = Self(11);
     /// Redis databases can be enabled.
     pub const REDIS_DATABASES: Self = Self(11);
+    /// Nodes report how many Redis commands they have rejected.
+    pub const REDIS_REJECTION_REPORTS: Self = Self(11);
 
     /// An idempotency key is the same with and without quotes.
     pub const UNQUOTED_IDEMPOTENCY_KEYS: Self = Self(12);
@@ -138,6 +140,8 @@ impl Level {
     pub const WATCH_FRESHNESS: Self = Self(14);
     /// A rollback can reuse its plan's checksum gate.
     pub const GATE_REUSE: Self = Self(14);
+    /// A plan records the expected size of each snapshot.
+    pub const PLAN_SNAPSHOT_SIZES: Self = Self(14);
     /// Scans have a direction and an upper bound.
     pub const RANGE_SCANS: Self = Self(14);
     /// Redis commands on several keys of one tag are atomic.

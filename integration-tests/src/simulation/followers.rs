@@ -64,7 +64,7 @@ impl World {
     fn followed_leader(&self, number: usize, attempt: Attempt) -> Option<usize> {
         let group = GroupId::of_partition(self.keys[self.requests[attempt.request].key].partition);
         let process = self.nodes[number].process.as_ref()?;
-        process.core.view().filter(|view| view.level >= Level::WATCHES_AND_TOKENS)?;
+        process.core.view().filter(|view| view.level >= Level::FOLLOWER_READS)?;
         let summary = self.summary(number, group).filter(|it| it.role != Role::Leader)?;
         let leader = summary.leader?;
         self.nodes.iter().position(|node| node.id == leader).filter(|leader| *leader != number)

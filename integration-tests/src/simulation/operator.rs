@@ -73,7 +73,7 @@ impl World {
             let change = SettingsChange { repair_after_ms, ..SettingsChange::default() };
             self.send_command(leader, ClusterCommand::Configure(change));
         }
-        if view.level >= Level::TTL_AND_BATCHES && self.rng.chance(100) {
+        if view.level >= Level::SCRUBS && self.rng.chance(100) {
             self.send_command(leader, ClusterCommand::Scrub { at_ms: 0 });
         }
         if view.level >= Level::WATCHES_AND_TOKENS && self.rng.chance(300) {
@@ -293,7 +293,7 @@ impl World {
                 self.counters.living_nodes_removed += 1;
                 member.map(Change::Remove)
             }
-            18 if view.level >= Level::RELAYS => {
+            18 if view.level >= Level::REZONING => {
                 let zone = self.rng.pick(view.ring.nodes())?.zone.clone();
                 member.map(|node| Change::Rezone { node, zone })
             }
@@ -414,7 +414,7 @@ impl World {
             copy_bytes_per_second: Some(THROTTLES[throttle.min(THROTTLES.len() - 1)]),
             moves_per_node: Some(u32::try_from(1 + self.rng.index(4)).unwrap_or(1)),
             grace_ms: Some(self.rng.within(&(0..4000))),
-            election_timeout_ms: (view.level >= Level::RELAYS)
+            election_timeout_ms: (view.level >= Level::CONFIGURABLE_ELECTION_TIMEOUT)
                 .then(|| *self.rng.pick(&TIMEOUTS_MS).unwrap_or(&0)),
             ..SettingsChange::default()
         };

@@ -69,9 +69,9 @@ fn level_of(message: &PeerMessage) -> u8 {
         PeerMessage::ViewRequest { known } => of(known),
         PeerMessage::ViewChanges { .. }
         | PeerMessage::GroupHeartbeats { .. }
-        | PeerMessage::GroupHeartbeatResponses { .. } => Level::TTL_AND_BATCHES.get(),
+        | PeerMessage::GroupHeartbeatResponses { .. } => Level::BATCHED_HEARTBEATS.get(),
         PeerMessage::LogSummaryRequest { .. } | PeerMessage::LogSummary { .. } => {
-            Level::FENCING.get()
+            Level::LOG_COMPARISON.get()
         }
         PeerMessage::SleepHeartbeat(beat) => of(beat).max(Level::SLEEPING_PARTITIONS.get()),
         PeerMessage::SleepResponse(response) => of(response).max(Level::SLEEPING_PARTITIONS.get()),

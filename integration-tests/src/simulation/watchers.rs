@@ -78,7 +78,7 @@ impl World {
         let process = self.nodes[leader].process.as_ref();
         let level = process.and_then(|process| process.core.view()).map(|view| view.level);
         if let Some(level) = level.filter(|level| *level >= Level::WATCHES_AND_TOKENS) {
-            let with_touches = level >= Level::BACKUPS_AND_MIRRORS;
+            let with_touches = level >= Level::TOUCH_EVENTS;
             let command = Command::KeepEvents { millis: RETENTION / MILLIS, with_touches };
             let requester = Requester::Watcher(watcher);
             self.submit(leader, group, requester, |reply| Event::Write {

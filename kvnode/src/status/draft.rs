@@ -84,7 +84,7 @@ impl Prepared {
     #[must_use]
     pub fn proposal(&self, level: Level, at_ms: u64) -> PlanProposal {
         let mut proposal = PlanProposal::of(&self.plan, at_ms);
-        if level >= Level::FAILURE_ISOLATION {
+        if level >= Level::PLAN_SNAPSHOT_SIZES {
             proposal.snapshot_bytes.clone_from(&self.sizes.snapshots);
         }
         proposal

@@ -152,7 +152,7 @@ impl Reporter {
             unreachable: peers.unreachable(),
             relayed: peers.relayed(),
             stats: if level >= Level::NODE_STATS { stats } else { NodeStats::default() },
-            redis_rejected: if level >= Level::REDIS_TRANSACTIONS {
+            redis_rejected: if level >= Level::REDIS_REJECTION_REPORTS {
                 rejections::counts()
             } else {
                 BTreeMap::new()

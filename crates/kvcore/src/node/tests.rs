@@ -436,7 +436,7 @@ fn commands_of_a_newer_level_are_rejected_until_the_upgrade_is_finished() {
     let mut trio = Trio::bootstrap_at(Level::REPAIRS, 0);
     let leader = trio.run_until("a leader of group 0", |trio| trio.leader(GroupId::CLUSTER));
     let mut submit = |command| trio.request(leader, |reply| Event::Cluster { command, reply });
-    let rejected = ClusterRejection::LevelTooLow { needed: Level::TTL_AND_BATCHES };
+    let rejected = ClusterRejection::LevelTooLow { needed: Level::SCRUBS };
     let scrub = || ClusterCommand::Scrub { at_ms: 0 };
     assert_eq!(submit(scrub()), Reply::Cluster(ClusterOutcome::Rejected(rejected)));
     let supported_by = (0..3).map(node_id).collect();

@@ -92,7 +92,7 @@ fn large_values_go_to_blob_files_from_level_7_on_and_count_as_data() {
     let mut store = CompactedStore::at(Level::OVERLAPPING_PLAN_RECOVERY);
     store.fill(&[1]);
     assert!(store.blob_files().is_empty());
-    store.raise(Level::FLOW_CONTROL);
+    store.raise(Level::BLOB_FILES);
     store.fill(&[1]);
     let written = store.blob_files().len();
     assert!(written > 0);
@@ -111,7 +111,7 @@ fn large_values_go_to_blob_files_from_level_7_on_and_count_as_data() {
 
 #[test]
 fn an_idle_node_reclaims_the_space_of_a_few_large_values_among_many_small_ones() {
-    for level in [Level::OVERLAPPING_PLAN_RECOVERY, Level::FLOW_CONTROL] {
+    for level in [Level::OVERLAPPING_PLAN_RECOVERY, Level::BLOB_FILES] {
         let mut store = CompactedStore::at(level);
         let small =
             (0..20_000_u32).map(|it| put(1, &(u64::from(it) << 27).to_be_bytes(), record(1, b"v")));

@@ -150,7 +150,15 @@ pub(super) async fn check_redis_commands(release: Release) -> anyhow::Result<()>
 /// Searches the source for the names that no binary lists.
 pub(super) fn check_literals(release: Release) -> anyhow::Result<()> {
     let mut source = String::new();
-    for name in ["archive", "kvapi", "kvctl", "kvnode", "loadgen", "storage", "studies"] {
+    for name in [
+        "kvctl",
+        "kvnode",
+        "crates/backup",
+        "crates/kvapi",
+        "crates/loadgen",
+        "crates/storage",
+        "crates/studies",
+    ] {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         read_source(&root.join(name).join("src"), &mut source)?;
     }

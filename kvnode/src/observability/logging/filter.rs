@@ -5,25 +5,26 @@ use thiserror::Error;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 /// Module names of earlier releases that the setting still accepts, each with its current module.
-const ALIASES: [(&str, &str); 18] = [
-    ("alarms", "observability::alarms"),
-    ("copy", "snapshot"),
-    ("copy::receive", "snapshot::receive"),
-    ("copy::serve", "snapshot::serve"),
-    ("founding", "control::bootstrap"),
-    ("http", "frontend"),
-    ("http::audit", "http::server::audit"),
-    ("http::batch", "http::kv::batch"),
-    ("http::keys", "http::kv::keys"),
-    ("http::serve", "frontend::accept"),
-    ("http::serve", "http::server::connections"),
-    ("http::slow", "http::server::slow"),
-    ("registration", "control::registration"),
-    ("repairer", "control::eviction"),
-    ("router", "replica"),
-    ("router::local", "replica::store"),
-    ("threads", "runtime::threads"),
-    ("view_keeper", "control::view_refresh"),
+const ALIASES: [(&str, &str); 19] = [
+    ("kvnode::alarms", "kvnode::observability::alarms"),
+    ("kvnode::copy", "kvnode::snapshot"),
+    ("kvnode::copy::receive", "kvnode::snapshot::receive"),
+    ("kvnode::copy::serve", "kvnode::snapshot::serve"),
+    ("kvnode::founding", "kvnode::control::bootstrap"),
+    ("kvnode::http", "kvnode::frontend"),
+    ("kvnode::http::audit", "kvnode::http::server::audit"),
+    ("kvnode::http::batch", "kvnode::http::kv::batch"),
+    ("kvnode::http::keys", "kvnode::http::kv::keys"),
+    ("kvnode::http::serve", "kvnode::frontend::accept"),
+    ("kvnode::http::serve", "kvnode::http::server::connections"),
+    ("kvnode::http::slow", "kvnode::http::server::slow"),
+    ("kvnode::registration", "kvnode::control::registration"),
+    ("kvnode::repairer", "kvnode::control::eviction"),
+    ("kvnode::router", "kvnode::replica"),
+    ("kvnode::router::local", "kvnode::replica::store"),
+    ("kvnode::threads", "kvnode::runtime::threads"),
+    ("kvnode::view_keeper", "kvnode::control::view_refresh"),
+    ("storage::no_room", "storage::disk_full"),
 ];
 
 /// An invalid log level.
@@ -44,9 +45,9 @@ pub(super) fn parse(text: &str) -> Result<Targets, FilterError> {
     for part in text.split(',').map(str::trim) {
         targets = match part.split_once('=') {
             Some((module, word)) => {
-                let (own, level) = (module.strip_prefix("kvnode::"), level(word)?);
-                let aliased = ALIASES.iter().filter(|(old, _)| own == Some(old));
-                let aliased = aliased.map(|(_, new)| (format!("kvnode::{new}"), level));
+                let level = level(word)?;
+                let aliased = ALIASES.iter().filter(|(old, _)| *old == module);
+                let aliased = aliased.map(|(_, new)| (*new, level));
                 targets.with_target(module, level).with_targets(aliased)
             }
             None => targets.with_default(level(part)?),
@@ -90,6 +91,8 @@ mod tests {
         assert!(filter.would_enable("kvnode::http::serve", &Level::DEBUG));
         let old = parse("kvnode::copy=debug").expect("it is well-formed");
         assert!(old.would_enable("kvnode::snapshot::receive", &Level::DEBUG));
+        let old = parse("storage::no_room=debug").expect("it is well-formed");
+        assert!(old.would_enable("storage::disk_full", &Level::DEBUG));
         assert!(!filter.would_enable("h2::proto::streams", &Level::ERROR));
         let filter = parse("info,h2=debug").expect("it is well-formed");
         assert!(filter.would_enable("h2::proto::streams", &Level::DEBUG));
@@ -100,10 +103,10 @@ mod tests {
     #[test]
     fn a_misspelt_level_is_named() {
         for (text, word) in [
-            ("inof", "inof"),
+            ("kvnode::inof", "kvnode::inof"),
             ("info,kvnode=", ""),
             ("a=b=c", "b=c"),
-            ("kvnode", "kvnode"),
+            ("kvnode::kvnode", "kvnode::kvnode"),
             ("", ""),
         ] {
             assert_eq!(parse(text), Err(FilterError { word: word.to_owned() }), "{text:?}");

@@ -53,7 +53,7 @@ fn overdue_nodes_are_evicted_one_at_a_time_and_never_a_whole_zone() {
     log.state.level = Level::FENCING;
     let rejected = log.apply(second.clone());
     assert!(matches!(rejected, ClusterOutcome::Rejected(ClusterRejection::PlanInProgress { .. })));
-    log.state.level = Level::RELAYS;
+    log.state.level = Level::STALLED_PLAN_DETECTION;
     assert!(matches!(log.apply(second), ClusterOutcome::Planned(_)));
 }
 
