@@ -36,11 +36,12 @@ pub struct Progress {
 pub struct Advance {
     pub transition: Option<Transition>,
     pub progress: Option<Progress>,
-    /// The new watermark. Set when the move enters `CatchingUp`.
+    /// The log index that the new replica must reach before it is verified. Set when the move
+    /// enters `CatchingUp`.
     pub watermark: Option<LogIndex>,
-    /// Set when the move passes the checksum gate.
+    /// Set when the move passes the checksum gate: the compared replicas have the same digest.
     pub gate: Option<Gate>,
-    /// Set when the owners' digests match after the swap.
+    /// Set when the owners' digests match after the swap, which makes the new owners the voters.
     pub after_swap: Option<Gate>,
     /// Whether the replica left behind by an aborted move has been destroyed.
     pub residue_destroyed: bool,
@@ -181,7 +182,7 @@ pub(crate) fn must_agree<'a>(
 }
 
 /// Returns whether the partition's leader should compare digests for this move. That requires that
-/// the replicas are caught up, and that the last comparison does not already settle the question.
+/// the replicas are caught up, and that no recent enough comparison already covers them.
 #[must_use]
 pub fn verification_wanted(
     subject: &Move,
@@ -408,6 +409,7 @@ fn progress(
         retry_at_ms: transfer.retry_in_ms.map(|wait| now_ms.saturating_add(wait)),
         at_ms: known.at_ms,
     };
+    // A change in only the rate or the retry time is not worth a log entry.
     let comparable = Progress {
         bytes_per_second: known.bytes_per_second,
         retry_at_ms: known.retry_at_ms,

@@ -289,7 +289,7 @@ impl World {
             idempotency_key: has_idempotency_key.then_some(idempotency_key),
         };
         let view = self.nodes[node].process.as_ref()?.core.view()?;
-        if view.level < Level::WATCHES_AND_TOKENS || attempt.request.is_multiple_of(2) {
+        if view.level < Level::WRITE_SERIES || attempt.request.is_multiple_of(2) {
             return Some(Command::Write(write));
         }
         let (action, condition) = (Action::Delete, Condition::Version(Version(u64::MAX)));

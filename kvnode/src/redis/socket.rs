@@ -206,7 +206,7 @@ impl Socket {
         .await
     }
 
-    /// Sends the output for up to [`CHECK_EVERY`], and reads ahead while the send is blocked.
+    /// Sends the output for up to [`CHECK_INTERVAL`], and reads ahead while the send is blocked.
     /// Returns whether all output was sent.
     pub async fn send(&mut self) -> bool {
         let send = poll_fn(|context| {
@@ -220,7 +220,7 @@ impl Socket {
     }
 
     /// Sends and reads ahead until there is a backlog or the pending output has been sent, for at
-    /// most [`CHECK_EVERY`].
+    /// most [`CHECK_INTERVAL`].
     pub async fn transfer(&mut self) {
         let had_output = self.has_output();
         let transfer = poll_fn(|context| {

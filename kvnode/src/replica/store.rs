@@ -384,7 +384,8 @@ impl LocalStore {
             "replacing the replicas of {} partitions at an operator's request",
             partitions.len()
         );
-        // The replica of group 0 is replaced only if it was set aside.
+        // The replica of group 0 is replaced only if it was set aside because its log contradicts
+        // its leader's.
         for group in partitions.into_iter().map(GroupId::of_partition).chain([GroupId::CLUSTER]) {
             self.core.deliver(Event::ReplaceData { group }).await;
         }
@@ -403,7 +404,8 @@ impl LocalStore {
         }
     }
 
-    /// Returns the local replica of a partition, if it has data.
+    /// Returns the local replica of a partition, if it has data. Also marks the replica as being
+    /// read, so that a follower applies entries without delay.
     pub(crate) fn replica(&self, partition: PartitionId) -> Option<LocalReplica> {
         let groups = self.groups.load();
         let replica = groups.of_partition(partition)?.replica.as_ref()?;
@@ -609,8 +611,8 @@ impl LocalStore {
         Rejection::Storage { reason }
     }
 
-    /// Returns the local replica's freshness for a stale read that starts now. Returns `None` if
-    /// this node does not own the partition, or has not caught up since the process started.
+    /// Returns the staleness bound for a stale read that starts now. Returns `None` if this node
+    /// does not own the partition, or has not caught up since the process started.
     fn staleness_bound(&self, partition: PartitionId) -> Option<StalenessBound> {
         let replica = self.replica(partition).filter(|_| self.owns(partition))?;
         let gate = Arc::clone(&replica.gate);

@@ -90,6 +90,7 @@ impl Router {
             let view = self.view().ok_or(RequestError::NotInitialised)?;
             let local = self.node.id();
             let to = if direct { Some(local) } else { self.choose(&view, group, hint, &tried) };
+            // During a leader change, skip unhealthy nodes unless they are reported as the leader.
             let should_skip = |to: &NodeId| {
                 leader_change_deadline.is_some_and(|until| Instant::now() < until)
                     && !self.is_healthy(&view, *to)

@@ -17,8 +17,8 @@ use super::socket::BackOff;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
 
-/// The head start of a direct attempt over a relayed attempt. Like `DIRECT_EVERY`, it scales with
-/// the election timeout.
+/// The head start of a direct attempt over a relayed attempt. Like `DIRECT_INTERVAL`, it scales
+/// with the election timeout.
 const RELAY_AFTER: Duration = Duration::from_millis(250);
 /// Interval for retrying a direct connection while a relayed connection is in use.
 const DIRECT_EVERY: Duration = Duration::from_secs(2);

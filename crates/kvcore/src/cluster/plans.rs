@@ -53,6 +53,7 @@ pub(super) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -
         return Err(ClusterRejection::StaleDraft);
     }
     let repairs = is_repair(&proposal.changes);
+    // An operator's plan may also only evict nodes, but `PlanKind::Repair` is always automatic.
     let is_automatic = proposal.kind == PlanKind::Repair;
     check_lost(state, &proposal.changes)?;
     if is_automatic {
@@ -123,8 +124,8 @@ pub(super) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -
     Ok(ClusterOutcome::Planned(id))
 }
 
-/// Gives the moves of a rollback the gates that their returning replicas passed. Other plans can
-/// reuse old replicas too, but compare them again.
+/// Copies to a rollback's moves the checksum gates (matching digests) that their returning replicas
+/// passed in the undone plan. Other plans can reuse old replicas too, but compare digests again.
 fn inherit_gates(state: &ClusterState, plan: &mut Plan) {
     let PlanKind::Rollback(of) = plan.kind else { return };
     let undone = state.plan(of).into_iter().flat_map(|undone| &undone.moves);
@@ -258,8 +259,8 @@ fn reusable_replica(state: &ClusterState, partition: PartitionId, node: NodeId) 
     moves.find_map(|moved| stays(moved).filter(|member| member.node == node))
 }
 
-/// Aborts an unpublished plan. A replica that the plan reused is not its residue: the earlier move
-/// stays responsible for it.
+/// Aborts an unpublished plan. Its new replicas become residue, which must be destroyed. A replica
+/// reused from an earlier move is exempt, because that move is still responsible for it.
 fn abort(state: &mut ClusterState, id: PlanId, reason: &AbortReason, at_ms: u64) {
     let others = state.plans.iter().filter(|plan| plan.id != id).flat_map(|plan| &plan.moves);
     let old_replica =
@@ -485,8 +486,8 @@ fn plan_mut(state: &mut ClusterState, id: PlanId) -> Result<&mut Plan, ClusterRe
     found.ok_or(ClusterRejection::NoSuchPlan { plan: id })
 }
 
-/// Records a published plan's signals. Finishes the plan if all signals pass and all moves are
-/// over.
+/// Records a published plan's health signals. Finishes the plan if all signals pass, all its moves
+/// are over, and no open move involves a leaving node, other than a lost node.
 pub(super) fn record_signals(
     state: &mut ClusterState,
     id: PlanId,
@@ -544,7 +545,8 @@ pub(super) fn evict(state: &mut ClusterState, node: NodeId) -> Applied {
     Ok(ClusterOutcome::Done)
 }
 
-/// Removes a node from the directory and records its departure, unless the node is still needed.
+/// Removes a node from the directory (`state.nodes`) and records its departure, unless the node is
+/// still needed.
 pub(super) fn record_departure(
     state: &mut ClusterState,
     node: NodeId,

@@ -1,5 +1,10 @@
 //! `Core` and its turn: handle events, drive the affected groups, write one batch, and return
 //! effects.
+//!
+//! The core is a state machine that its caller, the driver, runs. Each core has one shard, which is
+//! a subset of the node's partitions. The first core also has the control, which runs group 0 (the
+//! membership service). The shard and the control each keep their replicas in a `Host`. The view is
+//! the node's copy of the cluster state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +40,7 @@ use crate::time::Time;
 const DRIVE_ROUNDS_MAX: usize = 4;
 /// The typical number of write operations per event, used to size the batch.
 const OPS_PER_EVENT: usize = 2;
-/// The memory for log entries, divided by this, caches applied entries.
+/// Applied entries may be cached in up to `log_memory_bytes` divided by this.
 const LOG_CACHE_ONE_IN: u64 = 4;
 
 /// The configuration that a core starts with.
@@ -67,11 +72,11 @@ pub struct Core<R> {
     next_tick: Time,
     /// The time elapsed toward the next Raft tick.
     raft_tick_passed: Duration,
-    /// Raft ticks since the last pulse, the tick on which idle groups send their heartbeats.
+    /// Raft ticks since the last heartbeat tick, on which idle groups send their heartbeats.
     pulse_ticks: usize,
     election_timeout: ElectionTimeout,
-    /// This and the following fields are lent to each `Turn`, and shared by the control's and the
-    /// shard's replicas.
+    /// This and the following fields, except `busy_turns`, are lent to each `Turn`. The control's
+    /// and the shard's replicas share them.
     clocks: Clocks,
     flow: Flow,
     durable: CompletedSyncs,
@@ -118,6 +123,7 @@ impl<R> Core<R> {
         settings.log_memory_bytes /= shards.get() as u64;
         settings.catch_up_bytes_max /= shards.get() as u64;
         clock.set(unix_ms, now);
+        // Keep the marker string in the binary, so that a build with faults can be detected.
         #[cfg(feature = "faults")]
         std::hint::black_box(crate::faults::MARK);
         let logger = logger.unwrap_or_else(|| slog::Logger::root(slog::Discard, slog::o!()));
@@ -354,6 +360,7 @@ impl<R> Core<R> {
                 let missed = now.since(self.next_tick).as_nanos() / settings.tick.as_nanos();
                 self.next_tick = now + settings.tick;
                 self.raft_tick_passed += settings.tick;
+                // `Some` if a Raft tick is due. At most one tick of the remainder carries over.
                 let rest = self.raft_tick_passed.checked_sub(settings.raft_tick());
                 self.raft_tick_passed =
                     rest.map_or(self.raft_tick_passed, |it| it.min(settings.tick));
@@ -418,6 +425,7 @@ fn update_election_timeout<R>(
         }
         ControlLink::Remote(control) => {
             let Some((timeout, as_of)) = control.timeout.take() else { return current };
+            // Promises not to vote that were made under the longer timeout still hold.
             let promised_until = if timeout < current { turn.now + current } else { Time::ZERO };
             parts.gauges.set_timeout(as_of, promised_until);
             timeout
@@ -432,6 +440,7 @@ fn write<S: Store>(batch: WriteBatch, faults: Faults, store: &mut S) -> Result<(
     if !faults.applied_index_apart() {
         return store.write(batch);
     }
+    // Injected fault: write the data and the applied index in separate batches.
     let (progress, rest): (Vec<_>, Vec<_>) = batch
         .ops
         .into_iter()

@@ -318,8 +318,8 @@ impl<R> Parts<R> {
         let may_wait = responses.iter().all(|response| response.group == GroupId::CLUSTER);
         let message = PeerMessage::GroupHeartbeatResponses { sent: turn.now, responses };
         let response = Effect::Send { to: from, message };
-        // A response for group 0 alone waits for this node's next pulse. If the leader's pulse is
-        // faster, its next heartbeat releases the waiting response.
+        // A response for group 0 alone waits for this node's next heartbeat tick. If the leader's
+        // interval is shorter, its next heartbeat releases the waiting response.
         turn.effects.extend(if may_wait {
             self.group0_response.replace(response)
         } else {

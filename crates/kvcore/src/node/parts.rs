@@ -21,7 +21,7 @@ pub(super) struct Parts<R> {
     pub shard: Shard<R>,
     pub disk: DiskMonitor<R>,
     pub gauges: Gauges,
-    /// The response to group 0's heartbeat, held until the next pulse.
+    /// The response to group 0's heartbeat, held until the next heartbeat tick.
     pub group0_response: Option<Effect<R>>,
 }
 
@@ -123,8 +123,8 @@ impl<R> Parts<R> {
     pub fn exchange(&mut self, turn: &mut Turn<'_, R>) {
         let ControlLink::Local(control, remote_shards) = &mut self.link else { return };
         loop {
-            // The local shard cannot pause without pausing the control, so it lists its replicas
-            // last.
+            // A recovery check has each shard list its replicas and then pause. The local shard
+            // responds last, because pausing it would also pause the control.
             if control.awaits_last_shard()
                 && let Some(report) = self.shard.list_replicas()
             {

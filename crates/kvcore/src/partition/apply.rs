@@ -112,8 +112,8 @@ pub trait Records {
     /// Returns a key's record, even if it has expired.
     fn record(&self, key: &[u8]) -> Result<Option<Record>, Self::Error>;
 
-    /// Like [`Records::record`], but the value only has to parse to the same number as the stored
-    /// value, or fail to parse if that does.
+    /// Returns a key's record for an increment. The value may differ from the stored value, as long
+    /// as both parse to the same number or neither is a number.
     fn counter(&self, key: &[u8]) -> Result<Option<Record>, Self::Error> {
         self.record(key)
     }
@@ -285,7 +285,8 @@ pub fn apply<R: Records>(
     }
 }
 
-/// Stores records from a backup under new versions. Skips the records that have expired since.
+/// Stores records from a backup under new versions, which are greater than `above`. Skips the
+/// records that have expired since the backup.
 fn restore<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -611,6 +612,8 @@ fn if_live(state: &PartitionState, record: Option<Record>) -> Option<Record> {
     record.filter(|record| record.head().is_live(state.clock_ms))
 }
 
+/// Returns `None` if the condition holds. Otherwise returns `Some` with the key's current version,
+/// which is `None` if the key is absent.
 fn failed_condition<R: Records>(
     state: &PartitionState,
     records: &R,

@@ -17,7 +17,7 @@ use crate::codec;
 /// bytes on disk. Records are never evicted early.
 pub(super) const IDEMPOTENCY_RECORDS_MAX: u64 = 1_000_000;
 
-/// Executes the writes with `perform`, unless they are a retry. `row` is the key of their
+/// Executes the writes with `execute`, unless they are a retry. `row` is the key of their
 /// idempotency record.
 pub(super) fn apply<R: Records>(
     state: &mut PartitionState,

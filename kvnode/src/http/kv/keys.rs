@@ -125,6 +125,7 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> 
     let options = request_options(app, head)?;
     let quota = &app.quotas_of(&head.extensions).responses;
     let memory = ResponseMemory::new(quota, app.limits(), 1, options.deadline);
+    // The response memory that a result needs, or `None` if the read was rejected as overloaded.
     let size = |served: &Result<Served<Option<Record>>, RequestError>| match served {
         Ok(Served { value: Some(record), .. })
             if head.method == Method::GET && !known.contains(record.version.get()) =>
@@ -304,6 +305,7 @@ async fn change(
     require_extended_writes(app, "changing a value in place")?;
     let idempotency_key = parse_idempotency_key(app, &head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_put)?;
+    // Reject invalid headers before reading the body.
     request_options(app, head)?;
     let buffered = read_value(app, head, body).await?;
     let action = match action {
@@ -352,6 +354,7 @@ async fn write(
         matches!(&command, Command::Write(write) if write.idempotency_key.is_some());
     let options = request_options(app, head)?;
     super::claims::require(app, &head.headers, options.deadline).await?;
+    // A command has one condition, so an `If-Match` list may take several attempts.
     let served = loop {
         let retry_command = conditions.is_list().then(|| command.clone());
         let served = app.service().write(command, options).await;

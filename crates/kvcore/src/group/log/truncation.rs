@@ -27,7 +27,7 @@ const MESSAGES_BEHIND_MIN: u64 = 4;
 /// its log. Scaled with the election timeout.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// The start of the grace period of each follower that lags by more log than the disks allow.
+/// Since when each follower has lagged by more log than the disks allow.
 pub(crate) type GracePeriods = BTreeMap<ReplicaId, Time>;
 
 /// Returns the highest index through which the log may be truncated.

@@ -19,7 +19,7 @@ use crate::partition::{Command, Condition, EntryPayload, EntryTime, SpaceNeed, W
 use crate::rejection::Rejection;
 use crate::time::Time;
 
-/// Waiting commands count as large, and carry a truncation with them, from `log_truncate_bytes`
+/// A truncation is piggybacked on the waiting commands once their size reaches `log_truncate_bytes`
 /// divided by this.
 const LARGE_ENTRY_DIVISOR: u64 = 8;
 
@@ -314,6 +314,7 @@ fn reject_if_read_only<R>(
 ) -> Option<Reply> {
     let GroupCommand::Partition(command) = command else { return None };
     let state = &raft.log().progress.state;
+    // Return early, without computing the partition's time, if read-only mode is not set.
     state.read_only_until(0)?;
     let until_ms = state.read_only_until(raft.partition_ms(turn))?;
     command.changes_keys().then_some(Reply::Written(WriteOutcome::ReadOnly { until_ms }))

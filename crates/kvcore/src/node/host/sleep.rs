@@ -380,8 +380,8 @@ impl<R> Host<R> {
             let message = PeerMessage::SleepResponse(response);
             return turn.effects.push(Effect::Send { to: from, message });
         };
-        // The leader's pulse may be faster than this node's, so respond now if the previous
-        // response is still pending.
+        // The leader's heartbeat interval may be shorter than this node's, so respond now if the
+        // previous response is still pending.
         let is_overdue = leader.pending_response.replace(beat.sent).is_some();
         if beat.is_urgent || is_overdue {
             leader.respond(peer, shards.follower, turn);
