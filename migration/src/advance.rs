@@ -47,7 +47,7 @@ pub struct Advance {
     pub residue_destroyed: bool,
     /// Set with `gate`: the generation of the old replica whose digest matched.
     #[serde(with = "Since::<14>")]
-    pub lose_generation: Option<u64>,
+    pub old_replica_generation: Option<u64>,
 }
 
 impl Advance {
@@ -80,35 +80,35 @@ pub struct AdvanceContext<'a> {
 }
 
 /// The minimum interval between progress records, unless the stage changes.
-const PROGRESS_EVERY_MS: u64 = 1000;
+const PROGRESS_INTERVAL_MS: u64 = 1000;
 
 /// Returns the update to log for a move, given the report of its partition's leader.
 #[must_use]
-pub fn next_advance(subject: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
-    let Some(step) = subject.stage.step() else {
-        let destroyed = subject.residue.is_some_and(|it| is_destroyed(it, observed));
+pub fn next_advance(mv: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
+    let Some(step) = mv.stage.step() else {
+        let destroyed = mv.residue.is_some_and(|it| is_destroyed(it, observed));
         return Advance { residue_destroyed: destroyed, ..Advance::default() };
     };
     let mut advance = match step {
         Step::Pending => Advance::default(),
-        Step::Copying => copying(subject, observed),
-        Step::CatchingUp => catching_up(subject, observed, context),
-        Step::Verified => verified(subject, observed),
+        Step::Copying => copying(mv, observed),
+        Step::CatchingUp => catching_up(mv, observed, context),
+        Step::Verified => verified(mv, observed),
         Step::Swapping => swapping(observed, context),
-        Step::Serving => serving(subject, observed, context),
-        Step::Retiring => retiring(subject, observed, context),
+        Step::Serving => serving(mv, observed, context),
+        Step::Retiring => retiring(mv, observed, context),
     };
     if advance.transition.is_none() {
-        advance.transition = block(subject, step, observed, context);
+        advance.transition = block_transition(mv, step, observed, context);
     }
-    if matches!(step, Step::Copying) || subject.is_transferred_late() {
-        advance.progress = progress(subject, observed, &advance, context.now_ms);
+    if matches!(step, Step::Copying) || mv.is_transferred_late() {
+        advance.progress = progress(mv, observed, &advance, context.now_ms);
     }
     advance
 }
 
-fn copying(subject: &Move, observed: &Observed) -> Advance {
-    let installed = subject.gain.is_some_and(|gain| {
+fn copying(mv: &Move, observed: &Observed) -> Advance {
+    let installed = mv.gain.is_some_and(|gain| {
         observed
             .follower(gain.replica)
             .is_some_and(|it| !it.needs_snapshot && it.matched > LogIndex(0))
@@ -123,47 +123,48 @@ fn copying(subject: &Move, observed: &Observed) -> Advance {
 }
 
 /// Returns whether the new replica needs another snapshot, or has dropped out of the configuration.
-fn needs_new_snapshot(subject: &Move, observed: &Observed) -> bool {
-    subject.gain.is_some_and(|gain| {
+fn needs_new_snapshot(mv: &Move, observed: &Observed) -> bool {
+    mv.gain.is_some_and(|gain| {
         observed.follower(gain.replica).is_some_and(|it| it.needs_snapshot)
             || !observed.contains(gain.replica)
     })
 }
 
-fn catching_up(subject: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
-    if needs_new_snapshot(subject, observed) {
+fn catching_up(mv: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
+    if needs_new_snapshot(mv, observed) {
         return Advance::to(Transition::Lost);
     }
     let are_caught_up =
-        || must_agree(subject, context.staying).all(|id| observed.is_caught_up(id, LAG_MAX));
-    match reuse(subject, observed) {
+        || replicas_to_compare(mv, context.staying).all(|id| observed.is_caught_up(id, LAG_MAX));
+    match reuse(mv, observed) {
         Reuse::Yes(gate) if are_caught_up() => {
             return Advance { gate: Some(gate), ..Advance::to(Transition::Verified) };
         }
         Reuse::Yes(_) | Reuse::Unknown(_) => return Advance::default(),
         Reuse::No => {}
     }
-    let (Some(watermark), Some(verification)) = (subject.watermark, &observed.verification) else {
+    let (Some(watermark), Some(verification)) = (mv.watermark, &observed.verification) else {
         return Advance::default();
     };
     match verification {
-        Verification::Differs { index, .. } if *index < observed.changed_at => Advance::default(),
+        Verification::Differs { index, .. } if *index < observed.conf_change_index => {
+            Advance::default()
+        }
         Verification::Differs { member, range, .. } => {
             let reason = AbortReason::Mismatch { node: member.node, range: range.clone() };
             Advance::to(Transition::Abort(reason))
         }
         Verification::Agreed { index, digest, replicas, generations } => {
-            let is_leaving = |id: &ReplicaId| subject.lose.is_some_and(|lose| lose.replica == *id);
+            let is_leaving = |id: &ReplicaId| mv.lose.is_some_and(|lose| lose.replica == *id);
             let leaving =
                 generations.iter().find(|(id, _)| is_leaving(id) && replicas.contains(id));
-            let covered = must_agree(subject, context.staying).all(|id| replicas.contains(&id));
-            let fresh = *index >= watermark && *index >= observed.changed_at;
-            let caught_up =
-                subject.gain.is_none_or(|it| observed.is_caught_up(it.replica, LAG_MAX));
+            let covered = replicas_to_compare(mv, context.staying).all(|id| replicas.contains(&id));
+            let fresh = *index >= watermark && *index >= observed.conf_change_index;
+            let caught_up = mv.gain.is_none_or(|it| observed.is_caught_up(it.replica, LAG_MAX));
             match covered && fresh && caught_up {
                 true => Advance {
                     gate: Some(Gate { index: *index, digest: *digest }),
-                    lose_generation: leaving.map(|(_, generation)| *generation),
+                    old_replica_generation: leaving.map(|(_, generation)| *generation),
                     ..Advance::to(Transition::Verified)
                 },
                 false => Advance::default(),
@@ -174,18 +175,18 @@ fn catching_up(subject: &Move, observed: &Observed, context: &AdvanceContext<'_>
 
 /// Returns the replicas whose digests must match before a move is verified: the new replica and
 /// every remaining owner.
-pub(crate) fn must_agree<'a>(
-    subject: &'a Move,
+pub(crate) fn replicas_to_compare<'a>(
+    mv: &'a Move,
     staying: &'a [Member],
 ) -> impl Iterator<Item = ReplicaId> + 'a {
-    subject.gain.iter().chain(staying).map(|member| member.replica)
+    mv.gain.iter().chain(staying).map(|member| member.replica)
 }
 
 /// Returns whether the partition's leader should compare digests for this move. That requires that
 /// the replicas are caught up, and that no recent enough comparison already covers them.
 #[must_use]
 pub fn verification_wanted(
-    subject: &Move,
+    mv: &Move,
     observed: &Observed,
     owners: &[Member],
     staying: &[Member],
@@ -193,26 +194,26 @@ pub fn verification_wanted(
     let known = |from: LogIndex, covered: Vec<ReplicaId>| {
         observed.verification.as_ref().is_some_and(|verification| match verification {
             Verification::Agreed { index, replicas, .. } => {
-                *index >= from.max(observed.changed_at)
+                *index >= from.max(observed.conf_change_index)
                     && covered.iter().all(|id| replicas.contains(id))
             }
-            Verification::Differs { index, .. } => *index >= from.max(observed.changed_at),
+            Verification::Differs { index, .. } => *index >= from.max(observed.conf_change_index),
         })
     };
     let caught_up = |id: ReplicaId| observed.is_caught_up(id, LAG_MAX);
-    match (subject.stage.step(), subject.watermark) {
+    match (mv.stage.step(), mv.watermark) {
         (Some(Step::CatchingUp), Some(watermark)) => {
             let applied = |gain: Member| {
                 gain.replica == observed.leader
                     || observed.follower(gain.replica).is_some_and(|it| it.matched >= watermark)
             };
-            reuse(subject, observed) == Reuse::No
-                && subject.gain.is_none_or(applied)
-                && must_agree(subject, staying).all(caught_up)
-                && !known(watermark, must_agree(subject, staying).collect())
+            reuse(mv, observed) == Reuse::No
+                && mv.gain.is_none_or(applied)
+                && replicas_to_compare(mv, staying).all(caught_up)
+                && !known(watermark, replicas_to_compare(mv, staying).collect())
         }
         (Some(Step::Serving), _) => {
-            subject.after_swap.is_none()
+            mv.after_swap.is_none()
                 && voters_are_owners(observed, owners)
                 && owners.iter().all(|owner| caught_up(owner.replica))
                 && !known(LogIndex(0), owners.iter().map(|owner| owner.replica).collect())
@@ -221,17 +222,18 @@ pub fn verification_wanted(
     }
 }
 
-fn verified(subject: &Move, observed: &Observed) -> Advance {
-    if needs_new_snapshot(subject, observed) {
+fn verified(mv: &Move, observed: &Observed) -> Advance {
+    if needs_new_snapshot(mv, observed) {
         return Advance::to(Transition::Lost);
     }
     // A replica that is briefly unreachable stays verified. Liveness is checked separately before
     // publication.
     let lags = |it: &Follower| {
-        it.matched > LogIndex(0) && it.matched.get().saturating_add(LAG_MAX) < observed.last.get()
+        it.matched > LogIndex(0)
+            && it.matched.get().saturating_add(LAG_MAX) < observed.last_index.get()
     };
-    let behind = subject.gain.is_some_and(|it| observed.follower(it.replica).is_some_and(lags));
-    match behind || is_reused_gate_refuted(subject, observed) {
+    let behind = mv.gain.is_some_and(|it| observed.follower(it.replica).is_some_and(lags));
+    match behind || is_reused_gate_refuted(mv, observed) {
         true => {
             Advance { watermark: Some(observed.committed), ..Advance::to(Transition::FellBehind) }
         }
@@ -253,25 +255,25 @@ fn voters_are_owners(observed: &Observed, owners: &[Member]) -> bool {
         && owners.iter().all(|owner| observed.voters.contains(&owner.replica))
 }
 
-fn serving(subject: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
+fn serving(mv: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
     let mut advance = Advance::default();
     if mismatch(observed).is_some() {
         return advance;
     }
     match &observed.verification {
         Some(Verification::Agreed { index, digest, replicas, .. })
-            if subject.after_swap.is_none()
+            if mv.after_swap.is_none()
                 && voters_are_owners(observed, context.owners)
-                && *index >= observed.changed_at
+                && *index >= observed.conf_change_index
                 && context.owners.iter().all(|owner| replicas.contains(&owner.replica)) =>
         {
             advance.after_swap = Some(Gate { index: *index, digest: *digest });
         }
         Some(Verification::Agreed { .. } | Verification::Differs { .. }) | None => {}
     }
-    let retire = may_retire(subject, context.owners, observed, context.grace_over);
-    match (subject.lose, retire) {
-        (None, _) if subject.after_swap.is_some() => {
+    let retire = may_retire(mv, context.owners, observed, context.grace_over);
+    match (mv.lose, retire) {
+        (None, _) if mv.after_swap.is_some() => {
             advance.transition = Some(Transition::Ended);
         }
         (Some(_), Ok(())) => advance.transition = Some(Transition::Retire),
@@ -280,11 +282,11 @@ fn serving(subject: &Move, observed: &Observed, context: &AdvanceContext<'_>) ->
     advance
 }
 
-fn retiring(subject: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
-    let Some(lose) = subject.lose else { return Advance::to(Transition::Retired) };
+fn retiring(mv: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
+    let Some(lose) = mv.lose else { return Advance::to(Transition::Retired) };
     let has_left = !observed.contains(lose.replica);
     // An evicted node may have returned because a partition without a majority needed it.
-    let is_dead = subject.lose_is_dead && context.down.contains(&lose.node);
+    let is_dead = mv.is_old_node_lost && context.down.contains(&lose.node);
     match is_destroyed(lose, observed) || (has_left && is_dead) {
         true => Advance::to(Transition::Retired),
         false => Advance::default(),
@@ -297,13 +299,13 @@ fn is_destroyed(member: Member, observed: &Observed) -> bool {
 }
 
 /// Returns the `Block` or `Unblock` transition, if the move's obstacle has changed.
-fn block(
-    subject: &Move,
+fn block_transition(
+    mv: &Move,
     step: Step,
     observed: &Observed,
     context: &AdvanceContext<'_>,
 ) -> Option<Transition> {
-    match (obstacle(subject, step, observed, context), &subject.stage) {
+    match (obstacle(mv, step, observed, context), &mv.stage) {
         (Some(reason), Stage::Blocked { reason: known, .. }) if reason == *known => None,
         (Some(reason), _) => Some(Transition::Block(reason)),
         (None, Stage::Blocked { .. }) => Some(Transition::Unblock),
@@ -314,7 +316,9 @@ fn block(
 /// Returns the mismatch found by the last comparison, unless the configuration has changed since.
 pub(crate) fn mismatch(observed: &Observed) -> Option<Obstacle> {
     match &observed.verification {
-        Some(Verification::Differs { index, member, range }) if *index >= observed.changed_at => {
+        Some(Verification::Differs { index, member, range })
+            if *index >= observed.conf_change_index =>
+        {
             Some(Obstacle::Mismatch { node: member.node, range: range.clone() })
         }
         Some(Verification::Differs { .. } | Verification::Agreed { .. }) | None => None,
@@ -322,7 +326,7 @@ pub(crate) fn mismatch(observed: &Observed) -> Option<Obstacle> {
 }
 
 fn obstacle(
-    subject: &Move,
+    mv: &Move,
     step: Step,
     observed: &Observed,
     context: &AdvanceContext<'_>,
@@ -337,11 +341,11 @@ fn obstacle(
         Step::Swapping => context.owners.contains(gain),
         Step::Pending | Step::Serving | Step::Retiring => false,
     };
-    if let Some(gain) = subject.gain.filter(needs_target) {
+    if let Some(gain) = mv.gain.filter(needs_target) {
         if is_down(&gain.node) {
             return Some(Obstacle::TargetDown(gain.node));
         }
-        let is_transferring = step == Step::Copying || subject.is_transferred_late();
+        let is_transferring = step == Step::Copying || mv.is_transferred_late();
         if let Some(reason) = transfer_obstacle(gain, observed).filter(|_| is_transferring) {
             return Some(reason);
         }
@@ -352,8 +356,8 @@ fn obstacle(
     if let Some(owner) = staying.find(is_down).filter(|_| needs_voters) {
         return Some(Obstacle::VoterDown(owner));
     }
-    match (step, subject.lose) {
-        (Step::Retiring, Some(lose)) if is_down(&lose.node) && !subject.lose_is_dead => {
+    match (step, mv.lose) {
+        (Step::Retiring, Some(lose)) if is_down(&lose.node) && !mv.is_old_node_lost => {
             Some(Obstacle::OldOwnerDown(lose.node))
         }
         _ => None,
@@ -377,19 +381,14 @@ fn transfer_obstacle(gain: Member, observed: &Observed) -> Option<Obstacle> {
 /// The number of consecutive transfer failures after which a move is blocked.
 const FAILURES_TO_BLOCK: u32 = 3;
 
-fn progress(
-    subject: &Move,
-    observed: &Observed,
-    advance: &Advance,
-    now_ms: u64,
-) -> Option<Progress> {
-    let transfer = &observed.follower(subject.gain?.replica)?.transfer;
-    let known = &subject.progress;
+fn progress(mv: &Move, observed: &Observed, advance: &Advance, now_ms: u64) -> Option<Progress> {
+    let transfer = &observed.follower(mv.gain?.replica)?.transfer;
+    let known = &mv.progress;
     let since = now_ms.saturating_sub(known.at_ms);
-    if advance.transition.is_none() && since < PROGRESS_EVERY_MS {
+    if advance.transition.is_none() && since < PROGRESS_INTERVAL_MS {
         return None;
     }
-    let moved = transfer.bytes_done.saturating_sub(known.bytes_done);
+    let bytes_transferred = transfer.bytes_done.saturating_sub(known.bytes_done);
     // The total is an estimate until the transfer ends, and a transfer may restart. A new leader
     // reports a total of 0. The source's estimate omits unflushed writes, so it never lowers the
     // recorded total.
@@ -403,7 +402,7 @@ fn progress(
     let next = Progress {
         bytes_done: bytes_done.min(bytes_total),
         bytes_total,
-        bytes_per_second: moved.saturating_mul(1000) / since.max(1),
+        bytes_per_second: bytes_transferred.saturating_mul(1000) / since.max(1),
         failures: transfer.failures,
         last_error: transfer.last_problem.as_ref().map(ToString::to_string),
         retry_at_ms: transfer.retry_in_ms.map(|wait| now_ms.saturating_add(wait)),

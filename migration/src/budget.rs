@@ -29,8 +29,8 @@ impl Budget {
     /// sizes, so the plan's completed transfers serve as the estimate.
     #[must_use]
     pub fn shared(self, plan: &Plan) -> Self {
-        let copied = plan.moves.iter().filter(|moved| moved.watermark.is_some());
-        let largest = copied.map(|moved| moved.progress.bytes_total).max();
+        let copied = plan.moves.iter().filter(|mv| mv.watermark.is_some());
+        let largest = copied.map(|mv| mv.progress.bytes_total).max();
         largest.map_or(self, |bytes| self.for_size(bytes))
     }
 
@@ -59,21 +59,21 @@ pub fn admit(
     let mut outgoing: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut incoming: BTreeMap<NodeId, u32> = BTreeMap::new();
     let is_copying =
-        |moved: &Move| moved.stage.step() == Some(Step::Copying) && !moved.stage.lacks_majority();
-    for moved in plan.moves.iter().filter(|moved| is_copying(moved)) {
-        if let Some(&from) = holders(moved).first() {
+        |mv: &Move| mv.stage.step() == Some(Step::Copying) && !mv.stage.lacks_majority();
+    for mv in plan.moves.iter().filter(|mv| is_copying(mv)) {
+        if let Some(&from) = holders(mv).first() {
             *outgoing.entry(from).or_default() += 1;
         }
-        if let Some(gain) = moved.gain {
+        if let Some(gain) = mv.gain {
             *incoming.entry(gain.node).or_default() += 1;
         }
     }
     let mut admitted = Vec::new();
-    let pending = plan.numbered().filter(|(_, moved)| moved.stage == Stage::Running(Step::Pending));
-    let mut pending: Vec<_> = pending.map(|(id, moved)| (id, moved, holders(moved))).collect();
+    let pending = plan.numbered().filter(|(_, mv)| mv.stage == Stage::Running(Step::Pending));
+    let mut pending: Vec<_> = pending.map(|(id, mv)| (id, mv, holders(mv))).collect();
     pending.sort_by_key(|(_, _, holders)| holders.len());
-    for (id, moved, holders) in pending {
-        let Some(gain) = moved.gain else {
+    for (id, mv, holders) in pending {
+        let Some(gain) = mv.gain else {
             admitted.push((id, Transition::Skip));
             continue;
         };

@@ -245,16 +245,16 @@ impl Work {
         let mut work = Self { is_published: !plan.is_moving(), ..Self::default() };
         let assumed = mean_bytes(plan);
         work.move_size = assumed as f64 + MOVE_OVERHEAD_BYTES;
-        for moved in plan.moves.iter().filter(|it| !it.stage.lacks_majority()) {
-            let size = bytes_total(moved, assumed) as f64 + MOVE_OVERHEAD_BYTES;
-            let step = moved.stage.step();
-            work.is_stopped |= matches!(moved.stage, Stage::Blocked { .. } | Stage::Aborted(_));
+        for mv in plan.moves.iter().filter(|it| !it.stage.lacks_majority()) {
+            let size = bytes_total(mv, assumed) as f64 + MOVE_OVERHEAD_BYTES;
+            let step = mv.stage.step();
+            work.is_stopped |= matches!(mv.stage, Stage::Blocked { .. } | Stage::Aborted(_));
             if work.is_published {
-                work.verify.add(size, moved.after_swap.is_some() || step.is_none());
+                work.verify.add(size, mv.after_swap.is_some() || step.is_none());
                 work.verify.is_busy = work.verify.left > 0.0;
                 continue;
             }
-            if moved.gain.is_none() {
+            if mv.gain.is_none() {
                 continue;
             }
             work.verify.add(size, step > Some(Step::CatchingUp));
@@ -263,7 +263,7 @@ impl Work {
                 work.transfer.done += size;
                 continue;
             }
-            let done = size.min(moved.progress.bytes_done as f64);
+            let done = size.min(mv.progress.bytes_done as f64);
             work.transfer.done += done;
             work.transfer.left += size - done;
             if step == Some(Step::Copying) {
@@ -291,29 +291,29 @@ impl Amount {
 #[must_use]
 pub fn transferred_bytes(plan: &Plan) -> (u64, u64) {
     let assumed = mean_bytes(plan);
-    let transfers = plan.moves.iter().filter(|moved| moved.gain.is_some());
-    transfers.fold((0_u64, 0_u64), |(done, total), moved| {
+    let transfers = plan.moves.iter().filter(|mv| mv.gain.is_some());
+    transfers.fold((0_u64, 0_u64), |(done, total), mv| {
         (
-            done.saturating_add(moved.progress.bytes_done),
-            total.saturating_add(bytes_total(moved, assumed)),
+            done.saturating_add(mv.progress.bytes_done),
+            total.saturating_add(bytes_total(mv, assumed)),
         )
     })
 }
 
 /// Below feature level 14, a transfer has no size until it starts.
-fn is_size_unknown(moved: &Move) -> bool {
-    let is_early = matches!(moved.stage.step(), Some(Step::Pending | Step::Copying));
-    is_early && moved.progress.bytes_total == 0
+fn is_size_unknown(mv: &Move) -> bool {
+    let is_early = matches!(mv.stage.step(), Some(Step::Pending | Step::Copying));
+    is_early && mv.progress.bytes_total == 0
 }
 
-fn bytes_total(moved: &Move, assumed: u64) -> u64 {
-    if is_size_unknown(moved) { assumed } else { moved.progress.bytes_total }
+fn bytes_total(mv: &Move, assumed: u64) -> u64 {
+    if is_size_unknown(mv) { assumed } else { mv.progress.bytes_total }
 }
 
 fn mean_bytes(plan: &Plan) -> u64 {
     let known = plan.moves.iter().filter(|it| it.gain.is_some() && !is_size_unknown(it));
-    let (count, sum) = known.fold((0_u64, 0_u64), |(count, sum), moved| {
-        (count + 1, sum.saturating_add(moved.progress.bytes_total))
+    let (count, sum) = known.fold((0_u64, 0_u64), |(count, sum), mv| {
+        (count + 1, sum.saturating_add(mv.progress.bytes_total))
     });
     sum / count.max(1)
 }

@@ -42,7 +42,7 @@ pub fn may_publish(plan: &Plan) -> Result<(), PublishObstacle> {
         return Err(PublishObstacle::Paused);
     }
     let waits = |stage: &Stage| *stage != Stage::Running(Step::Verified) && !stage.lacks_majority();
-    match plan.moves.iter().filter(|moved| waits(&moved.stage)).count() {
+    match plan.moves.iter().filter(|mv| waits(&mv.stage)).count() {
         0 => Ok(()),
         unverified => Err(PublishObstacle::Unverified(unverified)),
     }
@@ -69,15 +69,15 @@ pub enum RetireObstacle {
 /// published epoch must be the only voters, must be live and caught up, and must have had matching
 /// digests after the swap.
 pub fn may_retire(
-    subject: &Move,
+    mv: &Move,
     owners: &[Member],
     observed: &Observed,
     grace_over: bool,
 ) -> Result<(), RetireObstacle> {
-    if !grace_over && !subject.lose_is_dead {
+    if !grace_over && !mv.is_old_node_lost {
         return Err(RetireObstacle::Grace);
     }
-    if subject.after_swap.is_none() {
+    if mv.after_swap.is_none() {
         return Err(RetireObstacle::Unverified);
     }
     let votes = |owner: &Member| observed.voters.contains(&owner.replica);

@@ -28,7 +28,7 @@ pub struct Move {
     pub lose: Option<Member>,
     /// Whether the old replica's node is permanently lost. If so, the move skips the grace period,
     /// and does not wait for confirmation that the data is destroyed.
-    pub lose_is_dead: bool,
+    pub is_old_node_lost: bool,
     pub stage: Stage,
     /// When the move entered its stage, in Unix milliseconds.
     pub since_ms: u64,
@@ -43,7 +43,7 @@ pub struct Move {
     pub residue: Option<Member>,
     /// The generation of the old replica whose digest matched at `gate`, if it was compared.
     #[serde(with = "Since::<14>")]
-    pub lose_generation: Option<u64>,
+    pub old_replica_generation: Option<u64>,
     /// Only in a rollback: the gate that the returning replica passed in the plan being undone.
     #[serde(with = "Since::<14>")]
     pub earlier_gate: Option<EarlierGate>,
@@ -62,7 +62,7 @@ impl Move {
             partition,
             gain,
             lose,
-            lose_is_dead: false,
+            is_old_node_lost: false,
             stage: Stage::Running(Step::Pending),
             since_ms: now_ms,
             progress: Progress::default(),
@@ -70,7 +70,7 @@ impl Move {
             gate: None,
             after_swap: None,
             residue: None,
-            lose_generation: None,
+            old_replica_generation: None,
             earlier_gate: None,
         }
     }
@@ -91,7 +91,7 @@ impl Move {
     /// Returns the gate that the old replica passed, for a rollback to reuse.
     #[must_use]
     pub fn gate_of_old_replica(&self) -> Option<EarlierGate> {
-        Some(EarlierGate { gate: self.gate?, generation: self.lose_generation? })
+        Some(EarlierGate { gate: self.gate?, generation: self.old_replica_generation? })
     }
 
     /// Returns whether the transfer runs after publication, because the partition had no majority
@@ -159,12 +159,13 @@ impl Move {
         }
         self.watermark = advance.watermark.or(self.watermark);
         if advance.gate.is_some() {
-            (self.gate, self.lose_generation) = (advance.gate, advance.lose_generation);
+            (self.gate, self.old_replica_generation) =
+                (advance.gate, advance.old_replica_generation);
         }
         // The leader clears a mismatch once the voters agree, but that does not prove that the old
         // replica is correct.
         if matches!(advance.transition, Some(Transition::Block(Obstacle::Mismatch { .. }))) {
-            self.lose_generation = None;
+            self.old_replica_generation = None;
         }
         self.after_swap = advance.after_swap.or(self.after_swap);
         if advance.residue_destroyed {
@@ -178,7 +179,7 @@ impl Move {
     pub fn restart(&mut self, now_ms: u64) {
         let Some(step) = self.stage.step() else { return };
         // The survivor may lack entries that were compared.
-        (self.lose_generation, self.earlier_gate) = (None, None);
+        (self.old_replica_generation, self.earlier_gate) = (None, None);
         let needs_transfer =
             matches!(step, Step::CatchingUp | Step::Verified) && self.gain.is_some();
         self.stage = Stage::Running(if needs_transfer { Step::Copying } else { step });
@@ -192,10 +193,10 @@ impl Move {
         match (&self.stage, previous) {
             (Stage::Running(Step::Copying), Some(_)) => {
                 self.watermark = None;
-                (self.gate, self.lose_generation) = (None, None);
+                (self.gate, self.old_replica_generation) = (None, None);
             }
             (Stage::Running(Step::CatchingUp), Some(Step::Verified)) => {
-                (self.gate, self.lose_generation) = (None, None);
+                (self.gate, self.old_replica_generation) = (None, None);
             }
             (Stage::Aborted(_), Some(step)) if step != Step::Pending => self.residue = self.gain,
             _ => {}

@@ -11,7 +11,7 @@ use crate::since::Since;
 pub struct Observed {
     pub leader: ReplicaId,
     /// The leader's last log index.
-    pub last: LogIndex,
+    pub last_index: LogIndex,
     /// The leader's commit index. Later entries may still be lost.
     pub committed: LogIndex,
     /// The voters. In a joint configuration, the incoming voters.
@@ -22,7 +22,7 @@ pub struct Observed {
     /// configuration.
     pub learners: Vec<ReplicaId>,
     /// The index of the last configuration change.
-    pub changed_at: LogIndex,
+    pub conf_change_index: LogIndex,
     /// All members except the leader.
     pub followers: Vec<Follower>,
     /// The result of this leader's last completed digest comparison.
@@ -158,7 +158,9 @@ impl Observed {
         replica == self.leader
             || self.follower(replica).is_some_and(|it| {
                 let has_data = !it.needs_snapshot && it.matched > LogIndex(0);
-                it.active && has_data && it.matched.get().saturating_add(lag) >= self.last.get()
+                it.active
+                    && has_data
+                    && it.matched.get().saturating_add(lag) >= self.last_index.get()
             })
     }
 }

@@ -146,14 +146,14 @@ impl Plan {
     pub fn is_serving(&self) -> bool {
         let swapped = |stage: &Stage| stage.step().is_none_or(|step| step >= Step::Serving);
         matches!(self.phase, Phase::Published { .. })
-            && self.moves.iter().all(|moved| swapped(&moved.stage) || moved.stage.lacks_majority())
+            && self.moves.iter().all(|mv| swapped(&mv.stage) || mv.stage.lacks_majority())
     }
 
     /// Returns whether the plan is still installing its new voters: it is unpublished, or has a
     /// swap that is not blocked.
     #[must_use]
     pub fn is_in_progress(&self) -> bool {
-        let swaps = |moved: &Move| moved.stage == Stage::Running(Step::Swapping);
+        let swaps = |mv: &Move| mv.stage == Stage::Running(Step::Swapping);
         self.is_moving() || self.moves.iter().any(swaps)
     }
 

@@ -140,7 +140,7 @@ fn leave_joint(desired: &Desired, observed: &Observed) -> Next {
         observed.voters.contains(replica)
             && observed
                 .follower(*replica)
-                .is_some_and(|it| it.active && it.matched >= observed.changed_at)
+                .is_some_and(|it| it.active && it.matched >= observed.conf_change_index)
     };
     match in_order.into_iter().find(ready) {
         Some(successor) => Next::Step(GroupStep::TransferLeader(successor)),

@@ -32,9 +32,8 @@ pub(crate) enum Reuse {
     No,
 }
 
-pub(crate) fn reuse(subject: &Move, observed: &Observed) -> Reuse {
-    let (Some(earlier), Some(gain), Some(watermark)) =
-        (subject.earlier_gate, subject.gain, subject.watermark)
+pub(crate) fn reuse(mv: &Move, observed: &Observed) -> Reuse {
+    let (Some(earlier), Some(gain), Some(watermark)) = (mv.earlier_gate, mv.gain, mv.watermark)
     else {
         return Reuse::No;
     };
@@ -49,8 +48,8 @@ pub(crate) fn reuse(subject: &Move, observed: &Observed) -> Reuse {
 }
 
 /// Returns whether a move was verified with its earlier gate, and a mismatch has been found since.
-pub(crate) fn is_reused_gate_refuted(subject: &Move, observed: &Observed) -> bool {
-    subject.earlier_gate.is_some_and(|it| subject.gate == Some(it.gate)) && has_mismatch(observed)
+pub(crate) fn is_reused_gate_refuted(mv: &Move, observed: &Observed) -> bool {
+    mv.earlier_gate.is_some_and(|it| mv.gate == Some(it.gate)) && has_mismatch(observed)
 }
 
 fn has_mismatch(observed: &Observed) -> bool {
@@ -59,9 +58,9 @@ fn has_mismatch(observed: &Observed) -> bool {
 
 /// Returns the replica whose generation and applied index the move is waiting for.
 #[must_use]
-pub fn installation_wanted(subject: &Move, observed: &Observed) -> Option<Member> {
-    match reuse(subject, observed) {
-        Reuse::Unknown(member) if subject.stage.step() == Some(Step::CatchingUp) => Some(member),
+pub fn installation_wanted(mv: &Move, observed: &Observed) -> Option<Member> {
+    match reuse(mv, observed) {
+        Reuse::Unknown(member) if mv.stage.step() == Some(Step::CatchingUp) => Some(member),
         Reuse::Unknown(_) | Reuse::Yes(_) | Reuse::No => None,
     }
 }

@@ -42,13 +42,13 @@ pub enum Remedy {
 /// A remedy is suggested only if `is_allowed` accepts it.
 pub fn why(
     plan: &Plan,
-    subject: &Move,
+    mv: &Move,
     bytes_per_second: u64,
     name: impl Fn(NodeId) -> String,
     is_allowed: impl Fn(Remedy) -> bool,
 ) -> Explanation {
     let explain = |reason: String, command: Option<String>| Explanation { reason, command };
-    match &subject.stage {
+    match &mv.stage {
         Stage::Done => explain("the move is complete".to_owned(), None),
         Stage::Aborted(AbortReason::Mismatch { node, range }) => {
             let node = name(*node);
@@ -69,8 +69,7 @@ pub fn why(
             explain(reason, command)
         }
         Stage::Running(step) => {
-            let (reason, command) =
-                running(plan, subject, *step, bytes_per_second, name, is_allowed);
+            let (reason, command) = running(plan, mv, *step, bytes_per_second, name, is_allowed);
             explain(reason, command)
         }
     }
@@ -155,7 +154,7 @@ fn blocked(
 
 fn running(
     plan: &Plan,
-    subject: &Move,
+    mv: &Move,
     step: Step,
     bytes_per_second: u64,
     name: impl Fn(NodeId) -> String,
@@ -164,18 +163,18 @@ fn running(
     if plan.paused && step.is_before_publication() {
         return ("the plan is paused".to_owned(), Some("kvctl migrate resume".to_owned()));
     }
-    let target = subject.gain.map(|gain| name(gain.node)).unwrap_or_default();
+    let target = mv.gain.map(|gain| name(gain.node)).unwrap_or_default();
     // Transfers that restore lost replicas have a separate budget.
     let throttled = bytes_per_second == 0 && plan.lost().next().is_none();
     let raise = || Some("kvctl migrate throttle --bytes-per-second N".to_owned());
-    let step = if subject.is_transferred_late() { Step::Copying } else { step };
+    let step = if mv.is_transferred_late() { Step::Copying } else { step };
     match step {
         Step::Pending | Step::Copying if throttled => {
             ("copying is paused: the throttle is 0".to_owned(), raise())
         }
         Step::Pending => ("waiting for other moves to finish copying".to_owned(), None),
         Step::Copying => {
-            let progress = &subject.progress;
+            let progress = &mv.progress;
             let mut reason = match progress.bytes_total {
                 0 => format!("the transfer to {target} is about to start"),
                 total => format!(
@@ -194,19 +193,14 @@ fn running(
             }
             (reason, None)
         }
-        Step::CatchingUp if subject.earlier_gate.is_some() => {
-            (format!("{target} is catching up"), None)
-        }
+        Step::CatchingUp if mv.earlier_gate.is_some() => (format!("{target} is catching up"), None),
         Step::CatchingUp => (
             format!("{target} is catching up and will then be compared with the other replicas"),
             None,
         ),
         Step::Verified => {
-            let left = plan
-                .moves
-                .iter()
-                .filter(|moved| moved.stage != Stage::Running(Step::Verified))
-                .count();
+            let left =
+                plan.moves.iter().filter(|mv| mv.stage != Stage::Running(Step::Verified)).count();
             let waits = match left {
                 0 => "verified; the new ring is about to be published".to_owned(),
                 1 => "verified; waiting for another move of the plan".to_owned(),
@@ -215,7 +209,7 @@ fn running(
             (waits, None)
         }
         Step::Swapping => ("the partition is switching to its new replicas".to_owned(), None),
-        Step::Serving if subject.lose.is_none() || subject.lose_is_dead => {
+        Step::Serving if mv.lose.is_none() || mv.is_old_node_lost => {
             ("waiting until all replicas are up, caught up and compared".to_owned(), None)
         }
         Step::Serving if plan.has_grace() => {

@@ -365,21 +365,21 @@ impl PlanRecord {
     /// Whether the plan's ring is published and every group with a majority has its new voters.
     #[must_use]
     pub fn is_serving(&self) -> bool {
-        let is_done = |moved: &MoveRecord| moved.is_serving() || moved.lacks_majority;
+        let is_done = |mv: &MoveRecord| mv.is_serving() || mv.lacks_majority;
         self.phase == PlanPhase::Published && self.moves.iter().all(is_done)
     }
 
     /// The moves that are in this step or blocked at it.
     pub fn at(&self, step: MoveStage) -> impl Iterator<Item = &MoveRecord> {
-        self.moves.iter().filter(move |moved| moved.step == Some(step))
+        self.moves.iter().filter(move |mv| mv.step == Some(step))
     }
 
     /// How many moves there are in each stage, such as `84 pending, 12 copying`.
     #[must_use]
     pub fn stages(&self) -> String {
         let mut counts: BTreeMap<MoveStage, usize> = BTreeMap::new();
-        for moved in &self.moves {
-            *counts.entry(moved.stage).or_default() += 1;
+        for mv in &self.moves {
+            *counts.entry(mv.stage).or_default() += 1;
         }
         let parts = counts.into_iter().map(|(stage, count)| format!("{count} {stage}"));
         parts.collect::<Vec<_>>().join(", ")

@@ -21,7 +21,7 @@ pub struct Configuration {
     /// The node of each replica above, sorted by replica ID.
     pub members: Vec<Member>,
     /// The log index of the last change.
-    pub changed_at: LogIndex,
+    pub conf_change_index: LogIndex,
     /// The view revision under which the last change was made. A leader with an older view makes no
     /// change.
     pub revision: Revision,

@@ -81,7 +81,7 @@ impl ReadGate {
 
     /// Admits a read if the lease holds and all committed entries are applied. If less than
     /// `renew_within` of the lease remains, one reader's ticket has `renew` set.
-    pub fn arrive(&self, now: Time, renew_within: Duration) -> Option<ReadTicket> {
+    pub fn begin_read(&self, now: Time, renew_within: Duration) -> Option<ReadTicket> {
         let until = self.lease_until.load(Ordering::Acquire);
         if until == 0 || (now.as_nanos() >= until && !self.lease_unchecked) {
             return None;
@@ -98,7 +98,7 @@ impl ReadGate {
     /// Whether the lease still holds after the value was read. If it does not, the value must be
     /// discarded.
     #[must_use]
-    pub fn still_held(&self, ticket: &ReadTicket, now: Time) -> bool {
+    pub fn is_lease_still_valid(&self, ticket: &ReadTicket, now: Time) -> bool {
         let until = Time::from_nanos(self.lease_until.load(Ordering::Acquire));
         self.lease_unchecked || (now < until && ticket.until <= until)
     }
@@ -195,7 +195,7 @@ impl ReadGate {
     #[must_use]
     pub fn keeps_up(&self, now: Time, silence_max: Duration) -> bool {
         self.complete_at().is_some_and(|at| now.since(at) < silence_max)
-            || self.arrive(now, Duration::ZERO).is_some()
+            || self.begin_read(now, Duration::ZERO).is_some()
     }
 
     /// Returns the partition's time as of the last applied entry, in unix milliseconds. Keys that

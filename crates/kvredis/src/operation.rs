@@ -187,7 +187,7 @@ impl Event {
     #[must_use]
     pub fn of(outcome: WriteOutcome) -> Option<Self> {
         let settled = match outcome {
-            WriteOutcome::Completed { stored_result, is_repeat: _ } => stored_result,
+            WriteOutcome::Completed { stored_result, is_replay: _ } => stored_result,
             _ => return None,
         };
         Some(match settled {

@@ -25,7 +25,7 @@ use super::wal::{self, Position};
 pub(super) const WAL: &str = "SYNCED";
 pub(super) const MANIFEST: &str = "SYNCED-MANIFEST";
 /// Each update costs two syncs.
-const MARK_EVERY: Duration = Duration::from_secs(1);
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads a mark from a data directory; `None` if it is missing or corrupt.
 pub(super) fn read_mark(directory: &Path, name: &str) -> Option<Position> {
@@ -88,7 +88,7 @@ impl MarkThread {
         let (stop, stopped) = bounded(0);
         let thread = std::thread::Builder::new().name("sync-mark".to_owned()).spawn(move || {
             let mut outage = Outage::default();
-            while stopped.recv_timeout(MARK_EVERY) == Err(RecvTimeoutError::Timeout) {
+            while stopped.recv_timeout(MARK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 outage.probe(&database);
                 database.sync_and_mark();
             }

@@ -227,7 +227,7 @@ fn moves(plan: &Plan) -> Markup {
                             th.wide { "Copied" } th.number { "Left" }
                         }
                     }
-                    tbody { @for moved in shown { (row(moved)) } }
+                    tbody { @for mv in shown { (row(mv)) } }
                 }
             }
             (crate::page::command("kvctl migrate show"))
@@ -235,28 +235,28 @@ fn moves(plan: &Plan) -> Markup {
     }
 }
 
-fn row(moved: &Move) -> Markup {
-    let (done, all) = moved.copied;
+fn row(mv: &Move) -> Markup {
+    let (done, all) = mv.copied;
     let part = if all == 0 { 0.0 } else { done as f64 * 100.0 / all as f64 };
     let name = |name: &Option<String>| name.clone().unwrap_or_else(|| "–".to_owned());
     html! {
-        tr id=(format!("move-{}-{}", moved.partition, name(&moved.to))) {
-            td.number { (moved.partition) }
-            td { (name(&moved.from)) }
-            td { (name(&moved.to)) }
+        tr id=(format!("move-{}-{}", mv.partition, name(&mv.to))) {
+            td.number { (mv.partition) }
+            td { (name(&mv.from)) }
+            td { (name(&mv.to)) }
             td.wide {
-                @if moved.stage == Stage::Copying && all > 0 {
+                @if mv.stage == Stage::Copying && all > 0 {
                     svg.bar width="100%" height="8" role="img" aria-label=(format!("{part:.0}%")) {
                         rect.ground width="100%" height="8" {}
                         rect.copying width=(format!("{part:.1}%")) height="8" {}
                     }
-                    @if moved.bytes_per_second > 0 {
-                        span.facts { (bytes(moved.bytes_per_second)) "/s" }
+                    @if mv.bytes_per_second > 0 {
+                        span.facts { (bytes(mv.bytes_per_second)) "/s" }
                     }
-                } @else { (moved.stage_name) }
-                @if let Some(trouble) = &moved.trouble { " " span.trouble { (sentence(trouble)) } }
+                } @else { (mv.stage_name) }
+                @if let Some(trouble) = &mv.trouble { " " span.trouble { (sentence(trouble)) } }
             }
-            td.number { @if let Some(left) = moved.left_ms { (span(left)) } }
+            td.number { @if let Some(left) = mv.left_ms { (span(left)) } }
         }
     }
 }

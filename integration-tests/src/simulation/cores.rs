@@ -53,7 +53,7 @@ impl Cores {
     /// Returns the number of replicas that are awake.
     #[must_use]
     pub fn awake(&self) -> usize {
-        self.threads.iter().map(|it| it.core.awake()).sum()
+        self.threads.iter().map(|it| it.core.awake_replicas()).sum()
     }
 
     /// Returns the state of the snapshot transfer to a replica.

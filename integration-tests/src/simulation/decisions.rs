@@ -34,7 +34,7 @@ impl World {
         if let Eviction::Due(changes) = eviction
             && let Ok(plan) = placement::plan(&view.ring, &changes, &view.settings.rules())
         {
-            self.counters.repairs_by_itself += 1;
+            self.counters.automatic_evictions += 1;
             let repair = PlanProposal {
                 kind: PlanKind::Repair,
                 ..PlanProposal::of(&plan, self.now / MILLIS)

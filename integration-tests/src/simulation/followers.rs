@@ -126,7 +126,7 @@ impl World {
             return Ok(());
         };
         match step {
-            Step::IndexRequested => match gate.arrive(local, super::reads::RENEW_WITHIN) {
+            Step::IndexRequested => match gate.begin_read(local, super::reads::RENEW_WITHIN) {
                 Some(ticket) => {
                     if ticket.renew {
                         self.deliver(number, Event::RenewLease { partition });
@@ -139,7 +139,7 @@ impl World {
                     self.submit(number, group, requester, |reply| Event::Read { partition, reply });
                 }
             },
-            Step::IndexRead { ticket, index } if gate.still_held(&ticket, local) => {
+            Step::IndexRead { ticket, index } if gate.is_lease_still_valid(&ticket, local) => {
                 self.send_read_index(read, index);
             }
             Step::IndexRead { .. } => self.respond(attempt, Response::NotApplied(None)),

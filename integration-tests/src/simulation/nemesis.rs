@@ -453,20 +453,18 @@ impl World {
 
     /// If the trigger for the move's step is armed, schedules power failures of some of the nodes
     /// that the move depends on.
-    pub(super) fn on_move_step(&mut self, moved: &Move) {
-        if self.is_healing
-            || self.triggers.step.is_none()
-            || self.triggers.step != moved.stage.step()
+    pub(super) fn on_move_step(&mut self, mv: &Move) {
+        if self.is_healing || self.triggers.step.is_none() || self.triggers.step != mv.stage.step()
         {
             return;
         }
         self.triggers.step = None;
         self.counters.moves_struck += 1;
-        let group = GroupId::of_partition(moved.partition);
+        let group = GroupId::of_partition(mv.partition);
         let member = |member: Option<migration::Member>| member.map(|member| member.node);
         let needed = [
-            member(moved.gain).and_then(|node| self.number_of(node)),
-            member(moved.lose).and_then(|node| self.number_of(node)),
+            member(mv.gain).and_then(|node| self.number_of(node)),
+            member(mv.lose).and_then(|node| self.number_of(node)),
             self.leader(group),
             self.leader(GroupId::CLUSTER),
         ];

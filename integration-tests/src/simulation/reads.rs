@@ -24,7 +24,7 @@ impl World {
             .process
             .as_ref()
             .and_then(|process| process.gates.get(&GroupId::of_partition(partition)));
-        match gate.and_then(|gate| gate.arrive(local, RENEW_WITHIN)) {
+        match gate.and_then(|gate| gate.begin_read(local, RENEW_WITHIN)) {
             Some(ticket) => {
                 if ticket.renew {
                     self.deliver(number, Event::RenewLease { partition });
@@ -66,7 +66,7 @@ impl World {
         let node = &self.nodes[number];
         let local = node.clock.local(self.now);
         let gate = node.process.as_ref().and_then(|process| process.gates.get(&group));
-        if gate.is_some_and(|gate| gate.still_held(&ticket, local))
+        if gate.is_some_and(|gate| gate.is_lease_still_valid(&ticket, local))
             && !self.has_expired(number, attempt, &read)
         {
             self.counters.lease_reads += 1;

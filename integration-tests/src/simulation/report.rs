@@ -180,7 +180,7 @@ counters! {
     /// Times that the operator chose to remove a live node.
     living_nodes_removed,
     /// Repairs started by automatic eviction.
-    repairs_by_itself,
+    automatic_evictions,
     /// Upgrades finished.
     upgrades_finished,
     /// View changes, summed over all nodes.

@@ -91,16 +91,16 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
             );
             print_endpoints(&credentials)
         }
-        Command::Renew { place, names, new_authority, retire_authority } => {
+        Command::Renew { place, names, new_authority: new_ca, retire_authority: retire_ca } => {
             let credentials = Credentials::at(&place.path(globals));
             let copy = "copy each directory to its node, which reloads it within ten seconds";
-            if new_authority {
+            if new_ca {
                 credentials.add_ca()?;
                 note(&format!(
                     "Created a new CA, trusted alongside the old CA. Now {copy}, and give \
                      clients the new ca.crt. Then run: kvctl credentials renew"
                 ));
-            } else if retire_authority {
+            } else if retire_ca {
                 credentials.retire_old_cas()?;
                 note(&format!("Retired the old CAs. To reject their certificates, {copy}."));
             } else {

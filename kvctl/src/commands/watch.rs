@@ -15,9 +15,9 @@ use crate::globals::Globals;
 use crate::output::{self, Format, printable};
 
 /// How often the watch's status is checked.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a persistent problem is reported.
-const REPEAT_EVERY: Duration = Duration::from_secs(10);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Arguments of `watch`.
 #[derive(Debug, clap::Args)]
@@ -42,7 +42,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let options = WatchOptions { prefix, from: args.from, values: args.values, all: false };
     let mut watch = globals.client().watch_with_status(options);
     let mut warnings = Warnings { status: watch.status(), last: None, has_begun: false };
-    let mut checks = interval(CHECK_EVERY);
+    let mut checks = interval(CHECK_INTERVAL);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut stdout = io::stdout().lock();
     loop {
@@ -82,7 +82,7 @@ struct Warnings {
 impl Warnings {
     fn check(&mut self) {
         let Some(problem) = self.status.problem().filter(|_| self.has_begun) else {
-            let is_fresh = self.status.age().is_none_or(|age| age < REPEAT_EVERY / 2);
+            let is_fresh = self.status.age().is_none_or(|age| age < REPEAT_INTERVAL / 2);
             if self.status.is_connected() && is_fresh && self.last.take().is_some() {
                 output::note("the watch is receiving events again");
             }
@@ -91,7 +91,7 @@ impl Warnings {
         if self
             .last
             .as_ref()
-            .is_some_and(|(last, at)| *last == problem && at.elapsed() < REPEAT_EVERY)
+            .is_some_and(|(last, at)| *last == problem && at.elapsed() < REPEAT_INTERVAL)
         {
             return;
         }

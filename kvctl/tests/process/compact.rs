@@ -27,7 +27,7 @@ fn a_bar_shows_the_progress_of_the_selected_nodes_and_a_table_the_space() {
     fake.respond(STATUS, &json!({ "nodes": running }));
     let mut terminal = Terminal::start(&mut fake.command(&["compact", "n1"]));
     wait_for(
-        || terminal.picture(),
+        || terminal.screenshot(),
         |screen| screen.has("[===>        ] 1.00 of 4.00 MiB compacted"),
     );
     assert_eq!(fake.posted_body(START), json!({ "nodes": ["n1"] }));
@@ -38,7 +38,7 @@ fn a_bar_shows_the_progress_of_the_selected_nodes_and_a_table_the_space() {
         &json!({ "nodes": [progress("n1", "finished", Some(2 << 20)), running[1]] }),
     );
     assert_eq!(terminal.wait().code(), Some(0));
-    let final_screen = terminal.picture();
+    let final_screen = terminal.screenshot();
     assert!(
         final_screen.has("5.00 MiB  2.00 MiB  3.00 MiB  finished") && !final_screen.has("n2"),
         "{final_screen:?}"

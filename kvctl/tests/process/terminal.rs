@@ -51,14 +51,14 @@ impl Terminal {
     }
 
     /// Runs a command to completion and returns the final screen.
-    pub fn shows(command: &mut Command) -> Picture {
+    pub fn shows(command: &mut Command) -> Screenshot {
         let mut terminal = Self::start(command);
         terminal.wait();
-        terminal.picture()
+        terminal.screenshot()
     }
 
-    pub fn picture(&self) -> Picture {
-        Picture::of(&self.bytes())
+    pub fn screenshot(&self) -> Screenshot {
+        Screenshot::of(&self.bytes())
     }
 
     /// Returns the raw output so far.
@@ -86,38 +86,38 @@ impl Terminal {
 
 /// The contents of the terminal screen.
 #[derive(Debug, Default)]
-pub struct Picture {
+pub struct Screenshot {
     pub lines: Vec<String>,
     /// Whether any line was wider than the terminal and wrapped.
     pub has_wrapped: bool,
 }
 
-impl Picture {
+impl Screenshot {
     /// Renders raw output. Supports only the escape sequences that `kvctl` uses.
     fn of(text: &str) -> Self {
-        let (mut picture, mut saved) = (Self::default(), None);
+        let (mut screenshot, mut saved) = (Self::default(), None);
         let (mut row, mut column) = (0, 0);
         let mut letters = text.chars();
         while let Some(letter) = letters.next() {
-            if picture.lines.len() <= row {
-                picture.lines.resize(row + 1, String::new());
+            if screenshot.lines.len() <= row {
+                screenshot.lines.resize(row + 1, String::new());
             }
             match letter {
                 '\r' => column = 0,
                 '\n' => row += 1,
                 '\x1b' => {
                     let sequence = read_escape_sequence(&mut letters);
-                    let line = &mut picture.lines[row];
+                    let line = &mut screenshot.lines[row];
                     match sequence.as_str() {
                         "K" => *line = line.chars().take(column).collect(),
-                        "J" => picture.lines.truncate(row + 1),
+                        "J" => screenshot.lines.truncate(row + 1),
                         "H" => (row, column) = (0, 0),
                         "?1049h" => {
-                            saved = Some((std::mem::take(&mut picture.lines), row, column));
+                            saved = Some((std::mem::take(&mut screenshot.lines), row, column));
                             (row, column) = (0, 0);
                         }
                         "?1049l" => {
-                            (picture.lines, row, column) =
+                            (screenshot.lines, row, column) =
                                 saved.take().expect("the alternate screen was entered");
                         }
                         "?7h" | "?7l" | "?25h" | "?25l" => {}
@@ -127,11 +127,11 @@ impl Picture {
                 }
                 letter => {
                     if column == COLUMNS {
-                        picture.has_wrapped = true;
+                        screenshot.has_wrapped = true;
                         (row, column) = (row + 1, 0);
-                        picture.lines.resize(row + 1, String::new());
+                        screenshot.lines.resize(row + 1, String::new());
                     }
-                    let line = &mut picture.lines[row];
+                    let line = &mut screenshot.lines[row];
                     let mut letters: Vec<char> = line.chars().collect();
                     letters.resize(letters.len().max(column + 1), ' ');
                     letters[column] = letter;
@@ -140,7 +140,7 @@ impl Picture {
                 }
             }
         }
-        picture
+        screenshot
     }
 
     pub fn has(&self, text: &str) -> bool {

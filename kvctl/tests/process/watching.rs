@@ -14,11 +14,11 @@ fn a_plan_is_followed_on_one_line_that_an_interrupt_erases() {
     fake.respond(MIGRATIONS, &json!({ "plans": [a_plan("moving", &moves)] }));
     let mut terminal = Terminal::start(&mut fake.command(&["migrate", "watch"]));
     let line = "[=>          ] moving; 1.00 of 2.00 KiB, 512 B/s, 2 s left; replicas: 1 pending, 1 copying";
-    let screen = wait_for(|| terminal.picture(), |screen| screen.has("moving"));
+    let screen = wait_for(|| terminal.screenshot(), |screen| screen.has("moving"));
     assert_eq!(screen.lines, [format!("{} ...", &line[..58])], "space is reserved for ^C");
     terminal.interrupt();
     assert_eq!(terminal.wait().code(), Some(130));
-    let final_screen = terminal.picture();
+    let final_screen = terminal.screenshot();
     assert!(
         final_screen.lines[0].starts_with("kvctl: interrupted; plan 3 continues"),
         "{final_screen:?}"
@@ -42,10 +42,10 @@ fn long_work_shows_amount_rate_and_time_left() {
     fake.respond("GET_v1_admin_scrub", &scrub);
     let mut terminal = Terminal::start(&mut fake.command(&["scrub"]));
     let line = "[===>        ] 64 of 256 partitions compared, 0/s";
-    wait_for(|| terminal.picture(), |screen| screen.lines == [line]);
+    wait_for(|| terminal.screenshot(), |screen| screen.lines == [line]);
     terminal.interrupt();
     assert_eq!(terminal.wait().code(), Some(130));
-    let final_screen = terminal.picture();
+    let final_screen = terminal.screenshot();
     assert!(
         final_screen.lines[0].starts_with("kvctl: interrupted; the scrub or repair continues"),
         "{final_screen:?}"
@@ -63,19 +63,19 @@ fn a_status_is_drawn_in_place_with_its_age_until_the_user_quits() {
     };
     set_availability("all 4 partitions");
     let mut terminal = Terminal::start(&mut fake.command(&["status", "--watch"]));
-    wait_for(|| terminal.picture(), |screen| screen.has("all 4 partitions"));
+    wait_for(|| terminal.screenshot(), |screen| screen.has("all 4 partitions"));
     set_availability("all 4 partitions; n2 (z2) is down");
-    let screen = wait_for(|| terminal.picture(), |screen| screen.has("n2 (z2) is down"));
+    let screen = wait_for(|| terminal.screenshot(), |screen| screen.has("n2 (z2) is down"));
     let heads = screen.lines.iter().filter(|line| line.starts_with("available"));
     assert_eq!(heads.count(), 1, "{screen:?}");
     assert!(screen.has("press q to quit"), "{screen:?}");
 
     assert_eq!(fake.stop().status.code(), Some(0));
-    let screen = wait_for(|| terminal.picture(), |screen| screen.has("NO RESPONSE"));
+    let screen = wait_for(|| terminal.screenshot(), |screen| screen.has("NO RESPONSE"));
     assert!(screen.has("n2 (z2) is down"), "the last status stays: {screen:?}");
     terminal.press(b'q');
     assert_eq!(terminal.wait().code(), Some(0));
-    let final_screen = terminal.picture();
+    let final_screen = terminal.screenshot();
     assert!(
         final_screen.lines[0].starts_with("NO RESPONSE") && !final_screen.has("press q to quit"),
         "{final_screen:?}"

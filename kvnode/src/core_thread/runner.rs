@@ -100,7 +100,7 @@ impl Runner {
                 Input::Summaries(reply) => drop(reply.send(core.summaries())),
                 Input::Activity(reply) => drop(reply.send(Activity {
                     busy_turns: core.busy_turns(),
-                    awake: core.awake(),
+                    awake: core.awake_replicas(),
                     retained_log_bytes: core.retained_log_bytes(),
                 })),
                 Input::Transfers(reply) => drop(reply.send(core.transfers())),

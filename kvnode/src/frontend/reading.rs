@@ -39,7 +39,7 @@ pub struct Progress {
 
 impl Progress {
     /// The interval between calls of [`Progress::is_stalled`].
-    pub const CHECK_EVERY: Duration = Duration::from_millis(500);
+    pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
     /// An interval that transfers fewer bytes than this is slow.
     const BYTES_MIN: u64 = 32 << 10;
 
@@ -77,7 +77,7 @@ impl ChunkTimer {
             deadline: started + limits.body_timeout,
             bytes: 0,
             progress: Progress::starting_at(0),
-            check_at: started + Progress::CHECK_EVERY,
+            check_at: started + Progress::CHECK_INTERVAL,
         }
     }
 
@@ -105,7 +105,7 @@ impl ChunkTimer {
             if now >= due_at || (is_stalled && memory.is_some_and(Share::is_contended)) {
                 return None;
             }
-            self.check_at = now + Progress::CHECK_EVERY;
+            self.check_at = now + Progress::CHECK_INTERVAL;
         }
     }
 

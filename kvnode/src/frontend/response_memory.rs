@@ -22,7 +22,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// A response has stalled if it holds memory and no value has arrived for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// How often a pending read checks for a stall.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The memory of a response that is being assembled.
 #[derive(Debug)]
@@ -120,7 +120,7 @@ impl<'a> ResponseMemory<'a> {
             return pending().await;
         }
         loop {
-            Box::pin(sleep(CHECK_EVERY)).await;
+            Box::pin(sleep(CHECK_INTERVAL)).await;
             if self.is_stalled() {
                 return;
             }

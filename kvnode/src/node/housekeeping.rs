@@ -28,7 +28,7 @@ const SUMMARIES_AGE_MAX: Duration = Duration::from_secs(10);
 /// Interval for checking the free disk space. A fast disk writes 100 MiB in this time.
 const DISK_POLL: Duration = Duration::from_millis(100);
 /// The free space is reported to the core again when it has changed by more than 1/32.
-const HEADROOM_STEP_ONE_IN: u64 = 32;
+const HEADROOM_STEP_DIVISOR: u64 = 32;
 
 /// Polls readiness, so that the node records when it first becomes ready even if no probe arrives.
 pub(super) async fn await_readiness(router: Arc<Router>) {
@@ -102,7 +102,7 @@ fn drop_idle_snapshots(snapshots: &Snapshots, free_space: FreeSpace, headroom: D
 
 async fn report_headroom(headroom: DiskHeadroom, reported: &mut Option<u64>, core: &CoreHandle) {
     let spare = headroom.spare_bytes;
-    if reported.is_none_or(|it| it.abs_diff(spare) > it / HEADROOM_STEP_ONE_IN) {
+    if reported.is_none_or(|it| it.abs_diff(spare) > it / HEADROOM_STEP_DIVISOR) {
         *reported = Some(spare);
         gauge!("ringkv_log_retained_limit_bytes").set(headroom.log_budget() as f64);
         core.deliver(Event::DiskHeadroom(headroom)).await;

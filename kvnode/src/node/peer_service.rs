@@ -83,7 +83,10 @@ impl PeerService for PeerHandler {
                 responder.respond(PeerResponse::Done);
             }
             PeerRequest::Cluster(command) => self.respond_async(responder, async move |store| {
-                to_response(store.cluster(command, deadline).await, PeerResponse::Cluster)
+                to_response(
+                    store.execute_cluster_command(command, deadline).await,
+                    PeerResponse::Cluster,
+                )
             }),
             PeerRequest::TransferLeadership { group, to } => {
                 self.respond_async(responder, async move |store| {

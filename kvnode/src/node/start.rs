@@ -14,7 +14,7 @@ use crate::tls::Credentials;
 
 /// The delay before a slow step is first logged, and the longest interval between log lines.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
-const REPORT_EVERY_MAX: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// Awaits a startup step, and logs at growing intervals that it is still running.
 pub(super) async fn log_if_slow<T>(step: &str, work: impl Future<Output = T>) -> T {
@@ -24,7 +24,7 @@ pub(super) async fn log_if_slow<T>(step: &str, work: impl Future<Output = T>) ->
             return done;
         }
         tracing::info!("still starting after {} s: {step}", began.elapsed().as_secs());
-        pause = (2 * pause).min(REPORT_EVERY_MAX);
+        pause = (2 * pause).min(REPORT_INTERVAL_MAX);
     }
 }
 

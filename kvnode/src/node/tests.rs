@@ -317,15 +317,15 @@ async fn a_node_with_seeds_registers_as_a_spare_and_serves_by_forwarding() {
     assert!(matches!(alone, InitError::AllJoined { .. }), "{alone}");
 
     // A second node with the same name is rejected, and reports that.
-    let mut twin_config = NodeConfig { seeds, ..config("n4", cluster.dir.path()) };
-    twin_config.data_dir = cluster.dir.path().join("twin");
-    let twin = Node::start(twin_config).await.unwrap();
-    wait_for("the duplicate is rejected", async || match twin.info().registration_state {
+    let mut duplicate_config = NodeConfig { seeds, ..config("n4", cluster.dir.path()) };
+    duplicate_config.data_dir = cluster.dir.path().join("twin");
+    let duplicate = Node::start(duplicate_config).await.unwrap();
+    wait_for("the duplicate is rejected", async || match duplicate.info().registration_state {
         RegistrationState::Rejected(rejection) => Ok(rejection),
         other => Err(other),
     })
     .await;
-    stop_all(cluster.nodes.into_iter().chain([spare, twin])).await;
+    stop_all(cluster.nodes.into_iter().chain([spare, duplicate])).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

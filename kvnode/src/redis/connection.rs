@@ -242,8 +242,8 @@ impl Connection {
     }
 
     async fn execute(&mut self, words: Vec<Bytes>) -> Result<(), End> {
-        let (face, caller, quotas) = (Arc::clone(&self.server), self.caller(), self.quotas());
-        let (server, database, started) = (&*face, self.session.database, Instant::now());
+        let (frontend, caller, quotas) = (Arc::clone(&self.server), self.caller(), self.quotas());
+        let (server, database, started) = (&*frontend, self.session.database, Instant::now());
         let call = match server.parse(&words, database) {
             Ok(call)
                 if matches!(caller, Caller::Anonymous) && !call.is_allowed_unauthenticated() =>
@@ -256,7 +256,7 @@ impl Connection {
         };
         let name = words.first().cloned().unwrap_or_default();
         let record_metrics = |operation, count| {
-            face.frontend.metrics().redis.note(operation, count, started.elapsed())
+            frontend.frontend.metrics().redis.note(operation, count, started.elapsed())
         };
         let (is_quit, mut operation) =
             (call == Ok(Call::Session(call::Session::Quit)), operation_of(&call));

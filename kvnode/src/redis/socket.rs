@@ -23,7 +23,7 @@ use crate::frontend::reading::Progress;
 /// system calls.
 const SEND_DELAY: Duration = Duration::from_millis(10);
 /// How often a waiting connection rechecks its limits.
-pub const CHECK_EVERY: Duration = Duration::from_millis(100);
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The next command waits until the output is smaller than this.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 /// A larger output buffer is released once it has been sent.
@@ -137,7 +137,7 @@ impl Socket {
     /// Whether the client has nearly stopped reading large replies while other requests are waiting
     /// for their memory.
     pub fn is_blocking_others(&mut self) -> bool {
-        if self.progress_checked_at.elapsed() < Progress::CHECK_EVERY {
+        if self.progress_checked_at.elapsed() < Progress::CHECK_INTERVAL {
             return false;
         }
         self.progress_checked_at = Instant::now();
@@ -196,7 +196,7 @@ impl Socket {
             // The backlog's pace and limit change without a wake-up.
             while timer.as_mut().poll(context).is_ready() {
                 is_due = true;
-                timer.as_mut().reset((Instant::now() + CHECK_EVERY).into());
+                timer.as_mut().reset((Instant::now() + CHECK_INTERVAL).into());
             }
             if is_due {
                 let _ = self.poll_transfer(context);
@@ -216,7 +216,7 @@ impl Socket {
             }
             sent
         });
-        timeout(CHECK_EVERY, send).await.is_ok()
+        timeout(CHECK_INTERVAL, send).await.is_ok()
     }
 
     /// Sends and reads ahead until there is a backlog or the pending output has been sent, for at
@@ -230,7 +230,7 @@ impl Socket {
                 false => Poll::Pending,
             }
         });
-        let _ = timeout(CHECK_EVERY, transfer).await;
+        let _ = timeout(CHECK_INTERVAL, transfer).await;
     }
 
     /// Sends the output, giving up if the client reads nothing for `pause_max`. Then closes the

@@ -198,7 +198,7 @@ impl LocalStore {
                 continue;
             };
             // Read this before the applied index, so that the index covers this time.
-            let complete_at = match replica.gate.arrive(now, Duration::ZERO) {
+            let complete_at = match replica.gate.begin_read(now, Duration::ZERO) {
                 Some(_lease) => Some(now),
                 None => replica.gate.complete_at(),
             };

@@ -19,7 +19,7 @@ impl LocalStore {
         let gate = self.replica(partition)?.gate;
         let ticket = self.begin_lease_read(&gate, partition)?;
         let index = gate.applied();
-        gate.still_held(&ticket, clock::now()).then_some(index)
+        gate.is_lease_still_valid(&ticket, clock::now()).then_some(index)
     }
 
     /// Like [`LocalStore::read_index_under_lease`], but confirms leadership through the core.

@@ -79,7 +79,7 @@ impl LocalStore {
             if needs_tick && !has_ticked {
                 drop(replies);
                 // Commit the current time, so that no later leader can return the expired value.
-                self.tick(partition, deadline).await?;
+                self.commit_tick(partition, deadline).await?;
                 has_ticked = true;
                 continue;
             }
@@ -119,7 +119,7 @@ impl LocalStore {
         let replica = self.replica_to_read(partition, &read.keys[0])?;
         if let Some(ticket) = self.begin_lease_read(&replica.gate, partition) {
             let snapshot = take(&replica);
-            if replica.gate.still_held(&ticket, clock::now()) {
+            if replica.gate.is_lease_still_valid(&ticket, clock::now()) {
                 self.counters.lease.increment(read.keys.len() as u64);
                 return Ok((replica, snapshot));
             }

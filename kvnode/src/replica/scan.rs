@@ -111,7 +111,7 @@ impl LocalStore {
                 continue;
             };
             // Do not renew leases early, because that would keep all partitions awake.
-            let ticket = replica.gate.arrive(now, Duration::ZERO);
+            let ticket = replica.gate.begin_read(now, Duration::ZERO);
             if ticket.is_none() && replica.gate.is_asleep() {
                 sleeping_shards.insert(self.core.shards().of(GroupId::of_partition(partition)));
             }
@@ -153,7 +153,9 @@ impl LocalStore {
             // The leases must hold when the read point is taken. The read itself may outlast them.
             let (point, now) = (self.database.read_point(), clock::now());
             let has_lapsed = |led: &&LedPartition<'_>| {
-                led.ticket.as_ref().is_some_and(|it| !led.replica.gate.still_held(it, now))
+                led.ticket
+                    .as_ref()
+                    .is_some_and(|it| !led.replica.gate.is_lease_still_valid(it, now))
             };
             let mut lost: BTreeSet<_> =
                 led.iter().filter(has_lapsed).map(|led| led.partition).collect();
@@ -211,7 +213,8 @@ impl LocalStore {
                     drop(permit);
                     // Commit the current time, so that no later leader can return the expired
                     // values.
-                    let ticks = needs_tick.iter().map(|partition| self.tick(*partition, deadline));
+                    let ticks =
+                        needs_tick.iter().map(|partition| self.commit_tick(*partition, deadline));
                     join_all(ticks).await.into_iter().collect::<Result<Vec<()>, _>>()?;
                     let ticked = led.iter_mut().filter(|led| needs_tick.contains(&led.partition));
                     ticked.for_each(|led| led.clock_ms = 0);

@@ -20,7 +20,7 @@ impl StalenessBound {
     /// value.
     pub fn age_ms(&self) -> Option<u64> {
         let now = clock::now();
-        if self.ticket.as_ref().is_some_and(|ticket| self.gate.still_held(ticket, now)) {
+        if self.ticket.as_ref().is_some_and(|ticket| self.gate.is_lease_still_valid(ticket, now)) {
             return Some(0);
         }
         let age = now.since(self.complete_at?);

@@ -118,10 +118,10 @@ enum FastRead {
     /// The encoded record, or `None` if the key does not exist.
     Value(Option<Bytes>),
     /// The lease is valid, but the value is not in memory.
-    Disk,
+    NeedsDisk,
     /// The lease is not valid, or the value has expired by the leader's clock but not yet according
     /// to the log.
-    NoLease,
+    NeedsCore,
 }
 
 /// Returns a record's expiry time in Unix milliseconds, or `u64::MAX` if it has none. A corrupt
@@ -189,7 +189,7 @@ impl LocalStore {
     }
 
     /// Executes a command for group 0.
-    pub async fn cluster(
+    pub async fn execute_cluster_command(
         &self,
         command: ClusterCommand,
         deadline: Instant,
@@ -218,7 +218,7 @@ impl LocalStore {
                 if record.as_ref().is_some_and(|record| self.has_expired(partition, record)) {
                     // Commit the current time, so that no later leader can return the expired
                     // value.
-                    self.tick(partition, deadline).await?;
+                    self.commit_tick(partition, deadline).await?;
                     record = self.read_linearizable(partition, key, deadline).await?;
                 }
                 (record, None)
@@ -283,7 +283,7 @@ impl LocalStore {
                     staleness_ms,
                 }))
             }
-            Ok(FastRead::Disk | FastRead::NoLease) => None,
+            Ok(FastRead::NeedsDisk | FastRead::NeedsCore) => None,
             Err(error) => Some(Err(self.read_failed(partition, &error))),
         }
     }
@@ -320,7 +320,7 @@ impl LocalStore {
     }
 
     /// Advances the partition's time by committing a `Tick`.
-    pub(crate) async fn tick(
+    pub(crate) async fn commit_tick(
         &self,
         partition: PartitionId,
         deadline: Instant,
@@ -431,7 +431,7 @@ impl LocalStore {
         gate: &ReadGate,
         partition: PartitionId,
     ) -> Option<ReadTicket> {
-        let ticket = gate.arrive(clock::now(), self.view.scaled(self.renew_within))?;
+        let ticket = gate.begin_read(clock::now(), self.view.scaled(self.renew_within))?;
         if ticket.renew {
             self.core.try_deliver(Event::RenewLease { partition });
         }
@@ -446,7 +446,7 @@ impl LocalStore {
     ) -> Result<FastRead, StorageError> {
         for _ in 0..READ_RETRIES_MAX {
             let Some(ticket) = self.begin_lease_read(gate, partition) else {
-                return Ok(FastRead::NoLease);
+                return Ok(FastRead::NeedsCore);
             };
             let generation = gate.generation();
             // Read the clock before the value. Otherwise a key whose TTL is extended in between
@@ -454,7 +454,7 @@ impl LocalStore {
             let clock_ms = gate.applied_clock_ms();
             let record = match self.database.get_cached(partition, generation, key)? {
                 CacheLookup::Hit(record) => live_at(clock_ms, record),
-                CacheLookup::NotInMemory => return Ok(FastRead::Disk),
+                CacheLookup::NotInMemory => return Ok(FastRead::NeedsDisk),
             };
             if gate.generation() != generation {
                 continue;
@@ -462,12 +462,12 @@ impl LocalStore {
             let now = clock::now();
             let has_expired =
                 record.as_ref().is_some_and(|it| expires_ms(it) <= gate.clock_ms(now));
-            return Ok(match gate.still_held(&ticket, now) && !has_expired {
+            return Ok(match gate.is_lease_still_valid(&ticket, now) && !has_expired {
                 true => FastRead::Value(record),
-                false => FastRead::NoLease,
+                false => FastRead::NeedsCore,
             });
         }
-        Ok(FastRead::NoLease)
+        Ok(FastRead::NeedsCore)
     }
 
     /// Performs a linearizable read: from disk under the lease, or else after the core has
@@ -483,7 +483,7 @@ impl LocalStore {
         {
             let (generation, clock_ms) = (gate.generation(), gate.applied_clock_ms());
             let record = live_at(clock_ms, self.read_disk(partition, generation, key).await?);
-            if gate.generation() == generation && gate.still_held(&ticket, clock::now()) {
+            if gate.generation() == generation && gate.is_lease_still_valid(&ticket, clock::now()) {
                 self.counters.lease.increment(1);
                 return Ok(record);
             }
@@ -616,7 +616,7 @@ impl LocalStore {
     fn staleness_bound(&self, partition: PartitionId) -> Option<StalenessBound> {
         let replica = self.replica(partition).filter(|_| self.owns(partition))?;
         let gate = Arc::clone(&replica.gate);
-        let ticket = gate.arrive(clock::now(), Duration::ZERO);
+        let ticket = gate.begin_read(clock::now(), Duration::ZERO);
         let complete_at = gate.complete_at();
         (ticket.is_some() || complete_at.is_some()).then_some(StalenessBound {
             gate,

@@ -79,7 +79,7 @@ impl LocalStore {
         verdict.ok().and_then(Result::ok).unwrap_or(Err(Rejection::OutcomeUnknown))
     }
 
-    /// Runs a script that declares no keys. The verdict is [`Verdict::Elsewhere`] if the script
+    /// Runs a script that declares no keys. The verdict is [`Verdict::NeedsAnchor`] if the script
     /// accesses a key.
     pub async fn transact_without_keys(
         &self,
@@ -303,7 +303,7 @@ impl LocalStore {
             self.release(partition, held);
             // The next round must see these writes. If the tick fails, that round's conditions may
             // fail too.
-            let _ = self.tick(partition, deadline).await;
+            let _ = self.commit_tick(partition, deadline).await;
         }
         let Some(receiver) = proposed.transpose()? else { return Ok(true) };
         let outcome = match self.wait_for_reply(receiver, deadline).await? {

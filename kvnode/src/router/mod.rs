@@ -100,7 +100,7 @@ pub struct Router {
     hints: LeaderHints,
     unresponsive: UnresponsiveNodes,
     outages: Outages,
-    routed: RouteCounts,
+    route_counts: RouteCounts,
     scans: Semaphore,
     /// Limits the concurrent scans that do not fit in the scan pool.
     large_scans: Semaphore,
@@ -120,7 +120,7 @@ pub struct Router {
 impl Router {
     pub(crate) fn new(node: LocalNode, store: LocalStore, peers: Peers) -> Self {
         let (hints, unresponsive) = (LeaderHints::default(), UnresponsiveNodes::default());
-        let (routed, scans) = (RouteCounts::default(), Semaphore::new(scan::SCANS_MAX));
+        let (route_counts, scans) = (RouteCounts::default(), Semaphore::new(scan::SCANS_MAX));
         let (reads, indexes) = (Coalesced::default(), Coalesced::default());
         let readers = Arc::new(Semaphore::new(backup::READERS_MAX));
         let snapshots = Arc::new(Semaphore::new(backup::SNAPSHOTS_MAX));
@@ -132,7 +132,7 @@ impl Router {
             hints,
             unresponsive,
             outages,
-            routed,
+            route_counts,
             scans,
             large_scans: Semaphore::new(scan::LARGE_SCANS_MAX),
             readers,
@@ -293,7 +293,7 @@ impl Router {
 
     /// Returns the share of requests misrouted since the last call, per mille.
     pub(crate) fn take_misrouted_per_mille(&self) -> u32 {
-        self.routed.take_per_mille()
+        self.route_counts.take_per_mille()
     }
 
     /// Stops executing requests locally. Requests are still forwarded to other nodes.
@@ -307,7 +307,7 @@ impl Router {
 
     fn partition_of(&self, key: &[u8]) -> Result<PartitionId, RequestError> {
         let lookup = || self.node.view().with(|view| view.map(|view| view.ring.partition_of(key)));
-        self.routed.time(lookup).ok_or(RequestError::NotInitialised)
+        self.route_counts.time(lookup).ok_or(RequestError::NotInitialised)
     }
 
     /// Tries to serve a read locally: a linearizable read from memory under the lease, or a stale

@@ -143,7 +143,7 @@ impl Request for ClusterRequest {
         store: &LocalStore,
         deadline: Instant,
     ) -> Result<ClusterOutcome, Rejection> {
-        store.cluster(self.0, deadline).await
+        store.execute_cluster_command(self.0, deadline).await
     }
 
     fn to_peer(self) -> PeerRequest {

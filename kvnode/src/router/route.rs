@@ -76,13 +76,13 @@ impl Router {
         let mut attempt_timeout = self.node.view().scaled(ATTEMPT_TIMEOUT);
         let mut has_timed_out_before = false;
         let mut leader_change_deadline = None;
-        let expected = self.known_leader(group);
-        let tracked = group.partition().filter(|_| !direct && request.needs_leader());
+        let initial_leader = self.known_leader(group);
+        let outage_partition = group.partition().filter(|_| !direct && request.needs_leader());
         // The permit to keep waiting for an unavailable partition.
         let mut permit = None;
         loop {
             if permit.is_none()
-                && let Some(partition) = self.first_unavailable(tracked.as_slice())
+                && let Some(partition) = self.first_unavailable(outage_partition.as_slice())
             {
                 permit =
                     Box::pin(self.admit_in_outage(partition, request.bytes(), deadline)).await?;
@@ -115,8 +115,8 @@ impl Router {
             };
             let response = if to == local {
                 Ok(request.clone().execute(&self.store, attempt_deadline).await)
-            } else if let Some(partition) =
-                tracked.filter(|_| permit.is_none() && request.bytes() >= LARGE_REQUEST_BYTES)
+            } else if let Some(partition) = outage_partition
+                .filter(|_| permit.is_none() && request.bytes() >= LARGE_REQUEST_BYTES)
             {
                 let message = request.clone().to_peer();
                 Box::pin(self.forward_large(to, partition, message, attempt_deadline))
@@ -163,19 +163,19 @@ impl Router {
                 Ok(Err(rejection)) => self.after_rejection(group, &request, rejection),
                 Ok(Ok(response)) => {
                     self.note_leader(group, Some(to));
-                    self.note_successes(tracked.as_slice());
+                    self.note_successes(outage_partition.as_slice());
                     if group.partition().is_some() {
                         // Trying the known leader last, because it was unresponsive, does not count
                         // as misrouting.
-                        let is_misrouted = tried.len() > 1 && expected != Some(to);
-                        self.routed.note(is_misrouted, to != local);
+                        let is_misrouted = tried.len() > 1 && initial_leader != Some(to);
+                        self.route_counts.note(is_misrouted, to != local);
                     }
                     return Ok((response, to));
                 }
-                Err(error) => after_failure(&request, error),
+                Err(error) => after_call_error(&request, error),
             };
             if matches!(next, Next::Retry(_) | Next::Fail(RequestError::OutcomeUnknown)) {
-                self.note_failures(tracked.as_slice());
+                self.note_failures(outage_partition.as_slice());
             }
             match next {
                 Next::Retry(_) if Instant::now() >= deadline => return Err(no_leader(group)),
@@ -235,7 +235,7 @@ impl Router {
             | Rejection::NotNow
             | Rejection::TransferLimit
             | Rejection::OtherCluster { .. } => Next::Retry(None),
-            Rejection::OutcomeUnknown => after_unknown(request),
+            Rejection::OutcomeUnknown => after_unknown_outcome(request),
             Rejection::Overloaded => Next::Fail(RequestError::Overloaded),
             Rejection::Throttled(limit) => Next::Fail(RequestError::Throttled(limit)),
             Rejection::DiskFull => Next::Fail(RequestError::DiskFull),
@@ -278,7 +278,7 @@ impl Router {
     }
 }
 
-fn after_failure<Q: Request>(request: &Q, error: CallError) -> Next {
+fn after_call_error<Q: Request>(request: &Q, error: CallError) -> Next {
     match error {
         CallError::NotSent(NotSent::UnknownNode | NotSent::Unreachable | NotSent::Expired) => {
             Next::Retry(None)
@@ -288,12 +288,12 @@ fn after_failure<Q: Request>(request: &Q, error: CallError) -> Next {
             let bytes = request.clone().to_peer().size();
             Next::Fail(RequestError::ValueTooLarge { bytes, bytes_max: bytes })
         }
-        CallError::Lost | CallError::Deadline => after_unknown(request),
+        CallError::Lost | CallError::Deadline => after_unknown_outcome(request),
     }
 }
 
 /// Handles an unknown outcome: only an idempotent request may be retried.
-fn after_unknown<Q: Request>(request: &Q) -> Next {
+fn after_unknown_outcome<Q: Request>(request: &Q) -> Next {
     match request.is_idempotent() {
         true => Next::Retry(None),
         false => Next::Fail(RequestError::OutcomeUnknown),

@@ -231,9 +231,9 @@ fn evicted(change: &Change) -> Option<NodeId> {
 
 /// Returns the next step for an unfinished plan.
 pub fn plan_step(view: &View, plan: &Plan) -> Option<String> {
-    let blocked = plan.moves.iter().any(|moved| matches!(moved.stage, Stage::Blocked { .. }));
+    let blocked = plan.moves.iter().any(|mv| matches!(mv.stage, Stage::Blocked { .. }));
     let id = plan.id;
-    let dead_owner = |moved: &Move| match moved.stage {
+    let dead_owner = |mv: &Move| match mv.stage {
         Stage::Blocked { reason: Obstacle::OldOwnerDown(node), .. } => Some(node),
         _ => None,
     };

@@ -170,8 +170,8 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
 fn plans(text: &mut String, view: &View) {
     let open: Vec<&Plan> = view.state.plans.iter().filter(|plan| !plan.is_over()).collect();
     let mut stages: BTreeMap<MoveStage, u32> = BTreeMap::new();
-    for moved in open.iter().flat_map(|plan| &plan.moves) {
-        *stages.entry(stage(&moved.stage)).or_default() += 1;
+    for mv in open.iter().flat_map(|plan| &plan.moves) {
+        *stages.entry(stage(&mv.stage)).or_default() += 1;
     }
     let series = MoveStage::ALL.map(|stage| {
         let count = stages.get(&stage).copied().unwrap_or(0);

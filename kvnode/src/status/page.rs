@@ -132,7 +132,7 @@ impl PageInput<'_> {
             id: record.id,
             is_published: record.epoch.is_some(),
             loads: self.loads(&record),
-            moves: record.moves.iter().filter_map(moved).collect(),
+            moves: record.moves.iter().filter_map(to_page_move).collect(),
             copied: (record.bytes_done, record.bytes_total),
             bytes_per_second: record.bytes_per_second,
             left_ms: record.eta_ms,
@@ -149,8 +149,8 @@ impl PageInput<'_> {
     /// and the moves give the difference.
     fn loads(&self, plan: &PlanRecord) -> Vec<Load> {
         let (mut gained, mut lost): (BTreeMap<&str, u32>, BTreeMap<&str, u32>) = Default::default();
-        for moved in plan.moves.iter().filter(|it| it.stage != MoveStage::Aborted) {
-            let ends = [(&mut gained, &moved.gain), (&mut lost, &moved.lose)];
+        for mv in plan.moves.iter().filter(|it| it.stage != MoveStage::Aborted) {
+            let ends = [(&mut gained, &mv.gain), (&mut lost, &mv.lose)];
             for (counts, node) in ends {
                 if let Some(node) = node {
                     *counts.entry(node).or_default() += 1;
@@ -231,7 +231,7 @@ fn stage(stage: MoveStage) -> Option<Stage> {
 }
 
 /// Converts a move for the UI. Returns `None` if it was aborted.
-fn moved(record: &MoveRecord) -> Option<Move> {
+fn to_page_move(record: &MoveRecord) -> Option<Move> {
     Some(Move {
         partition: record.partition.get(),
         from: record.lose.clone(),

@@ -183,7 +183,7 @@ pub fn kind(plan: &Plan) -> String {
 /// there are no old replicas or they are being deleted.
 pub fn grace_ends_at(view: &View, plan: &Plan) -> Option<u64> {
     let Phase::Published { at_ms, .. } = plan.phase else { return None };
-    let has_old_replicas = plan.moves.iter().any(|moved| moved.lose.is_some() && !moved.is_over());
+    let has_old_replicas = plan.moves.iter().any(|mv| mv.lose.is_some() && !mv.is_over());
     let grace_ms = view.state.settings.grace_ms;
     let is_kept = has_old_replicas && !plan.is_grace_over(grace_ms, clock::wall_ms());
     is_kept.then(|| at_ms.saturating_add(grace_ms))
@@ -198,8 +198,8 @@ pub fn unfinished(view: &View) -> Option<&Plan> {
 
 pub fn summary(view: &View, plan: &Plan) -> PlanSummary {
     let mut stages: BTreeMap<MoveStage, u32> = BTreeMap::new();
-    for moved in &plan.moves {
-        *stages.entry(stage(&moved.stage)).or_default() += 1;
+    for mv in &plan.moves {
+        *stages.entry(stage(&mv.stage)).or_default() += 1;
     }
     let progress = PlanProgress::of(view, plan);
     PlanSummary {
@@ -257,41 +257,41 @@ fn signals(view: &View, signals: &Signals) -> SignalsRecord {
     }
 }
 
-fn move_record(view: &View, plan: &Plan, id: MoveId, moved: &Move) -> MoveRecord {
+fn move_record(view: &View, plan: &Plan, id: MoveId, mv: &Move) -> MoveRecord {
     let is_paused = plan.paused || view.state.settings.transfer_rate(&plan.changes) == 0;
     let name = |member: Option<migration::Member>| member.map(|member| name_of(view, member.node));
-    let reason = match &moved.stage {
+    let reason = match &mv.stage {
         Stage::Blocked { reason, .. } => Some(with_names(reason, view)),
         Stage::Aborted(reason) => Some(with_names(reason, view)),
         Stage::Running(_) | Stage::Done => None,
     };
     MoveRecord {
         number: id.number,
-        partition: moved.partition,
-        gain: name(moved.gain),
-        lose: name(moved.lose),
-        stage: stage(&moved.stage),
-        step: moved.stage.step().map(step),
+        partition: mv.partition,
+        gain: name(mv.gain),
+        lose: name(mv.lose),
+        stage: stage(&mv.stage),
+        step: mv.stage.step().map(step),
         reason,
-        lacks_majority: moved.stage.lacks_majority(),
-        since: moved.since_ms,
-        bytes_done: moved.progress.bytes_done,
-        bytes_total: moved.progress.bytes_total,
-        bytes_per_second: if is_paused { 0 } else { moved.progress.bytes_per_second },
-        eta_ms: match moved.stage {
-            Stage::Running(Step::Copying) if moved.progress.bytes_total > 0 && !is_paused => {
-                let progress = &moved.progress;
+        lacks_majority: mv.stage.lacks_majority(),
+        since: mv.since_ms,
+        bytes_done: mv.progress.bytes_done,
+        bytes_total: mv.progress.bytes_total,
+        bytes_per_second: if is_paused { 0 } else { mv.progress.bytes_per_second },
+        eta_ms: match mv.stage {
+            Stage::Running(Step::Copying) if mv.progress.bytes_total > 0 && !is_paused => {
+                let progress = &mv.progress;
                 eta_ms(progress.bytes_done, progress.bytes_total, progress.bytes_per_second)
             }
             Stage::Running(_) | Stage::Blocked { .. } | Stage::Done | Stage::Aborted(_) => None,
         },
-        failures: moved.progress.failures,
-        last_error: moved.progress.last_error.clone(),
-        retry_at: moved.progress.retry_at_ms,
-        watermark: moved.watermark.map(|index| index.get()),
-        gate: moved.gate.map(gate),
-        after_swap: moved.after_swap.map(gate),
-        residue: moved.residue.is_some(),
+        failures: mv.progress.failures,
+        last_error: mv.progress.last_error.clone(),
+        retry_at: mv.progress.retry_at_ms,
+        watermark: mv.watermark.map(|index| index.get()),
+        gate: mv.gate.map(gate),
+        after_swap: mv.after_swap.map(gate),
+        residue: mv.residue.is_some(),
     }
 }
 
@@ -326,18 +326,18 @@ pub fn why_partition(
 /// The response to `GET /v1/admin/migrations/why`: what the plan and its moves are waiting for.
 pub fn why_plan(view: &View, plan: &Plan, reports: &Reports) -> WhyAnswer {
     let mut causes: Vec<Cause> = Vec::new();
-    for moved in plan.moves.iter().filter(|moved| !moved.stage.is_ended()) {
-        let explanation = explain(view, plan, moved, reports);
-        let stage = stage(&moved.stage);
+    for mv in plan.moves.iter().filter(|mv| !mv.stage.is_ended()) {
+        let explanation = explain(view, plan, mv, reports);
+        let stage = stage(&mv.stage);
         let known = causes
             .iter_mut()
             .find(|cause| cause.stage == stage && cause.reason == explanation.reason);
         match known {
             Some(cause) => {
                 cause.moves += 1;
-                let is_new = cause.partitions.last() != Some(&moved.partition);
+                let is_new = cause.partitions.last() != Some(&mv.partition);
                 if is_new && cause.partitions.len() < CAUSE_PARTITIONS_MAX {
-                    cause.partitions.push(moved.partition);
+                    cause.partitions.push(mv.partition);
                 }
             }
             None => causes.push(Cause {
@@ -346,7 +346,7 @@ pub fn why_plan(view: &View, plan: &Plan, reports: &Reports) -> WhyAnswer {
                 reason: explanation.reason,
                 command: explanation.command,
                 moves: 1,
-                partitions: vec![moved.partition],
+                partitions: vec![mv.partition],
             }),
         }
     }
@@ -381,14 +381,14 @@ fn explain(view: &View, plan: &Plan, it: &Move, reports: &Reports) -> migration:
 
 /// Verification and the swap wait for every owner that stays, and a replica that is set aside never
 /// catches up.
-fn set_aside(view: &View, moved: &Move, reports: &Reports) -> Option<migration::Explanation> {
+fn set_aside(view: &View, mv: &Move, reports: &Reports) -> Option<migration::Explanation> {
     let is_set_aside = |node: &NodeId| {
         let mut replicas = reports.get(node).into_iter().flat_map(|report| &report.replicas);
-        replicas.any(|it| it.partition == moved.partition && it.raft.is_set_aside)
+        replicas.any(|it| it.partition == mv.partition && it.raft.is_set_aside)
     };
-    moved.stage.step().filter(|step| *step >= Step::CatchingUp)?;
-    let owners = view.state.replicas_of(moved.partition).iter();
-    let node = owners.filter(|it| Some(**it) != moved.lose).map(|it| it.node).find(is_set_aside)?;
+    mv.stage.step().filter(|step| *step >= Step::CatchingUp)?;
+    let owners = view.state.replicas_of(mv.partition).iter();
+    let node = owners.filter(|it| Some(**it) != mv.lose).map(|it| it.node).find(is_set_aside)?;
     Some(migration::Explanation {
         reason: format!(
             "the replica on {} is set aside, and must be repaired first",
@@ -400,15 +400,15 @@ fn set_aside(view: &View, moved: &Move, reports: &Reports) -> Option<migration::
 
 /// Explains from the cluster state what a move is waiting for. Suggests only commands that would be
 /// accepted.
-pub fn why_move(view: &View, plan: &Plan, moved: &Move) -> migration::Explanation {
-    let target = moved.gain.filter(|_| !moved.stage.is_ended());
+pub fn why_move(view: &View, plan: &Plan, mv: &Move) -> migration::Explanation {
+    let target = mv.gain.filter(|_| !mv.stage.is_ended());
     if let Some(name) = target.and_then(|gain| must_join_again(view, gain.node)) {
         return migration::Explanation {
             reason: format!("the target {name} was restarted without its data"),
             command: Some(format!("kvctl migrate cancel, then kvctl join {name} --now")),
         };
     }
-    if let Stage::Blocked { reason: Obstacle::VoterDown(node), at: _ } = moved.stage
+    if let Stage::Blocked { reason: Obstacle::VoterDown(node), at: _ } = mv.stage
         && can_replace(view, node)
     {
         let name = name_of(view, node);
@@ -424,15 +424,13 @@ pub fn why_move(view: &View, plan: &Plan, moved: &Move) -> migration::Explanatio
     };
     let rate = view.state.settings.transfer_rate(&plan.changes);
     // A move is recorded as blocked only after it has started.
-    let is_pending = moved.stage == Stage::Running(Step::Pending);
-    let blocked =
-        moved.gain.filter(|gain| is_pending && view.state.is_down(gain.node)).map(|gain| {
-            let stage =
-                Stage::Blocked { at: Step::Pending, reason: Obstacle::TargetDown(gain.node) };
-            Move { stage, ..moved.clone() }
-        });
-    let moved = blocked.as_ref().unwrap_or(moved);
-    migration::why(plan, moved, rate, |node| name_of(view, node), is_possible)
+    let is_pending = mv.stage == Stage::Running(Step::Pending);
+    let blocked = mv.gain.filter(|gain| is_pending && view.state.is_down(gain.node)).map(|gain| {
+        let stage = Stage::Blocked { at: Step::Pending, reason: Obstacle::TargetDown(gain.node) };
+        Move { stage, ..mv.clone() }
+    });
+    let mv = blocked.as_ref().unwrap_or(mv);
+    migration::why(plan, mv, rate, |node| name_of(view, node), is_possible)
 }
 
 /// Explains a network problem: `node` responds to this node, but other nodes cannot reach it.
@@ -475,7 +473,7 @@ fn without_majority(view: &View, reports: &Reports) -> Option<(String, Option<St
 
 /// Returns what the plan as a whole is waiting for, and the command that advances it.
 fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
-    let blocked = plan.moves.iter().any(|moved| matches!(moved.stage, Stage::Blocked { .. }));
+    let blocked = plan.moves.iter().any(|mv| matches!(mv.stage, Stage::Blocked { .. }));
     let is_copying = || {
         plan.moves
             .iter()

@@ -23,9 +23,9 @@ pub fn must_join_again(view: &View, node: NodeId) -> Option<&NodeName> {
 /// restored, and a rollback to old replicas that are down or being deleted would only block.
 pub fn can_roll_back(view: &View, plan: &Plan) -> bool {
     let is_current = view.state.current_plan().is_some_and(|current| current.id == plan.id);
-    let is_kept = |moved: &Move| {
-        let is_serving = moved.stage.step() == Some(Step::Serving);
-        moved.lose.is_none_or(|old| is_serving && !view.state.is_down(old.node))
+    let is_kept = |mv: &Move| {
+        let is_serving = mv.stage.step() == Some(Step::Serving);
+        mv.lose.is_none_or(|old| is_serving && !view.state.is_down(old.node))
     };
     is_current
         && plan.is_serving()

@@ -80,16 +80,16 @@ impl<'a> Risks<'a> {
         // The new ring is published only when every owner of each moved partition is up and
         // current.
         let (mut down, mut set_aside) = (Vec::new(), Vec::new());
-        for moved in self
+        for mv in self
             .plan
             .diff
             .partitions
             .iter()
             .filter(|it| !it.gained.is_empty() || !it.lost.is_empty())
         {
-            for node in self.plan.target.owner_ids(moved.partition) {
+            for node in self.plan.target.owner_ids(mv.partition) {
                 let replicas = self.reports.get(&node).map_or(&[][..], |report| &report.replicas);
-                let index = replicas.binary_search_by_key(&moved.partition, |it| it.partition);
+                let index = replicas.binary_search_by_key(&mv.partition, |it| it.partition);
                 if !self.is_live(node) {
                     down.push(node);
                 } else if index.is_ok_and(|index| replicas[index].raft.is_set_aside) {

@@ -21,7 +21,7 @@ use crate::observability::log_once::LogOnce;
 /// with the election timeout.
 const RELAY_AFTER: Duration = Duration::from_millis(250);
 /// Interval for retrying a direct connection while a relayed connection is in use.
-const DIRECT_EVERY: Duration = Duration::from_secs(2);
+const DIRECT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Dials and redials one of the connections to a peer.
 #[derive(Debug)]
@@ -144,7 +144,7 @@ impl Link {
                 return Some(direct);
             }
             self.reachability.note_relay(self.node, relay);
-            sleep(self.local.view().scaled(DIRECT_EVERY)).await;
+            sleep(self.local.view().scaled(DIRECT_INTERVAL)).await;
         }
     }
 

@@ -127,8 +127,8 @@ fn a_paused_plan_has_no_estimate_and_the_pause_does_not_lower_its_rate() {
 #[test]
 fn a_rollback_that_compared_nothing_has_no_estimate_for_the_verification_afterwards() {
     let at = |step| {
-        let moved = Move::back_to(PartitionId::new(0), member(4), Some(member(3)), 0);
-        plan_of(vec![Move { stage: Stage::Running(step), ..moved }])
+        let mv = Move::back_to(PartitionId::new(0), member(4), Some(member(3)), 0);
+        plan_of(vec![Move { stage: Stage::Running(step), ..mv }])
     };
     let meter = Meter::new(&at(Step::CatchingUp), UNTHROTTLED, 0);
     let meter = meter.observe(&at(Step::Verified), UNTHROTTLED, 200);

@@ -79,12 +79,12 @@ impl Harness {
             owners: owners.iter().copied().map(member).collect(),
             observed: Observed {
                 leader: ReplicaId(owners[0]),
-                last: LogIndex(10),
+                last_index: LogIndex(10),
                 committed: LogIndex(10),
                 voters: owners.iter().copied().map(ReplicaId).collect(),
                 outgoing: Vec::new(),
                 learners: Vec::new(),
-                changed_at: LogIndex(1),
+                conf_change_index: LogIndex(1),
                 followers: owners[1..].iter().map(follower).collect(),
                 verification: None,
                 destroyed: Vec::new(),
@@ -102,8 +102,7 @@ impl Harness {
     }
 
     fn staying(&self) -> Vec<Member> {
-        let loses =
-            |owner: &&Member| self.plan.moves.iter().any(|moved| moved.lose == Some(**owner));
+        let loses = |owner: &&Member| self.plan.moves.iter().any(|mv| mv.lose == Some(**owner));
         self.owners.iter().filter(|owner| !loses(owner)).copied().collect()
     }
 
@@ -113,9 +112,9 @@ impl Harness {
 
     /// Appends entries, and replicates them to all active followers that need no snapshot.
     pub fn write(&mut self, entries: u64) {
-        self.observed.last = LogIndex(self.observed.last.get() + entries);
-        self.observed.committed = self.observed.last;
-        let last = self.observed.last;
+        self.observed.last_index = LogIndex(self.observed.last_index.get() + entries);
+        self.observed.committed = self.observed.last_index;
+        let last = self.observed.last_index;
         let reached = |it: &&mut Follower| it.active && !it.needs_snapshot;
         self.observed.followers.iter_mut().filter(reached).for_each(|it| it.matched = last);
     }
@@ -141,9 +140,9 @@ impl Harness {
         let advances: Vec<Advance> =
             self.plan.moves.iter().map(|it| next_advance(it, &self.observed, &context)).collect();
         for (number, advance) in advances.into_iter().enumerate() {
-            let moved = &mut self.plan.moves[number];
-            moved.advance(&advance, self.now_ms).expect("the advance is legal in this stage");
-            if let Stage::Aborted(reason) = moved.stage.clone()
+            let mv = &mut self.plan.moves[number];
+            mv.advance(&advance, self.now_ms).expect("the advance is legal in this stage");
+            if let Stage::Aborted(reason) = mv.stage.clone()
                 && self.plan.is_moving()
             {
                 self.plan.abort(&reason, self.now_ms);
@@ -159,7 +158,7 @@ impl Harness {
     pub fn step(&mut self) {
         let Next::Step(step) = self.next() else { return };
         self.write(1);
-        let at = self.observed.last;
+        let at = self.observed.last_index;
         let observed = &mut self.observed;
         match step {
             GroupStep::AddLearner(member) => {
@@ -199,7 +198,7 @@ impl Harness {
                 observed.followers.retain(|it| it.member.replica != replica);
             }
         }
-        observed.changed_at = at;
+        observed.conf_change_index = at;
     }
 
     /// Compares the caught-up replicas if a move needs it. Returns whether a comparison ran.
@@ -213,7 +212,7 @@ impl Harness {
         let caught_up = self.observed.followers.iter().map(|it| it.member.replica);
         let caught_up = caught_up.filter(|id| self.observed.is_caught_up(*id, 256));
         let replicas = caught_up.chain([self.observed.leader]).collect();
-        let index = self.observed.last;
+        let index = self.observed.last_index;
         self.observed.verification =
             Some(Verification::Agreed { index, digest: 7, replicas, generations: Vec::new() });
         true
@@ -224,14 +223,11 @@ impl Harness {
         if may_publish(&self.plan).is_err() {
             return false;
         }
-        for moved in &mut self.plan.moves {
-            assert!(
-                moved.gain.is_none() || moved.gate.is_some(),
-                "published without a gate: {moved:?}"
-            );
-            self.owners.retain(|owner| Some(*owner) != moved.lose);
-            self.owners.extend(moved.gain);
-            moved.advance(&Advance::to(Transition::Published), self.now_ms).unwrap();
+        for mv in &mut self.plan.moves {
+            assert!(mv.gain.is_none() || mv.gate.is_some(), "published without a gate: {mv:?}");
+            self.owners.retain(|owner| Some(*owner) != mv.lose);
+            self.owners.extend(mv.gain);
+            mv.advance(&Advance::to(Transition::Published), self.now_ms).unwrap();
         }
         self.plan.phase = Phase::Published { epoch: Epoch::new(2), at_ms: self.now_ms };
         true
@@ -255,17 +251,17 @@ impl Harness {
 
     /// Asserts the invariants.
     pub fn check(&self) {
-        for moved in &self.plan.moves {
-            if moved.stage.step() == Some(Step::Retiring) {
-                assert!(moved.after_swap.is_some(), "{moved:?} retires unverified");
+        for mv in &self.plan.moves {
+            if mv.stage.step() == Some(Step::Retiring) {
+                assert!(mv.after_swap.is_some(), "{mv:?} retires unverified");
             }
-            if moved.replica_to_destroy().is_some_and(|it| self.owners.contains(&it)) {
-                panic!("an owner is due to be destroyed: {moved:?}");
+            if mv.replica_to_destroy().is_some_and(|it| self.owners.contains(&it)) {
+                panic!("an owner is due to be destroyed: {mv:?}");
             }
         }
         let published = !matches!(self.plan.phase, Phase::Moving | Phase::Aborted { .. });
         for voter in &self.observed.voters {
-            let source = |moved: &Move| moved.lose.is_some_and(|lose| lose.replica == *voter);
+            let source = |mv: &Move| mv.lose.is_some_and(|lose| lose.replica == *voter);
             let is_owner = self.owners.iter().any(|owner| owner.replica == *voter);
             assert!(is_owner || (published && self.plan.moves.iter().any(source)));
         }
@@ -274,11 +270,11 @@ impl Harness {
     /// Formats the stages and the group's next step.
     pub fn show(&self) -> String {
         let mut text = String::new();
-        for moved in &self.plan.moves {
-            match &moved.stage {
+        for mv in &self.plan.moves {
+            match &mv.stage {
                 Stage::Blocked { at, reason } => write!(text, "{at} blocked: {reason}; "),
                 Stage::Aborted(reason) => write!(text, "aborted: {reason}; "),
-                Stage::Running(_) | Stage::Done => write!(text, "{}; ", moved.stage.name()),
+                Stage::Running(_) | Stage::Done => write!(text, "{}; ", mv.stage.name()),
             }
             .unwrap();
         }

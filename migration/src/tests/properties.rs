@@ -66,7 +66,7 @@ fn run_event(harness: &mut Harness, event: Event) {
 }
 
 fn install(harness: &mut Harness, number: u64) {
-    let last = harness.observed.last;
+    let last = harness.observed.last_index;
     if let Some(it) = harness.follower(number).filter(|it| it.active) {
         (it.needs_snapshot, it.matched) = (false, last);
     }

@@ -31,8 +31,8 @@ fn a_comparison_verifies_a_move_only_if_it_is_recent_and_covers_all_required_rep
     let owners = [1, 2, 3].map(member);
     let (staying, down) = (&owners[..2], &BTreeSet::new());
     let context = AdvanceContext { owners: &owners, staying, down, grace_over: false, now_ms: 0 };
-    let mut subject = Move::new(PartitionId::new(0), Some(member(4)), Some(member(3)), 0);
-    subject.stage = Stage::Running(Step::CatchingUp);
+    let mut mv = Move::new(PartitionId::new(0), Some(member(4)), Some(member(3)), 0);
+    mv.stage = Stage::Running(Step::CatchingUp);
     for (watermark, changed_at, compared, verifies) in [
         (7, 7, [1, 2, 4], true),
         (8, 7, [1, 2, 4], false),
@@ -47,9 +47,9 @@ fn a_comparison_verifies_a_move_only_if_it_is_recent_and_covers_all_required_rep
             replicas,
             generations: Vec::new(),
         });
-        observed.changed_at = LogIndex(changed_at);
-        subject.watermark = Some(LogIndex(watermark));
-        let gate = next_advance(&subject, &observed, &context).gate;
+        observed.conf_change_index = LogIndex(changed_at);
+        mv.watermark = Some(LogIndex(watermark));
+        let gate = next_advance(&mv, &observed, &context).gate;
         assert_eq!(gate.is_some(), verifies, "{watermark}, {changed_at}, {compared:?}");
     }
 }
@@ -62,15 +62,15 @@ fn progress_resets_when_a_transfer_restarts_but_not_under_a_new_leader() {
     let (staying, down) = (&owners[..2], &BTreeSet::new());
     let context =
         AdvanceContext { owners: &owners, staying, down, grace_over: false, now_ms: 5000 };
-    let mut subject = Move::new(PartitionId::new(0), Some(member(4)), Some(member(3)), 0);
-    subject.stage = Stage::Running(Step::Copying);
-    (subject.progress.bytes_done, subject.progress.bytes_total) = (500, 700);
+    let mut mv = Move::new(PartitionId::new(0), Some(member(4)), Some(member(3)), 0);
+    mv.stage = Stage::Running(Step::Copying);
+    (mv.progress.bytes_done, mv.progress.bytes_total) = (500, 700);
     for (reported, recorded) in [((8, 700), Some(8)), ((0, 0), None)] {
         for it in &mut observed.followers {
             (it.matched, it.needs_snapshot) = (LogIndex(0), true);
             (it.transfer.bytes_done, it.transfer.bytes_total) = reported;
         }
-        let progress = next_advance(&subject, &observed, &context).progress;
+        let progress = next_advance(&mv, &observed, &context).progress;
         assert_eq!(progress.map(|it| it.bytes_done), recorded);
     }
 }

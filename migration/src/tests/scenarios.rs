@@ -37,9 +37,7 @@ fn run_event(harness: &mut Harness, words: &[&str]) -> bool {
         "pause" => harness.plan.paused = true,
         "end-grace" => harness.plan.grace_ended = true,
         "destroyed" => harness.destroy(number),
-        "lost-for-good" => {
-            harness.plan.moves.iter_mut().for_each(|moved| moved.lose_is_dead = true)
-        }
+        "lost-for-good" => harness.plan.moves.iter_mut().for_each(|mv| mv.is_old_node_lost = true),
         "down" => {
             harness.down.insert(node(number));
             harness.follower(number).unwrap().active = false;
@@ -49,7 +47,7 @@ fn run_event(harness: &mut Harness, words: &[&str]) -> bool {
             harness.follower(number).unwrap().active = true;
         }
         "installed" => {
-            let last = harness.observed.last;
+            let last = harness.observed.last_index;
             let follower = harness.follower(number).unwrap();
             (follower.needs_snapshot, follower.matched) = (false, last);
         }
@@ -65,7 +63,7 @@ fn run_event(harness: &mut Harness, words: &[&str]) -> bool {
         }
         "differs" => {
             harness.write(1);
-            let (index, range) = (harness.observed.last, "key hashes 00 to 3f".to_owned());
+            let (index, range) = (harness.observed.last_index, "key hashes 00 to 3f".to_owned());
             let member = member(number);
             harness.observed.verification = Some(Verification::Differs { index, member, range });
         }

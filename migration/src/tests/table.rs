@@ -93,10 +93,10 @@ fn every_cause_is_explained_with_the_command_that_helps() {
     let mut text = String::new();
     for stage in blocked.into_iter().chain(running).chain(ended) {
         let partition = placement::PartitionId::new(0);
-        let mut subject = Move::new(partition, Some(member(4)), Some(member(3)), 0);
-        subject.stage = stage;
+        let mut mv = Move::new(partition, Some(member(4)), Some(member(3)), 0);
+        mv.stage = stage;
         let name = |id: placement::NodeId| format!("n{}", id.as_u128());
-        let plan = plan_of(vec![subject]);
+        let plan = plan_of(vec![mv]);
         let explanation = why(&plan, &plan.moves[0], 1 << 20, name, |_| true);
         let command = explanation.command.as_deref().unwrap_or("-");
         writeln!(text, "{}\n  {}\n  {command}", plan.moves[0].stage.name(), explanation.reason)

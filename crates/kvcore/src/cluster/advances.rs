@@ -41,16 +41,16 @@ pub fn advances<'a>(
     let grace_over = plan.is_grace_over(state.settings.grace_ms, now_ms);
     let leaving = Leaving::of(plan);
     let moving = state.plans.iter().filter(|plan| plan.is_moving());
-    let targets = moving.flat_map(|plan| &plan.moves).filter_map(|moved| moved.gain);
+    let targets = moving.flat_map(|plan| &plan.moves).filter_map(|mv| mv.gain);
     let targets: BTreeSet<ReplicaId> = targets.map(|member| member.replica).collect();
-    plan.numbered().filter(|(_, moved)| !moved.is_over()).filter_map(move |(id, moved)| {
-        let observed = reports(moved.partition)?;
-        let owners = state.replicas_of(moved.partition);
+    plan.numbered().filter(|(_, mv)| !mv.is_over()).filter_map(move |(id, mv)| {
+        let observed = reports(mv.partition)?;
+        let owners = state.replicas_of(mv.partition);
         let staying = leaving.staying(owners);
-        let is_reused = moved.lose.is_some_and(|lose| targets.contains(&lose.replica));
+        let is_reused = mv.lose.is_some_and(|lose| targets.contains(&lose.replica));
         let grace_over = grace_over && !is_reused;
         let context = AdvanceContext { owners, staying: &staying, down, grace_over, now_ms };
-        Some((id, moved, next_advance(moved, observed, &context)))
+        Some((id, mv, next_advance(mv, observed, &context)))
     })
 }
 
@@ -65,16 +65,16 @@ pub fn stuck_moves<'a>(
     if stuck.is_empty() || state.level < Level::REPAIRS {
         return Vec::new();
     }
-    let is_newly_stuck = |moved: &Move| {
-        stuck.contains_key(&moved.partition)
-            && !moved.stage.is_ended()
-            && !moved.stage.lacks_majority()
-            && reports(moved.partition).is_none()
+    let is_newly_stuck = |mv: &Move| {
+        stuck.contains_key(&mv.partition)
+            && !mv.stage.is_ended()
+            && !mv.stage.lacks_majority()
+            && reports(mv.partition).is_none()
     };
     let block = || Advance::to(Transition::Block(Obstacle::NoMajority));
     plan.numbered()
-        .filter(|(_, moved)| is_newly_stuck(moved))
-        .map(|(id, moved)| (id, moved.stage.step(), block()))
+        .filter(|(_, mv)| is_newly_stuck(mv))
+        .map(|(id, mv)| (id, mv.stage.step(), block()))
         .collect()
 }
 
@@ -87,10 +87,10 @@ pub fn are_replicas_caught_up<'a>(
     reports: impl Fn(PartitionId) -> Option<&'a Observed>,
 ) -> bool {
     let leaving = Leaving::of(plan);
-    plan.moves.iter().filter(|moved| !moved.stage.lacks_majority()).all(|moved| {
-        let staying = leaving.staying(state.replicas_of(moved.partition));
-        reports(moved.partition).is_some_and(|observed| {
-            let mut needed = moved.gain.iter().chain(&staying);
+    plan.moves.iter().filter(|mv| !mv.stage.lacks_majority()).all(|mv| {
+        let staying = leaving.staying(state.replicas_of(mv.partition));
+        reports(mv.partition).is_some_and(|observed| {
+            let mut needed = mv.gain.iter().chain(&staying);
             needed.all(|member| {
                 !down.contains(&member.node) && observed.is_caught_up(member.replica, LAG_MAX)
             })
@@ -101,9 +101,9 @@ pub fn are_replicas_caught_up<'a>(
 /// Returns an update that aborts an unpublished plan, if a member that the plan evicts is up again.
 pub fn abort_obsolete_repair(state: &ClusterState, plan: &Plan) -> Option<NextAdvance> {
     let node = returned_node(state, &plan.changes).filter(|_| plan.is_moving())?;
-    let (id, moved) = plan.numbered().find(|(_, moved)| !moved.stage.is_ended())?;
+    let (id, mv) = plan.numbered().find(|(_, mv)| !mv.stage.is_ended())?;
     let reason = AbortReason::Returned(node);
-    Some((id, moved.stage.step(), Advance::to(Transition::Abort(reason))))
+    Some((id, mv.stage.step(), Advance::to(Transition::Abort(reason))))
 }
 
 /// Returns whether a partition's leader should compare digests because a move is waiting for that.
@@ -113,10 +113,10 @@ pub fn is_comparison_wanted<'a>(
     moves: impl Iterator<Item = (&'a Move, &'a [NodeId])> + Clone,
     observed: &Observed,
 ) -> bool {
-    let loses = |owner: &Member| moves.clone().any(|(moved, _)| moved.lose == Some(*owner));
-    moves.clone().any(|(moved, lost)| {
+    let loses = |owner: &Member| moves.clone().any(|(mv, _)| mv.lose == Some(*owner));
+    moves.clone().any(|(mv, lost)| {
         let staying = staying_owners(owners, loses, lost);
-        verification_wanted(moved, observed, owners, &staying)
+        verification_wanted(mv, observed, owners, &staying)
     })
 }
 
@@ -128,7 +128,7 @@ struct Leaving {
 
 impl Leaving {
     fn of(plan: &Plan) -> Self {
-        let replicas = plan.moves.iter().filter_map(|moved| moved.lose);
+        let replicas = plan.moves.iter().filter_map(|mv| mv.lose);
         Self { replicas: replicas.map(|it| it.replica).collect(), lost: plan.lost().collect() }
     }
 

@@ -86,8 +86,8 @@ fn change_plans(
     command: ClusterCommand,
 ) -> Result<ClusterOutcome, ClusterRejection> {
     match command {
-        ClusterCommand::Stage(change) => plans::stage(state, vec![change]),
-        ClusterCommand::StageAll(changes) => plans::stage(state, changes),
+        ClusterCommand::Stage(change) => plans::stage_changes(state, vec![change]),
+        ClusterCommand::StageAll(changes) => plans::stage_changes(state, changes),
         ClusterCommand::ClearDraft => {
             state.draft.clear();
             Ok(ClusterOutcome::Done)

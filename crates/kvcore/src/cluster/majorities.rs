@@ -24,8 +24,8 @@ impl ClusterState {
     /// Returns a partition's voters: its owners, or the previous owners until the swap is recorded.
     #[must_use]
     pub fn voters(&self, partition: PartitionId) -> Vec<Member> {
-        let swaps = self.open_moves().filter(|moved| moved.partition == partition);
-        self.voters_before(partition, swaps.filter(|moved| is_swapping(moved)).collect())
+        let swaps = self.open_moves().filter(|mv| mv.partition == partition);
+        self.voters_before(partition, swaps.filter(|mv| is_swapping(mv)).collect())
     }
 
     /// Returns a partition's voters before these swaps.
@@ -35,9 +35,9 @@ impl ClusterState {
             swaps.reverse();
         }
         let mut voters = self.replicas_of(partition).to_vec();
-        for moved in swaps {
-            voters.retain(|voter| Some(*voter) != moved.gain);
-            voters.extend(moved.lose.filter(|lose| !voters.contains(lose)));
+        for mv in swaps {
+            voters.retain(|voter| Some(*voter) != mv.gain);
+            voters.extend(mv.lose.filter(|lose| !voters.contains(lose)));
         }
         voters
     }
@@ -54,8 +54,8 @@ impl ClusterState {
     /// Returns the voters of each partition.
     pub(crate) fn all_voters(&self) -> impl Iterator<Item = (PartitionId, Vec<Member>)> {
         let mut swaps: BTreeMap<PartitionId, Vec<&Move>> = BTreeMap::new();
-        for moved in self.open_moves().filter(|moved| is_swapping(moved)) {
-            swaps.entry(moved.partition).or_default().push(moved);
+        for mv in self.open_moves().filter(|mv| is_swapping(mv)) {
+            swaps.entry(mv.partition).or_default().push(mv);
         }
         self.ring.partition_bits().partitions().map(move |partition| {
             (partition, self.voters_before(partition, swaps.remove(&partition).unwrap_or_default()))
@@ -68,7 +68,7 @@ impl ClusterState {
     /// During a swap, the partition may also need a majority of the new voters, and only its
     /// replicas know whether the swap has begun. Below feature level 4, only the old voters count.
     pub(crate) fn required_voters(&self, partition: PartitionId) -> Option<Vec<Member>> {
-        let swaps = self.swaps().filter(|(_, moved)| moved.partition == partition);
+        let swaps = self.swaps().filter(|(_, mv)| mv.partition == partition);
         self.required_voters_during(partition, swaps.collect())
     }
 
@@ -78,7 +78,7 @@ impl ClusterState {
         swaps: Swaps<'_>,
     ) -> Option<Vec<Member>> {
         let before = |first: usize| {
-            self.voters_before(partition, swaps[first..].iter().map(|(_, moved)| *moved).collect())
+            self.voters_before(partition, swaps[first..].iter().map(|(_, mv)| *mv).collect())
         };
         let mut possible = vec![before(0)];
         if self.level >= Level::OVERLAPPING_PLAN_RECOVERY {
@@ -99,7 +99,7 @@ impl ClusterState {
 
     fn swaps(&self) -> impl Iterator<Item = (PlanId, &Move)> {
         let moves = self.plans.iter().flat_map(|plan| plan.moves.iter().map(|it| (plan.id, it)));
-        moves.filter(|(_, moved)| is_swapping(moved))
+        moves.filter(|(_, mv)| is_swapping(mv))
     }
 
     /// Returns the nodes whose return would help partitions that have lost their majority. Empty
@@ -113,8 +113,8 @@ impl ClusterState {
         if self.level >= Level::OVERLAPPING_PLAN_RECOVERY {
             // A swap may have begun or finished without being recorded.
             let mut swaps: BTreeMap<PartitionId, Swaps<'_>> = BTreeMap::new();
-            for (plan, moved) in self.swaps() {
-                swaps.entry(moved.partition).or_default().push((plan, moved));
+            for (plan, mv) in self.swaps() {
+                swaps.entry(mv.partition).or_default().push((plan, mv));
             }
             for (partition, swaps) in swaps {
                 voters.extend(self.required_voters_during(partition, swaps).unwrap_or_default());
@@ -129,6 +129,6 @@ impl ClusterState {
     }
 }
 
-fn is_swapping(moved: &Move) -> bool {
-    moved.stage.step() == Some(Step::Swapping)
+fn is_swapping(mv: &Move) -> bool {
+    mv.stage.step() == Some(Step::Swapping)
 }

@@ -116,7 +116,7 @@ pub(super) fn claim(
             return Err(ClusterRejection::NameTaken { name: name.to_string(), owner: *holder });
         }
         let is_leaving = !state.is_needed(*holder) && state.predecessor(*holder).is_none();
-        if is_leaving && state.open_moves().any(|moved| moved.is_on(*holder)) {
+        if is_leaving && state.open_moves().any(|mv| mv.is_on(*holder)) {
             return Err(ClusterRejection::NameLeaving { name: name.to_string() });
         }
     }
@@ -166,7 +166,7 @@ fn replaced(changes: &[Change]) -> impl Iterator<Item = NodeId> {
 /// Otherwise the node is evicted, so that the data that a plan left on its disk is never used.
 fn deregister(state: &mut ClusterState, node: NodeId) {
     state.draft.retain(|change| change.nodes().all(|named| named != node));
-    if state.open_moves().any(|moved| moved.is_on(node)) {
+    if state.open_moves().any(|mv| mv.is_on(node)) {
         let epoch = state.epoch();
         record_departure(state, node, true, epoch);
     } else {

@@ -31,7 +31,7 @@ pub fn node_state(state: &ClusterState, node: NodeId) -> NodeState {
         return joining_state(plan, node);
     }
     let is_on_node = |member: Option<migration::Member>| member.is_some_and(|it| it.node == node);
-    match state.open_moves().any(|moved| is_on_node(moved.lose) || is_on_node(moved.residue)) {
+    match state.open_moves().any(|mv| is_on_node(mv.lose) || is_on_node(mv.residue)) {
         true => NodeState::Draining,
         false => NodeState::Spare,
     }
@@ -39,8 +39,8 @@ pub fn node_state(state: &ClusterState, node: NodeId) -> NodeState {
 
 /// Returns the state of a node that a plan is adding to the ring.
 fn joining_state(plan: &Plan, node: NodeId) -> NodeState {
-    let gains = plan.moves.iter().filter(|moved| moved.gain.is_some_and(|gain| gain.node == node));
-    let steps: Vec<Option<Step>> = gains.map(|moved| moved.stage.step()).collect();
+    let gains = plan.moves.iter().filter(|mv| mv.gain.is_some_and(|gain| gain.node == node));
+    let steps: Vec<Option<Step>> = gains.map(|mv| mv.stage.step()).collect();
     let has = |step: Step| steps.contains(&Some(step));
     if steps.iter().all(|step| *step == Some(Step::Pending)) && !steps.is_empty() {
         NodeState::Joining

@@ -15,8 +15,8 @@ use placement::{
 use super::command::{ClusterOutcome, ClusterRejection, PlanProposal};
 use super::names::deregister_unused_replacements;
 use super::rules::{
-    check_down, check_lost, check_nodes, check_protected, check_single_eviction, is_repair,
-    sync_zones,
+    check_down, check_lost_nodes_are_down, check_nodes, check_redundancy, check_single_eviction,
+    is_repair, sync_zones,
 };
 use super::state::{ClusterState, Departure, EpochRecord, NodeRecord};
 use super::voters::choose_group0;
@@ -28,7 +28,7 @@ const ENDED_PLANS_KEPT: usize = 8;
 type Applied = Result<ClusterOutcome, ClusterRejection>;
 
 /// Adds changes to the draft atomically.
-pub(super) fn stage(state: &mut ClusterState, changes: Vec<Change>) -> Applied {
+pub(super) fn stage_changes(state: &mut ClusterState, changes: Vec<Change>) -> Applied {
     let mut named: BTreeSet<NodeId> = state.draft.iter().flat_map(Change::nodes).collect();
     if let Some(node) = changes.iter().flat_map(Change::nodes).find(|node| !named.insert(*node)) {
         return Err(ClusterRejection::AlreadyStaged { node });
@@ -36,7 +36,7 @@ pub(super) fn stage(state: &mut ClusterState, changes: Vec<Change>) -> Applied {
     if state.draft.len() + changes.len() > CHANGES_MAX {
         return Err(ClusterRejection::DraftFull);
     }
-    check_lost(state, &changes)?;
+    check_lost_nodes_are_down(state, &changes)?;
     state.draft.extend(changes);
     Ok(ClusterOutcome::Done)
 }
@@ -52,14 +52,14 @@ pub(super) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -
     {
         return Err(ClusterRejection::StaleDraft);
     }
-    let repairs = is_repair(&proposal.changes);
+    let only_evicts = is_repair(&proposal.changes);
     // An operator's plan may also only evict nodes, but `PlanKind::Repair` is always automatic.
     let is_automatic = proposal.kind == PlanKind::Repair;
-    check_lost(state, &proposal.changes)?;
+    check_lost_nodes_are_down(state, &proposal.changes)?;
     if is_automatic {
         check_single_eviction(state, &proposal.changes)?;
     }
-    check_no_plan_in_progress(state, &proposal, repairs)?;
+    check_no_plan_in_progress(state, &proposal, only_evicts)?;
     check_nodes(state, &proposal.topology)?;
     let illegal = |reason: String| ClusterRejection::IllegalRing { reason };
     let target = next_ring(state, &proposal.topology, &proposal.tokens, proposal.at_ms)
@@ -74,12 +74,12 @@ pub(super) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -
         .filter(|it| !is_automatic || is_already_evicted(state, it))
         .cloned()
         .collect();
-    check_protected(&base, &target, &accepted_losses)?;
+    check_redundancy(&base, &target, &accepted_losses)?;
     let diff = RingDiff::between(&base, &target).map_err(|error| illegal(error.to_string()))?;
 
     let id = state.next_plan;
     state.next_plan = PlanId(id.get() + 1);
-    let restaged = if repairs { supersede_moving(state, id, &proposal) } else { Vec::new() };
+    let restaged = if only_evicts { supersede_moving(state, id, &proposal) } else { Vec::new() };
     let mut plan = Plan {
         id,
         kind: proposal.kind,
@@ -101,10 +101,10 @@ pub(super) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -
     for partition in &diff.partitions {
         plan.moves.extend(moves_of(state, partition, &lost, proposal.at_ms));
     }
-    for moved in &mut plan.moves {
-        if moved.gain.is_some() && moved.stage == Stage::Running(Step::Pending) {
-            moved.progress.bytes_total =
-                proposal.snapshot_bytes.get(&moved.partition).copied().unwrap_or(0);
+    for mv in &mut plan.moves {
+        if mv.gain.is_some() && mv.stage == Stage::Running(Step::Pending) {
+            mv.progress.bytes_total =
+                proposal.snapshot_bytes.get(&mv.partition).copied().unwrap_or(0);
         }
     }
     inherit_gates(state, &mut plan);
@@ -130,9 +130,9 @@ fn inherit_gates(state: &ClusterState, plan: &mut Plan) {
     let PlanKind::Rollback(of) = plan.kind else { return };
     let undone = state.plan(of).into_iter().flat_map(|undone| &undone.moves);
     let gates: BTreeMap<Member, _> =
-        undone.filter_map(|moved| moved.lose.zip(moved.gate_of_old_replica())).collect();
-    for moved in &mut plan.moves {
-        moved.earlier_gate = moved.gain.and_then(|gain| gates.get(&gain).copied());
+        undone.filter_map(|mv| mv.lose.zip(mv.gate_of_old_replica())).collect();
+    for mv in &mut plan.moves {
+        mv.earlier_gate = mv.gain.and_then(|gain| gates.get(&gain).copied());
     }
 }
 
@@ -162,14 +162,14 @@ fn is_same_draft(proposed: &[Change], draft: &[Change]) -> bool {
 fn check_no_plan_in_progress(
     state: &ClusterState,
     proposal: &PlanProposal,
-    repairs: bool,
+    only_evicts: bool,
 ) -> Result<(), ClusterRejection> {
     for plan in &state.plans {
         let done = plan.is_over()
             || plan.is_serving()
             || matches!(plan.phase, Phase::Aborted { .. })
             || has_only_evicted_nodes(state, plan);
-        if !done && !repairs {
+        if !done && !only_evicts {
             return Err(ClusterRejection::PlanInProgress { plan: plan.id });
         }
     }
@@ -222,19 +222,19 @@ fn moves_of(
         moves.push(match reusable_replica(state, number, *node) {
             Some(gain) => Move::back_to(number, gain, lose, now_ms),
             None => {
-                let gain = Member { replica: new_replica(state), node: *node };
+                let gain = Member { replica: allocate_replica_id(state), node: *node };
                 Move::new(number, Some(gain), lose, now_ms)
             }
         });
     }
-    for moved in moves.iter_mut().filter(|moved| moved.lose.is_none()) {
+    for mv in moves.iter_mut().filter(|mv| mv.lose.is_none()) {
         if !lost.is_empty() {
-            moved.lose = Some(lost.remove(0));
+            mv.lose = Some(lost.remove(0));
         }
     }
     moves.extend(lost.into_iter().map(|lose| Move::new(number, None, Some(lose), now_ms)));
-    for moved in &mut moves {
-        moved.lose_is_dead = moved.lose.is_some_and(|lose| lost_nodes.contains(&lose.node));
+    for mv in &mut moves {
+        mv.is_old_node_lost = mv.lose.is_some_and(|lose| lost_nodes.contains(&lose.node));
     }
     moves
 }
@@ -246,35 +246,35 @@ fn moves_of(
 /// retire once the new plan is published.
 fn reusable_replica(state: &ClusterState, partition: PartitionId, node: NodeId) -> Option<Member> {
     let moves = state.plans.iter().flat_map(|plan| &plan.moves);
-    let mut moves = moves.filter(|moved| moved.partition == partition);
-    let follows = |moved: &Move| {
-        moved.lose.filter(|_| matches!(moved.stage.step(), Some(Step::Swapping | Step::Serving)))
+    let mut moves = moves.filter(|mv| mv.partition == partition);
+    let still_replicating = |mv: &Move| {
+        mv.lose.filter(|_| matches!(mv.stage.step(), Some(Step::Swapping | Step::Serving)))
     };
-    let leads_alone = |member: &Member| {
+    let is_sole_survivor = |member: &Member| {
         state.level >= Level::OVERLAPPING_PLANS
             && state.replicas_of(partition).is_empty()
             && state.survivor(partition).is_some_and(|(survivor, _)| survivor.member == *member)
     };
-    let stays = |moved: &Move| follows(moved).or(moved.replica_to_destroy().filter(leads_alone));
-    moves.find_map(|moved| stays(moved).filter(|member| member.node == node))
+    let reusable =
+        |mv: &Move| still_replicating(mv).or(mv.replica_to_destroy().filter(is_sole_survivor));
+    moves.find_map(|mv| reusable(mv).filter(|member| member.node == node))
 }
 
 /// Aborts an unpublished plan. Its new replicas become residue, which must be destroyed. A replica
 /// reused from an earlier move is exempt, because that move is still responsible for it.
 fn abort(state: &mut ClusterState, id: PlanId, reason: &AbortReason, at_ms: u64) {
     let others = state.plans.iter().filter(|plan| plan.id != id).flat_map(|plan| &plan.moves);
-    let old_replica =
-        |moved: &Move| if moved.stage.is_ended() { moved.residue } else { moved.lose };
-    let sources: Vec<Member> = others.filter_map(old_replica).collect();
+    let old_replica = |mv: &Move| if mv.stage.is_ended() { mv.residue } else { mv.lose };
+    let earlier_old_replicas: Vec<Member> = others.filter_map(old_replica).collect();
     if let Some(plan) = state.plans.iter_mut().find(|plan| plan.id == id) {
         plan.abort(reason, at_ms);
-        for moved in &mut plan.moves {
-            moved.residue = moved.residue.filter(|residue| !sources.contains(residue));
+        for mv in &mut plan.moves {
+            mv.residue = mv.residue.filter(|residue| !earlier_old_replicas.contains(residue));
         }
     }
 }
 
-pub(super) fn new_replica(state: &mut ClusterState) -> ReplicaId {
+pub(super) fn allocate_replica_id(state: &mut ClusterState) -> ReplicaId {
     let replica = state.next_replica;
     state.next_replica = ReplicaId(replica.get() + 1);
     replica
@@ -311,13 +311,13 @@ pub(super) fn advance(
             continue;
         }
         let Some(plan) = state.plans.iter_mut().find(|plan| plan.id == id.plan) else { continue };
-        let Some(moved) = plan.move_mut(id.number) else { continue };
-        if moved.stage.step() != from || moved.advance(&advance, at_ms).is_err() {
+        let Some(mv) = plan.move_mut(id.number) else { continue };
+        if mv.stage.step() != from || mv.advance(&advance, at_ms).is_err() {
             continue;
         }
         changed = true;
-        let partition = moved.partition;
-        if let Stage::Aborted(reason) = moved.stage.clone()
+        let partition = mv.partition;
+        if let Stage::Aborted(reason) = mv.stage.clone()
             && plan.is_moving()
         {
             abort(state, id.plan, &reason, at_ms);
@@ -332,7 +332,7 @@ pub(super) fn advance(
 /// After a mismatch, no rollback may reuse an earlier gate of the partition.
 fn invalidate_gates(state: &mut ClusterState, partition: PartitionId) {
     let moves = state.plans.iter_mut().flat_map(|plan| &mut plan.moves);
-    moves.filter(|it| it.partition == partition).for_each(|it| it.lose_generation = None);
+    moves.filter(|it| it.partition == partition).for_each(|it| it.old_replica_generation = None);
 }
 
 /// Returns whether a recovery has evicted all nodes of a plan's ring. Always `false` below feature
@@ -356,7 +356,7 @@ pub(super) fn publish(
     if plan.base_epoch != base_epoch {
         return Err(ClusterRejection::StaleEpoch { base: plan.base_epoch, epoch: base_epoch });
     }
-    check_lost(state, &plan.changes)?;
+    check_lost_nodes_are_down(state, &plan.changes)?;
     may_publish(plan).map_err(|obstacle| ClusterRejection::NotReady {
         plan: id,
         reason: obstacle.to_string(),
@@ -385,18 +385,17 @@ pub(super) fn publish(
     let plan = state.plans.iter_mut().find(|plan| plan.id == id).expect("it was found above");
     plan.base = Some(base);
     plan.phase = Phase::Published { epoch, at_ms };
-    for moved in &mut plan.moves {
-        moved
-            .advance(&Advance::to(Transition::Published), at_ms)
+    for mv in &mut plan.moves {
+        mv.advance(&Advance::to(Transition::Published), at_ms)
             .expect("every move may be published");
     }
-    let gains: Vec<Member> = plan.moves.iter().filter_map(|moved| moved.gain).collect();
+    let gains: Vec<Member> = plan.moves.iter().filter_map(|mv| mv.gain).collect();
     let is_automatic = plan.kind == PlanKind::Repair;
     for earlier in state.plans.iter_mut().filter(|plan| plan.id != id) {
         earlier.grace_ended |= !is_automatic;
-        for moved in &mut earlier.moves {
-            moved.lose = moved.lose.filter(|lose| moved.stage.is_ended() || !gains.contains(lose));
-            moved.residue = moved.residue.filter(|residue| !gains.contains(residue));
+        for mv in &mut earlier.moves {
+            mv.lose = mv.lose.filter(|lose| mv.stage.is_ended() || !gains.contains(lose));
+            mv.residue = mv.residue.filter(|residue| !gains.contains(residue));
         }
     }
     sync_zones(state);
@@ -412,9 +411,9 @@ fn next_replicas(
     ring: &RingSnapshot,
 ) -> Option<Vec<Vec<Member>>> {
     let mut gains: BTreeMap<(PartitionId, NodeId), Member> = BTreeMap::new();
-    for moved in &plan.moves {
-        if let Some(gain) = moved.gain {
-            gains.insert((moved.partition, gain.node), gain);
+    for mv in &plan.moves {
+        if let Some(gain) = mv.gain {
+            gains.insert((mv.partition, gain.node), gain);
         }
     }
     let table = Ring::new(Arc::new(ring.clone()));
@@ -496,11 +495,9 @@ pub(super) fn record_signals(
 ) -> Applied {
     let partitions = state.ring.partition_bits().count();
     // A lost node cannot confirm that its replicas are destroyed, so the plan does not wait for it.
-    let cleared = state.plan(id).is_some_and(|plan| {
+    let are_leaving_nodes_clear = state.plan(id).is_some_and(|plan| {
         let must_confirm = |node: &NodeId| !is_still_lost(state, plan, *node);
-        plan.leaving()
-            .filter(must_confirm)
-            .all(|node| !state.open_moves().any(|moved| moved.is_on(node)))
+        plan.leaving().filter(must_confirm).all(|node| !state.open_moves().any(|mv| mv.is_on(node)))
     });
     let plan = plan_mut(state, id)?;
     let Phase::Published { epoch, .. } = plan.phase else {
@@ -508,7 +505,7 @@ pub(super) fn record_signals(
         return Err(ClusterRejection::WrongPhase { plan: id, phase });
     };
     plan.signals = Some(signals);
-    if signals.pass(partitions) && cleared && plan.moves.iter().all(Move::is_over) {
+    if signals.pass(partitions) && are_leaving_nodes_clear && plan.moves.iter().all(Move::is_over) {
         plan.phase = Phase::Finished { epoch, at_ms };
         plan.base = None;
         let plan = plan.clone();
@@ -576,9 +573,9 @@ pub(super) fn remove_from_directory(state: &mut ClusterState, node: NodeId) -> O
 
 /// Stops moves from waiting for a lost node to confirm that its replicas are destroyed.
 pub(super) fn stop_waiting_for(state: &mut ClusterState, node: NodeId) {
-    for moved in state.plans.iter_mut().flat_map(|plan| &mut plan.moves) {
-        moved.lose_is_dead |= moved.lose.is_some_and(|lose| lose.node == node);
-        moved.residue = moved.residue.filter(|residue| residue.node != node);
+    for mv in state.plans.iter_mut().flat_map(|plan| &mut plan.moves) {
+        mv.is_old_node_lost |= mv.lose.is_some_and(|lose| lose.node == node);
+        mv.residue = mv.residue.filter(|residue| residue.node != node);
     }
 }
 
@@ -615,7 +612,7 @@ pub fn rollback_proposal(
     };
     check_nodes(state, base.topology())?;
     let ring = |snapshot: &RingSnapshot| Ring::new(Arc::new(snapshot.clone()));
-    check_protected(&ring(&state.ring), &ring(base), &[])?;
+    check_redundancy(&ring(&state.ring), &ring(base), &[])?;
     let named = [state.ring.checksum(), base.checksum()].map(|it| it.as_u128().to_be_bytes());
     Ok(PlanProposal {
         kind: PlanKind::Rollback(of),

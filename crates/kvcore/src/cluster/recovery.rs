@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::command::{ClusterCommand, ClusterOutcome, ClusterRejection};
 use super::histories::RecoveryId;
-use super::plans::{new_replica, record_departure, stop_waiting_for};
+use super::plans::{allocate_replica_id, record_departure, stop_waiting_for};
 use super::rules::check_down;
 use super::state::{ClusterState, Departure, Health};
 use crate::codec::Since;
@@ -288,7 +288,7 @@ pub fn recover_cluster_state(
     let mut next = state.clone();
     next.revision = Revision(next_era_start(state.revision.get()));
     next.next_replica = ReplicaId(next_era_start(state.next_replica.get()));
-    let voter = Member { replica: new_replica(&mut next), node };
+    let voter = Member { replica: allocate_replica_id(&mut next), node };
     next.group0 = vec![voter];
     next.group0_former.clear();
     for node in lost_nodes {
@@ -330,14 +330,15 @@ fn restart_partition(
     survivor: Member,
     at_ms: u64,
 ) -> Member {
-    let renamed = Member { replica: new_replica(state), ..survivor };
+    let renamed = Member { replica: allocate_replica_id(state), ..survivor };
     let mut fresh: BTreeMap<NodeId, Member> = BTreeMap::from([(survivor.node, renamed)]);
     let mut reassign_id = |state: &mut ClusterState, member: Member| {
         if state.is_evicted(member.node) {
             return None;
         }
         let known = fresh.get(&member.node).copied();
-        let member = known.unwrap_or_else(|| Member { replica: new_replica(state), ..member });
+        let member =
+            known.unwrap_or_else(|| Member { replica: allocate_replica_id(state), ..member });
         fresh.insert(member.node, member);
         Some(member)
     };
@@ -349,31 +350,31 @@ fn restart_partition(
     state.replicas[index] = owners;
     let mut plans = std::mem::take(&mut state.plans);
     let moves = plans.iter_mut().flat_map(|plan| &mut plan.moves);
-    for moved in moves.filter(|it| it.partition == partition) {
-        if moved.stage.is_ended() {
+    for mv in moves.filter(|it| it.partition == partition) {
+        if mv.stage.is_ended() {
             // The survivor leads until other replicas can. It is then destroyed, unless it has
             // become an owner.
-            if moved.residue == Some(survivor) {
-                moved.residue = Some(renamed).filter(|_| !is_owner);
+            if mv.residue == Some(survivor) {
+                mv.residue = Some(renamed).filter(|_| !is_owner);
             }
             continue;
         }
-        let is_published = moved.stage.step().is_some_and(|step| step >= Step::Swapping);
-        moved.gain = moved.gain.and_then(|gain| reassign_id(state, gain));
+        let is_published = mv.stage.step().is_some_and(|step| step >= Step::Swapping);
+        mv.gain = mv.gain.and_then(|gain| reassign_id(state, gain));
         // Former owners have nothing that the survivor lacks, so they need not be learners.
-        moved.lose = match moved.lose {
+        mv.lose = match mv.lose {
             Some(lose) if is_published && (lose != survivor || is_owner) => None,
             Some(lose) => reassign_id(state, lose),
             None => None,
         };
         if state.level >= Level::OVERLAPPING_PLANS {
-            moved.restart(at_ms);
+            mv.restart(at_ms);
         }
-        let waits = moved.stage.step() == Some(Step::Pending);
-        if state.level >= Level::OVERLAPPING_PLAN_RECOVERY && waits && moved.gain == Some(renamed) {
+        let waits = mv.stage.step() == Some(Step::Pending);
+        if state.level >= Level::OVERLAPPING_PLAN_RECOVERY && waits && mv.gain == Some(renamed) {
             // The survivor is the move's new replica. While the move is pending, the group would
             // remove the survivor and permanently retire its ID.
-            moved.stage = Stage::Running(Step::Copying);
+            mv.stage = Stage::Running(Step::Copying);
         }
     }
     state.plans = plans;

@@ -27,7 +27,10 @@ pub fn returned_node(state: &ClusterState, changes: &[Change]) -> Option<NodeId>
 }
 
 /// Rejects changes that evict a live node, however long ago they were staged.
-pub(super) fn check_lost(state: &ClusterState, changes: &[Change]) -> Result<(), ClusterRejection> {
+pub(super) fn check_lost_nodes_are_down(
+    state: &ClusterState,
+    changes: &[Change],
+) -> Result<(), ClusterRejection> {
     match returned_node(state, changes) {
         Some(node) => Err(ClusterRejection::NotDown { node }),
         None => Ok(()),
@@ -57,7 +60,7 @@ pub(super) fn check_nodes(
 
 /// Checks that the target ring protects data at least as well as the base ring. This applies to
 /// rollbacks too. Replicas on the nodes that `changes` evict count as already lost.
-pub(super) fn check_protected(
+pub(super) fn check_redundancy(
     base: &Ring,
     target: &Ring,
     changes: &[Change],

@@ -78,7 +78,7 @@ const GRACE_MS: u64 = 3_600_000;
 /// The default downtime before a node is evicted: longer than a restart or a short outage.
 const REPAIR_AFTER_MS: u64 = 600_000;
 /// The default scrub interval: one week.
-const SCRUB_EVERY_MS: u64 = 7 * 24 * 3_600_000;
+const SCRUB_INTERVAL_MS: u64 = 7 * 24 * 3_600_000;
 /// The default number of group 0 voters, which tolerates one failure.
 const GROUP0_VOTERS: u32 = 3;
 
@@ -126,7 +126,7 @@ impl ClusterSettings {
     /// Returns the interval between scrubs of a partition, or `None` if scrubs run only on request.
     #[must_use]
     pub fn scrub_every(&self) -> Option<Duration> {
-        let every = Duration::from_millis(self.scrub_every_ms.unwrap_or(SCRUB_EVERY_MS));
+        let every = Duration::from_millis(self.scrub_every_ms.unwrap_or(SCRUB_INTERVAL_MS));
         (!every.is_zero()).then_some(every)
     }
 

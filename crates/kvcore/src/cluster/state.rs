@@ -194,7 +194,7 @@ impl ClusterState {
     pub fn known_replicas(&self, partition: PartitionId) -> Vec<Member> {
         let mut known_replicas = self.participants(GroupId::of_partition(partition));
         if self.level >= Level::OVERLAPPING_PLANS {
-            let moves = self.open_moves().filter(|moved| moved.partition == partition);
+            let moves = self.open_moves().filter(|mv| mv.partition == partition);
             known_replicas.extend(moves.filter_map(Move::replica_to_destroy));
         }
         known_replicas
@@ -204,7 +204,7 @@ impl ClusterState {
     /// is final, because replica IDs are never reused.
     #[must_use]
     pub fn may_be_member(&self, group: GroupId, replica: ReplicaId) -> bool {
-        let moves = self.open_moves().filter(|moved| Some(moved.partition) == group.partition());
+        let moves = self.open_moves().filter(|mv| Some(mv.partition) == group.partition());
         self.may_be_member_given(moves, group, replica)
     }
 
@@ -220,12 +220,12 @@ impl ClusterState {
         let former = if group == GroupId::CLUSTER { &self.group0_former[..] } else { &[] };
         replica >= self.next_replica
             || self.members(group).iter().chain(former).any(|it| it.replica == replica)
-            || moves.any(|moved| {
+            || moves.any(|mv| {
                 // After publication, the new replica is covered as an owner, until a later move
                 // retires it.
-                moved.stage.step().is_some_and(|step| {
-                    (step.is_before_publication() && named(&moved.gain))
-                        || (step != Step::Retiring && named(&moved.lose))
+                mv.stage.step().is_some_and(|step| {
+                    (step.is_before_publication() && named(&mv.gain))
+                        || (step != Step::Retiring && named(&mv.lose))
                 })
             })
     }
@@ -258,7 +258,7 @@ impl ClusterState {
     #[must_use]
     pub fn is_reused(&self, member: Member) -> bool {
         let mut moving = self.plans.iter().filter(|plan| plan.is_moving());
-        moving.any(|plan| plan.moves.iter().any(|moved| moved.gain == Some(member)))
+        moving.any(|plan| plan.moves.iter().any(|mv| mv.gain == Some(member)))
     }
 
     /// Returns whether a node is in the current ring, in an unpublished plan's ring, or in group 0.

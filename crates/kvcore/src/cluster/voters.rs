@@ -7,7 +7,7 @@ use migration::Member;
 use placement::{Epoch, NodeId, Zone};
 
 use super::command::{ClusterOutcome, ClusterRejection};
-use super::plans::new_replica;
+use super::plans::allocate_replica_id;
 use super::rules::check_down;
 use super::state::{ClusterState, Health};
 use crate::level::Level;
@@ -97,7 +97,7 @@ fn set_voters(state: &mut ClusterState, chosen: Vec<NodeId>) {
         // replica of a group.
         let member = match existing.iter().position(|member| member.node == node) {
             Some(index) => existing.remove(index),
-            None => Member { replica: new_replica(state), node },
+            None => Member { replica: allocate_replica_id(state), node },
         };
         state.group0.push(member);
     }

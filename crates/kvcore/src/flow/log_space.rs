@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use super::{Limit, Pressure};
 
 /// The budget is the free space above the reserve divided by this. Compactions need the rest.
-const SPARE_ONE_IN: u64 = 2;
+const SPARE_DIVISOR: u64 = 2;
 /// Replicas that are catching up may use the reserve divided by this, so that a node with a full
 /// disk can still be drained.
-const RESERVE_ONE_IN: u64 = 8;
+const RESERVE_DIVISOR: u64 = 8;
 /// Heavy writes are slowed until the free space would last this many seconds. A write takes several
 /// times its size until it is flushed and compacted, and several leaders write to one disk.
 const SPARE_SECONDS: u64 = 2;
@@ -87,7 +87,7 @@ impl DiskHeadroom {
     /// Returns the bytes that all logs together may use.
     #[must_use]
     pub fn log_budget(self) -> u64 {
-        (self.spare_bytes / SPARE_ONE_IN).max(self.reserve_bytes / RESERVE_ONE_IN)
+        (self.spare_bytes / SPARE_DIVISOR).max(self.reserve_bytes / RESERVE_DIVISOR)
     }
 
     /// Returns the WAL size at which memtables are flushed early, to free the WAL before writes
@@ -117,7 +117,7 @@ impl DiskHeadroom {
         };
         // Absent replicas get no part of the reserve.
         let (absent_start, absent_end) = RetentionReason::Absent.range();
-        let of_spare = per_mille_of(self.spare_bytes / SPARE_ONE_IN).min(absent_end);
+        let of_spare = per_mille_of(self.spare_bytes / SPARE_DIVISOR).min(absent_end);
         match per_mille_of(self.log_budget()).max(of_spare) {
             per_mille if per_mille <= absent_start => LogPressure::default(),
             per_mille => LogPressure { per_mille, longest_bytes: logs.longest_bytes },

@@ -36,7 +36,7 @@ pub(crate) struct Turn<'a, R> {
     /// The bytes of applied entries that each group may keep in memory.
     pub log_cache_bytes: u64,
     /// The number of further appended entries for which the store's cache is warmed.
-    pub warm_entries: &'a mut u32,
+    pub entries_to_warm: &'a mut u32,
     pub effects: &'a mut Vec<Effect<R>>,
     /// The appends that are held for learners.
     pub learner_batches: &'a mut LearnerBatches,
@@ -48,7 +48,7 @@ pub(crate) struct Turn<'a, R> {
     pub completed_syncs: &'a mut CompletedSyncs,
     /// Whether the disk has hung for so long that local leaders stop sending. Other replicas then
     /// take over even if a leadership transfer has failed.
-    pub muted: bool,
+    pub is_disk_hung: bool,
     /// Set during a tick if a sync has taken so long that the node should lead no group.
     pub is_disk_stalled: bool,
     /// Set during a tick if the disk is stalled and its recent syncs were slow too, as opposed to a

@@ -41,7 +41,7 @@ const DRIVE_ROUNDS_MAX: usize = 4;
 /// The typical number of write operations per event, used to size the batch.
 const OPS_PER_EVENT: usize = 2;
 /// Applied entries may be cached in up to `log_memory_bytes` divided by this.
-const LOG_CACHE_ONE_IN: u64 = 4;
+const LOG_CACHE_DIVISOR: u64 = 4;
 
 /// The configuration that a core starts with.
 #[derive(Clone, Debug)]
@@ -71,18 +71,18 @@ pub struct Core<R> {
     last_turn: Time,
     next_tick: Time,
     /// The time elapsed toward the next Raft tick.
-    raft_tick_passed: Duration,
+    raft_tick_elapsed: Duration,
     /// Raft ticks since the last heartbeat tick, on which idle groups send their heartbeats.
-    pulse_ticks: usize,
+    ticks_since_heartbeat: usize,
     election_timeout: ElectionTimeout,
     /// This and the following fields, except `busy_turns`, are lent to each `Turn`. The control's
     /// and the shard's replicas share them.
     clocks: Clocks,
     flow: Flow,
-    durable: CompletedSyncs,
-    learner_outbox: LearnerBatches,
+    completed_syncs: CompletedSyncs,
+    learner_batches: LearnerBatches,
     view_changes: RecentChanges,
-    warm_entries: u32,
+    entries_to_warm: u32,
     busy_turns: u64,
 }
 
@@ -127,11 +127,11 @@ impl<R> Core<R> {
         #[cfg(feature = "faults")]
         std::hint::black_box(crate::faults::MARK);
         let logger = logger.unwrap_or_else(|| slog::Logger::root(slog::Discard, slog::o!()));
-        let origin = BootContext { now, settings: &settings, logger: &logger };
+        let boot_context = BootContext { now, settings: &settings, logger: &logger };
         let decisions = identity.decisions.clone();
         let mut host = |shard| {
             let owner = (node, Scope { shard, shards }, decisions.clone());
-            Host::boot(owner, boot, (&origin, faults), effects)
+            Host::boot(owner, boot, (&boot_context, faults), effects)
         };
         let incarnation = identity.incarnation;
         let link = match shard {
@@ -147,18 +147,18 @@ impl<R> Core<R> {
             parts: Parts { link, shard, disk, gauges, group0_response: None },
             incarnation,
             next_tick: now + settings.tick,
-            raft_tick_passed: Duration::ZERO,
-            pulse_ticks: 0,
+            raft_tick_elapsed: Duration::ZERO,
+            ticks_since_heartbeat: 0,
             election_timeout: ElectionTimeout::new(settings.election_timeout),
             settings,
             faults,
             last_turn: now,
             clocks: Clocks::new(unix_ms, now),
             flow: Flow::default(),
-            durable: CompletedSyncs::default(),
-            learner_outbox: LearnerBatches::default(),
+            completed_syncs: CompletedSyncs::default(),
+            learner_batches: LearnerBatches::default(),
             view_changes: RecentChanges::default(),
-            warm_entries: 0,
+            entries_to_warm: 0,
             busy_turns: 0,
         }
     }
@@ -172,7 +172,7 @@ impl<R> Core<R> {
         if self.parts.hosts().any(Host::is_dirty) {
             return self.last_turn;
         }
-        if self.parts.hosts().any(Host::is_transferring) {
+        if self.parts.hosts().any(Host::is_transferring_leadership) {
             // A leadership transfer times out in less than a tick.
             return self.next_tick.min(self.last_turn + self.settings.leader_transfer_timeout_min);
         }
@@ -207,7 +207,7 @@ impl<R> Core<R> {
 
     /// Returns the number of replicas that are awake, including group 0's.
     #[must_use]
-    pub fn awake(&self) -> usize {
+    pub fn awake_replicas(&self) -> usize {
         self.parts.hosts().map(|host| host.replicas.awake().count()).sum()
     }
 
@@ -240,7 +240,7 @@ impl<R> Core<R> {
         let host = &self.parts.shard.host;
         let down = self.view().map(|view| view.down_or_evicted()).unwrap_or_default();
         NodeStats {
-            typical_sync: self.parts.disk.typical(now),
+            typical_sync: self.parts.disk.typical_sync(now),
             slowest_link: self.clocks.slowest_link(now),
             clock_step: self.clocks.last_step(now),
             down_but_reachable: down
@@ -324,25 +324,26 @@ impl<R> Core<R> {
             record_bytes: 0,
             prefetch_bytes: settings.prefetch_bytes_max / replicas.max(1),
             log_cache_bytes: (settings.log_memory_bytes
-                / LOG_CACHE_ONE_IN
+                / LOG_CACHE_DIVISOR
                 / replicas.max(1) as u64)
                 .min(settings.log_cache_bytes as u64),
             effects,
-            learner_batches: &mut self.learner_outbox,
+            learner_batches: &mut self.learner_batches,
             heartbeats: Heartbeats::default(),
             sync: parts.disk.next_sync(),
             sync_needed: false,
-            completed_syncs: &mut self.durable,
+            completed_syncs: &mut self.completed_syncs,
             level: parts.shard.host.level(),
             incarnation: self.incarnation,
             clocks: &mut self.clocks,
             view: parts.shard.host.view.clone(),
             free_space: parts.shard.host.peers.free_space.clone(),
             flow: &mut self.flow,
-            warm_entries: &mut self.warm_entries,
+            entries_to_warm: &mut self.entries_to_warm,
             view_changes: &mut self.view_changes,
             after_sync: Vec::new(),
-            muted: parts.disk.waiting(now) >= settings.scaled(settings.disk_stall) * 2,
+            is_disk_hung: parts.disk.oldest_sync_wait(now)
+                >= settings.scaled(settings.disk_stall) * 2,
             is_disk_stalled: false,
             is_disk_slow: false,
             is_heartbeat_tick: false,
@@ -359,23 +360,24 @@ impl<R> Core<R> {
             if now >= self.next_tick {
                 let missed = now.since(self.next_tick).as_nanos() / settings.tick.as_nanos();
                 self.next_tick = now + settings.tick;
-                self.raft_tick_passed += settings.tick;
+                self.raft_tick_elapsed += settings.tick;
                 // `Some` if a Raft tick is due. At most one tick of the remainder carries over.
-                let rest = self.raft_tick_passed.checked_sub(settings.raft_tick());
-                self.raft_tick_passed =
-                    rest.map_or(self.raft_tick_passed, |it| it.min(settings.tick));
+                let rest = self.raft_tick_elapsed.checked_sub(settings.raft_tick());
+                self.raft_tick_elapsed =
+                    rest.map_or(self.raft_tick_elapsed, |it| it.min(settings.tick));
                 let burst = if self.faults.tick_bursts() { missed } else { 0 };
                 if rest.is_some() {
-                    self.pulse_ticks = (self.pulse_ticks + 1) % settings.heartbeat_ticks;
-                    turn.is_heartbeat_tick = self.pulse_ticks == 0;
+                    self.ticks_since_heartbeat =
+                        (self.ticks_since_heartbeat + 1) % settings.heartbeat_ticks;
+                    turn.is_heartbeat_tick = self.ticks_since_heartbeat == 0;
                 }
                 parts.tick(u128::from(rest.is_some()) + burst, &mut turn);
                 let host = &parts.shard.host;
                 if host.peers.stalled(now).any(|node| node != host.node) {
-                    self.election_timeout.note_stalls(parts.disk.typical(now), &turn);
+                    self.election_timeout.note_stalls(parts.disk.typical_sync(now), &turn);
                 }
             } else {
-                parts.hosts_mut().for_each(|host| host.abort_overdue_transfers(&mut turn));
+                parts.hosts_mut().for_each(|host| host.abort_overdue_leader_transfers(&mut turn));
             }
         }
 
@@ -395,7 +397,7 @@ impl<R> Core<R> {
         settings.election_timeout = timeout;
         write(batch, self.faults, store)?;
         if sync_needed || !after_sync.is_empty() {
-            parts.disk.requested(sync, now, after_sync);
+            parts.disk.note_sync_requested(sync, now, after_sync);
             effects.push(Effect::Sync { sync });
         }
         parts.batch_written(effects);
@@ -407,7 +409,7 @@ impl<R> Core<R> {
 /// the other shards.
 fn update_election_timeout<R>(
     parts: &mut Parts<R>,
-    recorded: &mut ElectionTimeout,
+    election_timeout: &mut ElectionTimeout,
     elapsed: Duration,
     turn: &mut Turn<'_, R>,
 ) -> Duration {
@@ -416,7 +418,8 @@ fn update_election_timeout<R>(
         ControlLink::Local(control, remote_shards) => {
             let view = control.host.view.as_ref();
             let wanted = view.map_or(ELECTION_TIMEOUT, |view| view.settings.election_timeout());
-            let timeout = recorded.update(wanted, elapsed, (&parts.disk, &parts.gauges), turn);
+            let timeout =
+                election_timeout.update(wanted, elapsed, (&parts.disk, &parts.gauges), turn);
             // If the node is fenced, paused shards must stay paused.
             if !control.is_fenced() {
                 remote_shards.flush(timeout, turn);

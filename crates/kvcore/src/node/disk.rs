@@ -56,7 +56,7 @@ impl<R> DiskMonitor<R> {
         SyncId(self.last.get() + self.shards.get() as u64)
     }
 
-    pub fn requested(&mut self, sync: SyncId, now: Time, effects: Vec<Effect<R>>) {
+    pub fn note_sync_requested(&mut self, sync: SyncId, now: Time, effects: Vec<Effect<R>>) {
         self.last = sync;
         self.pending.push_back(Pending { sync, since: now, groups: Vec::new(), effects });
         self.share_oldest();
@@ -91,8 +91,8 @@ impl<R> DiskMonitor<R> {
     }
 
     /// Shares this shard's typical sync latency with the other shards.
-    pub fn share_typical(&self, now: Time) {
-        self.gauges.set_typical_sync(self.typical_local(now), self.last_end());
+    pub fn share_typical_sync(&self, now: Time) {
+        self.gauges.set_typical_sync(self.typical_local_sync(now), self.last_end());
     }
 
     fn last_end(&self) -> Time {
@@ -106,11 +106,13 @@ impl<R> DiskMonitor<R> {
 
     /// Returns the typical recent sync latency, from the shard that synced last. Zero if there were
     /// no recent syncs.
-    pub fn typical(&self, now: Time) -> Duration {
-        self.gauges.typical_sync_after(self.last_end()).unwrap_or_else(|| self.typical_local(now))
+    pub fn typical_sync(&self, now: Time) -> Duration {
+        self.gauges
+            .typical_sync_after(self.last_end())
+            .unwrap_or_else(|| self.typical_local_sync(now))
     }
 
-    fn typical_local(&self, now: Time) -> Duration {
+    fn typical_local_sync(&self, now: Time) -> Duration {
         let recent = self.recent.iter().filter(|(end, _)| now.since(*end) < SAMPLE_AGE_MAX);
         let mut times: Vec<Duration> = recent.map(|(_, took)| *took).collect();
         times.sort_unstable();
@@ -118,7 +120,7 @@ impl<R> DiskMonitor<R> {
     }
 
     /// Returns how long the oldest pending sync of any shard has been waiting.
-    pub fn waiting(&self, now: Time) -> Duration {
+    pub fn oldest_sync_wait(&self, now: Time) -> Duration {
         self.gauges.syncing_since().map_or(Duration::ZERO, |since| now.since(since))
     }
 }

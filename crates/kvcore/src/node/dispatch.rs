@@ -28,8 +28,8 @@ impl<R> Parts<R> {
                 }
             }
             Event::Write { partition, command, reply } => {
-                let work = GroupCommand::Partition(command);
-                self.submit(GroupId::of_partition(partition), work, reply, turn);
+                let command = GroupCommand::Partition(command);
+                self.submit(GroupId::of_partition(partition), command, reply, turn);
             }
             Event::Read { partition, reply } => {
                 match self.touch(GroupId::of_partition(partition)) {
@@ -175,9 +175,9 @@ impl<R> Parts<R> {
         }
     }
 
-    fn submit(&mut self, group: GroupId, work: GroupCommand, reply: R, turn: &mut Turn<'_, R>) {
+    fn submit(&mut self, group: GroupId, command: GroupCommand, reply: R, turn: &mut Turn<'_, R>) {
         match self.touch(group) {
-            Some(replica) => replica.submit(work, Some(reply), turn),
+            Some(replica) => replica.submit(command, Some(reply), turn),
             None => turn.reply(reply, turn.no_replica()),
         }
     }

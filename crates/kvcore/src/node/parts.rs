@@ -146,10 +146,10 @@ impl<R> Parts<R> {
 
     /// Advances the replicas by `ticks` Raft ticks, and does the periodic work.
     pub fn tick(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
-        self.disk.share_typical(turn.now);
+        self.disk.share_typical_sync(turn.now);
         let stall = turn.settings.scaled(turn.settings.disk_stall);
-        turn.is_disk_stalled = self.disk.waiting(turn.now) >= stall;
-        turn.is_disk_slow = turn.is_disk_stalled && self.disk.typical(turn.now) >= stall / 4;
+        turn.is_disk_stalled = self.disk.oldest_sync_wait(turn.now) >= stall;
+        turn.is_disk_slow = turn.is_disk_stalled && self.disk.typical_sync(turn.now) >= stall / 4;
         turn.effects.extend(self.group0_response.take_if(|_| turn.is_heartbeat_tick));
 
         // 1. Tick the replicas, and measure their backlog.

@@ -165,14 +165,14 @@ fn a_follower_rejects_writes_and_returns_the_leader() {
 fn a_read_is_confirmed_by_a_round_and_the_round_opens_the_gate() {
     let (mut trio, leader) = with_leader(0);
     let margin = Duration::from_millis(100);
-    assert!(trio.gate(leader, group()).arrive(trio.now, margin).is_none(), "no lease yet");
+    assert!(trio.gate(leader, group()).begin_read(trio.now, margin).is_none(), "no lease yet");
     let reply = trio.request(leader, |reply| Event::Read { partition: PARTITION, reply });
     assert_eq!(reply, Reply::Readable);
     let gate = trio.gate(leader, group());
-    let ticket = gate.arrive(trio.now, margin).expect("the round granted a lease");
-    assert!(gate.still_held(&ticket, trio.now));
+    let ticket = gate.begin_read(trio.now, margin).expect("the round granted a lease");
+    assert!(gate.is_lease_still_valid(&ticket, trio.now));
     let later = trio.now + Duration::from_secs(1);
-    assert!(!gate.still_held(&ticket, later), "a lease ends");
+    assert!(!gate.is_lease_still_valid(&ticket, later), "a lease ends");
 }
 
 #[test]

@@ -158,7 +158,7 @@ pub enum WriteOutcome {
         stored_result: StoredResult,
         /// Whether the write was a retry, in which case `stored_result` is the result of the first
         /// attempt.
-        is_repeat: bool,
+        is_replay: bool,
     },
     /// A write with an idempotency key was rejected without being executed. Since feature level 3.
     Rejected(IdempotencyError),
@@ -237,7 +237,7 @@ pub fn apply<R: Records>(
                 }
                 _ => None,
             };
-            idempotency::apply(state, records, (row, writes), perform_all)
+            idempotency::apply(state, records, (row, writes), execute_batch)
         }
         Command::Series(writes) => {
             // Each write may rewrite a large value, so stage the writes and store only the final
@@ -316,7 +316,7 @@ fn apply_plain<R: Records>(
     records: &mut R,
     write: Write,
 ) -> Result<WriteOutcome, R::Error> {
-    Ok(match perform(state, records, write)? {
+    Ok(match execute(state, records, write)? {
         WriteResult::Put(version) => WriteOutcome::Put(version),
         WriteResult::Deleted(version) => WriteOutcome::Deleted(version),
         WriteResult::ConditionFailed(current) => WriteOutcome::ConditionFailed(current),
@@ -336,12 +336,12 @@ fn apply_write<R: Records>(
         .map(|idempotency_key| idempotency::row(state, records, &write.key, idempotency_key));
     idempotency::apply(state, records, (row.transpose()?, vec![write]), |state, records, writes| {
         let write = writes.into_iter().next().expect("there is exactly one write");
-        perform(state, records, write).map(StoredResult::Single)
+        execute(state, records, write).map(StoredResult::Single)
     })
 }
 
 /// Executes one write, ignoring its idempotency key.
-fn perform<R: Records>(
+fn execute<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     write: Write,
@@ -459,7 +459,7 @@ pub(super) fn parse_number(value: &[u8]) -> Option<i64> {
 }
 
 /// Executes a batch atomically. If any write fails, none takes effect.
-fn perform_all<R: Records>(
+fn execute_batch<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     writes: Vec<Write>,
@@ -469,7 +469,7 @@ fn perform_all<R: Records>(
     let mut results = Vec::with_capacity(writes.len());
     let mut read_budget = Limits::BATCH_READ_BYTES_MAX;
     for (position, write) in (0..).zip(writes) {
-        let result = perform_within(&mut after, &mut staged, write, &mut read_budget)?;
+        let result = execute_batch_write(&mut after, &mut staged, write, &mut read_budget)?;
         if !result.is_success() {
             return Ok(StoredResult::BatchAborted { position, result });
         }
@@ -482,7 +482,7 @@ fn perform_all<R: Records>(
 
 /// Executes one write of a batch. `read_budget` is the number of record bytes that the batch may
 /// still return.
-pub(super) fn perform_within<R: Records>(
+pub(super) fn execute_batch_write<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     write: Write,
@@ -491,7 +491,7 @@ pub(super) fn perform_within<R: Records>(
     if write.action == Action::Read && *read_budget == 0 {
         return Ok(WriteResult::ReadSkipped);
     }
-    let result = perform(state, records, write)?;
+    let result = execute(state, records, write)?;
     let WriteResult::Read(Some(record)) = &result else { return Ok(result) };
     let fits = record.len() <= *read_budget;
     *read_budget = read_budget.saturating_sub(record.len());

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::apply::{PartitionState, Records, WriteOutcome, perform_within};
+use super::apply::{PartitionState, Records, WriteOutcome, execute_batch_write};
 use super::command::{Condition, Limits};
 use super::system::{Expiration, ExpiryTarget, IdempotencyRecord, idempotency_row};
 use super::write::{Action, IdempotencyError, IdempotencyKey, StoredResult, Write, WriteResult};
@@ -23,12 +23,12 @@ pub(super) fn apply<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     (row, writes): (Option<Bytes>, Vec<Write>),
-    perform: impl FnOnce(&mut PartitionState, &mut R, Vec<Write>) -> Result<StoredResult, R::Error>,
+    execute: impl FnOnce(&mut PartitionState, &mut R, Vec<Write>) -> Result<StoredResult, R::Error>,
 ) -> Result<WriteOutcome, R::Error> {
     let idempotency_key = writes.first().and_then(|first| first.idempotency_key.as_ref());
     let (Some(row), Some(idempotency_key)) = (row, idempotency_key) else {
-        let stored_result = perform(state, records, writes)?;
-        return Ok(WriteOutcome::Completed { stored_result, is_repeat: false });
+        let stored_result = execute(state, records, writes)?;
+        return Ok(WriteOutcome::Completed { stored_result, is_replay: false });
     };
     let until_ms = state.clock_ms.saturating_add(idempotency_key.window_ms);
     if idempotency_key.received_ms.saturating_add(idempotency_key.window_ms) <= state.clock_ms {
@@ -40,7 +40,7 @@ pub(super) fn apply<R: Records>(
             remove(state, records, row.clone(), &record);
         } else if record.fingerprint == fingerprint {
             let stored_result = read_again(state, records, record.stored_result, &writes)?;
-            return Ok(WriteOutcome::Completed { stored_result, is_repeat: true });
+            return Ok(WriteOutcome::Completed { stored_result, is_replay: true });
         } else {
             return Ok(WriteOutcome::Rejected(IdempotencyError::KeyReused));
         }
@@ -48,7 +48,7 @@ pub(super) fn apply<R: Records>(
     if state.idempotency_records >= IDEMPOTENCY_RECORDS_MAX {
         return Ok(WriteOutcome::Rejected(IdempotencyError::Full));
     }
-    let stored_result = perform(state, records, writes)?;
+    let stored_result = execute(state, records, writes)?;
     let record =
         IdempotencyRecord { fingerprint, until_ms, stored_result: without_values(&stored_result) };
     state.idempotency_records += record.weight();
@@ -56,7 +56,7 @@ pub(super) fn apply<R: Records>(
         Expiration { at_ms: until_ms, target: ExpiryTarget::IdempotencyRecord(row.clone()) };
     records.put_system(expiration.row(), Bytes::new());
     records.put_system(row, record.encode());
-    Ok(WriteOutcome::Completed { stored_result, is_repeat: false })
+    Ok(WriteOutcome::Completed { stored_result, is_replay: false })
 }
 
 /// Returns the row key of a write's idempotency record, whether or not the record exists.
@@ -154,7 +154,7 @@ fn read_again<R: Records>(
         if write.action == Action::Read {
             let read =
                 Write { idempotency_key: None, condition: Condition::Always, ..write.clone() };
-            *result = perform_within(state, records, read, &mut read_budget)?;
+            *result = execute_batch_write(state, records, read, &mut read_budget)?;
         }
     }
     Ok(StoredResult::Batch(results))

@@ -44,10 +44,10 @@ impl MoveModel {
             }
             let admitted = admit(plan, Budget { moves_per_node: 1 }, |_| Vec::new()).into_iter();
             moves.extend(admitted.map(|(id, admit)| (id, Some(Step::Pending), Advance::to(admit))));
-            for (id, moved, advance) in advances(cluster, plan, &down, now_ms, reports) {
-                let advance = self.unchecked_advance(plan, moved, advance);
+            for (id, mv, advance) in advances(cluster, plan, &down, now_ms, reports) {
+                let advance = self.unchecked_advance(plan, mv, advance);
                 if !advance.is_empty() {
-                    moves.push((id, moved.stage.step(), advance));
+                    moves.push((id, mv.stage.step(), advance));
                 }
             }
             moves.extend(stuck_moves(cluster, plan, &stuck, reports));
@@ -83,11 +83,11 @@ impl MoveModel {
             Rule::OwnersAreHealthy => (Step::Serving, true),
             _ => return None,
         };
-        cluster.open_moves().find(|moved| moved.stage.step() == Some(step))?;
+        cluster.open_moves().find(|mv| mv.stage.step() == Some(step))?;
         let mut report = observed.clone();
         for follower in &mut report.followers {
             if cluster.replicas_of(PARTITION).contains(&follower.member) == of_owners {
-                (follower.active, follower.matched) = (true, observed.last);
+                (follower.active, follower.matched) = (true, observed.last_index);
                 down.remove(&follower.member.node);
             }
         }
@@ -95,13 +95,13 @@ impl MoveModel {
     }
 
     /// Returns the update that is logged for a move without the disabled rule.
-    fn unchecked_advance(&self, plan: &Plan, moved: &Move, advance: Advance) -> Advance {
+    fn unchecked_advance(&self, plan: &Plan, mv: &Move, advance: Advance) -> Advance {
         if self.lacks(Rule::MismatchAborts)
             && matches!(advance.transition, Some(Transition::Abort(_)))
         {
             return Advance::default();
         }
-        let step = moved.stage.step();
+        let step = mv.stage.step();
         let forced = match self.without {
             Some(Rule::TransfersComeFirst) => match step {
                 Some(Step::Copying) => Some(Transition::Installed),
@@ -109,7 +109,7 @@ impl MoveModel {
                 _ => None,
             },
             Some(Rule::OwnersAreComparedAgain) => {
-                let can_retire = moved.lose.is_some() && plan.is_grace_over(u64::MAX, 0);
+                let can_retire = mv.lose.is_some() && plan.is_grace_over(u64::MAX, 0);
                 (step == Some(Step::Serving) && can_retire).then_some(Transition::Retire)
             }
             _ => None,
@@ -135,7 +135,7 @@ impl MoveModel {
         let is_dropped = |learner: &Member| {
             view.plans.iter().any(|plan| {
                 let is_over = self.lacks(Rule::OldOwnersFollow) || plan.is_grace_over(u64::MAX, 0);
-                let loses = |moved: &Move| moved.lose == Some(*learner);
+                let loses = |mv: &Move| mv.lose == Some(*learner);
                 is_over && !plan.is_moving() && plan.moves.iter().any(loses)
             })
         };
@@ -143,7 +143,7 @@ impl MoveModel {
             desired.learners.retain(|learner| !is_dropped(learner));
         }
         if self.lacks(Rule::CancelDropsLearners) {
-            desired.learners.extend(view.open_moves().filter_map(|moved| moved.residue));
+            desired.learners.extend(view.open_moves().filter_map(|mv| mv.residue));
         }
         match reconcile(&desired, observed) {
             Next::Step(step) => Some(step),
@@ -178,8 +178,8 @@ pub fn wants_comparison(view: &ClusterState, observed: &Observed) -> bool {
     let lost: Vec<(&Plan, Vec<NodeId>)> =
         view.plans.iter().map(|plan| (plan, plan.lost().collect())).collect();
     let open = lost.iter().flat_map(|(plan, lost)| {
-        let open = plan.moves.iter().filter(|moved| !moved.is_over());
-        open.map(move |moved| (moved, lost.as_slice()))
+        let open = plan.moves.iter().filter(|mv| !mv.is_over());
+        open.map(move |mv| (mv, lost.as_slice()))
     });
     is_comparison_wanted(view.replicas_of(PARTITION), open, observed)
 }

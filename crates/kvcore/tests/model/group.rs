@@ -68,7 +68,7 @@ impl Group {
             replicas[slot_of(owner.node)] = Some(replica);
         }
         let configuration =
-            Configuration { changed_at: LogIndex(1), ..Configuration::of_voters(owners) };
+            Configuration { conf_change_index: LogIndex(1), ..Configuration::of_voters(owners) };
         Self { configuration, last: LogIndex(1), acknowledged: LogIndex(1), replicas, leader: None }
     }
 
@@ -183,7 +183,7 @@ impl Group {
             ids.sort_unstable();
         }
         config.members.sort_unstable();
-        config.changed_at = self.last;
+        config.conf_change_index = self.last;
         config.revision = config.revision.max(revision);
         for replica in self.replicas.iter_mut().flatten() {
             replica.has_voted |= config.is_voter(replica.id);
@@ -220,12 +220,12 @@ impl Group {
             installations: installations.collect(),
             is_mismatch_known: false,
             leader: leader.replica,
-            last: self.last,
+            last_index: self.last,
             committed: self.last,
             voters: config.voters.clone(),
             outgoing: config.voters_outgoing.clone(),
             learners: config.learners.iter().chain(&config.learners_next).copied().collect(),
-            changed_at: config.changed_at,
+            conf_change_index: config.conf_change_index,
             followers: others.map(follower).collect(),
             verification: leader.verification.clone(),
             destroyed: leader
@@ -272,7 +272,7 @@ impl Group {
         self.acknowledged =
             self.acknowledged.min(LogIndex(replica.matched.get() / WRITE_ENTRIES * WRITE_ENTRIES));
         self.configuration = Configuration {
-            changed_at: replica.matched,
+            conf_change_index: replica.matched,
             revision,
             ..Configuration::of_voters(&[member])
         };
@@ -282,9 +282,15 @@ impl Group {
 
 impl Hash for Group {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        let Configuration { voters, voters_outgoing, learners, learners_next, changed_at, .. } =
-            &self.configuration;
-        (voters, voters_outgoing, learners, learners_next, changed_at).hash(hasher);
+        let Configuration {
+            voters,
+            voters_outgoing,
+            learners,
+            learners_next,
+            conf_change_index,
+            ..
+        } = &self.configuration;
+        (voters, voters_outgoing, learners, learners_next, conf_change_index).hash(hasher);
         (self.last, self.acknowledged, &self.replicas).hash(hasher);
         let Some(leader) = &self.leader else { return };
         (leader.replica, &leader.destroyed).hash(hasher);

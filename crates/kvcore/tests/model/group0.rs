@@ -294,11 +294,11 @@ fn retire_regardless(state: &mut ClusterState, commands: &[ClusterCommand]) {
         }
         for (id, _, advance) in moves {
             let plan = state.plans.iter_mut().find(|plan| plan.id == id.plan);
-            let Some(moved) = plan.and_then(|plan| plan.move_mut(id.number)) else { continue };
+            let Some(mv) = plan.and_then(|plan| plan.move_mut(id.number)) else { continue };
             if advance.transition == Some(Transition::Retire)
-                && moved.stage == Stage::Running(Step::Serving)
+                && mv.stage == Stage::Running(Step::Serving)
             {
-                let _ = moved.advance(&Advance::to(Transition::Retire), 0);
+                let _ = mv.advance(&Advance::to(Transition::Retire), 0);
             }
         }
     }
@@ -306,8 +306,8 @@ fn retire_regardless(state: &mut ClusterState, commands: &[ClusterCommand]) {
 
 /// Makes moves wait for confirmation from lost nodes.
 fn wait_for_lost_nodes(state: &mut ClusterState) {
-    for moved in state.plans.iter_mut().flat_map(|plan| &mut plan.moves) {
-        moved.lose_is_dead = false;
+    for mv in state.plans.iter_mut().flat_map(|plan| &mut plan.moves) {
+        mv.is_old_node_lost = false;
     }
 }
 
@@ -318,8 +318,8 @@ fn make_publishable(state: &mut ClusterState, commands: &[ClusterCommand]) {
         let ClusterCommand::Publish { plan, .. } = command else { continue };
         for plan in state.plans.iter_mut().filter(|it| it.id == *plan && it.base.is_none()) {
             plan.phase = Phase::Moving;
-            for moved in &mut plan.moves {
-                (moved.stage, moved.residue) = (Stage::Running(Step::Verified), None);
+            for mv in &mut plan.moves {
+                (mv.stage, mv.residue) = (Stage::Running(Step::Verified), None);
             }
         }
     }
@@ -329,8 +329,8 @@ fn make_publishable(state: &mut ClusterState, commands: &[ClusterCommand]) {
 fn cancel_regardless(state: &mut ClusterState) {
     for plan in &mut state.plans {
         plan.abort(&AbortReason::Cancelled, 0);
-        for moved in plan.moves.iter_mut().filter(|moved| !moved.stage.is_ended()) {
-            moved.stage = Stage::Aborted(AbortReason::Cancelled);
+        for mv in plan.moves.iter_mut().filter(|mv| !mv.stage.is_ended()) {
+            mv.stage = Stage::Aborted(AbortReason::Cancelled);
         }
     }
 }

@@ -181,10 +181,10 @@ impl fmt::Debug for InternedState {
         write!(formatter, "epoch {}, owners {}", self.epoch(), owners.join(" "))?;
         for plan in &self.plans {
             write!(formatter, "\n  plan {}, {:?}, {}", plan.id, plan.kind, plan.phase.name())?;
-            for moved in &plan.moves {
-                let [lose, gain, residue] = [moved.lose, moved.gain, moved.residue]
-                    .map(|it| it.map_or("none".to_owned(), name));
-                write!(formatter, "\n    {lose} -> {gain}, residue {residue}: {:?}", moved.stage)?;
+            for mv in &plan.moves {
+                let [lose, gain, residue] =
+                    [mv.lose, mv.gain, mv.residue].map(|it| it.map_or("none".to_owned(), name));
+                write!(formatter, "\n    {lose} -> {gain}, residue {residue}: {:?}", mv.stage)?;
             }
         }
         Ok(())

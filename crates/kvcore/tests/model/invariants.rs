@@ -97,8 +97,8 @@ fn voters_are_owners_or_sources(state: &State) -> bool {
         return true;
     }
     config.voters.iter().chain(&config.voters_outgoing).all(|voter| {
-        let open = cluster.open_moves().filter(|moved| !moved.stage.is_ended());
-        let sources = open.filter_map(|moved| moved.lose);
+        let open = cluster.open_moves().filter(|mv| !mv.stage.is_ended());
+        let sources = open.filter_map(|mv| mv.lose);
         let owners = cluster.replicas_of(PARTITION).iter().copied();
         owners.chain(sources).chain(survivor).any(|member| member.replica == *voter)
     })
@@ -139,9 +139,9 @@ pub fn audit_proposal(state: &State, commands: &[ClusterCommand]) -> Option<Inva
         let ClusterCommand::Publish { plan, .. } = command else { return None };
         let plan = state.cluster.plan(*plan)?;
         let staying = || owners.iter().filter(|owner| plan.topology.get(owner.node).is_some());
-        let is_ready = |moved: &Move| {
-            moved.stage.lacks_majority()
-                || (staying().all(is_healthy) && moved.gain.iter().all(is_healthy))
+        let is_ready = |mv: &Move| {
+            mv.stage.lacks_majority()
+                || (staying().all(is_healthy) && mv.gain.iter().all(is_healthy))
         };
         (!plan.moves.iter().all(is_ready)).then_some(Invariant::Gate)
     })
@@ -175,17 +175,16 @@ pub fn audit_plans(state: &State, after: &InternedState) -> Option<Invariant> {
     if let Some(violation) = published.and_then(|plan| audit_publication(state, after, plan)) {
         return Some(violation);
     }
-    let is_retiring =
-        |moved: &Move| moved.stage.step() == Some(Step::Retiring) && moved.lose.is_some();
+    let is_retiring = |mv: &Move| mv.stage.step() == Some(Step::Retiring) && mv.lose.is_some();
     for (plan, previous) in after.plans.iter().filter_map(|it| Some((it, before.plan(it.id)?))) {
-        for (moved, previous) in plan.moves.iter().zip(&previous.moves) {
-            if !is_retiring(moved) || is_retiring(previous) {
+        for (mv, previous) in plan.moves.iter().zip(&previous.moves) {
+            if !is_retiring(mv) || is_retiring(previous) {
                 continue;
             }
-            if !are_owners_verified(state, moved) {
+            if !are_owners_verified(state, mv) {
                 return Some(Invariant::I9);
             }
-            if was_kept_for_a_rollback(plan, moved) {
+            if was_kept_for_a_rollback(plan, mv) {
                 return Some(Invariant::Grace);
             }
         }
@@ -193,8 +192,8 @@ pub fn audit_plans(state: &State, after: &InternedState) -> Option<Invariant> {
     None
 }
 
-fn was_kept_for_a_rollback(plan: &Plan, moved: &Move) -> bool {
-    plan.has_grace() && !moved.lose_is_dead
+fn was_kept_for_a_rollback(plan: &Plan, mv: &Move) -> bool {
+    plan.has_grace() && !mv.is_old_node_lost
 }
 
 fn audit_publication(state: &State, after: &InternedState, plan: &Plan) -> Option<Invariant> {
@@ -202,17 +201,17 @@ fn audit_publication(state: &State, after: &InternedState, plan: &Plan) -> Optio
         let local = state.group.replicas[slot_of(gain.node)].as_ref();
         has_data(state, gain) && local.is_none_or(|local| !local.is_corrupt)
     };
-    let is_verified = |moved: &Move| {
-        moved.gate.is_some() && moved.gain.is_none_or(|gain| is_intact(&gain))
-            || moved.gain.is_none()
-            || moved.stage.lacks_majority()
+    let is_verified = |mv: &Move| {
+        mv.gate.is_some() && mv.gain.is_none_or(|gain| is_intact(&gain))
+            || mv.gain.is_none()
+            || mv.stage.lacks_majority()
     };
     if !plan.moves.iter().all(is_verified) {
         return Some(Invariant::I8);
     }
     let owners = after.replicas_of(PARTITION);
     let is_expected = |owner: &Member| {
-        let gained = plan.moves.iter().any(|moved| moved.gain == Some(*owner));
+        let gained = plan.moves.iter().any(|mv| mv.gain == Some(*owner));
         gained || state.cluster.replicas_of(PARTITION).contains(owner)
     };
     if !owners.iter().all(is_expected) {
@@ -223,11 +222,11 @@ fn audit_publication(state: &State, after: &InternedState, plan: &Plan) -> Optio
 
 /// Returns whether exactly the owners vote, and they have their data and were verified after the
 /// swap.
-fn are_owners_verified(state: &State, moved: &Move) -> bool {
+fn are_owners_verified(state: &State, mv: &Move) -> bool {
     let (config, owners) = (&state.group.configuration, state.cluster.replicas_of(PARTITION));
     let votes = |owner: &Member| config.voters.contains(&owner.replica) && has_data(state, owner);
     !config.is_joint()
         && config.voters.len() == owners.len()
         && owners.iter().all(votes)
-        && moved.after_swap.is_some()
+        && mv.after_swap.is_some()
 }

@@ -45,7 +45,7 @@ pub fn simplify(state: &mut State) {
     let State { cluster, group, tombstones, .. } = state;
     if let Some(leader) = &mut group.leader {
         // Every rule ignores a comparison that is older than the configuration.
-        leader.verification.take_if(|it| *index_of(it) < group.configuration.changed_at);
+        leader.verification.take_if(|it| *index_of(it) < group.configuration.conf_change_index);
     }
     // Stale views, reports and commands may refer to other replicas and indexes.
     if state.stale_node.is_some() || state.deposed.is_some() || state.proposed.is_some() {
@@ -74,7 +74,7 @@ fn renumber(group: &mut Group) {
     let compared = group.leader.as_mut().and_then(|it| it.verification.as_mut()).map(index_of);
     let held = group.replicas.iter_mut().flatten().map(|replica| &mut replica.matched);
     let mut indexes = Vec::with_capacity(8);
-    indexes.extend([&mut group.last, &mut group.configuration.changed_at]);
+    indexes.extend([&mut group.last, &mut group.configuration.conf_change_index]);
     indexes.extend(held.chain(compared));
     indexes.sort_unstable();
     let (mut old, mut new) = (0, 0);

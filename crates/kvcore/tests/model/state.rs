@@ -167,8 +167,9 @@ impl Hash for State {
             kvcore::codec::encode(commands.as_ref()).hash(hasher);
         }
         if let Some(Deposed { slot, configuration, observed }) = &self.deposed {
-            let Configuration { voters, voters_outgoing, learners, changed_at, .. } = configuration;
-            (slot, voters, voters_outgoing, learners, changed_at).hash(hasher);
+            let Configuration { voters, voters_outgoing, learners, conf_change_index, .. } =
+                configuration;
+            (slot, voters, voters_outgoing, learners, conf_change_index).hash(hasher);
             kvcore::codec::encode(observed).hash(hasher);
         }
     }

@@ -428,10 +428,10 @@ fn destroy_replica(state: &mut Successor<'_>, slot: usize) {
 /// Returns whether a replica's data may still be needed.
 fn is_needed(state: &State, replica: &Replica) -> bool {
     let named = |member: Option<Member>| member.is_some_and(|it| it.replica == replica.id);
-    let needs = |moved: &Move| {
-        moved.stage.step().is_some_and(|step| {
-            (step.is_before_publication() && named(moved.gain))
-                || (step != Step::Retiring && named(moved.lose))
+    let needs = |mv: &Move| {
+        mv.stage.step().is_some_and(|step| {
+            (step.is_before_publication() && named(mv.gain))
+                || (step != Step::Retiring && named(mv.lose))
         })
     };
     let is_owner = state.cluster.replicas_of(PARTITION).iter().any(|it| named(Some(*it)));

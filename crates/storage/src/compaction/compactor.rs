@@ -27,7 +27,7 @@ const STORE_BYTES_MIN: u64 = 4 << 20;
 /// The cost of the flushes and syncs around a compaction, expressed in bytes.
 const OVERHEAD_BYTES: u64 = 16 << 20;
 /// How often a compaction that was too expensive is reconsidered.
-const RECONSIDER_EVERY: Duration = Duration::from_secs(5);
+const RECONSIDER_INTERVAL: Duration = Duration::from_secs(5);
 /// Backoff after garbage collection hits an obstacle; doubled on each consecutive failure.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(3600);
@@ -173,7 +173,7 @@ impl Compactor {
                 }
                 return outcome;
             }
-            self.deletions_not_before = now + RECONSIDER_EVERY;
+            self.deletions_not_before = now + RECONSIDER_INTERVAL;
         }
         if want_flush {
             self.check_obstacles()?;

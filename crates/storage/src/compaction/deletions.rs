@@ -10,9 +10,9 @@ use placement::PartitionId;
 const PAUSE: Duration = Duration::from_millis(1500);
 /// Flush interval under continuous deletions. Also the compaction interval on a disk that is short
 /// of space.
-const FLUSH_EVERY: Duration = Duration::from_secs(10);
+const FLUSH_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum compaction interval under continuous deletions.
-const COMPACT_EVERY: Duration = Duration::from_secs(60);
+const COMPACT_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of tombstones in the memtables that justifies a flush. A listing skips this many in a
 /// quarter of a millisecond.
 pub(super) const TOMBSTONES_MIN: u64 = 1000;
@@ -40,12 +40,12 @@ impl Deletions {
 
     /// Returns whether these tombstones should be flushed from the memtables.
     pub fn want_flush(&self, now: Instant) -> bool {
-        self.count >= TOMBSTONES_MIN && self.have_settled(now, FLUSH_EVERY)
+        self.count >= TOMBSTONES_MIN && self.have_settled(now, FLUSH_INTERVAL)
     }
 
     /// Whether it is time to consider a compaction.
     pub fn want_compaction(&self, now: Instant, is_short_of_space: bool) -> bool {
-        self.have_settled(now, if is_short_of_space { FLUSH_EVERY } else { COMPACT_EVERY })
+        self.have_settled(now, if is_short_of_space { FLUSH_INTERVAL } else { COMPACT_INTERVAL })
     }
 
     fn have_settled(&self, now: Instant, wait_max: Duration) -> bool {

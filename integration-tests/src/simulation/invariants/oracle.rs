@@ -289,7 +289,7 @@ impl Oracle {
             WriteOutcome::Put(version)
             | WriteOutcome::Completed {
                 stored_result: StoredResult::Single(WriteResult::Put(version)),
-                is_repeat: false,
+                is_replay: false,
             } => (version, true),
             WriteOutcome::Deleted(version) => (version, false),
             WriteOutcome::Completed {
@@ -377,7 +377,7 @@ impl Oracle {
         let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
         let newest = known.configurations.last_key_value();
         let is_new = newest.is_none_or(|(index, newest)| {
-            *index < applied && newest.changed_at < configuration.changed_at
+            *index < applied && newest.conf_change_index < configuration.conf_change_index
         });
         let mut sorted = configuration.clone();
         for ids in [

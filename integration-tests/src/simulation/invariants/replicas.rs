@@ -249,7 +249,7 @@ impl World {
         let node = &self.nodes[number];
         let Some(process) = &node.process else { return Ok(()) };
         let Some(gate) = process.gates.get(&summary.group) else { return Ok(()) };
-        if gate.arrive(node.clock.local(self.now), Duration::ZERO).is_none() {
+        if gate.begin_read(node.clock.local(self.now), Duration::ZERO).is_none() {
             return Ok(());
         }
         let seen = format!("n{number} holds a lease of group {} from outside", summary.group);

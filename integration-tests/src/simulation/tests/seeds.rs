@@ -139,7 +139,7 @@ fn every_invariant_holds_in_every_profile() {
     ] {
         assert!(hits >= HITS_MIN, "the seeds covered only {hits} {what}");
     }
-    let evictions = counters.repairs_by_itself;
+    let evictions = counters.automatic_evictions;
     assert!(evictions >= HITS_MIN / 10, "the seeds covered only {evictions} automatic evictions");
     // Resumed transfers are rarer: the target must crash during a transfer while the source stays
     // up.

@@ -244,7 +244,7 @@ impl TestCluster {
         let node = &self.world.nodes[node];
         let Some(process) = &node.process else { return false };
         let local = node.clock.local(self.world.now);
-        process.gates.get(&group()).is_some_and(|it| it.arrive(local, Duration::ZERO).is_some())
+        process.gates.get(&group()).is_some_and(|it| it.begin_read(local, Duration::ZERO).is_some())
     }
 
     /// Heals all faults, then checks liveness and linearizability.

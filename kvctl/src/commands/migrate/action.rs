@@ -67,13 +67,13 @@ async fn old_owners_down(client: &Client, id: Option<u64>) -> Result<Option<Stri
     // A rollback needs every old owner of each moved partition: the owners that stayed, and the
     // owner that was replaced.
     let ring = client.ring().await.ok().map(|it| Ring::new(Arc::new(it.snapshot)));
-    let is_needed = |node: &NodeStatus, moved: &MoveRecord| {
+    let is_needed = |node: &NodeStatus, mv: &MoveRecord| {
         let name = Some(node.name.as_str());
-        let mut owners = ring.iter().flat_map(|ring| ring.owner_ids(moved.partition));
-        let has_stayed = owners.any(|id| id == node.id) && moved.gain.as_deref() != name;
-        has_stayed || moved.lose.as_deref() == name
+        let mut owners = ring.iter().flat_map(|ring| ring.owner_ids(mv.partition));
+        let has_stayed = owners.any(|id| id == node.id) && mv.gain.as_deref() != name;
+        has_stayed || mv.lose.as_deref() == name
     };
-    down.retain(|node| plan.moves.iter().any(|moved| is_needed(node, moved)));
+    down.retain(|node| plan.moves.iter().any(|mv| is_needed(node, mv)));
     let names = down.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
     Ok((!names.is_empty()).then(|| {
         format!("warning: the rollback will be blocked until these nodes are up again: {names}")

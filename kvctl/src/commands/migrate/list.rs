@@ -22,13 +22,13 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
 }
 
 fn row(plan: &PlanRecord) -> Vec<Cell> {
-    let is_blocked = plan.moves.iter().any(|moved| moved.stage == MoveStage::Blocked);
+    let is_blocked = plan.moves.iter().any(|mv| mv.stage == MoveStage::Blocked);
     let phase = match (plan.paused, is_blocked) {
         (true, _) => format!("{} (paused)", plan.phase),
         (false, true) => format!("{} (blocked)", plan.phase),
         (false, false) => plan.phase.to_string(),
     };
-    let is_done = |moved: &&MoveRecord| moved.is_serving() && moved.stage != MoveStage::Aborted;
+    let is_done = |mv: &&MoveRecord| mv.is_serving() && mv.stage != MoveStage::Aborted;
     let done = plan.moves.iter().filter(is_done).count();
     vec![
         Cell::new(plan.id),

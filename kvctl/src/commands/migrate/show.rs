@@ -63,8 +63,8 @@ fn summarise_moves(globals: &Globals, plan: &PlanRecord) -> Result<(), Failure> 
 
 fn stage_rows(moves: &[MoveRecord]) -> Vec<Vec<Cell>> {
     let mut stages: BTreeMap<MoveStage, Vec<&MoveRecord>> = BTreeMap::new();
-    for moved in moves {
-        stages.entry(moved.stage).or_default().push(moved);
+    for mv in moves {
+        stages.entry(mv.stage).or_default().push(mv);
     }
     let rows = stages.into_iter().map(|(stage, moves)| {
         let done = moves.iter().map(|it| it.bytes_done).fold(0, u64::saturating_add);
@@ -96,24 +96,24 @@ fn notable_moves(moves: &[MoveRecord]) -> (Vec<&MoveRecord>, u64) {
         moves.iter().filter(|it| it.stage == MoveStage::Copying && !needs_attention(it));
     let mut counts = BTreeMap::new();
     let (mut listed, mut omitted) = (Vec::new(), 0);
-    for moved in problems.chain(transfers) {
-        let problem = (&moved.reason, &moved.last_error, moved.lacks_majority, moved.residue);
-        let count = counts.entry((moved.stage, &moved.gain, problem)).or_insert(0_usize);
+    for mv in problems.chain(transfers) {
+        let problem = (&mv.reason, &mv.last_error, mv.lacks_majority, mv.residue);
+        let count = counts.entry((mv.stage, &mv.gain, problem)).or_insert(0_usize);
         *count += 1;
         match *count <= SIMILAR_MOVES_MAX {
-            true => listed.push(moved),
+            true => listed.push(mv),
             false => omitted += 1,
         }
     }
     (listed, omitted)
 }
 
-fn needs_attention(moved: &MoveRecord) -> bool {
-    matches!(moved.stage, MoveStage::Blocked | MoveStage::Aborted)
-        || moved.lacks_majority
-        || moved.residue
-        || moved.retry_at.is_some()
-        || (moved.failures > 0 && !moved.is_serving())
+fn needs_attention(mv: &MoveRecord) -> bool {
+    matches!(mv.stage, MoveStage::Blocked | MoveStage::Aborted)
+        || mv.lacks_majority
+        || mv.residue
+        || mv.retry_at.is_some()
+        || (mv.failures > 0 && !mv.is_serving())
 }
 
 fn all_columns(moves: &[MoveRecord]) -> String {
@@ -132,27 +132,27 @@ fn all_columns(moves: &[MoveRecord]) -> String {
         "digest after",
         "note",
     ];
-    let row = |moved: &MoveRecord| {
-        let [partition, from, to, stage] = move_cells(moved);
-        let rate = match moved.stage {
-            MoveStage::Copying => format!("{}/s", bytes(moved.bytes_per_second)),
+    let row = |mv: &MoveRecord| {
+        let [partition, from, to, stage] = move_cells(mv);
+        let rate = match mv.stage {
+            MoveStage::Copying => format!("{}/s", bytes(mv.bytes_per_second)),
             _ => "-".to_owned(),
         };
-        let watermark = moved.watermark.map_or("-".to_owned(), |index| index.to_string());
+        let watermark = mv.watermark.map_or("-".to_owned(), |index| index.to_string());
         vec![
             partition,
             from,
             to,
             stage,
-            Cell::new(utc(moved.since)),
-            copied(moved),
+            Cell::new(utc(mv.since)),
+            copied(mv),
             Cell::new(rate),
-            left(moved),
-            Cell::new(moved.failures),
+            left(mv),
+            Cell::new(mv.failures),
             Cell::new(watermark),
-            Cell::new(gate(moved.gate.as_ref())),
-            Cell::new(gate(moved.after_swap.as_ref())),
-            Cell::new(remark(moved)),
+            Cell::new(gate(mv.gate.as_ref())),
+            Cell::new(gate(mv.after_swap.as_ref())),
+            Cell::new(remark(mv)),
         ]
     };
     output::whole_table(&columns, moves.iter().map(row).collect())

@@ -134,7 +134,7 @@ impl Stall {
 
 /// Counts the moves of a published plan whose new owners are not verified yet.
 fn unverified(plan: &PlanRecord) -> usize {
-    plan.moves.iter().filter(|moved| moved.step.is_some() && moved.after_swap.is_none()).count()
+    plan.moves.iter().filter(|mv| mv.step.is_some() && mv.after_swap.is_none()).count()
 }
 
 /// Describes the progress of the verification after the cut-over. Returns `None` if it is complete
@@ -191,7 +191,7 @@ fn steps_done(step: Option<MoveStage>) -> u64 {
 fn progress(plan: &PlanRecord) -> String {
     let paused = if plan.paused { " (paused)" } else { "" };
     let mut parts = Vec::new();
-    let blocked = plan.moves.iter().find(|moved| moved.stage == MoveStage::Blocked);
+    let blocked = plan.moves.iter().find(|mv| mv.stage == MoveStage::Blocked);
     if let Some(reason) = blocked.and_then(|it| it.reason.as_deref()) {
         parts.push(format!("see `kvctl migrate why`; {reason}"));
     }
@@ -257,7 +257,7 @@ fn print_end(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure>
         Format::Json => output::json(plan)?,
         Format::Table => output::text(&format!("plan {} {outcome}\n", plan.id))?,
     }
-    let stuck = plan.moves.iter().filter(|moved| moved.lacks_majority).count();
+    let stuck = plan.moves.iter().filter(|mv| mv.lacks_majority).count();
     if stuck > 0 {
         note(&format!(
             "Moves waiting because their partition has lost its majority: {stuck}. Run `kvctl \

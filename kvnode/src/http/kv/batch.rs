@@ -467,10 +467,9 @@ fn result_of(outcome: WriteOutcome) -> OpResult {
         WriteOutcome::ConditionFailed(version) => {
             op_result(WriteResult::ConditionFailed(version), false)
         }
-        WriteOutcome::Completed {
-            stored_result: StoredResult::Single(result),
-            is_repeat: is_replay,
-        } => op_result(result, is_replay),
+        WriteOutcome::Completed { stored_result: StoredResult::Single(result), is_replay } => {
+            op_result(result, is_replay)
+        }
         WriteOutcome::Rejected(rejection) => failure(idempotency_problem(rejection)),
         other => failure(unexpected_outcome(&other)),
     }
@@ -530,10 +529,7 @@ async fn execute_atomically(
         ApiError::from(problem.with_partition(served.partition).with_epoch(served.epoch))
     };
     match served.value {
-        WriteOutcome::Completed {
-            stored_result: StoredResult::Batch(results),
-            is_repeat: is_replay,
-        } => {
+        WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_replay } => {
             let results = results.into_iter().zip(&keys).map(|(result, (_, is_written))| {
                 let op_result = op_result(result, is_replay);
                 if *is_written { op_result } else { charge_response(op_result, share) }
@@ -542,7 +538,7 @@ async fn execute_atomically(
         }
         WriteOutcome::Completed {
             stored_result: StoredResult::BatchAborted { position: index, result },
-            is_repeat: is_replay,
+            is_replay,
         } => {
             let mut problem = problem_of(&result).unwrap_or_else(|| unexpected_outcome(&result));
             let mut before = keys.iter().take(index as usize).filter(|(_, is_written)| *is_written);

@@ -17,17 +17,17 @@ const VERSIONS_MAX: usize = 16;
 #[derive(Debug)]
 pub struct ReadConditions {
     /// `If-Match`: any other version returns 412.
-    pub required: Option<KnownVersions>,
+    pub if_match: Option<KnownVersions>,
     /// `If-None-Match`: these versions return 304.
-    pub known: KnownVersions,
+    pub if_none_match: KnownVersions,
 }
 
 impl ReadConditions {
     pub fn of(headers: &HeaderMap) -> Result<Self, ApiError> {
-        let required = headers.contains_key(IF_MATCH).then(|| required(headers)).transpose()?;
-        let known =
+        let if_match = headers.contains_key(IF_MATCH).then(|| required(headers)).transpose()?;
+        let if_none_match =
             KnownVersions::listed_in(headers, &IF_NONE_MATCH).map_err(condition_rejection)?;
-        Ok(Self { required, known })
+        Ok(Self { if_match, if_none_match })
     }
 }
 

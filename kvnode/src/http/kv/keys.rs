@@ -68,21 +68,21 @@ pub async fn handle(
         head.method,
         Method::GET | Method::HEAD | Method::PUT | Method::POST | Method::DELETE
     ) {
-        let mut response = rejected(app, method_not_allowed(), None);
+        let mut response = rejection_response(app, method_not_allowed(), None);
         let allowed = HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE");
         response.headers_mut().insert(ALLOW, allowed);
         return (response, None);
     }
     let key = match path.key() {
         Ok(key) => key,
-        Err(error) => return (rejected(app, key_rejection(error), None), None),
+        Err(error) => return (rejection_response(app, key_rejection(error), None), None),
     };
     let permission = match head.method {
         Method::GET | Method::HEAD => Permission::Read(&key),
         _ => Permission::Write(&key),
     };
     if let Err(rejection) = caller.require(permission) {
-        return (rejected(app, rejection, Some(&key)), None);
+        return (rejection_response(app, rejection, Some(&key)), None);
     }
     let mut received_at = None;
     let response = match head.method {
@@ -93,7 +93,10 @@ pub async fn handle(
         Method::DELETE => Box::pin(delete(app, head, key.clone())).await,
         _ => unreachable!("other methods were rejected above"),
     };
-    (response.unwrap_or_else(|rejection| rejected(app, rejection, Some(&key))), received_at)
+    (
+        response.unwrap_or_else(|rejection| rejection_response(app, rejection, Some(&key))),
+        received_at,
+    )
 }
 
 /// Read a key.
@@ -121,14 +124,14 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> 
         None => Consistency::default(),
         Some(_) => parameters::<ReadParams>(&head.uri)?.consistency.unwrap_or_default(),
     };
-    let ReadConditions { required, known } = ReadConditions::of(&head.headers)?;
+    let ReadConditions { if_match, if_none_match } = ReadConditions::of(&head.headers)?;
     let options = request_options(app, head)?;
     let quota = &app.quotas_of(&head.extensions).responses;
     let memory = ResponseMemory::new(quota, app.limits(), 1, options.deadline);
     // The response memory that a result needs, or `None` if the read was rejected as overloaded.
     let size = |served: &Result<Served<Option<Record>>, RequestError>| match served {
         Ok(Served { value: Some(record), .. })
-            if head.method == Method::GET && !known.contains(record.version.get()) =>
+            if head.method == Method::GET && !if_none_match.contains(record.version.get()) =>
         {
             Some(record.value.len())
         }
@@ -137,15 +140,15 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> 
     };
     let get = || app.service().read(key.clone(), consistency, options);
     let served = memory.read(get, size).await.ok_or_else(response_buffer_full)?;
-    let served = served.map_err(|error| failure(app, error))?;
+    let served = served.map_err(|error| to_api_error(app, error))?;
     let (record, origin) = split_origin(served);
     let mut response = match record {
         None => problem_response(Problem::new(ProblemCode::NotFound, "key not found"), &origin),
-        Some(record) if required.is_some_and(|it| !it.contains(record.version.get())) => {
+        Some(record) if if_match.is_some_and(|it| !it.contains(record.version.get())) => {
             let failure = problem_of(&WriteResult::ConditionFailed(Some(record.version)));
             problem_response(failure.expect("a failed condition is a problem"), &origin)
         }
-        Some(record) if known.contains(record.version.get()) => {
+        Some(record) if if_none_match.contains(record.version.get()) => {
             let mut response = empty_response(StatusCode::NOT_MODIFIED);
             response.headers_mut().insert(ETAG, etag(record.version.get()));
             response
@@ -187,7 +190,7 @@ async fn put(
     let lifetime = match head.uri.query() {
         None => Lifetime::Unlimited,
         Some(_) => {
-            lifetime(parameters::<WriteParams>(&head.uri)?.ttl.as_deref(), TtlKeyword::Keep)?
+            parse_lifetime(parameters::<WriteParams>(&head.uri)?.ttl.as_deref(), TtlKeyword::Keep)?
         }
     };
     let idempotency_key = parse_idempotency_key(app, &head.headers)?;
@@ -285,7 +288,7 @@ async fn change(
     }
     let action = match op {
         ChangeOp::Incr => {
-            let lifetime = lifetime(ttl.as_deref(), TtlKeyword::Disallowed)?;
+            let lifetime = parse_lifetime(ttl.as_deref(), TtlKeyword::Disallowed)?;
             Action::Increment { by: by.unwrap_or(1), lifetime }
         }
         ChangeOp::Append => {
@@ -295,7 +298,7 @@ async fn change(
             Action::Append { value: Bytes::new(), content_type, value_bytes_max }
         }
         ChangeOp::Touch => match ttl {
-            Some(ttl) => Action::Touch { lifetime: lifetime(Some(&ttl), TtlKeyword::None)? },
+            Some(ttl) => Action::Touch { lifetime: parse_lifetime(Some(&ttl), TtlKeyword::None)? },
             None => {
                 let detail = "`touch` requires the `ttl` parameter";
                 return Err(reject(ProblemCode::MalformedRequest, detail));
@@ -337,7 +340,7 @@ async fn read_value(
     read(body, head.version, limits.value_bytes_max, quota, limits).await.map_err(body_rejection)
 }
 
-fn lifetime(ttl: Option<&str>, keyword: TtlKeyword) -> Result<Lifetime, ApiError> {
+fn parse_lifetime(ttl: Option<&str>, keyword: TtlKeyword) -> Result<Lifetime, ApiError> {
     let rejected = |detail| reject(ProblemCode::MalformedRequest, detail);
     ttl.map_or(Ok(Lifetime::Unlimited), |text| parse_ttl(text, keyword).map_err(rejected))
 }
@@ -369,19 +372,18 @@ async fn write(
     };
     let (outcome, origin) = split_origin(served.map_err(|error| match (error, is_idempotent) {
         (RequestError::OutcomeUnknown, true) => {
-            let problem = failure(app, RequestError::OutcomeUnknown).into_problem();
+            let problem = to_api_error(app, RequestError::OutcomeUnknown).into_problem();
             problem.with_outcome(Outcome::Unknown, Retry::SameIdempotencyKey).into()
         }
-        (error, _) => failure(app, error),
+        (error, _) => to_api_error(app, error),
     })?);
     let (result, is_replay) = match outcome {
         WriteOutcome::Put(version) => (WriteResult::Put(version), false),
         WriteOutcome::Deleted(version) => (WriteResult::Deleted(version), false),
         WriteOutcome::ConditionFailed(current) => (WriteResult::ConditionFailed(current), false),
-        WriteOutcome::Completed {
-            stored_result: StoredResult::Single(result),
-            is_repeat: is_replay,
-        } => (result, is_replay),
+        WriteOutcome::Completed { stored_result: StoredResult::Single(result), is_replay } => {
+            (result, is_replay)
+        }
         WriteOutcome::Rejected(rejection) => {
             let mut response = problem_response(idempotency_problem(rejection), &origin);
             add_origin_headers(app, &mut response, &origin);
@@ -491,12 +493,12 @@ fn unexpected_outcome(outcome: &WriteOutcome) -> ApiError {
     reject(ProblemCode::Internal, "internal error: the write returned an unexpected result")
 }
 
-fn failure(app: &App, error: RequestError) -> ApiError {
+fn to_api_error(app: &App, error: RequestError) -> ApiError {
     request_rejection(error, app.service().view().as_deref())
 }
 
 /// Converts a rejection to a response, and adds the key's partition if it is known.
-fn rejected(app: &App, rejection: ApiError, key: Option<&Bytes>) -> Response {
+fn rejection_response(app: &App, rejection: ApiError, key: Option<&Bytes>) -> Response {
     let mut problem = rejection.into_problem();
     if problem.partition.is_none()
         && let Some(key) = key
@@ -521,9 +523,9 @@ fn split_origin<T>(served: Served<T>) -> (T, Served<()>) {
 }
 
 fn add_origin_headers(app: &App, response: &mut Response, origin: &Served<()>) {
-    if let Some(spent) = origin.timings {
+    if let Some(timings) = origin.timings {
         // For the slow request log. Extensions are not sent to the client.
-        response.extensions_mut().insert(spent);
+        response.extensions_mut().insert(timings);
     }
     let headers = response.headers_mut();
     let served_by = if origin.served_by == *app.service().node_name() {

@@ -14,7 +14,7 @@ pub async fn stalled(app: &App, activity: &Activity, quotas: &ConnectionQuotas) 
         activity.large_response.notified().await;
         let mut progress = Progress::starting_at(activity.bytes_written());
         loop {
-            sleep(Progress::CHECK_EVERY).await;
+            sleep(Progress::CHECK_INTERVAL).await;
             let is_blocked = activity.is_write_blocked();
             if !is_blocked && quotas.response_bytes() == 0 {
                 break;

@@ -110,7 +110,7 @@ impl Operator {
     async fn advance(&self, from: Step, advance: Advance) {
         let view = self.fake().view().unwrap();
         let plan = view.state.last_plan().unwrap();
-        let at = plan.numbered().filter(|(_, moved)| moved.stage.step() == Some(from));
+        let at = plan.numbered().filter(|(_, mv)| mv.stage.step() == Some(from));
         let moves: Vec<(MoveId, _, _)> =
             at.map(|(id, _)| (id, Some(from), advance.clone())).collect();
         let epoch = view.epoch();

@@ -52,7 +52,7 @@ impl Connection {
                 self.read_capacity > READ_BYTES_MIN || self.session.multi.large_memory().is_some();
             let idle_timeout = match is_unauthenticated {
                 true => limits.head_timeout,
-                false if holds_memory => Progress::CHECK_EVERY,
+                false if holds_memory => Progress::CHECK_INTERVAL,
                 false => Duration::MAX,
             };
             // Replace the buffer to release the memory of large requests.

@@ -59,13 +59,13 @@ pub(crate) fn bootstrapped(state: &ClusterState, here: NodeId) -> Option<Line> {
 /// Returns a line with the running plan's moves per stage, or `None` if nothing is moving.
 pub(crate) fn progress(state: &ClusterState) -> Option<Line> {
     let is_running = |plan: &&Plan| {
-        let retires = plan.moves.iter().any(|moved| moved.stage.step() == Some(Step::Retiring));
+        let retires = plan.moves.iter().any(|mv| mv.stage.step() == Some(Step::Retiring));
         !plan.is_over() && (retires || !plan.is_serving())
     };
     let plan = state.plans.iter().rev().find(is_running)?;
     let mut stages: BTreeMap<MoveStage, usize> = BTreeMap::new();
-    for moved in &plan.moves {
-        *stages.entry(stage(&moved.stage)).or_default() += 1;
+    for mv in &plan.moves {
+        *stages.entry(stage(&mv.stage)).or_default() += 1;
     }
     let stages: Vec<String> =
         stages.iter().map(|(stage, count)| format!("{count} {stage}")).collect();
@@ -203,7 +203,7 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
     }
     let serves = |plan: &Plan| plan.is_serving() || matches!(plan.phase, Phase::Finished { .. });
     if serves(new) && !old.is_some_and(serves) {
-        let stuck = new.moves.iter().filter(|moved| moved.stage.lacks_majority()).count();
+        let stuck = new.moves.iter().filter(|mv| mv.stage.lacks_majority()).count();
         emit(match stuck {
             0 => Line::info("new owners are serving: all moves have switched over"),
             _ => Line::warn(format!(
@@ -212,10 +212,9 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
         });
     }
     let retires = |plan: &Plan| {
-        let has_started = |moved: &Move| {
-            let has_old_replica = moved.lose.is_some() && !moved.lose_is_dead;
-            has_old_replica
-                && (moved.stage == Stage::Done || moved.stage.step() == Some(Step::Retiring))
+        let has_started = |mv: &Move| {
+            let has_old_replica = mv.lose.is_some() && !mv.is_old_node_lost;
+            has_old_replica && (mv.stage == Stage::Done || mv.stage.step() == Some(Step::Retiring))
         };
         epoch_of(plan).is_some() && plan.moves.iter().any(has_started)
     };
@@ -280,12 +279,12 @@ struct Blocker {
 /// Returns the causes that block a plan's moves, each explained by the first move that it blocks.
 fn blockers(view: &View, plan: &Plan) -> BTreeMap<(Option<NodeId>, &'static str), Blocker> {
     let mut causes: BTreeMap<_, Blocker> = BTreeMap::new();
-    for moved in &plan.moves {
-        let Stage::Blocked { at: _, reason } = &moved.stage else { continue };
+    for mv in &plan.moves {
+        let Stage::Blocked { at: _, reason } = &mv.stage else { continue };
         let blocker = causes.entry(cause(reason)).or_default();
         blocker.count += 1;
         if blocker.count == 1 {
-            let explained = why_move(view, plan, moved);
+            let explained = why_move(view, plan, mv);
             blocker.reason = explained.reason;
             let command = explained.command.map(|command| format!(" ({command})"));
             blocker.advice = command.unwrap_or_default();

@@ -145,8 +145,8 @@ async fn a_request_is_lost_if_its_connection_closes_and_times_out_if_late() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unregistered_node_is_not_dialed() {
     let pair = pair(Behavior::Silent).await;
-    let stranger = registration(9, "x:1").id;
-    let rejected = pair.peers.call(stranger, PeerRequest::Identify, soon()).await;
+    let outsider = registration(9, "x:1").id;
+    let rejected = pair.peers.call(outsider, PeerRequest::Identify, soon()).await;
     assert_eq!(rejected, Err(CallError::NotSent(NotSent::UnknownNode)));
 }
 

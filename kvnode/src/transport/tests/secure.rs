@@ -76,13 +76,13 @@ async fn a_node_without_a_matching_certificate_is_rejected() {
     // The certificate of another node of the same cluster.
     connect_error(&secured, Some(ca.node("n2"))).await;
     // A certificate whose node name is registered under another ID.
-    let twin =
+    let duplicate =
         LocalNode::new(registration(2, "127.0.0.1:1"), Some(CLUSTER), secured.one.view().clone());
-    let mut named = twin.registration().clone();
+    let mut named = duplicate.registration().clone();
     named.id = secured.one.id();
-    let twin = LocalNode::new(named, Some(CLUSTER), secured.one.view().clone());
-    let twin = Secured { one: twin, ..secured };
-    connect_error(&twin, Some(ca.node("n2"))).await;
+    let duplicate = LocalNode::new(named, Some(CLUSTER), secured.one.view().clone());
+    let duplicate = Secured { one: duplicate, ..secured };
+    connect_error(&duplicate, Some(ca.node("n2"))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -76,7 +76,7 @@ impl Cluster {
         let plan = self.0.last_plan().unwrap();
         let at: Vec<MoveId> = plan
             .numbered()
-            .filter(|(_, moved)| moved.stage == Stage::Running(from))
+            .filter(|(_, mv)| mv.stage == Stage::Running(from))
             .map(|(id, _)| id)
             .collect();
         self.advance_some(&at, from, transition);

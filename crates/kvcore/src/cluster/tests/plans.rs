@@ -104,8 +104,8 @@ impl Log {
 
     fn advance_if(&mut self, plan: PlanId, advance: &Advance, wanted: impl Fn(&Stage) -> bool) {
         let moves = self.state.plan(plan).unwrap().numbered();
-        let moves = moves.filter(|(_, moved)| wanted(&moved.stage));
-        let moves = moves.map(|(id, moved)| (id, moved.stage.step(), advance.clone())).collect();
+        let moves = moves.filter(|(_, mv)| wanted(&mv.stage));
+        let moves = moves.map(|(id, mv)| (id, mv.stage.step(), advance.clone())).collect();
         let epoch = self.state.epoch();
         assert_eq!(self.submit(ClusterCommand::Advance { epoch, moves, at_ms: 6_000 }), done());
     }
@@ -289,15 +289,15 @@ fn a_rollback_restores_the_old_ring_under_a_new_epoch_without_transfers() {
     let proposal = rollback_proposal(&log.state, plan, 9_000).unwrap();
     let ClusterOutcome::Planned(rollback) = log.apply(proposal) else { panic!("not planned") };
     let returning = &log.state.plan(rollback).unwrap().moves;
-    assert!(returning.iter().all(|moved| moved.stage == Stage::Running(Step::Copying)));
-    assert!(returning.iter().all(|moved| moved.gain.is_some_and(|gain| gain.node == id(1))));
+    assert!(returning.iter().all(|mv| mv.stage == Stage::Running(Step::Copying)));
+    assert!(returning.iter().all(|mv| mv.gain.is_some_and(|gain| gain.node == id(1))));
     log.serve(rollback);
     assert_eq!(log.state.epoch(), Epoch::new(3));
     assert_eq!(log.state.replicas, replicas, "the original replicas are restored");
     assert_eq!(log.state.ring.topology(), ring.topology());
     let earlier = &log.state.plan(plan).unwrap().moves;
     assert!(
-        earlier.iter().all(|moved| moved.lose.is_none()),
+        earlier.iter().all(|mv| mv.lose.is_none()),
         "the earlier plan has nothing left to retire"
     );
     let second_rollback = rollback_proposal(&log.state, rollback, 9_500).unwrap();
@@ -315,7 +315,7 @@ fn a_canceled_rollback_leaves_the_old_replicas_to_the_earlier_plan() {
     log.advance(plan, Step::Serving, &retire);
     let serving = |log: &Log| {
         let moves = &log.state.plan(plan).unwrap().moves;
-        moves.iter().all(|moved| moved.stage == Stage::Running(Step::Serving))
+        moves.iter().all(|mv| mv.stage == Stage::Running(Step::Serving))
     };
     assert!(serving(&log), "replicas that the rollback reuses are not retired");
     assert_eq!(log.submit(ClusterCommand::Cancel { plan: rollback, at_ms: 9_500 }), done());
@@ -359,15 +359,15 @@ fn a_repair_can_follow_a_published_plan_whose_target_died() {
     log.submit(ClusterCommand::ClearDraft);
     // Node 11 dies before any group has promoted it, so the old voters still vote.
     let repair = log.plan(&[Change::Remove(id(11))]);
-    for moved in &log.state.plan(repair).unwrap().moves {
-        assert_eq!(moved.lose.map(|lose| lose.node), Some(id(11)));
-        assert!(moved.lose_is_dead);
+    for mv in &log.state.plan(repair).unwrap().moves {
+        assert_eq!(mv.lose.map(|lose| lose.node), Some(id(11)));
+        assert!(mv.is_old_node_lost);
     }
     let moves = &log.state.plan(plan).unwrap().moves;
-    let sources: Vec<Member> = moves.iter().filter_map(|moved| moved.lose).collect();
-    assert!(moves.iter().all(|moved| {
-        let group = GroupId::of_partition(moved.partition);
-        moved.lose.is_none_or(|lose| log.state.may_be_member(group, lose.replica))
+    let sources: Vec<Member> = moves.iter().filter_map(|mv| mv.lose).collect();
+    assert!(moves.iter().all(|mv| {
+        let group = GroupId::of_partition(mv.partition);
+        mv.lose.is_none_or(|lose| log.state.may_be_member(group, lose.replica))
     }));
     assert!(before.iter().flatten().any(|member| sources.contains(member)));
 }
@@ -491,7 +491,7 @@ fn a_plan_without_moves_is_published_and_finished() {
     let changes: Vec<Change> =
         (1..=3).map(|number| Change::Reweight { node: id(number), weight }).collect();
     let plan = log.plan(&changes);
-    assert!(log.state.plan(plan).unwrap().moves.iter().all(|moved| moved.gain.is_none()));
+    assert!(log.state.plan(plan).unwrap().moves.iter().all(|mv| mv.gain.is_none()));
     log.serve(plan);
     log.finish(plan);
     assert!(matches!(log.phase(plan), Phase::Finished { .. }));

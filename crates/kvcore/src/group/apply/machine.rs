@@ -105,7 +105,7 @@ impl StateMachine {
         retention: &mut EventRetention,
         entry: &Entry,
         turn: &mut Turn<'_, R>,
-        disk: &S,
+        store: &S,
     ) -> Result<Result<Outcomes, Unavailable>, StoreError> {
         let generation = raft.log().record.generation;
         match &mut self.kind {
@@ -145,7 +145,7 @@ impl StateMachine {
                 let partition =
                     raft.group.partition().expect("only partitions have a partition state machine");
                 let record_bytes = turn.record_bytes;
-                let mut records = TurnRecords { partition, generation, disk, overlay, turn };
+                let mut records = TurnRecords { partition, generation, store, overlay, turn };
                 let mut state = raft.raw.store().progress.state;
                 state.apply_entry_time(payload.entry_time());
                 let mut outcomes = Vec::with_capacity(payload.commands.len());

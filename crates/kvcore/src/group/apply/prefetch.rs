@@ -97,7 +97,8 @@ impl Prefetched {
         let log = raft.log();
         let mut forecast = Forecast::new(&log.progress.state);
         forecast.rows.push(missing);
-        *turn.warm_entries = (*turn.warm_entries + WARM_ENTRIES_PER_MISS).min(WARM_ENTRIES_MAX);
+        *turn.entries_to_warm =
+            (*turn.entries_to_warm + WARM_ENTRIES_PER_MISS).min(WARM_ENTRIES_MAX);
         for entry in committed {
             add_entry(&mut forecast, entry);
             if forecast.rows.len() >= ROWS_AHEAD_MAX {
@@ -167,10 +168,10 @@ pub(crate) fn warm<R>(raft: &RaftGroup, entries: &[Entry], turn: &mut Turn<'_, R
     let Some(partition) = raft.group.partition() else { return };
     let log = raft.log();
     for entry in entries {
-        if *turn.warm_entries == 0 {
+        if *turn.entries_to_warm == 0 {
             return;
         }
-        *turn.warm_entries -= 1;
+        *turn.entries_to_warm -= 1;
         let mut forecast = Forecast::new(&log.progress.state);
         add_entry(&mut forecast, entry);
         if (1..=WARM_ROWS_MAX).contains(&forecast.rows.len()) {

@@ -132,7 +132,7 @@ impl WriteOverlay {
 pub(crate) struct TurnRecords<'a, 'b, R, S> {
     pub partition: PartitionId,
     pub generation: Generation,
-    pub disk: &'a S,
+    pub store: &'a S,
     pub overlay: &'a mut WriteOverlay,
     pub turn: &'a mut Turn<'b, R>,
 }
@@ -149,7 +149,7 @@ impl<R, S: Store> TurnRecords<'_, '_, R, S> {
         if let Some(row) = self.overlay.prefetched.get(kind, key, need) {
             return row.clone().map_err(Unavailable::Unreadable);
         }
-        self.disk.row(self.partition, self.generation.of(kind), key, need).map_err(|error| {
+        self.store.row(self.partition, self.generation.of(kind), key, need).map_err(|error| {
             match error {
                 ReadError::NotInMemory => Unavailable::NotInMemory(RowRead {
                     kind,

@@ -25,30 +25,30 @@ const MESSAGES_BEHIND_MIN: u64 = 4;
 
 /// How long a follower has to receive a dropped append again, even if the disks have no space for
 /// its log. Scaled with the election timeout.
-const GRACE_PERIOD: Duration = Duration::from_millis(500);
+const LAG_TOLERANCE: Duration = Duration::from_millis(500);
 
 /// Since when each follower has lagged by more log than the disks allow.
-pub(crate) type GracePeriods = BTreeMap<ReplicaId, Time>;
+pub(crate) type LaggingSince = BTreeMap<ReplicaId, Time>;
 
 /// Returns the highest index through which the log may be truncated.
 pub(crate) fn truncation_index<R>(
     raft: &RaftGroup,
     transfers: &mut Transfers,
-    grace_periods: &mut GracePeriods,
+    lagging_since: &mut LaggingSince,
     turn: &Turn<'_, R>,
 ) -> LogIndex {
     let log = raft.log();
     let followers = raft.raw.raft.prs().iter().filter(|(id, _)| **id != raft.id.get());
     let behind = followers.filter(|(_, it)| it.matched < log.progress.applied.index.get());
-    let earlier = std::mem::take(grace_periods);
+    let earlier = std::mem::take(lagging_since);
     let needed = behind.filter_map(|(id, progress)| {
         let id = ReplicaId(*id);
-        let has_grace = || {
+        let is_lag_tolerated = || {
             let since = earlier.get(&id).copied().unwrap_or(turn.now);
-            grace_periods.insert(id, since);
-            turn.now.since(since) < turn.settings.scaled(GRACE_PERIOD)
+            lagging_since.insert(id, since);
+            turn.now.since(since) < turn.settings.scaled(LAG_TOLERANCE)
         };
-        kept_after(raft, id, progress, has_grace, turn)
+        kept_after(raft, id, progress, is_lag_tolerated, turn)
     });
     let disks_allow = |replica, is_running| {
         let claim = match (raft.is_alive(replica, turn.now), is_running) {
@@ -68,7 +68,7 @@ fn kept_after<R>(
     raft: &RaftGroup,
     follower: ReplicaId,
     progress: &Progress,
-    has_grace: impl FnOnce() -> bool,
+    is_lag_tolerated: impl FnOnce() -> bool,
     turn: &Turn<'_, R>,
 ) -> Option<LogIndex> {
     let log = raft.log();
@@ -94,7 +94,7 @@ fn kept_after<R>(
     // the whole node.
     let is_close = !is_cut_off && lag_bytes <= own_limit.min(in_flight_bytes_max(turn));
     let is_all_sent = progress.state == ProgressState::Replicate && progress.next_idx > last;
-    if lag_bytes <= allowed || (is_close && (is_all_sent || has_grace())) {
+    if lag_bytes <= allowed || (is_close && (is_all_sent || is_lag_tolerated())) {
         return Some(LogIndex(progress.matched));
     }
     let kept = allowed / 2 * entries / bytes;

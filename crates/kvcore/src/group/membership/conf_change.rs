@@ -157,7 +157,7 @@ pub(crate) fn configuration_changed(
     let known: Vec<Member> = before.members.iter().chain(&context.added).copied().collect();
     let revision = before.revision.max(context.revision);
     log.record.configuration = Configuration {
-        changed_at: index,
+        conf_change_index: index,
         revision,
         ..Configuration::from_conf_state(state, &known)
     };

@@ -102,7 +102,7 @@ pub struct Difference {
 
 impl Verifier {
     /// Returns whether applying must pause for the rest of this turn.
-    pub fn is_at_boundary(&self) -> bool {
+    pub fn is_paused_for_digest(&self) -> bool {
         self.boundary.is_some()
     }
 

@@ -25,9 +25,9 @@ impl<R> Replica<R> {
     pub(super) fn apply<S: Store>(
         &mut self,
         turn: &mut Turn<'_, R>,
-        disk: &S,
+        store: &S,
     ) -> Result<(), StoreError> {
-        while !self.verifier.is_at_boundary()
+        while !self.verifier.is_paused_for_digest()
             && !self.machine.is_turn_budget_spent(turn)
             && !self.machine.is_parked()
             && let Some(entry) = self.machine.committed.pop_front()
@@ -50,7 +50,7 @@ impl<R> Replica<R> {
                     &mut self.retention,
                     &entry,
                     turn,
-                    disk,
+                    store,
                 )? {
                     Ok(outcomes) => outcomes,
                     Err(Unavailable::NotInMemory(row)) => {
@@ -98,7 +98,7 @@ impl<R> Replica<R> {
         entry: &Entry,
         turn: &mut Turn<'_, R>,
     ) -> Result<Outcomes, StoreError> {
-        if LogIndex(entry.index) <= self.raft.configuration().changed_at {
+        if LogIndex(entry.index) <= self.raft.configuration().conf_change_index {
             // The change predates a recovery, which has replaced the configuration.
             return Ok(Outcomes::ConfigurationChanged);
         }

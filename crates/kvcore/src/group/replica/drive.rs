@@ -30,15 +30,15 @@ impl<R> Replica<R> {
     pub fn drive<S: Store>(
         &mut self,
         turn: &mut Turn<'_, R>,
-        disk: &S,
+        store: &S,
     ) -> Result<bool, StoreError> {
         self.mark_dirty();
         self.process_completed_syncs(turn);
         self.raft.check_lost_entries()?;
-        if self.verifier.is_at_boundary() {
+        if self.verifier.is_paused_for_digest() {
             return Ok(true);
         }
-        self.apply(turn, disk)?;
+        self.apply(turn, store)?;
         self.raft.advance_applied();
         self.proposer.propose_waiting(&mut self.raft, &self.leadership, &mut self.transfers, turn);
         if !self.raft.is_leader() {
@@ -46,22 +46,27 @@ impl<R> Replica<R> {
         }
         self.reads.start_round(&mut self.raft, turn);
         let mut readies = 0;
-        while !self.verifier.is_at_boundary() && self.raft.raw.has_ready() && !self.is_removed {
+        while !self.verifier.is_paused_for_digest() && self.raft.raw.has_ready() && !self.is_removed
+        {
             if readies == READIES_PER_TURN {
                 return Ok(true);
             }
             readies += 1;
-            self.take_ready(turn, disk)?;
+            self.handle_ready(turn, store)?;
             self.reads.start_round(&mut self.raft, turn);
         }
         self.reads.release(&self.raft, turn);
-        self.offers.build_wanted(&mut self.raft, &self.machine, turn);
+        self.offers.build_snapshot_if_requested(&mut self.raft, &self.machine, turn);
         Ok((!self.machine.committed.is_empty() && !self.machine.is_parked())
-            || self.verifier.is_at_boundary())
+            || self.verifier.is_paused_for_digest())
     }
 
     /// Handles one `Ready`. The order of the numbered steps matters.
-    fn take_ready<S: Store>(&mut self, turn: &mut Turn<'_, R>, disk: &S) -> Result<(), StoreError> {
+    fn handle_ready<S: Store>(
+        &mut self,
+        turn: &mut Turn<'_, R>,
+        store: &S,
+    ) -> Result<(), StoreError> {
         self.log_matcher.mark_term_start(&mut self.raft, turn);
         let mut ready = self.raft.raw.ready();
         let role_changed = ready.ss().is_some()
@@ -109,7 +114,7 @@ impl<R> Replica<R> {
         //    applied exactly once.
         let committed_bytes: usize = committed.iter().map(|entry| entry.data.len()).sum();
         self.machine.committed.extend(committed);
-        self.apply(turn, disk)?;
+        self.apply(turn, store)?;
         self.raft.advance_applied();
         if committed_bytes > LARGE_APPEND_BYTES && self.raft.is_leader() && !self.is_removed {
             // Announce a large commit now. Otherwise followers keep the entries in memory until the

@@ -143,7 +143,7 @@ impl<R> Replica<R> {
     pub fn as_sole_voter(&self, member: Member, revision: Revision) -> BootReplica {
         let log = self.raft.log();
         let configuration = Configuration {
-            changed_at: log.last(),
+            conf_change_index: log.last(),
             revision,
             ..Configuration::of_voters(&[member])
         };

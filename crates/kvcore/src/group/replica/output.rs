@@ -113,7 +113,7 @@ impl<R> Replica<R> {
             message.get_msg_type(),
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
         );
-        if turn.muted && from_leader {
+        if turn.is_disk_hung && from_leader {
             return;
         }
         self.freshness.attach_times(

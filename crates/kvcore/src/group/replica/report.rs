@@ -92,12 +92,12 @@ impl<R> Replica<R> {
         let learners = configuration.learners.iter().chain(&configuration.learners_next);
         Observed {
             leader: self.raft.id,
-            last: LogIndex(self.raft.raw.raft.raft_log.last_index()),
+            last_index: LogIndex(self.raft.raw.raft.raft_log.last_index()),
             committed: LogIndex(self.raft.raw.raft.raft_log.committed),
             voters: configuration.voters.clone(),
             outgoing: configuration.voters_outgoing.clone(),
             learners: learners.copied().collect(),
-            changed_at: configuration.changed_at,
+            conf_change_index: configuration.conf_change_index,
             followers: others.map(|member| self.follower(*member, &is_healthy, now)).collect(),
             verification: self.verifier.last().cloned(),
             destroyed: destroyed

@@ -84,7 +84,7 @@ impl<R> Replica<R> {
         let last = inner.raft_log.last_index();
         turn.level >= Level::BATCHED_HEARTBEATS
             && inner.state == StateRole::Leader
-            && !turn.muted
+            && !turn.is_disk_hung
             && inner.raft_log.committed == last
             && inner.lead_transferee.is_none()
             && inner.read_only.pending_read_count() == 0

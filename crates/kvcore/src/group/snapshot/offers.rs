@@ -88,7 +88,7 @@ impl Offer {
 
 impl Offers {
     /// Starts to build a snapshot if raft-rs has requested one.
-    pub fn build_wanted<R>(
+    pub fn build_snapshot_if_requested<R>(
         &mut self,
         raft: &mut RaftGroup,
         machine: &StateMachine,

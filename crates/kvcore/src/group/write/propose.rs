@@ -30,15 +30,15 @@ pub(crate) struct Proposer<R> {
     pub(crate) proposals: Proposals<R>,
     /// The index of the truncation in flight. Cleared whenever an internal command is dropped, so
     /// that the truncation is proposed again.
-    truncating: Option<LogIndex>,
-    grace_periods: truncation::GracePeriods,
+    pending_truncation: Option<LogIndex>,
+    lagging_since: truncation::LaggingSince,
 }
 
 impl<R> Default for Proposer<R> {
     fn default() -> Self {
         let waiting = Waiting { commands: VecDeque::new(), not_before: Time::ZERO };
-        let (proposals, grace_periods) = Default::default();
-        Self { waiting, proposals, truncating: None, grace_periods }
+        let (proposals, lagging_since) = Default::default();
+        Self { waiting, proposals, pending_truncation: None, lagging_since }
     }
 }
 
@@ -81,7 +81,7 @@ impl<R> Proposer<R> {
 
     /// Clears the truncation in flight after a snapshot has replaced the log.
     pub fn clear_truncation(&mut self) {
-        self.truncating = None;
+        self.pending_truncation = None;
     }
 
     /// Queues a command, or rejects it. The command is proposed when the group is next driven.
@@ -124,7 +124,7 @@ impl<R> Proposer<R> {
             (None, reply) if turn.faults.batches_apart() => self.submit_split(command, reply),
             (None, reply) => self.waiting.commands.push_back((command, reply)),
             (Some(rejection), Some(to)) => turn.reply(to, rejection),
-            (Some(_), None) => self.truncating = None,
+            (Some(_), None) => self.pending_truncation = None,
         }
     }
 
@@ -181,7 +181,7 @@ impl<R> Proposer<R> {
                     self.note_proposal(raft, replies, turn.now);
                 }
                 Err(_) => {
-                    self.truncating = None;
+                    self.pending_truncation = None;
                     let overloaded = Reply::Rejected(Rejection::Overloaded);
                     turn.reply_all(replies.into_iter().flatten(), &overloaded);
                 }
@@ -199,7 +199,7 @@ impl<R> Proposer<R> {
     /// Responds with `NotLeader` to all waiting commands. None of them was proposed.
     pub fn reject_waiting(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let not_leader = turn.not_leader(raft.leader_node());
-        self.truncating = None;
+        self.pending_truncation = None;
         let waiting = std::mem::take(&mut self.waiting.commands);
         turn.reply_all(waiting.into_iter().filter_map(|(_, reply)| reply), &not_leader);
     }
@@ -286,17 +286,20 @@ impl<R> Proposer<R> {
         turn: &mut Turn<'_, R>,
     ) {
         if !raft.is_leader() || raft.log().progress.log_bytes < bytes_min {
-            self.grace_periods.clear();
+            self.lagging_since.clear();
             return;
         }
-        if self.truncating.is_some_and(|through| through > raft.log().record.truncated.index) {
+        if self
+            .pending_truncation
+            .is_some_and(|through| through > raft.log().record.truncated.index)
+        {
             return;
         }
-        let through = truncation::truncation_index(raft, transfers, &mut self.grace_periods, turn);
+        let through = truncation::truncation_index(raft, transfers, &mut self.lagging_since, turn);
         if through <= raft.log().record.truncated.index {
             return;
         }
-        self.truncating = Some(through);
+        self.pending_truncation = Some(through);
         let command = match raft.group.partition() {
             None => GroupCommand::Cluster(ClusterCommand::Truncate { through }),
             Some(_) => GroupCommand::Partition(Command::Truncate { through }),

@@ -29,7 +29,7 @@ const FRESH_HEARTBEATS: u32 = 3;
 /// The maximum number of moves that one command advances.
 const ADVANCES_MAX: usize = 512;
 /// How often the signals of published plans are evaluated.
-const SIGNALS_EVERY: Duration = Duration::from_secs(1);
+const SIGNALS_INTERVAL: Duration = Duration::from_secs(1);
 /// A command that has not changed the state after this long is proposed again.
 const COMMAND_RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -89,7 +89,7 @@ impl PlanController {
         let mut commands = evaluation.plan_commands(state, at_ms, turn);
         if turn.now >= self.signals_due {
             commands.extend(evaluation.signal_commands(state, at_ms));
-            self.signals_due = turn.now + SIGNALS_EVERY;
+            self.signals_due = turn.now + SIGNALS_INTERVAL;
         }
         if !commands.is_empty() {
             self.proposed = Some((state.revision, turn.now));
@@ -176,12 +176,12 @@ impl<R> Evaluation<'_, R> {
     ) -> Advances {
         let reports = |partition| self.fresh_report(partition, turn);
         let open = advances(state, plan, down, now_ms, reports);
-        let reported = open.filter_map(|(id, moved, mut advance)| {
-            self.inject_faults(moved, &mut advance, turn);
-            if self.is_step_held(moved, &advance) {
+        let reported = open.filter_map(|(id, mv, mut advance)| {
+            self.inject_faults(mv, &mut advance, turn);
+            if self.is_step_held(mv, &advance) {
                 advance.transition = None;
             }
-            (!advance.is_empty()).then(|| (id, moved.stage.step(), advance))
+            (!advance.is_empty()).then(|| (id, mv.stage.step(), advance))
         });
         reported.collect()
     }
@@ -191,20 +191,20 @@ impl<R> Evaluation<'_, R> {
         self.plans.fresh(partition, turn.now, within).map(|report| &report.observed)
     }
 
-    fn is_step_held(&self, moved: &Move, advance: &Advance) -> bool {
+    fn is_step_held(&self, mv: &Move, advance: &Advance) -> bool {
         let leaves = match &advance.transition {
             None | Some(Transition::Block(_) | Transition::Unblock | Transition::Abort(_)) => false,
             Some(_) => true,
         };
         match self.host.held_at() {
-            Some(Hold::At(step)) => leaves && moved.stage.step() == Some(step),
+            Some(Hold::At(step)) => leaves && mv.stage.step() == Some(step),
             Some(Hold::Joint) | None => false,
         }
     }
 
     /// Applies the faults that tests inject.
-    fn inject_faults(&self, moved: &Move, advance: &mut Advance, turn: &Turn<'_, R>) {
-        let step = moved.stage.step();
+    fn inject_faults(&self, mv: &Move, advance: &mut Advance, turn: &Turn<'_, R>) {
+        let step = mv.stage.step();
         if turn.faults.publish_unverified() {
             match step {
                 Some(Step::Copying) => advance.transition = Some(Transition::Installed),
@@ -215,7 +215,7 @@ impl<R> Evaluation<'_, R> {
         }
         if turn.faults.retire_unchecked()
             && matches!(step, Some(Step::Swapping | Step::Serving))
-            && moved.lose.is_some()
+            && mv.lose.is_some()
         {
             advance.transition = Some(match step {
                 Some(Step::Swapping) => Transition::Swapped,
@@ -287,9 +287,9 @@ impl<R> Evaluation<'_, R> {
         let missing = partitions.saturating_sub(led) + unsettled;
         signals.under_replicated = signals.under_replicated.saturating_add(missing);
         let open = |it: &&Move| !it.is_over();
-        for moved in plan.moves.iter().filter(open) {
-            signals.unverified += u32::from(moved.after_swap.is_none());
-            signals.copies_left += u32::from(moved.lose.is_some() || moved.residue.is_some());
+        for mv in plan.moves.iter().filter(open) {
+            signals.unverified += u32::from(mv.after_swap.is_none());
+            signals.copies_left += u32::from(mv.lose.is_some() || mv.residue.is_some());
         }
         signals
     }

@@ -11,7 +11,7 @@ use crate::time::Time;
 
 /// The minimum interval between writes of views that differ only in the progress of plans and the
 /// state of nodes.
-const WRITE_EVERY: Duration = Duration::from_secs(1);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Tracks the view on disk. During a plan, views change faster than they need to be written.
 #[derive(Debug, Default)]
 pub(super) struct ViewRecord {
@@ -31,7 +31,7 @@ impl ViewRecord {
     pub fn is_due(&self, view: &ClusterState, now: Time) -> bool {
         self.written.as_ref().is_none_or(|(written, at)| {
             written.revision < view.revision
-                && (now.since(*at) >= WRITE_EVERY || !written.can_substitute_for(view))
+                && (now.since(*at) >= WRITE_INTERVAL || !written.can_substitute_for(view))
         })
     }
 

@@ -32,7 +32,7 @@ pub(super) struct DesiredReplicas {
 
 #[derive(Clone, Debug)]
 pub(super) struct OpenMove {
-    pub moved: Move,
+    pub mv: Move,
     /// The nodes that the move's plan evicts.
     pub lost: Vec<NodeId>,
 }
@@ -49,16 +49,15 @@ impl DesiredReplicas {
         self.wanted.clear();
         for plan in &view.plans {
             let lost: Vec<NodeId> = plan.lost().collect();
-            let is_open =
-                |moved: &&Move| !moved.is_over() && holds(GroupId::of_partition(moved.partition));
-            for moved in plan.moves.iter().filter(is_open) {
-                let incoming = moved.followers().find(|member| Some(*member) == moved.gain);
+            let is_open = |mv: &&Move| !mv.is_over() && holds(GroupId::of_partition(mv.partition));
+            for mv in plan.moves.iter().filter(is_open) {
+                let incoming = mv.followers().find(|member| Some(*member) == mv.gain);
                 if let Some(gain) = incoming.filter(|gain| gain.node == node) {
-                    let group = GroupId::of_partition(moved.partition);
+                    let group = GroupId::of_partition(mv.partition);
                     self.wanted.push((group, gain.replica));
                 }
-                let open = OpenMove { moved: moved.clone(), lost: lost.clone() };
-                self.moves.entry(moved.partition).or_default().push(open);
+                let open = OpenMove { mv: mv.clone(), lost: lost.clone() };
+                self.moves.entry(mv.partition).or_default().push(open);
             }
         }
         for group in view.groups().filter(|group| holds(*group)) {
@@ -72,7 +71,7 @@ impl DesiredReplicas {
             .retain(|group, _| group.partition().is_some_and(|it| moves.contains_key(&it)));
         self.gates_delayed.retain(|group, _| {
             let open = group.partition().and_then(|it| moves.get(&it));
-            open.into_iter().flatten().any(|it| it.moved.stage.step() == Some(Step::CatchingUp))
+            open.into_iter().flatten().any(|it| it.mv.stage.step() == Some(Step::CatchingUp))
         });
     }
 

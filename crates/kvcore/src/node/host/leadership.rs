@@ -83,7 +83,7 @@ impl<R> Host<R> {
     }
 
     /// Aborts the leadership transfers that have timed out. The timeout can be shorter than a tick.
-    pub fn abort_overdue_transfers(&mut self, turn: &mut Turn<'_, R>) {
+    pub fn abort_overdue_leader_transfers(&mut self, turn: &mut Turn<'_, R>) {
         for group in self.transferring.clone() {
             if let Some(replica) = self.touch(group) {
                 replica.leadership.end_overdue_transfer(&mut replica.raft, turn);

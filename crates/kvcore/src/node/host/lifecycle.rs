@@ -80,8 +80,9 @@ impl<R> Host<R> {
         turn: &mut Turn<'_, R>,
     ) {
         let gate = ReadGate::new(turn.faults.no_lease_check());
-        let origin = BootContext { now: turn.now, settings: turn.settings, logger: &self.logger };
-        let mut replica = Replica::boot(boot, machine, gate, &origin);
+        let boot_context =
+            BootContext { now: turn.now, settings: turn.settings, logger: &self.logger };
+        let mut replica = Replica::boot(boot, machine, gate, &boot_context);
         replica.hold_until(turn.sync);
         self.add(replica, turn.effects);
     }

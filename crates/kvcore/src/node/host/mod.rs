@@ -252,7 +252,7 @@ impl<R> Host<R> {
     }
 
     /// Whether a leadership transfer is in progress.
-    pub fn is_transferring(&self) -> bool {
+    pub fn is_transferring_leadership(&self) -> bool {
         !self.transferring.is_empty()
     }
 

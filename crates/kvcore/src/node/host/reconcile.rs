@@ -47,7 +47,7 @@ impl<R> Host<R> {
             let rank = view.members(group).iter().position(|it| it.replica == replica.raft.id);
             let rank = rank.and_then(|rank| u8::try_from(rank).ok()).unwrap_or(RANK_MAX);
             replica.leadership.set_rank(&mut replica.raft, rank.min(RANK_MAX), settings);
-            let moves = self.desired.moves_of(group).iter().map(|open| &open.moved);
+            let moves = self.desired.moves_of(group).iter().map(|open| &open.mv);
             if !view.may_be_member_given(moves, group, replica.raft.id) {
                 self.desired.orphans.push(group);
             }
@@ -114,7 +114,7 @@ impl<R> Host<R> {
     ) -> Option<GroupReport> {
         let moves: Vec<OpenMove> = self.desired.moves_of(group).to_vec();
         let observed = self.observed(group, turn)?;
-        let is_deferrable = moves.iter().all(|open| may_defer_learners(&open.moved));
+        let is_deferrable = moves.iter().all(|open| may_defer_learners(&open.mv));
         let replica = self.replicas.get_mut(group)?;
         replica.set_defer_learner_appends(is_deferrable, turn);
         let is_current = view.revision >= replica.raft.configuration().revision;
@@ -123,7 +123,7 @@ impl<R> Host<R> {
             // Use only this group's moves instead of scanning all plans, because every leader runs
             // this on every tick.
             let desired = match group.partition() {
-                Some(_) => Desired::of(view.members(group), moves.iter().map(|open| &open.moved)),
+                Some(_) => Desired::of(view.members(group), moves.iter().map(|open| &open.mv)),
                 None => view.desired(group),
             };
             let desired = desired.without_conflicts(&replica.raft.configuration().members);
@@ -208,7 +208,7 @@ impl<R> Host<R> {
 
     /// Whether a test has paused this step.
     fn is_held(&self, step: &GroupStep, moves: &[OpenMove]) -> bool {
-        let at = |wanted: Step| moves.iter().any(|open| open.moved.stage.step() == Some(wanted));
+        let at = |wanted: Step| moves.iter().any(|open| open.mv.stage.step() == Some(wanted));
         match (self.held_at(), step) {
             (Some(Hold::At(Step::Swapping)), GroupStep::Swap { .. }) => true,
             (Some(Hold::Joint), GroupStep::LeaveJoint | GroupStep::TransferLeader(_)) => true,
@@ -228,11 +228,11 @@ impl<R> Host<R> {
         if group == GroupId::CLUSTER {
             return;
         }
-        for member in moves.iter().filter_map(|open| installation_wanted(&open.moved, observed)) {
+        for member in moves.iter().filter_map(|open| installation_wanted(&open.mv, observed)) {
             let message = PeerMessage::InstallationRequest { group };
             turn.effects.push(Effect::Send { to: member.node, message });
         }
-        let open = moves.iter().map(|open| (&open.moved, open.lost.as_slice()));
+        let open = moves.iter().map(|open| (&open.mv, open.lost.as_slice()));
         let wanted = is_comparison_wanted(view.members(group), open, observed);
         let busy = || self.replicas.awake().filter(|it| it.verifier.is_busy()).count();
         if !wanted || busy() >= self.shards().share(VERIFICATIONS_MAX) {
@@ -268,8 +268,9 @@ impl<R> Host<R> {
         turn: &Turn<'_, R>,
     ) -> bool {
         let timeout = turn.settings.scaled(OLD_REPLICA_TIMEOUT);
-        let at_gate = |it: &&Move| it.stage.step() == Some(Step::CatchingUp) && !it.lose_is_dead;
-        let mut old = moves.iter().map(|open| &open.moved).filter(at_gate).filter_map(|it| it.lose);
+        let at_gate =
+            |it: &&Move| it.stage.step() == Some(Step::CatchingUp) && !it.is_old_node_lost;
+        let mut old = moves.iter().map(|open| &open.mv).filter(at_gate).filter_map(|it| it.lose);
         let is_late = old.any(|it| {
             observed.contains(it.replica)
                 && !observed.is_caught_up(it.replica, migration::LAG_MAX)
@@ -289,7 +290,7 @@ impl<R> Host<R> {
         moves: &[OpenMove],
         turn: &mut Turn<'_, R>,
     ) {
-        let condemned = moves.iter().filter_map(|open| open.moved.replica_to_destroy());
+        let condemned = moves.iter().filter_map(|open| open.mv.replica_to_destroy());
         for member in condemned.filter(|member| !view.is_evicted(member.node)) {
             let destroyed = self
                 .desired
@@ -349,7 +350,7 @@ impl<R> Host<R> {
         let proven = replica.raft.is_established_leader()
             && !replica.raft.has_pending_change()
             && view.has_removed(group, configuration, subject);
-        proven.then_some(configuration.changed_at)
+        proven.then_some(configuration.conf_change_index)
     }
 
     /// For each local replica that the view does not include, queries its group whether the replica
@@ -360,7 +361,7 @@ impl<R> Host<R> {
             // If a partition was recovered from a replica that is about to be removed, that replica
             // leads until another can.
             let moves = self.desired.moves_of(group).iter();
-            let condemned = moves.filter_map(|open| open.moved.replica_to_destroy());
+            let condemned = moves.filter_map(|open| open.mv.replica_to_destroy());
             let others = view.participants(group).into_iter().chain(condemned);
             for member in others.filter(|it| it.node != self.node) {
                 let message = PeerMessage::Orphan { group, replica };
@@ -417,10 +418,10 @@ impl<R> Host<R> {
 
 /// Whether a move does not depend on the current log positions of its replicas, because it only
 /// waits for the rest of its plan or for the end of the grace period.
-fn may_defer_learners(moved: &Move) -> bool {
-    match moved.stage {
+fn may_defer_learners(mv: &Move) -> bool {
+    match mv.stage {
         Stage::Running(Step::Verified) => true,
-        Stage::Running(Step::Serving) => moved.after_swap.is_some(),
+        Stage::Running(Step::Serving) => mv.after_swap.is_some(),
         _ => false,
     }
 }

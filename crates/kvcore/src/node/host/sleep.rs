@@ -321,7 +321,7 @@ impl<R> Host<R> {
         {
             self.wake(group);
         }
-        if turn.muted {
+        if turn.is_disk_hung {
             // The disk hangs, so leaders stop sending heartbeats to let other nodes take over.
             self.wake_where(|_, replica| replica.raft.is_leader());
             self.sleep.followers.clear();

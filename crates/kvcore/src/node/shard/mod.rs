@@ -84,7 +84,7 @@ impl<R> Shard<R> {
         self.host.tick_replicas(ticks, turn);
         self.gauges.set_retained(self.host.log_usage.retained);
         turn.heartbeats.flush(turn.now, turn.effects);
-        if turn.muted {
+        if turn.is_disk_hung {
             turn.learner_batches.clear();
         }
         turn.learner_batches.note_commits(|group, term| {

@@ -16,7 +16,7 @@ use crate::time::Time;
 
 /// How long to wait before checking again when no partition is due. An operator's scrub command
 /// ends the wait.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A shard's progress in scrubbing the partitions that it leads.
 #[derive(Debug, Default)]
@@ -100,7 +100,7 @@ impl Scrubber {
             }
             None => {
                 gauges.end_scrub();
-                self.next_check = turn.now + CHECK_EVERY;
+                self.next_check = turn.now + CHECK_INTERVAL;
             }
         }
     }

@@ -66,9 +66,9 @@ fn a_new_leader_removes_expired_keys_and_keeps_idempotency_records() {
     let received_ms = trio.cluster_ms(leader);
     let idempotency_key =
         IdempotencyKey { text: "w".to_owned(), position: 0, received_ms, window_ms: 3000 };
-    let expected = |is_repeat| {
+    let expected = |is_replay| {
         let result = StoredResult::Single(WriteResult::Put(Version(1)));
-        Reply::Written(WriteOutcome::Completed { stored_result: result, is_repeat })
+        Reply::Written(WriteOutcome::Completed { stored_result: result, is_replay })
     };
     assert_eq!(
         write(&mut trio, leader, put("0", 1500, Some(idempotency_key.clone()))),
@@ -154,9 +154,9 @@ fn after_most_clocks_were_ahead_writes_are_still_deduplicated() {
     assert!(received_ms < HOUR_MS);
     let idempotency_key =
         IdempotencyKey { text: "w".to_owned(), position: 0, received_ms, window_ms: 3000 };
-    for is_repeat in [false, true] {
+    for is_replay in [false, true] {
         let result = StoredResult::Single(WriteResult::Put(Version(3)));
-        let expected = Reply::Written(WriteOutcome::Completed { stored_result: result, is_repeat });
+        let expected = Reply::Written(WriteOutcome::Completed { stored_result: result, is_replay });
         assert_eq!(
             write(&mut trio, leader, put("1", 60_000, Some(idempotency_key.clone()))),
             expected

@@ -13,7 +13,7 @@ fn read(trio: &mut Trio, number: usize) {
 }
 
 fn is_gate_open(trio: &Trio, number: usize) -> bool {
-    trio.gate(number, group()).arrive(trio.now, Duration::ZERO).is_some()
+    trio.gate(number, group()).begin_read(trio.now, Duration::ZERO).is_some()
 }
 
 #[test]

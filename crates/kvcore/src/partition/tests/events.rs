@@ -180,7 +180,7 @@ fn touches_emit_events_only_if_requested() {
                 touched,
                 WriteOutcome::Completed {
                     stored_result: StoredResult::Single(result),
-                    is_repeat: false
+                    is_replay: false
                 }
             );
         }

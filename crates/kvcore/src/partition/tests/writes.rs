@@ -68,7 +68,7 @@ fn single_result(outcome: WriteOutcome) -> WriteResult {
     match outcome {
         WriteOutcome::Completed {
             stored_result: StoredResult::Single(result),
-            is_repeat: false,
+            is_replay: false,
         } => result,
         other => panic!("{other:?}"),
     }
@@ -202,13 +202,13 @@ fn a_batch_is_atomic() {
         position: 0,
         result: WriteResult::ConditionFailed(Some(Version(2))),
     };
-    let outcome = WriteOutcome::Completed { stored_result: rejected, is_repeat: false };
+    let outcome = WriteOutcome::Completed { stored_result: rejected, is_replay: false };
     assert_eq!(partition.apply(order("o1")), outcome);
     let mut broken = vec![write("o2", put("x", Lifetime::Millis(5))), write("o1", increment(1))];
     broken.push(write("stock", Action::Delete));
     let rejected =
         StoredResult::BatchAborted { position: 1, result: WriteResult::NotANumber(Version(2)) };
-    let outcome = WriteOutcome::Completed { stored_result: rejected, is_repeat: false };
+    let outcome = WriteOutcome::Completed { stored_result: rejected, is_replay: false };
     assert_eq!(partition.apply(Command::Batch(broken)), outcome);
     assert!(before == (partition.state, partition.rows));
 }
@@ -226,7 +226,7 @@ fn a_batch_deletes_the_keys_that_are_present_and_reports_which() {
     let mut results = vec![WriteResult::Checked; 4];
     results[1] = WriteResult::Deleted(Version(3));
     let outcome =
-        WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_repeat: false };
+        WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_replay: false };
     assert_eq!(partition.at(5).apply(batch), outcome);
     assert_eq!((partition.value("live"), partition.state.version), (None, Version(3)));
 }
@@ -241,10 +241,10 @@ fn a_retry_returns_the_first_result() {
     let counted = WriteResult::Incremented { version: Version(1), number: 1 };
     let first = WriteOutcome::Completed {
         stored_result: StoredResult::Single(counted.clone()),
-        is_repeat: false,
+        is_replay: false,
     };
     let again =
-        WriteOutcome::Completed { stored_result: StoredResult::Single(counted), is_repeat: true };
+        WriteOutcome::Completed { stored_result: StoredResult::Single(counted), is_replay: true };
     assert_eq!(partition.at(100).apply(count(100)), first);
     assert_eq!(partition.at(900).apply(count(800)), again);
     assert_eq!(partition.value("n").as_deref(), Some("1"));
@@ -260,7 +260,7 @@ fn a_retry_returns_the_first_result() {
     assert_eq!(partition.at(1100).apply(count(100)), late);
     partition.sweep();
     assert_eq!((partition.state.idempotency_records, partition.rows.system.len()), (0, 0));
-    let WriteOutcome::Completed { is_repeat: false, .. } = partition.apply(count(1100)) else {
+    let WriteOutcome::Completed { is_replay: false, .. } = partition.apply(count(1100)) else {
         panic!("expected a new write")
     };
     assert_eq!(partition.value("n").as_deref(), Some("2"));
@@ -305,9 +305,9 @@ fn a_failed_condition_is_also_stored_for_retries() {
     };
     create.condition = Condition::Present;
     let rejected = StoredResult::Single(WriteResult::ConditionFailed(None));
-    for is_repeat in [false, true] {
+    for is_replay in [false, true] {
         let outcome = partition.apply(Command::Write(create.clone()));
-        assert_eq!(outcome, WriteOutcome::Completed { stored_result: rejected.clone(), is_repeat });
+        assert_eq!(outcome, WriteOutcome::Completed { stored_result: rejected.clone(), is_replay });
         partition.write("k", put("2", Lifetime::Unlimited));
     }
 }
@@ -326,7 +326,7 @@ fn a_retried_batch_changes_nothing_and_reads_current_values() {
     partition.apply(batch());
     assert_eq!(partition.state.idempotency_records, 2);
     partition.write("other", put("news", Lifetime::Unlimited));
-    let WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_repeat: true } =
+    let WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_replay: true } =
         partition.apply(batch())
     else {
         panic!("expected a retry")
@@ -379,8 +379,8 @@ fn a_batch_and_a_write_to_its_tag_may_share_an_idempotency_key() {
             ..write(key, increment(1))
         })
     };
-    let is_repeat = |outcome| match outcome {
-        WriteOutcome::Completed { is_repeat, .. } => is_repeat,
+    let is_replay = |outcome| match outcome {
+        WriteOutcome::Completed { is_replay, .. } => is_replay,
         other => panic!("{other:?}"),
     };
     for (command, repeated) in [
@@ -393,7 +393,7 @@ fn a_batch_and_a_write_to_its_tag_may_share_an_idempotency_key() {
         (batch("{u}n", 0), false),
         (batch("{u}n", IdempotencyKey::WHOLE_BATCH), true),
     ] {
-        assert_eq!(is_repeat(partition.apply(command.clone())), repeated, "{command:?}");
+        assert_eq!(is_replay(partition.apply(command.clone())), repeated, "{command:?}");
     }
     assert_eq!(partition.value("t").as_deref(), Some("1"));
     assert_eq!(partition.value("{t}n").as_deref(), Some("1"));
@@ -436,13 +436,13 @@ fn a_retried_batch_has_the_same_read_limit() {
         vec![Write { idempotency_key: idempotency_key("b", 0), ..write("long", Action::Read) }; 40];
     for repeated in [false, true] {
         let outcome = partition.apply(Command::Batch(reads.clone()));
-        let WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_repeat } =
+        let WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_replay } =
             outcome
         else {
             panic!("expected a successful batch")
         };
         let read = results.iter().filter(|result| matches!(result, WriteResult::Read(_))).count();
-        assert_eq!((read, is_repeat), (15, repeated));
+        assert_eq!((read, is_replay), (15, repeated));
     }
 }
 

@@ -84,7 +84,7 @@ impl Scenario {
     /// Advances all moves that are in step `from`.
     fn advance(&mut self, from: Step, advance: &Advance) -> Vec<String> {
         let moves = self.state.plans[0].numbered();
-        let moves = moves.filter(|(_, moved)| moved.stage.step() == Some(from));
+        let moves = moves.filter(|(_, mv)| mv.stage.step() == Some(from));
         let moves = moves.map(|(id, _)| (id, Some(from), advance.clone())).collect();
         let epoch = self.state.epoch();
         self.execute(ClusterCommand::Advance { epoch, moves, at_ms: 6_000 })

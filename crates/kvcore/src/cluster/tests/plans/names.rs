@@ -96,7 +96,7 @@ fn a_lost_member_is_replaced_without_a_grace_period_and_can_be_replaced_again() 
     let plan = log.plan(&[log.replace_lost(NEW)]);
     let moves = &log.state.plan(plan).unwrap().moves;
     assert_eq!(moves.len(), 16);
-    assert!(moves.iter().all(|moved| moved.lose_is_dead && moved.lose.is_some()));
+    assert!(moves.iter().all(|mv| mv.is_old_node_lost && mv.lose.is_some()));
     log.serve(plan);
     assert!(log.state.is_evicted(id(OLD)));
     log.finish(plan);

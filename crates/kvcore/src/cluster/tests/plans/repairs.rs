@@ -61,7 +61,7 @@ fn overdue_nodes_are_evicted_one_at_a_time_and_never_a_whole_zone() {
 fn verify_the_rest(log: &mut Log, plan: PlanId, stuck: &BTreeSet<PartitionId>) {
     let block = Advance::to(Transition::Block(Obstacle::NoMajority));
     let numbered = log.state.plan(plan).unwrap().numbered();
-    let moves = numbered.filter(|(_, moved)| stuck.contains(&moved.partition));
+    let moves = numbered.filter(|(_, mv)| stuck.contains(&mv.partition));
     let moves: Vec<_> = moves.map(|(id, _)| (id, Some(Step::Pending), block.clone())).collect();
     let epoch = log.state.epoch();
     assert_eq!(log.submit(ClusterCommand::Advance { epoch, moves, at_ms: 6_000 }), done());
@@ -192,8 +192,8 @@ fn a_retired_replica_is_not_a_member_even_if_the_move_that_added_it_is_open() {
     log.advance(first, Step::Serving, &Advance::to(Transition::Retire));
     let second = log.plan(&[log.replace(11, 1)]);
     log.serve(second);
-    let moved = &log.state.plan(second).unwrap().moves[0];
-    let (group, old) = (GroupId::of_partition(moved.partition), moved.lose.unwrap());
+    let mv = &log.state.plan(second).unwrap().moves[0];
+    let (group, old) = (GroupId::of_partition(mv.partition), mv.lose.unwrap());
     assert!(log.state.may_be_member(group, old.replica));
     log.advance(second, Step::Serving, &Advance::to(Transition::Retire));
     // If n1 is lost now, the first plan waits for a repair, which must be able to place a new
