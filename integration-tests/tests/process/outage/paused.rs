@@ -9,6 +9,7 @@ use integration_tests::cluster::Cluster;
 use integration_tests::outage::bulk::Bulk;
 use integration_tests::outage::volume::Volume;
 use integration_tests::wait::wait_for;
+use kvapi::Health;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::disk::{RESERVE_BYTES, start_on_small_disks};
@@ -26,6 +27,17 @@ async fn no_write_goes_to_a_paused_node_while_leaderships_move_between_the_other
     // Writes can fail until the paused node has lost its leaderships.
     bulk.write_round(&cluster, &OTHERS).await?;
     bulk.take_errors();
+    // If the node led nothing, no write has timed out, and the others may still consider it up.
+    for index in OTHERS {
+        wait_for("the paused node to be suspected", CATCH_UP_DEADLINE, async || {
+            let status = cluster.status(index).await.map_err(|it| it.to_string())?;
+            match status.nodes.iter().all(|node| node.health == Health::Up) {
+                true => Err("all nodes are up".to_owned()),
+                false => Ok(()),
+            }
+        })
+        .await?;
+    }
 
     let is_done = Cell::new(false);
     let handovers = async {
