@@ -35,12 +35,12 @@ const SYNONYMS: &[(&str, &[&str])] = &[
     ("rezone", &["node rezone"]),
     ("plan clear", &["plan discard"]),
     ("migrate ls", &["migrate list", "plan ls", "plan list", "plans", "migrations"]),
-    ("migrate show", &["migrate status"]),
+    ("migrate show", &["migrate status", "rollout status"]),
     ("migrate why", &["plan why"]),
     ("migrate watch", &["plan watch"]),
     ("migrate pause", &["plan pause"]),
     ("migrate resume", &["plan resume"]),
-    ("migrate rollback", &["rollback", "plan rollback"]),
+    ("migrate rollback", &["rollback", "plan rollback", "rollout undo"]),
     ("migrate throttle", &["throttle", "plan throttle"]),
     ("backup create", &["backup save", "snapshot save", "snapshot create"]),
     ("backup ls", &["backup list", "snapshot ls", "snapshot list"]),
@@ -73,6 +73,8 @@ const COMMAND_HINTS: &[(&[&str], &str)] = &[
     (&["txn", "multi"], "`kvctl batch FILE --atomic` applies all operations or none"),
     (&["flushall", "flushdb"], "`kvctl del --all` deletes all keys"),
     (&["monitor", "subscribe"], "`kvctl watch [PREFIX]` streams changes to keys"),
+    (&["incr", "incrby", "decr", "append"], "`kvctl batch FILE` runs increments and appends"),
+    (&["scale"], "`kvctl join NODE` adds a node, and `kvctl drain NODE` removes one"),
     (&["top"], "`kvctl hot` shows the busiest keys"),
     (
         &["ping", "dbsize", "alarm", "cluster", "endpoint"],
@@ -131,15 +133,19 @@ const COMMAND_HINTS: &[(&[&str], &str)] = &[
     ),
 ];
 
+const TTL_HINT: &str = "use `kvctl put KEY VALUE --ttl DURATION`";
+
 /// A command (empty for all commands), flags that it does not have, and their hint.
 const FLAG_HINTS: &[(&str, &[&str], &str)] = &[
     ("get", &["--from-key", "--keys-only", "--limit"], "`kvctl scan [PREFIX]` lists keys"),
+    ("get", &["--print-value-only"], "`kvctl get KEY` prints only the value"),
     ("get", &["--watch"], "`kvctl watch [PREFIX]` streams changes to keys"),
     ("get", &["--stale"], "use `kvctl get KEY --consistency stale`"),
-    ("put", &["--lease", "--ex", "--expires"], "use `kvctl put KEY VALUE --ttl DURATION`"),
+    ("put", &["--lease", "--ex", "--expires"], TTL_HINT),
     ("put", &["--nx"], "use `kvctl put KEY VALUE --if-absent`"),
     ("del", &["--recursive", "-r"], "use `kvctl del --prefix PREFIX`"),
     ("scan", &["--pattern", "--match"], "`kvctl scan [PREFIX]` takes a prefix, not a pattern"),
+    ("node", &["--cluster"], "`kvctl node ls` always lists the whole cluster"),
     ("export", &["--prefix"], "pass the prefix after the file: `kvctl export FILE PREFIX`"),
     (
         "init",
@@ -151,7 +157,7 @@ const FLAG_HINTS: &[(&str, &[&str], &str)] = &[
     ("", &["--cacert"], "use --ca FILE"),
     ("", &["--certs-dir"], "use --credentials DIR"),
     ("", &["--token", "--password"], "use --token-file FILE, or set KVCTL_TOKEN"),
-    ("", &["--write-out", "--format"], "use --output FORMAT"),
+    ("", &["--write-out", "-w", "--format"], "use --output FORMAT"),
 ];
 
 /// What to do with a command line that the parser rejected.
@@ -165,15 +171,34 @@ pub enum Correction {
 
 /// Looks up a rejected command line. `arguments` starts with the binary's name.
 pub fn correct(root: &Command, arguments: &[OsString], error: &clap::Error) -> Option<Correction> {
-    if !matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument) {
-        return None;
-    }
     let words = command_words(root, arguments);
+    let command = words.first().copied();
+    match (error.kind(), command, error.get(ContextKind::InvalidArg)) {
+        // etcdctl's `del PREFIX --prefix`. It is destructive, so it is not rewritten.
+        (
+            ErrorKind::InvalidValue,
+            Some(Word { text: "del", .. }),
+            Some(ContextValue::String(flag)),
+        ) if flag.starts_with("--prefix") => {
+            let failure = Failure::usage("--prefix needs a value");
+            return Some(Correction::Reject(failure.with_hint("use `kvctl del --prefix PREFIX`")));
+        }
+        // redis-cli's `GET` and `SET`.
+        (ErrorKind::InvalidSubcommand, Some(Word { index, text }), _)
+            if text.bytes().all(|byte| byte.is_ascii_uppercase()) && !text.is_empty() =>
+        {
+            let mut rewritten = arguments.to_vec();
+            rewritten[index].make_ascii_lowercase();
+            return Some(Correction::Rewrite(rewritten));
+        }
+        (ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument, ..) => {}
+        _ => return None,
+    }
     // Two words first, so that `member list` takes precedence over `member`.
     let found =
         [2_usize, 1].into_iter().find_map(|count| correct_command(arguments, words.get(..count)?));
     found.or_else(|| match error.get(ContextKind::InvalidArg) {
-        Some(ContextValue::String(flag)) => correct_flag(arguments, words.first().copied(), flag),
+        Some(ContextValue::String(flag)) => correct_flag(arguments, command, flag),
         _ => None,
     })
 }
@@ -228,6 +253,8 @@ fn correct_command(arguments: &[OsString], words: &[Word<'_>]) -> Option<Correct
         match words.iter().position(|word| word.index == index) {
             Some(0) => rewritten.extend(command.split(' ').map(OsString::from)),
             Some(_) => {}
+            // `help` takes no flags.
+            None if argument == "help" && command.starts_with('-') => {}
             None => rewritten.push(argument.clone()),
         }
     }
@@ -254,6 +281,10 @@ fn correct_flag(
             if rewritten.len() == arguments.len() {
                 rewritten.insert(index + 1, "--values".into());
             }
+        }
+        ("put", "EX" | "PX" | "ex" | "px") => {
+            let failure = Failure::usage(format!("unexpected argument '{flag}'"));
+            return Some(Correction::Reject(failure.with_hint(TTL_HINT)));
         }
         _ => {
             let (_, _, hint) = FLAG_HINTS.iter().find(|(owner, flags, _)| {

@@ -103,7 +103,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let client = globals.client();
     let initial_nodes =
         if args.initial_nodes.is_empty() { peers_at(globals).await? } else { args.initial_nodes };
-    if initial_nodes.len() < usize::from(args.replication_factor) {
+    if initial_nodes.len() < usize::from(args.replication_factor) && !is_initialised(globals).await
+    {
         let count = initial_nodes.len();
         let wanted = args.replication_factor;
         let warning = format!(
@@ -171,6 +172,13 @@ fn check_first_token(globals: &Globals) -> Result<(), Failure> {
     );
     Err(Failure::new(Exit::Conflict, message)
         .with_hint("run `kvctl credentials renew`, and copy each directory to its node"))
+}
+
+/// Whether the node at the first endpoint is known to belong to a cluster.
+async fn is_initialised(globals: &Globals) -> bool {
+    let Some(endpoint) = globals.endpoints.first() else { return false };
+    let node = globals.client().node_info(endpoint.authority()).await;
+    node.is_ok_and(|node| node.cluster_id.is_some())
 }
 
 /// Returns the peer addresses of the nodes at `--endpoints`. Every node must respond.

@@ -41,7 +41,9 @@ fn a_cluster_is_sized_from_its_plan_and_accepts_guessed_commands() {
     let init = run("init --planned-nodes 9 --replication-factor 1 --yes");
     assert!(stderr(&init).contains("Chose 1024 partitions for 9 nodes"), "{}", stderr(&init));
     let status: serde_json::Value = serde_json::from_str(&printed("status --json")).unwrap();
-    assert_eq!(status["partitions"], 1024);
+    assert_eq!(status["cluster"]["partitions"], 1024);
+    let again = run("init --if-needed");
+    assert_eq!(stderr(&again), "the nodes already belong to a cluster; nothing was changed\n");
 
     printed("set a/1 one");
     printed("set b/1 two");

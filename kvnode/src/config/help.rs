@@ -85,6 +85,10 @@ Commands for the data directories of stopped nodes, each with its own --help:
 
 /// Flags that other servers have, and the flags to use instead.
 const FLAG_HINTS: &[(&[&str], &str)] = &[
+    (
+        &["--replication-factor", "--rf", "--partitions"],
+        "`kvctl init`, which sets it for the cluster",
+    ),
     (&["--join", "--peers", "--initial-cluster"], "--seeds"),
     (&["--store", "--dir"], "--data-dir"),
     (

@@ -33,7 +33,8 @@ pub async fn run(globals: &Globals, action: PlanAction, args: &Args) -> Result<(
     }
     let plan = if args.yes { args.plan } else { confirmed(globals, action, args.plan).await? };
     let request = PlanActionRequest { order: action, plan };
-    let response: PlanAnswer = globals.client().order(ORDER_PATH, &request).await?;
+    let response = globals.client().order(ORDER_PATH, &request).await;
+    let response: PlanAnswer = response.map_err(|error| fit_hint(action, error.into()))?;
     let (done, next) = match action {
         PlanAction::Pause => ("paused", "Run `kvctl migrate resume` to resume it."),
         PlanAction::Resume => ("resumed", "Run `kvctl migrate watch` to follow it."),
@@ -51,6 +52,17 @@ pub async fn run(globals: &Globals, action: PlanAction, args: &Args) -> Result<(
     }
     note(next);
     Ok(())
+}
+
+/// Corrects the server's hint, which depends only on the plan's phase. An operator who ends a grace
+/// period wants the plan to finish, not to be cancelled.
+fn fit_hint(action: PlanAction, failure: Failure) -> Failure {
+    match (action, failure.hint.as_deref()) {
+        (PlanAction::EndGrace, Some("kvctl migrate cancel")) => {
+            failure.with_hint("kvctl migrate watch")
+        }
+        _ => failure,
+    }
 }
 
 /// Returns a warning if a rollback would wait for nodes that are down.
@@ -162,5 +174,18 @@ fn consequence(action: PlanAction, plan: &str) -> Option<String> {
             "This ends the grace period of {plan} and deletes the old replicas. Once they \
              are deleted, the plan cannot be rolled back."
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ending_a_grace_period_too_early_does_not_suggest_cancelling() {
+        let too_early = || Failure::new(Exit::Conflict, "").with_hint("kvctl migrate cancel");
+        let hint = |action| fit_hint(action, too_early()).hint.unwrap();
+        assert_eq!(hint(PlanAction::EndGrace), "kvctl migrate watch");
+        assert_eq!(hint(PlanAction::Rollback), "kvctl migrate cancel");
     }
 }

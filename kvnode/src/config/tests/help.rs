@@ -57,7 +57,8 @@ fn guessed_commands_work_in_any_position() {
 
 #[test]
 fn other_guesses_are_usage_errors_that_name_the_alternative() {
-    let table: [(&[&str], &str); 6] = [
+    let table: [(&[&str], &str); 7] = [
+        (&["--replication-factor", "3"], "use `kvctl init`"),
         (&["init"], "use `kvctl init`"),
         (&["--zone", "a", "backup", "data"], "`kvnode backup --help`"),
         (&["start", "--join", "a:1"], "use --seeds"),
