@@ -47,8 +47,8 @@ pub enum PlanWarning {
         /// The zone.
         zone: Zone,
     },
-    /// There are several zones, but fewer than the replication factor, so some zone holds several
-    /// replicas of a partition.
+    /// There are several zones, but fewer than the replication factor. Some zone then holds several
+    /// replicas of a partition, unless there are too few nodes as well.
     FewerZonesThanReplicas {
         /// The number of zones that hold data.
         zones: u32,
@@ -120,8 +120,8 @@ impl fmt::Display for PlanWarning {
             Self::FewerZonesThanReplicas { zones, replicas } => {
                 write!(
                     f,
-                    "{replicas} replicas in {zones} zones: some zone holds more than one replica of \
-                     a partition"
+                    "{replicas} replicas need {replicas} zones to fail independently, but the ring \
+                     has {zones}"
                 )
             }
             Self::ZoneLossStopsWrites => f.write_str("the loss of one zone stops some partitions"),

@@ -44,6 +44,16 @@ fn each_weakness_of_a_cluster_has_a_warning() {
 }
 
 #[test]
+fn two_nodes_in_two_zones_are_not_said_to_share_a_zone() {
+    let base = initial_ring(8, 3, &[node(0, 0, 1)]);
+    let plan = planned(&base, &[Change::Join(node(1, 1, 1))]);
+    assert_eq!(
+        plan.warnings[1].to_string(),
+        "3 replicas need 3 zones to fail independently, but the ring has 2"
+    );
+}
+
+#[test]
 fn nodes_of_a_light_zone_carry_more_and_the_zone_is_named() {
     let nodes: Vec<NodeSpec> = (0..9).map(|n| node(n, n as usize % 3, 1)).collect();
     let base = initial_ring(8, 3, &nodes);
