@@ -103,7 +103,7 @@ fn cluster(ring: &Ring, count: u32) -> Cluster {
             data_bytes: Some(1_200_000_000 + u64::from(number) * 10_000_000),
             disk: Some((180 << 30, 256 << 30)),
             client_address: format!("10.0.0.{number}:7400"),
-            version: "0.1.0".to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
             ..Node::default()
         }
     };
