@@ -101,9 +101,9 @@ impl Tiles<'_> {
                     span.state.hidden[!self.is_detailed] { (state) }
                 }
                 (self.bar(node, arrived, expected))
-                span.facts.hidden[!self.is_detailed] { (holds) }
+                div.facts.hidden[!self.is_detailed] { (holds) }
                 @if let Some((data, percent)) = node.data_bytes.zip(node.disk_used_percent()) {
-                    span.facts.hidden[!self.is_detailed] { (bytes(data)) ", disk " (percent) "%" }
+                    div.facts.hidden[!self.is_detailed] { (bytes(data)) ", disk " (percent) "%" }
                 }
             }
         }

@@ -37,6 +37,16 @@ fn the_verdict_and_the_next_step_come_first() {
 }
 
 #[test]
+fn a_nodes_replica_count_and_data_size_are_on_separate_lines() {
+    let mut cluster = cluster();
+    let node = &mut cluster.nodes[0];
+    (node.leaders, node.replicas) = (2, 4);
+    (node.data_bytes, node.disk) = (Some(35 << 20), Some((1, 2)));
+    let page = Page::of(&cluster, &Selection::default()).document();
+    assert!(page.contains("leads 2 of 4</div><div class=\"facts\">35 MiB"), "{page}");
+}
+
+#[test]
 fn untrusted_text_is_escaped() {
     const EVIL: &str = "\"><script>alert(1)</script>`<b>`";
     let text = || EVIL.to_owned();
