@@ -185,8 +185,8 @@ pub struct PrefetchTicket {
     pub applied: LogIndex,
 }
 
-/// A row that was read for a [`Prefetch`], reduced by [`Need::of`]. The value is `None` if the row
-/// does not exist.
+/// A row that was read for a [`Prefetch`], reduced by [`Need::extract`]. The value is `None` if the
+/// row does not exist.
 pub type FetchedRow = (RowRead, Result<Option<Bytes>, Unreadable>);
 
 impl Prefetch {
@@ -225,7 +225,7 @@ impl Generation {
 /// The store, as the core uses it during a turn. Reads never wait for the disk.
 pub trait Store {
     /// Returns the row stored under a key in one generation of a partition, reduced by
-    /// [`Need::of`].
+    /// [`Need::extract`].
     fn row(
         &self,
         partition: PartitionId,

@@ -1,7 +1,7 @@
 //! Predicts which rows a command will read, so that they can be prefetched before it is applied.
 //!
 //! The forecast affects only performance. It may include rows that are never read, and a row that
-//! it misses is fetched when [`super::apply`] needs it.
+//! it misses is fetched when `apply` needs it.
 
 use bytes::Bytes;
 use placement::key_tag;

@@ -1,7 +1,7 @@
 //! Dispatches an HTTP request, from its headers to its response.
 //!
 //! Key requests are recognized by their raw path, before anything can rewrite it, and handled
-//! directly. All other requests go through the [`routes`](super::routes). An unauthorized request
+//! directly. All other requests go through the [`super::routes`]. An unauthorized request
 //! is rejected before its body is read. Every response leaves through [`HttpServer::handle`], the
 //! only place that renders problems, adds the common headers and records request metrics.
 
