@@ -7,7 +7,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::compose::Container;
@@ -18,6 +18,9 @@ use crate::wait::wait_for;
 /// Nodes that share the machine: three tests run at a time, most with three nodes and a spare. A
 /// test that gives a node a cgroup of its own passes `--nodes-per-machine 1`.
 const NODES_PER_MACHINE: &str = "12";
+
+/// How long a process may take to stop after SIGSTOP.
+const PAUSE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Where a node runs.
 #[derive(Debug)]
@@ -237,9 +240,20 @@ impl Node {
         Ok(())
     }
 
-    /// Pauses the process with SIGSTOP.
+    /// Pauses the process with SIGSTOP, and waits until it has stopped. The signal is asynchronous:
+    /// on a busy machine, other threads can serve requests before one thread handles it.
     pub fn pause(&self) -> anyhow::Result<()> {
-        self.signal(Signal::STOP)
+        self.signal(Signal::STOP)?;
+        if matches!(self.location, Location::Container(_)) {
+            return Ok(());
+        }
+        let Some(pid) = self.child().as_ref().map(Child::id) else { return Ok(()) };
+        let deadline = Instant::now() + PAUSE_DEADLINE;
+        while has_unstopped_thread(pid) {
+            ensure!(Instant::now() < deadline, "{} has not stopped after SIGSTOP", self.name);
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(())
     }
 
     /// Resumes a paused process with SIGCONT.
@@ -348,4 +362,13 @@ pub fn describe(status: ExitStatus) -> String {
         (None, Some(signal)) => format!("signal {signal}"),
         (None, None) => status.to_string(),
     }
+}
+
+/// Whether a thread of the process is running or can be woken. A thread that waits for the disk
+/// does not count, because it stops before it returns from the kernel.
+fn has_unstopped_thread(pid: u32) -> bool {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let mut stats = threads.filter_map(|it| fs::read_to_string(it.path().join("stat")).ok());
+    // The state follows the thread's name, which is in parentheses and can contain them.
+    stats.any(|stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'S'])))
 }
