@@ -151,7 +151,7 @@ fn rejections_have_distinct_exit_codes_and_name_the_rule() {
         (rejected("unknown-node"), 3),
         (Problem::new(ProblemCode::NoSuchNode, "no node is called n4"), 3),
         (Problem::new(ProblemCode::StalePlan, "look again"), 4),
-        (Problem::new(ProblemCode::PlanUnderWay, "plan 3 is under way"), 4),
+        (Problem::new(ProblemCode::PlanUnderWay, "plan 3 is in progress"), 4),
         (Problem::new(ProblemCode::WrongPhase, "plan 3 is moving"), 4),
         (Problem::new(ProblemCode::NoSuchPlan, "there is no plan"), 3),
         (Problem::new(ProblemCode::Barred, "it was given up"), 6),
@@ -354,6 +354,22 @@ fn a_rollback_warns_if_a_node_with_old_replicas_is_down() {
             stderr_text.contains(&format!("until these nodes are up again: {name}")),
             is_warned
         );
+    }
+}
+
+#[test]
+fn a_lost_settings_change_is_sent_again_unless_the_settings_have_changed() {
+    const POST: &str = "POST_v1_admin_settings";
+    let settings =
+        |moves: u32| json!({ "copy_bytes_per_second": 0, "moves_per_node": moves, "grace_ms": 0 });
+    for (meanwhile, code) in [(4, 0), (7, 8)] {
+        let fake = Fake::new();
+        fake.respond("GET_v1_admin_settings", &settings(4));
+        fake.reject(POST, &Problem::new(ProblemCode::OutcomeUnknown, "the leader changed"));
+        fake.respond_after(POST, "GET_v1_admin_settings", &settings(meanwhile));
+        fake.respond_after(POST, POST, &settings(2));
+        let output = fake.run(&["settings", "--moves-per-node", "2", "--timeout", "2s"]);
+        assert_eq!(output.status.code(), Some(code), "{meanwhile}: {}", stderr(&output));
     }
 }
 

@@ -28,7 +28,7 @@ fn others_take_over_within_two_seconds_when_a_leaders_sync_hangs() {
     let mut cluster = TestCluster::of(3, 0);
     let leader = cluster.leader();
     cluster.world.stall(leader, 20 * SECONDS);
-    cluster.put(leader, "k", "under way");
+    cluster.put(leader, "k", "in progress");
     // The leader transfers leadership as soon as it detects the stall, without an election timeout.
     cluster.wait_within(FAILOVER_BOUND / 2, "another leader that serves", |world| {
         serving_leader(world, group()).is_some_and(|it| it != leader)

@@ -89,24 +89,34 @@ pub async fn change(
     }
 }
 
-/// Changes settings. A node times out a request after five seconds, and slow disks may need longer.
-/// After an unknown outcome, this polls until the change is visible instead of retrying, because a
-/// retry could undo another operator's concurrent change.
+/// Changes settings. A node times out a request after five seconds, and slow disks may need longer
+/// or lose the command in an election. After an unknown outcome, this polls until the change is
+/// visible. It sends the change again only while all settings are as they were before the first
+/// attempt, because a retry could otherwise undo another operator's concurrent change.
 async fn set(globals: &Globals, change: &SettingsRequest) -> Result<ClusterSettings, ClientError> {
     const POLL: Duration = Duration::from_millis(200);
-    let (client, began) = (globals.client(), Instant::now());
-    let outcome = client.order(SETTINGS_PATH, change).await;
-    while matches!(outcome, Err(ClientError::Unknown { .. }))
-        && began.elapsed() < globals.timeout / 2
-    {
-        if let Ok(settings) = client.ask::<ClusterSettings>(SETTINGS_PATH).await
-            && includes(&settings, change)
-        {
-            return Ok(settings);
+    let (client, deadline) = (globals.client(), Instant::now() + globals.timeout);
+    let current = || client.ask::<ClusterSettings>(SETTINGS_PATH);
+    let before = current().await?;
+    let unknown = match client.order(SETTINGS_PATH, change).await {
+        Err(unknown @ ClientError::Unknown { .. }) => unknown,
+        outcome => return outcome,
+    };
+    let resolve = async {
+        loop {
+            match current().await {
+                Ok(settings) if includes(&settings, change) => return settings,
+                Ok(settings) if settings == before => {
+                    if let Ok(settings) = client.order(SETTINGS_PATH, change).await {
+                        return settings;
+                    }
+                }
+                Ok(_) | Err(_) => {}
+            }
+            tokio::time::sleep(POLL).await;
         }
-        tokio::time::sleep(POLL).await;
-    }
-    outcome
+    };
+    tokio::time::timeout_at(deadline.into(), resolve).await.map_err(|_elapsed| unknown)
 }
 
 /// Whether `settings` already has every value in `change`.
