@@ -222,7 +222,9 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         let first = leader.map_or(0, |(_, raft)| raft.first);
         let is_behind = |node: NodeId, raft: &RaftReport| {
             let lag_max = if lag.far_behind.contains(&node) { 0 } else { lag.entries_max(leader) };
-            raft.applied.saturating_add(lag_max) < commit || raft.applied.saturating_add(1) < first
+            // A leader truncates entries that its followers have stored, but may not have applied.
+            let needs_snapshot = raft.last.max(raft.applied).saturating_add(1) < first;
+            raft.applied.saturating_add(lag_max) < commit || needs_snapshot
         };
         let has_leader = self.leader(replicas).is_some();
         let voter = |node: &NodeId| {

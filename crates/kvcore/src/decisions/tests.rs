@@ -186,6 +186,21 @@ fn a_voter_that_lacks_a_few_large_entries_is_behind() {
 }
 
 #[test]
+fn a_voter_is_behind_a_truncation_only_if_it_lacks_the_entries() {
+    let state = three_nodes();
+    let is_behind = |last| {
+        let mut reports = with_n2_at(32, 34, &state);
+        reports.get_mut(&node(2)).unwrap().replicas[0].raft.last = last;
+        reports.get_mut(&node(1)).unwrap().replicas[0].raft.first = 34;
+        reports.values_mut().for_each(|report| report.log_bytes = 0);
+        let survey = Survey { state: &state, reports: &reports, is_live: |_| true };
+        !survey.partitions().behind_by_node.is_empty()
+    };
+    assert!(is_behind(32));
+    assert!(!is_behind(33));
+}
+
+#[test]
 fn a_node_is_ready_if_it_reaches_a_majority_and_its_groups_have_leaders() {
     let state = three_nodes();
     let first_reason = |seconds: [u64; 2], local| {
