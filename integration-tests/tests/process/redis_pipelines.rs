@@ -302,6 +302,9 @@ async fn a_hundred_pipelines_of_100_mb_that_read_nothing_stay_within_the_memory_
         let mut redis = Redis::connect(&address).await?;
         for _ in 0..COMMANDS {
             redis.send_bytes(&command).await?;
+            // The clients share a task. If each filled its socket in turn, the others would pause
+            // within a command for so long that the node takes their memory back.
+            tokio::task::yield_now().await;
         }
         anyhow::Ok(redis)
     }))

@@ -88,7 +88,12 @@ impl Connection {
         // The rest of a partial request must arrive at a minimum rate.
         let mut pieces = ChunkTimer::new(limits);
         loop {
+            let had_memory = self.request_memory.is_some();
             self.reserve_input().await;
+            if !had_memory && self.request_memory.is_some() {
+                // The wait for memory does not count against the client.
+                pieces = ChunkTimer::new(limits);
+            }
             let read = self.socket.read(&mut self.input);
             let memory = self.request_memory.as_ref().or(self.session.multi.large_memory());
             match pieces.next_chunk(read, memory).await {
