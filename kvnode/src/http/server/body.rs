@@ -130,7 +130,9 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
                     share.shrink_to(0);
                     share = wait_for_memory(quota, length_max, limits).await?;
                 } else if !share.grow(capacity - share.count()) {
-                    return Err(BodyError::Overloaded);
+                    // A body as large as the whole quota is admitted only if it holds nothing.
+                    share.shrink_to(0);
+                    share = quota.try_reserve(length_max).ok_or(BodyError::Overloaded)?;
                 }
             }
             bytes.reserve_exact(capacity - bytes.len());
@@ -183,7 +185,7 @@ async fn drain(mut incoming: Incoming) {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use http_body_util::Full;
+    use http_body_util::{Full, StreamBody};
 
     use super::*;
 
@@ -198,5 +200,16 @@ mod tests {
         };
         assert!(result(Version::HTTP_11).is_none());
         assert!(matches!(result(Version::HTTP_2), Some(Err(BodyError::Overloaded))));
+    }
+
+    #[tokio::test]
+    async fn an_http2_body_as_large_as_the_quota_fits_beside_its_own_headers() {
+        const MIB: usize = 1 << 20;
+        let (quota, limits) = (Quota::new(MIB), ClientLimits::default());
+        let _headers = quota.take(100).unwrap();
+        let frame = |_| Ok::<_, ()>(Frame::data(Bytes::from(vec![0_u8; MIB / 64])));
+        let mut body = StreamBody::new(futures_util::stream::iter((0..64).map(frame)));
+        let body = read(&mut body, Version::HTTP_2, MIB, &quota, &limits).await.unwrap();
+        assert_eq!((body.bytes.len(), body.share.count()), (MIB, MIB));
     }
 }
