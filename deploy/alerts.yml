@@ -42,6 +42,16 @@ groups:
           summary: "{{ $value }} partitions are unavailable for reads and writes."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvpartitionsunavailable
 
+      # The alarm is raised five seconds after a lock should have been recovered. Two minutes covers a restart of the
+      # nodes that can decide its transaction.
+      - alert: RingkvLocksStuck
+        expr: max by (cluster, job) (ringkv_alarms_active{code="locks-stuck"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Keys stay locked and unavailable, because their transactions cannot be decided.
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvlocksstuck
+
       # Counts only errors that clients did not cause. Five minutes covers a failover or a load spike. Fewer than one
       # error in ten seconds does not page.
       - alert: RingkvRequestsFail
@@ -154,6 +164,14 @@ groups:
         annotations:
           summary: "A node has started from a copied or outdated data directory ({{ $labels.code }})."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvduplicatenode
+
+      # Fires immediately: the alarm reports an event and clears after an hour.
+      - alert: RingkvBackupWithoutCut
+        expr: max by (cluster, job) (ringkv_alarms_active{code="backup-without-cut"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: An older kvctl has taken a backup or run a mirror that may contain parts of transactions.
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvbackupwithoutcut
 
       # One hour gives the node time to rebuild the data from another replica, which clears the alarm.
       - alert: RingkvUnreadableData

@@ -177,6 +177,7 @@ tests:
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="credentials-unusable"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="tls-optional"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="forked-epoch"}', values: '0 1x1600' }
+      - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="backup-without-cut"}', values: '0 1x1600' }
       - { series: 'ringkv_membership_available{job="ringkv", instance="n1"}', values: '0x1600' }
       - { series: 'ringkv_partitions_under_replicated{job="ringkv", instance="n1"}', values: '3x1600' }
       - { series: 'ringkv_plan_moves{job="ringkv", instance="n1", stage="blocked"}', values: '2x1600' }
@@ -187,12 +188,14 @@ tests:
         expr: sort(count by (alertname) (ALERTS{alertstate="firing", alertname!="RingkvDown"}))
         eval_time: 2m
         exp_samples:
+          - { labels: '{alertname="RingkvBackupWithoutCut"}', value: 1 }
           - { labels: '{alertname="RingkvCopiesDiffer"}', value: 1 }
           - { labels: '{alertname="RingkvDuplicateNode"}', value: 1 }
           - { labels: '{alertname="RingkvNotRepaired"}', value: 1 }
       - <<: *firing
         eval_time: 25h
         exp_samples:
+          - { labels: '{alertname="RingkvBackupWithoutCut"}', value: 1 }
           - { labels: '{alertname="RingkvCopiesDiffer"}', value: 1 }
           - { labels: '{alertname="RingkvDuplicateNode"}', value: 1 }
           - { labels: '{alertname="RingkvDiskFull"}', value: 1 }
@@ -206,6 +209,22 @@ tests:
           - { labels: '{alertname="RingkvTlsOptional"}', value: 1 }
           - { labels: '{alertname="RingkvUnderReplicated"}', value: 1 }
           - { labels: '{alertname="RingkvUnreadableData"}', value: 1 }
+
+  - name: locks that stay stuck through a change of leader, and locks that are recovered after a restart
+    interval: 1m
+    input_series:
+      - { series: 'ringkv_alarms_active{job="ringkv", cluster="stuck", instance="n1", code="locks-stuck"}', values: '0 1 1 0x5' }
+      - { series: 'ringkv_alarms_active{job="ringkv", cluster="stuck", instance="n2", code="locks-stuck"}', values: '0 0 0 1x5' }
+      - { series: 'ringkv_alarms_active{job="ringkv", cluster="brief", instance="n1", code="locks-stuck"}', values: '0 1 1 0x5' }
+    alert_rule_test:
+      - { alertname: RingkvLocksStuck, eval_time: 2m, exp_alerts: [] }
+      - alertname: RingkvLocksStuck
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: ringkv, cluster: stuck }
+            exp_annotations:
+              summary: Keys stay locked and unavailable, because their transactions cannot be decided.
+              runbook_url: https://ringkv.example/docs/runbooks.md#ringkvlocksstuck
 
   - name: a disk is told of before it is full, a large one that is half empty is not
     interval: 1m

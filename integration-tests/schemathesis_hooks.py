@@ -24,8 +24,8 @@ TAKEN_BY = {
     "content_type": {"put", "append"},
     "by": {"incr"},
     "ttl": {"put", "incr", "touch"},
-    "if_match": {"put", "append", "incr", "touch", "delete"},
-    "if_none_match": {"put", "append", "incr", "touch"},
+    "if_match": {"put", "append", "incr", "touch", "delete", "check"},
+    "if_none_match": {"put", "append", "incr", "touch", "check"},
 }
 # Fields that exclude each other.
 RIVALS = [(name, f"{name}_b64") for name in ("key", "value", "prefix", "after")] + [
@@ -39,6 +39,7 @@ REFUSALS = [
     # They depend on what the cluster holds.
     ("/v1/kv", "^(precondition-failed|not-a-number|overflow|idempotency-key-reused|not-leader):"),
     ("/v1/batch", "^(precondition-failed|not-a-number|overflow|idempotency-key-reused|keys-apart):"),
+    ("/v1/txn", "^(precondition-failed|not-a-number|overflow|idempotency-key-reused):"),
     ("/v1/admin/plan/apply", "^stale-plan:"),
     ("/v1/admin/recovery", "^stale-plan:"),
     ("/v1/admin/contents", "^not-leader:"),
@@ -46,10 +47,12 @@ REFUSALS = [
     # Tokens have a checksum.
     ("GET /v1/watch", "invalid resume token"),
     # Limits count bytes, after decoding; a schema counts characters.
-    ("/v1/", r"^key-too-long:|(exceeds the limit of|has at most|must be at most|a key must be 1 to|the atomic batch is) \d+ bytes"),
+    ("/v1/", r"^key-too-long:|(exceeds the limit of|has at most|must be at most|a key must be 1 to|the atomic batch is|the transaction is) \d+ bytes"),
     # A pattern does not bound a number in text, and the words for `ttl` depend on `op`.
     ("/v1/", "`ttl` must be a timestamp"),
     ("/v1/ring", r'wait: invalid duration "\d{16,}\w+"'),
+    # Rules between the fields of an operation, which the description gives in words.
+    ("/v1/", "`check` requires|`if_expires_at_ms` requires"),
     # Ranges with gaps, which the description gives in words.
     ("/v1/admin/settings", "must be 0, or between|must be 3 or 5"),
     ("/v1/admin/init", "`partitions`: "),
@@ -134,7 +137,7 @@ def number(text):
 def complete(case):
     """Adds what single calls need."""
     label = case.operation.label
-    if label == "POST /v1/batch":
+    if label in ("POST /v1/batch", "POST /v1/txn"):
         for op in case.body["ops"]:
             require(op, "key")
             # It is stored as it is, and Schemathesis cannot read an answer whose type is nonsense.

@@ -9,7 +9,7 @@
 //!
 //! Reading order: [`wait`], [`cluster`], [`shim`], [`wire`], [`caller`], [`ledger`], [`load`],
 //! [`browser`]; then [`history`], [`checker`], [`hot_keys`], [`journals`], [`set`], [`registers`],
-//! [`churn`], [`network`] and [`nemesis`], which [`linearizability`] combines.
+//! [`list_append`], [`churn`], [`network`] and [`nemesis`], which [`linearizability`] combines.
 
 pub mod absence;
 pub mod background;
@@ -28,9 +28,11 @@ pub mod journals;
 pub mod kills;
 pub mod ledger;
 pub mod linearizability;
+pub mod list_append;
 pub mod load;
 pub mod matrix;
 pub mod measure;
+pub mod metrics;
 pub mod nemesis;
 pub mod network;
 pub mod outage;

@@ -1,6 +1,6 @@
 //! A linearizability run under faults. Clients of [hot keys](crate::hot_keys), [journals], [a
-//! set](crate::set) and [registers] run while nodes are killed, paused, cut off, added and removed.
-//! Their histories are checked at the end.
+//! set](crate::set), [registers] and [lists](list_append) run while nodes are killed, paused, cut
+//! off, added and removed. Their histories are checked at the end.
 //!
 //! All random choices derive from one seed. The processes are real, so the seed reproduces the
 //! choices of a run, but not its interleaving.
@@ -23,6 +23,7 @@ use crate::cluster::{Cluster, ClusterOptions};
 use crate::history::{Operation, Outcome, RunClock};
 use crate::hot_keys::{HotKeyClient, KEY_PREFIX, Protocol, Shared};
 use crate::journals::{self, JournalClient};
+use crate::list_append::{self, Workload, WorkloadOptions};
 use crate::nemesis::{Fault, Nemesis, NetworkFault};
 use crate::network;
 use crate::plans::{PLAN_DEADLINE, kvctl_ok, wait_check};
@@ -59,6 +60,8 @@ pub struct RunOptions {
     pub pace: Duration,
     /// Number of register clients.
     pub batch_clients: u64,
+    /// The clients of transactions, if any.
+    pub transactions: Option<WorkloadOptions>,
     /// Whether the nodes are the containers of `docker-compose.yml`.
     pub uses_compose: bool,
     /// Whether nodes and clients use credentials.
@@ -92,6 +95,7 @@ impl RunOptions {
             clients: 8,
             pace: Duration::from_millis(25),
             batch_clients: 0,
+            transactions: None,
             uses_compose: false,
             is_secure: ClusterOptions::default().is_secure,
             deadline: Duration::from_secs(180),
@@ -144,6 +148,11 @@ impl RunOptions {
             faults_min: 0,
             clients: 4,
             pace: Duration::from_millis(150),
+            transactions: Some(WorkloadOptions {
+                pace: Duration::from_millis(150),
+                waits_for_decisions: true,
+                ..WorkloadOptions::paced(seed)
+            }),
             is_secure: seed.is_multiple_of(3),
             ..Self::small(seed)
         }
@@ -159,6 +168,7 @@ pub struct Report {
     pub journals: journals::Verdict,
     pub set: set::Verdict,
     pub registers: registers::Verdict,
+    pub transactions: list_append::Verdict,
     /// Number of faults that were injected while moves were in progress.
     pub faults_during_moves: usize,
     /// Number of faults of each kind.
@@ -215,6 +225,7 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
     };
     let (clock, started) = (RunClock::start(), Instant::now());
     let mut clients = Clients::start(&cluster, options, redis.as_ref(), clock)?;
+    let lists = options.transactions.map(|it| Workload::start(&cluster, it));
     let random = SmallRng::seed_from_u64(options.seed);
     let mut nemesis = Nemesis::new(&cluster, options.kinds.clone(), random);
     let injected =
@@ -244,6 +255,11 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
         Err(violation) => return Err(violation),
     };
     let registers = registers::check(accesses)?;
+    let transactions = match lists {
+        Some(lists) if injected.is_ok() => lists.finish(&cluster).await?,
+        Some(lists) => lists.stop_and_check(&cluster).await?,
+        None => list_append::Verdict::default(),
+    };
     // Reported after the checks above, because a safety violation matters more than a loss of
     // availability.
     injected?;
@@ -267,6 +283,7 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
         journals,
         set,
         registers,
+        transactions,
         faults_during_moves,
         faults,
         plans,

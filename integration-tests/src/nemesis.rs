@@ -19,7 +19,7 @@ use crate::churn::Churn;
 use crate::cluster::{Cluster, Node, describe, find_binary};
 use crate::history::{Call, Operation, Outcome, RunClock};
 use crate::hot_keys::HotKeys;
-use crate::network::{Outage, Packets};
+use crate::network::{LinkFault, Links, Outage, Packets};
 use crate::power_cut::{Loss, lose_unsynced};
 use crate::wait::{hold, wait_for};
 use crate::wire::Connection;
@@ -63,6 +63,9 @@ pub enum Fault {
     /// SIGTERM of a random node, which restarts with the other of the current and the previous
     /// release.
     ChangeVersion,
+    /// All links of a leader are blocked for longer than an election takes. Needs [`Links`], but no
+    /// privileges.
+    CutLinks,
     /// A network fault around the zone of a leader.
     Network(NetworkFault),
 }
@@ -111,8 +114,8 @@ impl NetworkFault {
 }
 
 impl Fault {
-    /// All kinds except network faults and version changes, which need a specially configured
-    /// cluster.
+    /// All kinds except network faults, cut links and version changes, which need a specially
+    /// configured cluster.
     pub const ALL: [Self; 9] = [
         Self::Kill,
         Self::KillLeader,
@@ -130,6 +133,7 @@ impl Fault {
 #[derive(Debug)]
 pub struct Nemesis<'a> {
     cluster: &'a Cluster,
+    links: Option<&'a Links>,
     random: SmallRng,
     kinds: Vec<Fault>,
     fault_counts: BTreeMap<Fault, usize>,
@@ -146,6 +150,7 @@ impl<'a> Nemesis<'a> {
         let (faulted, late_reads) = (BTreeMap::new(), Vec::new());
         Self {
             cluster,
+            links: None,
             random,
             kinds,
             fault_counts: faulted,
@@ -153,6 +158,12 @@ impl<'a> Nemesis<'a> {
             churn,
             late_reads,
         }
+    }
+
+    /// Enables [`Fault::CutLinks`].
+    #[must_use]
+    pub fn with_links(self, links: &'a Links) -> Self {
+        Self { links: Some(links), ..self }
     }
 
     /// Returns the number of faults that were injected while moves were in progress.
@@ -271,6 +282,13 @@ impl<'a> Nemesis<'a> {
                 shim.hold(name, false)?;
             }
             Fault::Transfer => self.transfer(keys).await?,
+            Fault::CutLinks => {
+                let links = self.links.context("the cluster has no proxies")?;
+                let leader = self.leader(keys).await?;
+                links.impair(self.cluster, leader, LinkFault::Blocked).await?;
+                self.hold_for(1500..3000).await;
+                links.heal();
+            }
             Fault::Network(kind) => self.inject_network_fault(kind, keys, &running).await?,
             Fault::PowerOff => {
                 self.cut_power(&running)?;

@@ -3,9 +3,12 @@
 //! Each node has a network namespace, a [`Host`]. Its nftables rules act on incoming packets,
 //! because dropping outgoing packets would return an error to the sender. Clients can always reach
 //! all nodes.
+//!
+//! Without the privileges for that, [`Links`] impairs whole connections through proxies.
 
 mod delay_link;
 mod host;
+mod links;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -13,6 +16,7 @@ use std::time::Duration;
 
 use delay_link::{DelayLink, ENTRANCE};
 pub use host::Host;
+pub use links::{LinkFault, Links};
 
 /// Returns whether this process runs under `scripts/own-network`, where each node gets its own
 /// host.

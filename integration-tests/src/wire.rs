@@ -56,6 +56,12 @@ impl Request {
         Self { body: body.into(), ..Self::new("PUT", path) }
     }
 
+    /// Creates a `POST` with a JSON body.
+    pub fn post_json(path: impl Into<String>, body: &serde_json::Value) -> Self {
+        Self { body: body.to_string().into(), ..Self::new("POST", path) }
+            .header("content-type", "application/json")
+    }
+
     /// Adds a header.
     #[must_use]
     pub fn header(mut self, name: &'static str, value: impl Into<String>) -> Self {

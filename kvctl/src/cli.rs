@@ -68,6 +68,7 @@ pub enum Command {
     /// Monitor and control applied plans.
     Migrate(migrate::Args),
     /// Recover partitions that have permanently lost their majority (last resort).
+    #[command(after_help = recover::SPLIT_WARNING)]
     Recover(recover::Args),
     /// Compare the replicas of all partitions, or repair replicas that differ.
     Scrub(scrub::Args),
@@ -104,8 +105,10 @@ pub enum Command {
     /// Restore a backup into an empty cluster.
     Restore(restore::Args),
     /// Replicate a live cluster to another cluster, and optionally cut over.
+    #[command(after_help = mirror::SPLIT_WARNING)]
     Mirror(mirror::Args),
     /// Export keys and values to a JSON Lines file.
+    #[command(after_help = export::SPLIT_WARNING)]
     Export(export::Args),
     /// Import keys from a JSON or CSV file, an etcd or Consul export, or a running Redis.
     Import(import::Args),
@@ -268,6 +271,24 @@ mod tests {
     #[test]
     fn the_command_line_is_well_formed() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn an_instant_backup_conflicts_with_the_flags_that_take_no_cut() {
+        let parse = |flag| {
+            Cli::command().try_get_matches_from([
+                "kvctl",
+                "backup",
+                "create",
+                "d",
+                "--instant",
+                flag,
+            ])
+        };
+        assert!(parse("--full").is_ok());
+        for flag in ["--per-partition", "--stale", "--partial"] {
+            assert_eq!(parse(flag).unwrap_err().kind(), clap::error::ErrorKind::ArgumentConflict);
+        }
     }
 
     #[test]

@@ -13,10 +13,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvapi::NodeInfo;
+use kvapi::cuts::CutRequest;
 use kvapi::scan::ScanOrder;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
+use kvcore::partition::transaction::CutId;
 use kvcore::partition::{Command, Record, RestoredRecord, WriteOutcome};
 use kvcore::report::NodeReport;
 use kvcore::{Level, Version};
@@ -31,10 +33,12 @@ use crate::observability::hot_keys::HottestKeys;
 use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
 use crate::router::contents::{Contents, ContentsRequest};
+use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
 use crate::rpc::scan::KeyRange;
+use crate::rpc::transactions::CutRetention;
 use crate::view::{View, ViewHandle};
 use crate::watch::{Position, Subscription, WatchError, WatchHandle};
 
@@ -85,6 +89,14 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         &self,
         command: Command,
         options: RequestOptions,
+    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>>;
+
+    /// Executes a transaction of at least one operation, on any keys. Its outcome has the form of an
+    /// atomic batch's. Needs feature level 15.
+    fn execute_transaction(
+        &self,
+        transaction: kvcore::transaction::Transaction,
+        deadline: Instant,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>>;
 
     /// Reads a key, waiting at most until the deadline.
@@ -238,6 +250,17 @@ pub trait AdminService: KeyService {
         request: ContentsRequest,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Contents, RequestError>>;
+
+    /// Takes a cut for a backup. Returns `None` if the request is conditional and no cut is needed.
+    /// Needs feature level 15.
+    fn take_cut(
+        &self,
+        request: CutRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Option<TakenCut>, RequestError>>;
+
+    /// Renews or releases a cut on all nodes that respond.
+    fn retain_cut(&self, cut: CutId, retention: CutRetention) -> BoxFuture<'_, ()>;
 
     /// Stores records from a backup with versions greater than `above`. Without records, raises the
     /// version counters of all partitions.

@@ -26,7 +26,7 @@ pub use digest::{ContentDigest, Sum};
 pub use item::{
     Content, END_BYTES, Item, MalformedItem, StreamElement, encode, encode_end, encode_keepalive,
 };
-pub use manifest::{Layer, Manifest, ManifestError, PartitionPoint, RangeEntry};
+pub use manifest::{CutKind, Layer, Manifest, ManifestError, PartitionPoint, RangeEntry};
 pub use position::{Position, Range, RangeError};
 pub use sort::{Sorted, Sorter};
 

@@ -11,15 +11,16 @@ const FORMAT: u32 = 1;
 /// The number of SHA-256 hex digits in the name: enough to detect accidental corruption.
 const NAME_DIGITS: usize = 12;
 
-/// The description of one backup, stored as JSON.
+/// The description of one backup, stored as JSON. Earlier releases ignore unknown fields, so a
+/// field that a restore does not need keeps the format version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The manifest format version.
     format: u32,
     /// The ID of the source cluster.
     pub cluster: String,
-    /// When the first partition was read, in Unix milliseconds. The backup includes every write
-    /// acknowledged before that.
+    /// When the cut was requested or the first partition was read, in Unix milliseconds. The backup
+    /// includes every write acknowledged before that.
     pub began_ms: u64,
     /// When the last partition had been read.
     pub ended_ms: u64,
@@ -32,8 +33,43 @@ pub struct Manifest {
     /// Partitions that were unreadable, entirely or in part.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_partitions: Vec<u32>,
+    /// The kind of cut at which the partitions were read.
+    #[serde(default, skip_serializing_if = "CutKind::is_none")]
+    pub cut: CutKind,
+    /// Whether the backup is known to be at risk of having only a part of a transaction.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_split_transactions: bool,
     /// All ranges with records, in order.
     pub ranges: Vec<RangeEntry>,
+}
+
+/// How the points at which the partitions were read relate to each other.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CutKind {
+    /// Each partition was read at a point of its own.
+    #[default]
+    None,
+    /// Each transaction is whole or absent.
+    Atomic,
+    /// The backup is the cluster's state at one instant.
+    Instant,
+}
+
+impl CutKind {
+    /// Returns the name that the manifest uses.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Atomic => "atomic",
+            Self::Instant => "instant",
+        }
+    }
+
+    fn is_none(&self) -> bool {
+        *self == Self::None
+    }
 }
 
 /// The point at which a partition was read.
@@ -100,6 +136,8 @@ impl Manifest {
             version: 0,
             partitions: Vec::new(),
             missing_partitions: Vec::new(),
+            cut: CutKind::None,
+            may_split_transactions: false,
             ranges: Vec::new(),
         }
     }

@@ -282,6 +282,20 @@ fn a_manifest_round_trips_and_a_modified_manifest_is_rejected() {
 }
 
 #[test]
+fn a_cut_adds_only_an_optional_field_to_the_manifest() {
+    let mut manifest = Manifest::new("c".to_owned(), 5);
+    let without = String::from_utf8(manifest.encode().1).unwrap();
+    assert!(!without.contains("cut") && !without.contains("split"), "{without}");
+    for cut in [crate::CutKind::Atomic, crate::CutKind::Instant] {
+        manifest.cut = cut;
+        let (checksum, bytes) = manifest.encode();
+        assert_eq!(Manifest::decode(&checksum, &bytes).unwrap(), manifest);
+        let field = format!("\"cut\":\"{}\",", cut.as_str());
+        assert_eq!(String::from_utf8(bytes).unwrap().replace(&field, ""), without);
+    }
+}
+
+#[test]
 fn backups_are_kept_by_number_day_and_week() {
     let hour = 3600 * 1000;
     // Twice a day for 30 days, the oldest first.

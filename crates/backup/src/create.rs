@@ -1,28 +1,34 @@
 //! Creates a backup. It exists only once its manifest is written, after all of its chunks.
+//!
+//! A [`Pass`] reads every partition once, at the same cut if the backup has one. A pass that needs
+//! a new cut is abandoned, and the [`Writer`] reuses its chunks in the next pass.
 
-use std::collections::VecDeque;
+mod cut;
+mod pass;
+mod writer;
+
 use std::sync::Arc;
 
-use backup_format::layout::{RANGE_BYTES_MAX, manifest_path, name_and_bytes};
-use backup_format::{Cutter, Manifest, PartitionPoint, RangeContent};
-use futures_util::{StreamExt, stream};
+use backup_format::Manifest;
+use backup_format::layout::{manifest_path, name_and_bytes};
 use kvapi::claim::MIRROR_KEY;
 use kvapi::moment::{now_ms, utc};
 use kvapi::{Client, ErrorKind, GetOptions};
-use tokio::task::JoinHandle;
+use placement::PartitionId;
 
-use super::catalog::{Chunks, load, names};
 use super::lock::{Lock, LockKind};
-use super::ranges::{self, WrittenRange};
 use super::restore::reject_unfinished_restore;
-use super::source::{Fetched, ReadError, Source};
+use super::source::{ReadError, Source};
 use super::target::Target;
 use crate::{Error, Observer};
 
-/// Number of partitions that are read concurrently.
-const CONCURRENT_READS: usize = 4;
-/// Number of ranges that are packed and written concurrently.
-const CONCURRENT_WRITES: usize = 4;
+use cut::CutKeeper;
+use pass::Pass;
+use writer::Writer;
+
+/// How often a backup starts over with a new cut. A rolling restart costs at most one cut for each
+/// node.
+const RESTARTS_MAX: u32 = 100;
 
 /// A completed backup.
 #[derive(Debug)]
@@ -39,12 +45,25 @@ pub struct CreateOptions {
     pub is_full: bool,
     /// Skip partitions that have no readable replica.
     pub is_partial: bool,
+    /// Stale reads and partial backups need [`Consistency::PerPartition`].
+    pub consistency: Consistency,
+}
+
+/// What a backup guarantees across partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consistency {
+    /// Nothing: each partition is read at a point of its own.
+    PerPartition,
+    /// Each transaction is whole or absent. Takes a cut only if the cluster has run transactions.
+    Atomic,
+    /// The backup is the cluster's state at one instant.
+    Instant,
 }
 
 /// Backs up a cluster.
 ///
-/// `cancelled` is first polled once the target is locked. If it completes, the lock is released and
-/// its output is returned as the error.
+/// `cancelled` is first polled once the target is locked. If it completes, the cut and the lock are
+/// released, and its output is returned as the error.
 pub async fn create<E: From<Error>>(
     source: Source,
     target: &Target,
@@ -52,7 +71,11 @@ pub async fn create<E: From<Error>>(
     observer: &Arc<dyn Observer>,
     cancelled: impl Future<Output = E>,
 ) -> Result<Created, E> {
-    let CreateOptions { is_full, is_partial } = options;
+    assert!(
+        options.consistency == Consistency::PerPartition
+            || !(options.is_partial || source.options.stale),
+        "a cut needs the leader of every partition"
+    );
     let source = source.pin().await?;
     let partitions = source.partitions().await?;
     match reject_incomplete(&source.client).await {
@@ -62,86 +85,61 @@ pub async fn create<E: From<Error>>(
         checked => checked?,
     }
     let lock = Lock::acquire(target, LockKind::Create, observer).await?;
-    let work = async {
-        let mut manifest = Manifest::new(String::new(), now_ms());
-        let mut written = 0;
-        let mut ranges = Writer {
-            target: target.clone(),
-            observer: Arc::clone(observer),
-            base: None,
-            in_flight: VecDeque::new(),
-        };
-        let mut cutter = Cutter::new(RANGE_BYTES_MAX);
-        let progress = observer.start(partitions.len(), "partitions backed up");
-        let read =
-            partitions.iter().map(|partition| tokio::spawn(source.clone().fetch(*partition)));
-        let mut read = std::pin::pin!(stream::iter(read).buffered(CONCURRENT_READS));
-        let mut numbers = 0_u32..;
-        while let Some((fetched, partition)) = read.next().await.zip(numbers.next()) {
-            let fetched = fetched.map_err(|interrupted| Error::other(interrupted.to_string()))?;
-            let Fetched { head, may_be_old, records } = match fetched {
-                Ok(fetched) => fetched,
-                Err(ReadError::Partition(_)) if is_partial => {
-                    manifest.missing_partitions.push(partition);
-                    continue;
-                }
-                Err(ReadError::Partition(error)) => {
-                    return Err(error.with_hint(
-                        "check `kvctl status`; --stale reads from a replica without a leader, \
-                         and --partial skips partitions with no readable replica",
-                    ));
-                }
-                Err(error) => return Err(error.into()),
-            };
-            if !manifest.cluster.is_empty() && manifest.cluster != head.cluster {
-                let message = "the endpoints belong to different clusters";
-                return Err(Error::invalid(message));
-            }
-            if manifest.cluster.is_empty() && !is_full {
-                ranges.base = last_intact(target, &head.cluster, observer.as_ref()).await?;
-            }
-            manifest.cluster = head.cluster;
-            manifest.version = manifest.version.max(head.version);
-            manifest.partitions.push(PartitionPoint {
-                partition,
-                index: head.index,
-                version: head.version,
-                clock_ms: head.clock_ms,
-                node: head.node,
-                may_be_old,
-            });
-            for record in records {
-                let record = record.map_err(|error| {
-                    Error::other(format!("cannot read a temporary file: {error}"))
-                })?;
-                for range in cutter.push(record) {
-                    ranges.write(range, &mut manifest, &mut written).await?;
-                }
-            }
-            progress(partition as usize + 1);
-        }
-        if manifest.partitions.is_empty() {
-            return Err(Error::new(ErrorKind::Unavailable, "no partition can be read")
-                .with_hint("kvctl status"));
-        }
-        if let Some(range) = cutter.finish() {
-            ranges.write(range, &mut manifest, &mut written).await?;
-        }
-        while ranges.finish_oldest(&mut manifest, &mut written).await? {}
-        drop(progress);
-        manifest.ended_ms = now_ms();
+    let mut cuts = CutKeeper::new(&source, options.consistency, observer);
+    let work = Box::pin(async {
+        let mut writer = Writer::new(target, options.is_full, observer);
+        let manifest =
+            copy(&source, (&partitions, options.is_partial), &mut cuts, &mut writer, observer);
+        let manifest = manifest.await?;
         let name = publish(target, &lock, &manifest).await?;
-        Ok(Created { name, manifest, written })
-    };
+        Ok::<_, Error>(Created { name, manifest, written: writer.written() })
+    });
     let created = tokio::select! {
         biased;
         error = cancelled => Err(error),
         created = work => created.map_err(E::from),
     };
-    if let (Err(error), Ok(_)) = (lock.release().await, &created) {
+    let ((), unlocked) = tokio::join!(cuts.release(), lock.release());
+    if let (Err(error), Ok(_)) = (unlocked, &created) {
         observer.note(&error.message);
     }
     created
+}
+
+/// Runs passes until one has written all partitions, and returns its manifest.
+async fn copy(
+    source: &Source,
+    (partitions, is_partial): (&[PartitionId], bool),
+    cuts: &mut CutKeeper,
+    writer: &mut Writer,
+    observer: &Arc<dyn Observer>,
+) -> Result<Manifest, Error> {
+    let mut restarts = 0;
+    loop {
+        // The time precedes the cut, which has every write that was acknowledged by then.
+        let mut manifest = Manifest::new(String::new(), now_ms());
+        let (read_at, kind) = cuts.take().await?;
+        manifest.cut = kind;
+        let pass = Pass { source: source.at(read_at), partitions, is_partial };
+        match pass.run(&mut manifest, writer, observer.as_ref()).await {
+            Ok(()) => return Ok(manifest),
+            Err(ReadError::Partition(error) | ReadError::Any(error)) => return Err(error),
+            Err(ReadError::NoCut(reason)) if restarts == RESTARTS_MAX => {
+                let message = format!("{reason}, and the backup has started over {restarts} times");
+                return Err(Error::new(ErrorKind::Unavailable, message).with_hint(
+                    "a node drops its cuts when it restarts or runs low on disk space: check \
+                     `kvctl status` and the nodes' logs",
+                ));
+            }
+            Err(ReadError::NoCut(reason)) => {
+                observer.note(&format!(
+                    "{reason}; starting over with a new cut, and reusing the chunks already written"
+                ));
+                writer.start_over(manifest).await?;
+                restarts += 1;
+            }
+        }
+    }
 }
 
 /// Rejects a cluster that a restore or mirror is still filling, because its backup would look
@@ -155,75 +153,6 @@ async fn reject_incomplete(client: &Client) -> Result<(), Error> {
                 "back up the source cluster instead; if the source is lost, run `kvctl del \
                      {MIRROR_KEY}` first"
             ))),
-    }
-}
-
-/// Returns the newest backup of this cluster that has all its chunks. Falls back to a backup of
-/// another cluster, from which this cluster may have been restored.
-async fn last_intact(
-    target: &Target,
-    cluster: &str,
-    observer: &dyn Observer,
-) -> Result<Option<Arc<Manifest>>, Error> {
-    let chunks = Chunks::of(target).await?;
-    let mut fallback = None;
-    for name in names(target).await?.iter().rev() {
-        let Ok(manifest) = load(target, name).await? else { continue };
-        if chunks.missing(&manifest) > 0 {
-            observer.note(&format!(
-                "backup {name} is damaged and is not used as a base; see `kvctl backup verify`"
-            ));
-            continue;
-        }
-        if manifest.cluster == cluster {
-            return Ok(Some(Arc::new(manifest)));
-        }
-        fallback = fallback.or(Some(Arc::new(manifest)));
-    }
-    Ok(fallback)
-}
-
-/// Writes ranges to the target concurrently, and adds them to the manifest in order.
-struct Writer {
-    target: Target,
-    observer: Arc<dyn Observer>,
-    base: Option<Arc<Manifest>>,
-    in_flight: VecDeque<JoinHandle<Result<WrittenRange, Error>>>,
-}
-
-impl Writer {
-    async fn write(
-        &mut self,
-        range: RangeContent,
-        manifest: &mut Manifest,
-        written: &mut u64,
-    ) -> Result<(), Error> {
-        if self.in_flight.len() >= CONCURRENT_WRITES {
-            self.finish_oldest(manifest, written).await?;
-        }
-        let writing = ranges::write(
-            self.target.clone(),
-            self.base.clone(),
-            range,
-            Arc::clone(&self.observer),
-        );
-        self.in_flight.push_back(tokio::spawn(writing));
-        Ok(())
-    }
-
-    /// Waits for the oldest write in flight and adds its range to the manifest. Returns `false` if
-    /// no write is in flight.
-    async fn finish_oldest(
-        &mut self,
-        manifest: &mut Manifest,
-        written: &mut u64,
-    ) -> Result<bool, Error> {
-        let Some(first) = self.in_flight.pop_front() else { return Ok(false) };
-        let range = first.await.map_err(|interrupted| Error::other(interrupted.to_string()))??;
-        *written += range.bytes;
-        manifest.content.merge(&range.entry.content);
-        manifest.ranges.push(range.entry);
-        Ok(true)
     }
 }
 

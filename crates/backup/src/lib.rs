@@ -25,7 +25,7 @@ mod restore;
 mod verify;
 
 pub use catalog::{Entry, find, list, load, names};
-pub use create::{CreateOptions, Created, create};
+pub use create::{Consistency, CreateOptions, Created, create};
 pub use error::Error;
 pub use lock::{LockInfo, LockKind, unfinished};
 pub use mirror::{CutOver, Mirror, Side, Snapshots};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use backup_format::layers::{self, Change};
 use backup_format::layout::chunk_path;
 use backup_format::{
-    ChunkFile, ChunkId, ContentDigest, Item, Layer, Manifest, Range, RangeContent, RangeEntry,
+    ChunkFile, ChunkId, ContentDigest, Item, Layer, Range, RangeContent, RangeEntry,
 };
 
 use super::target::Target;
@@ -71,15 +71,15 @@ pub async fn records(
     Ok(merged.await?.ok_or(Damage { chunk, reason }))
 }
 
-/// Writes a range, and reuses the chunks of the `base` backup where possible.
+/// Writes a range, and reuses chunks where possible. `before` is an earlier entry that covers the
+/// range.
 pub async fn write(
     target: Target,
-    base: Option<Arc<Manifest>>,
+    before: Option<RangeEntry>,
     RangeContent { range, items }: RangeContent,
     observer: Arc<dyn Observer>,
 ) -> Result<WrittenRange, Error> {
-    let before = base.as_ref().and_then(|base| base.range_covering(range));
-    let layers = before.map(|entry| entry.chunks.clone()).unwrap_or_default();
+    let layers = before.as_ref().map(|entry| entry.chunks.clone()).unwrap_or_default();
     let (items, content) = run_blocking(move || {
         let content = digest(&items);
         (items, content)

@@ -1,5 +1,7 @@
 //! Reads partitions from a cluster, each from any node that can serve it.
 
+mod failures;
+
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -11,11 +13,15 @@ use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvapi::client::Contents;
 use kvapi::contents::{ContentsParams, PartitionHead};
-use kvapi::{Client, ClientError, ErrorKind, Health, ProblemCode};
+use kvapi::{Client, ClientError, ErrorKind, Health};
 use placement::PartitionId;
 use tokio::time::sleep;
 
 use crate::Error;
+
+use failures::{
+    CutSearch, is_other_history, is_permanent, more_informative, partition_error, read_failure,
+};
 
 /// Memory limit for sorting the records of one partition. The excess spills to temporary files.
 const SORTED_BYTES_MAX: usize = 48 << 20;
@@ -31,6 +37,7 @@ const AVOIDED_FOR: Duration = Duration::from_secs(60);
 pub struct Source {
     pub(crate) client: Client,
     pub(crate) options: ReadOptions,
+    read_at: ReadAt,
     /// The partitions without a majority, set when the first read times out. Later reads of these
     /// partitions are stale reads without waiting.
     without_majority: Arc<OnceLock<Vec<PartitionId>>>,
@@ -51,6 +58,17 @@ pub struct ReadOptions {
     pub stale: bool,
 }
 
+/// Which state of the partitions is read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ReadAt {
+    /// The current state, which may have a part of a transaction.
+    Now,
+    /// The current state, unless transactions have written to the partition.
+    NowUnlessCutNeeded,
+    /// The state at the cut with this ID.
+    Cut(Arc<str>),
+}
+
 /// The contents of a partition.
 #[derive(Debug)]
 pub struct Fetched {
@@ -58,8 +76,19 @@ pub struct Fetched {
     pub head: PartitionHead,
     /// Whether this was a stale read, which may lack acknowledged writes.
     pub may_be_old: bool,
+    /// Whether the partition was read without a cut, although transactions have written to it.
+    pub needs_cut: bool,
     /// The records, sorted by position.
     pub records: Sorted,
+}
+
+/// A complete response, whose records were collected in `taken`.
+struct Received<T> {
+    head: PartitionHead,
+    digest: ContentDigest,
+    taken: T,
+    may_be_old: bool,
+    needs_cut: bool,
 }
 
 /// Why a partition could not be read.
@@ -69,6 +98,17 @@ pub enum ReadError {
     Partition(Error),
     /// The failure would affect every partition.
     Any(Error),
+    /// The partition must be read at a cut that has yet to be taken.
+    NoCut(NoCut),
+}
+
+/// Why a partition needs a new cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoCut {
+    #[error("a transaction has written to partition {0}")]
+    Needed(PartitionId),
+    #[error("no reachable replica of partition {0} still has the cut")]
+    Lost(PartitionId),
 }
 
 impl From<Error> for ReadError {
@@ -78,8 +118,11 @@ impl From<Error> for ReadError {
 }
 
 impl From<ReadError> for Error {
-    fn from((ReadError::Partition(error) | ReadError::Any(error)): ReadError) -> Self {
-        error
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Partition(error) | ReadError::Any(error) => error,
+            ReadError::NoCut(reason) => Self::new(ErrorKind::Unavailable, reason.to_string()),
+        }
     }
 }
 
@@ -90,6 +133,7 @@ impl Source {
         Self {
             client,
             options,
+            read_at: ReadAt::Now,
             without_majority: Arc::default(),
             unreachable: Arc::default(),
             temp_dir: std::env::temp_dir(),
@@ -102,6 +146,11 @@ impl Source {
         Ok(Self { client: self.client.pin().await?, ..self })
     }
 
+    /// Returns a source that reads this state of the partitions.
+    pub(crate) fn at(&self, read_at: ReadAt) -> Self {
+        Self { read_at, ..self.clone() }
+    }
+
     /// Refreshes the ring and returns all partitions.
     pub(crate) async fn partitions(&self) -> Result<Vec<PartitionId>, Error> {
         let routes = self.client.refresh().await?;
@@ -112,9 +161,10 @@ impl Source {
     pub(crate) async fn fetch(self, partition: PartitionId) -> Result<Fetched, ReadError> {
         let params = self.params(partition);
         let sorter = || Sorter::new(SORTED_BYTES_MAX, self.temp_dir.clone());
-        let (head, _, sorter, may_be_old) = self.read(params, sorter, take).await?;
-        let records = sorter.finish().map_err(|error| self.temp_file_error(&error))?;
-        Ok(Fetched { head, may_be_old, records })
+        let Received { head, taken, may_be_old, needs_cut, digest: _ } =
+            self.read(params, sorter, take).await?;
+        let records = taken.finish().map_err(|error| self.temp_file_error(&error))?;
+        Ok(Fetched { head, may_be_old, needs_cut, records })
     }
 
     /// Returns the count and digest of a partition's records that do not expire before
@@ -125,8 +175,8 @@ impl Source {
         alive_at_ms: u64,
     ) -> Result<(PartitionHead, ContentDigest), Error> {
         let params = ContentsParams { digest: true, alive_at_ms, ..self.params(partition) };
-        let (head, content, (), _) = self.read(params, || (), |(), _| Ok(())).await?;
-        Ok((head, content))
+        let received = self.read(params, || (), |(), _| Ok(())).await?;
+        Ok((received.head, received.digest))
     }
 
     /// Takes snapshots of all partitions. [`Source::finish`] returns the count and digest of their
@@ -151,8 +201,8 @@ impl Source {
     /// Returns the combined count and digest of the records in the snapshots.
     pub(crate) async fn finish(&self, snapshots: Vec<Contents>) -> Result<ContentDigest, Error> {
         let read = snapshots.into_iter().map(async |contents| {
-            let (_, digest, ()) = self.read_all(contents, true, (), &|(), _| Ok(())).await??;
-            Ok::<_, Error>(digest)
+            let received = self.read_all(contents, true, (), &|(), _| Ok(())).await??;
+            Ok::<_, Error>(received.digest)
         });
         // Read all responses concurrently, because the nodes decide the order in which they serve
         // the snapshots.
@@ -168,11 +218,18 @@ impl Source {
         address: &Arc<str>,
         params: &ContentsParams,
     ) -> Result<Contents, ClientError> {
-        let opened = self.client.contents(address, params).await;
+        let opened = self.client.contents_at(address, params, self.cut()).await;
         if let Err(ClientError::Unreachable { .. }) = opened {
             self.unreachable().insert(Arc::clone(address), Instant::now());
         }
         opened
+    }
+
+    fn cut(&self) -> Option<&str> {
+        match &self.read_at {
+            ReadAt::Cut(id) => Some(id),
+            ReadAt::Now | ReadAt::NowUnlessCutNeeded => None,
+        }
     }
 
     fn unreachable(&self) -> MutexGuard<'_, HashMap<Arc<str>, Instant>> {
@@ -189,36 +246,44 @@ impl Source {
         }
     }
 
-    /// Tries nodes in turn until one has returned the whole partition. The flag in the result is
-    /// `true` for a stale read.
+    /// Tries nodes in turn until one has returned the whole partition.
     async fn read<T>(
         &self,
         params: ContentsParams,
         begin: impl Fn() -> T,
         take: impl Fn(&mut T, Item) -> std::io::Result<()>,
-    ) -> Result<(PartitionHead, ContentDigest, T, bool), ReadError> {
+    ) -> Result<Received<T>, ReadError> {
         let deadline = Instant::now() + self.options.timeout;
         if self.without_majority.get().is_some_and(|lost| lost.contains(&params.partition)) {
             return self.read_stale(params, begin, take).await;
         }
         loop {
-            let mut last = None;
+            let (mut last, mut search) = (None, CutSearch::default());
             for address in self.addresses(params.partition) {
-                let opened = self.open(&address, &params).await;
-                let read = match opened {
+                let read = match self.open(&address, &params).await {
+                    Ok(it) if it.needs_cut() && self.read_at == ReadAt::NowUnlessCutNeeded => {
+                        return Err(ReadError::NoCut(NoCut::Needed(params.partition)));
+                    }
                     Ok(contents) => self.read_all(contents, params.digest, begin(), &take).await?,
                     Err(error) => Err(error),
                 };
                 match read {
-                    Ok((head, content, taken)) => return Ok((head, content, taken, false)),
+                    Ok(received) => return Ok(received),
                     Err(error) if is_permanent(&error) => return Err(ReadError::Any(error.into())),
-                    Err(error) => last = Some(more_informative(last, error)),
+                    Err(error) => {
+                        search.record(&error);
+                        last = Some(more_informative(last, error));
+                    }
                 }
+            }
+            let has_timed_out = Instant::now() >= deadline;
+            if self.cut().is_some() && search.is_lost(has_timed_out) {
+                return Err(ReadError::NoCut(NoCut::Lost(params.partition)));
             }
             if let Some(error) = last.take_if(|error| is_other_history(error)) {
                 return Err(ReadError::Any(error.into()));
             }
-            if Instant::now() >= deadline {
+            if has_timed_out {
                 let error = read_failure(last);
                 if !self.options.stale {
                     return Err(ReadError::Partition(partition_error(params.partition, error)));
@@ -240,7 +305,7 @@ impl Source {
         params: ContentsParams,
         begin: impl Fn() -> T,
         take: impl Fn(&mut T, Item) -> std::io::Result<()>,
-    ) -> Result<(PartitionHead, ContentDigest, T, bool), ReadError> {
+    ) -> Result<Received<T>, ReadError> {
         let params = ContentsParams { stale: true, ..params };
         let (mut newest, mut last): (Option<Contents>, _) = (None, None);
         for address in self.addresses(params.partition) {
@@ -254,7 +319,7 @@ impl Source {
         }
         let error = match newest {
             Some(contents) => match self.read_all(contents, params.digest, begin(), &take).await? {
-                Ok((head, content, taken)) => return Ok((head, content, taken, true)),
+                Ok(received) => return Ok(Received { may_be_old: true, ..received }),
                 Err(error) => error.into(),
             },
             None => read_failure(last),
@@ -270,7 +335,7 @@ impl Source {
         is_digest: bool,
         mut taken: T,
         take: &impl Fn(&mut T, Item) -> std::io::Result<()>,
-    ) -> Result<Result<(PartitionHead, ContentDigest, T), ClientError>, Error> {
+    ) -> Result<Result<Received<T>, ClientError>, Error> {
         let node = contents.head.node.clone();
         let broken = |reason: &str| {
             Ok(Err(ClientError::Unexpected { node: node.clone(), reason: reason.to_owned() }))
@@ -298,7 +363,10 @@ impl Source {
                         take(&mut taken, item).map_err(|error| self.temp_file_error(&error))?;
                     }
                     Ok(Some(StreamElement::End(end))) if is_digest || end == digest => {
-                        return Ok(Ok((contents.head, end, taken)));
+                        let (needs_cut, head) = (contents.needs_cut(), contents.head);
+                        let received =
+                            Received { head, digest: end, taken, may_be_old: false, needs_cut };
+                        return Ok(Ok(received));
                     }
                     Ok(Some(StreamElement::End(_))) | Err(_) => {
                         return broken("checksum mismatch in the received records");
@@ -350,55 +418,4 @@ impl Source {
 
 fn take(sorter: &mut Sorter, item: Item) -> std::io::Result<()> {
     sorter.push(item)
-}
-
-/// Converts the most informative error of all nodes to the reason why a partition cannot be read.
-fn read_failure(error: Option<ClientError>) -> Error {
-    let has_no_replica =
-        |error: &ClientError| error.problem().is_some_and(|it| it.code == ProblemCode::NotLeader);
-    match error {
-        Some(error) if !has_no_replica(&error) => error.into(),
-        Some(_) | None => {
-            Error::new(ErrorKind::Unavailable, "no node has a replica of this partition")
-        }
-    }
-}
-
-fn partition_error(partition: PartitionId, error: Error) -> Error {
-    let message = format!("partition {partition} cannot be read: {}", error.message);
-    Error { message, ..error }.or_hint("kvctl status")
-}
-
-/// Returns the more informative error. In descending order: a rejection by a node with a replica, a
-/// node of another history, an unresponsive node, and a node without a replica.
-fn more_informative(earlier: Option<ClientError>, later: ClientError) -> ClientError {
-    let rank = |error: &ClientError| match error.problem() {
-        Some(problem) if problem.code == ProblemCode::NotLeader => 0,
-        None => 1,
-        Some(_) if is_other_history(error) => 2,
-        Some(_) => 3,
-    };
-    earlier.filter(|earlier| rank(earlier) > rank(&later)).unwrap_or(later)
-}
-
-fn is_other_history(error: &ClientError) -> bool {
-    error.problem().is_some_and(|problem| problem.code == ProblemCode::Conflict)
-}
-
-/// Returns whether every node would return this error, now and on any retry.
-fn is_permanent(error: &ClientError) -> bool {
-    match error {
-        ClientError::Problem(problem) => matches!(
-            problem.code,
-            ProblemCode::Unauthenticated
-                | ProblemCode::Forbidden
-                | ProblemCode::TlsRequired
-                | ProblemCode::NoSuchPartition
-                | ProblemCode::MalformedRequest
-        ),
-        ClientError::Argument { .. } | ClientError::Key(_) | ClientError::OtherHash { .. } => true,
-        ClientError::Unknown { .. }
-        | ClientError::Unreachable { .. }
-        | ClientError::Unexpected { .. } => false,
-    }
 }

@@ -12,10 +12,13 @@ use integration_tests::simulation::disk::Disk;
 use integration_tests::simulation::{Profile, Setup, World};
 use kvcore::cluster::{ClusterCommand, ClusterState, apply};
 use kvcore::partition::EntryPayload;
+use kvcore::partition::transaction::CutId;
+use kvcore::transaction::reads::{KeyRequest, SnapshotRequest};
 use kvcore::{GroupId, Level, Revision, Settings, codec};
 use kvnode::rpc::events::EventCursor;
 use kvnode::rpc::messages::{PeerRequest, PeerResponse};
 use kvnode::rpc::scan::KeyRange;
+use kvnode::rpc::transactions::CutRetention;
 use kvnode::transport::body::{append_message, append_request, append_response};
 use kvnode::transport::frame::{FrameKind, Sender, append_frame};
 use placement::{Epoch, PartitionId};
@@ -27,7 +30,7 @@ const VALUES: [usize; 4] = [3, 10, 30, 100];
 const AFTER_STATE: usize = 8;
 
 /// HTTP requests. `|` separates the request line and the headers, and `||` precedes the body.
-const HTTP: [&str; 24] = [
+const HTTP: [&str; 28] = [
     "GET /v1/kv/a%2Fb?consistency=stale HTTP/1.1|If-None-Match: \"1\", W/\"2\"",
     "GET /v1/kv64/YQ HTTP/1.1|KV-Route: direct|KV-Timeout-Ms: 100",
     "GET /v1/kv/a?wait=1s HTTP/1.1|If-None-Match: \"1\"",
@@ -46,6 +49,10 @@ const HTTP: [&str; 24] = [
     "GET /v1/admin/hot-keys HTTP/1.1",
     "GET /metrics HTTP/1.1|Authorization: Basic YTpi",
     "POST /v1/batch HTTP/1.1|Content-Type: application/json||{\"atomic\":true,\"ops\":[{\"op\":\"put\",\"key\":\"a\",\"value_b64\":\"YQ\",\"ttl\":\"30\",\"if_match\":\"*\"},{\"op\":\"get\",\"key_b64\":\"YQ\"},{\"op\":\"incr\",\"key\":\"a\",\"by\":2}]}",
+    "POST /v1/txn HTTP/1.1|Content-Type: application/json|Idempotency-Key: two||{\"ops\":[{\"op\":\"check\",\"key\":\"z\",\"if_none_match\":\"*\"},{\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"},{\"op\":\"incr\",\"key\":\"b\"},{\"op\":\"get\",\"key\":\"c\"}]}",
+    "POST /v1/txn HTTP/1.1|Content-Type: application/json||{\"ops\":[{\"op\":\"get\",\"key\":\"a\"},{\"op\":\"get\",\"key\":\"b\"},{\"op\":\"get\",\"key\":\"c\"}]}",
+    "POST /v1/admin/cuts HTTP/1.1|Content-Type: application/json||{\"instant\":true,\"if_needed\":false}",
+    "POST /v1/admin/cuts/release HTTP/1.1|Content-Type: application/json||{\"id\":\"0000000000000007\"}",
     "POST /v1/admin/rate-limits HTTP/1.1|Content-Type: application/json||{\"prefix\":\"z\",\"reads\":1000000}",
     "POST /v1/admin/tokens HTTP/1.1|Content-Type: application/json||{\"name\":\"app\",\"scopes\":{\"read\":[\"a\"]},\"valid_ms\":1}",
     "POST /v1/admin/plan/stage HTTP/1.1|Content-Type: application/json||{\"changes\":[{\"drain\":\"n1\"}]}",
@@ -231,6 +238,15 @@ fn write_requests() -> io::Result<()> {
             partitions: vec![partition],
             range: KeyRange { before: Some(Bytes::from_static(b"kz")), reverse: true, ..range },
         },
+        PeerRequest::ReadSnapshot {
+            partition,
+            request: SnapshotRequest {
+                keys: vec![KeyRequest { key: Bytes::from_static(b"key"), with_value: true }],
+                bytes_max: 1000,
+            },
+        },
+        PeerRequest::TransactionStatus { partition, with_locks: true },
+        PeerRequest::RetainCut { cut: CutId(7), retention: CutRetention::Release },
         PeerRequest::KeepEvents { partition },
         PeerRequest::Events { cursors: vec![cursor] },
         PeerRequest::RateShares { demand: Default::default() },

@@ -58,7 +58,7 @@ impl Trio {
             let (value, condition) = (Bytes::from_static(b"17"), Condition::Always);
             let command = Command::Put { key, value, content_type: None, condition };
             let partition = PartitionId::new(partition);
-            trio.nodes[node].inbox.push(Event::Write { partition, command, reply: () });
+            trio.nodes[node].inbox.push(Event::write(partition, command, ()));
         }
         trio
     }
@@ -154,7 +154,7 @@ fn with_plan(is_published: bool) -> ClusterState {
 fn execute(store: &MemoryStore, effect: Effect<()>) -> Option<Event<()>> {
     match effect {
         Effect::BuildSnapshot { group } => {
-            Some(Event::SnapshotBuilt { group, snapshot: snapshot(store, group) })
+            Some(Event::SnapshotBuilt { group, snapshot: snapshot(store, group).map(Box::new) })
         }
         Effect::ReceiveSnapshot { group, manifest: _, generation } => {
             Some(Event::SnapshotReceived { group, generation, outcome: Ok(()) })

@@ -55,7 +55,7 @@ pub struct BatchRequest {
 
 /// Deserializes at most [`BATCH_OPS_MAX`] operations. Stops early, because a small operation takes
 /// many times its JSON size in memory.
-fn deserialize_ops<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<BatchOp>, D::Error> {
+pub(crate) fn deserialize_ops<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<BatchOp>, D::Error> {
     struct Ops;
     impl<'de> Visitor<'de> for Ops {
         type Value = Vec<BatchOp>;
@@ -68,7 +68,8 @@ fn deserialize_ops<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<BatchOp>, D:
             let mut ops = Vec::new();
             while let Some(op) = items.next_element()? {
                 if ops.len() == BATCH_OPS_MAX {
-                    let detail = format!("a batch has at most {BATCH_OPS_MAX} operations");
+                    let detail =
+                        format!("a batch or transaction has at most {BATCH_OPS_MAX} operations");
                     return Err(A::Error::custom(detail));
                 }
                 ops.push(op);
@@ -95,7 +96,7 @@ pub enum OpKind {
     Append,
     /// Change a key's expiry.
     Touch,
-    /// Check `if_match` or `if_none_match` without writing. Only in an atomic batch.
+    /// Check `if_match` or `if_none_match` without writing. Only in an atomic batch or a transaction.
     Check,
 }
 
@@ -268,7 +269,8 @@ pub struct OpResult {
     pub status: u16,
     /// Whether the operation was applied; `applied` for a successful read.
     pub outcome: Outcome,
-    /// The key's version after the operation.
+    /// The key's version after the operation. A transaction omits a new version that it could not
+    /// learn: in a replay, or after a failover.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
     /// The value that was read, or the new counter value.

@@ -21,6 +21,7 @@ pub mod routes;
 
 mod call;
 mod contents;
+mod cuts;
 mod error;
 mod error_kind;
 mod exchange;

@@ -136,7 +136,7 @@ problem_codes! {
     PreconditionFailed = "precondition-failed",
     /// The plan was made for another epoch, or does not match the staged changes.
     StalePlan = "stale-plan",
-    /// The value or the batch exceeds its size limit.
+    /// The value, the batch or the transaction exceeds its size limit.
     ValueTooLarge = "value-too-large",
     /// The key exceeds the maximum key size.
     KeyTooLong = "key-too-long",
@@ -164,7 +164,8 @@ problem_codes! {
     NodeUnreachable = "node-unreachable",
     /// The request was not executed because it could not be written to the audit log.
     NotAudited = "not-audited",
-    /// A queue or buffer is full, or flow control is rejecting writes.
+    /// A queue or buffer is full, flow control is rejecting writes, or the request timed out waiting
+    /// for a transaction or a backup.
     Overloaded = "overloaded",
     /// The cluster is in read-only mode.
     ReadOnly = "read-only",

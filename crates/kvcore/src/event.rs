@@ -15,6 +15,7 @@ use crate::flow::{Load, Pressure};
 use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
 use crate::message::{FreeSpace, InvalidMessage, PeerMessage, TransferFailure};
+use crate::partition::transaction::CutId;
 use crate::partition::{Command, PartitionDigest, PartitionState, RowRead, WriteOutcome};
 use crate::read_gate::ReadGate;
 use crate::rejection::Rejection;
@@ -37,7 +38,13 @@ pub enum Event<R> {
         messages: Vec<PeerMessage>,
     },
     /// A client's command for a partition.
-    Write { partition: PartitionId, command: Command, reply: R },
+    Write {
+        partition: PartitionId,
+        command: Command,
+        reply: R,
+        /// Until when the command may wait for a lock or a hold. The core may stop waiting earlier.
+        wait_until: Time,
+    },
     /// A linearizable read that could not be served under the lease.
     Read { partition: PartitionId, reply: R },
     /// Confirms the leadership of all sleeping partitions that this shard leads, without waking
@@ -68,7 +75,7 @@ pub enum Event<R> {
     SnapshotBuilt {
         group: GroupId,
         /// `None` if building the snapshot failed.
-        snapshot: Option<BuiltSnapshot>,
+        snapshot: Option<Box<BuiltSnapshot>>,
     },
     /// This node sent a chunk of its snapshot to another replica.
     SnapshotChunkSent {
@@ -153,6 +160,13 @@ pub enum Event<R> {
     Hold(Option<Hold>),
     /// A message that another shard has sent with [`Effect::ShardMessage`].
     ShardMessage { shard: ShardId, message: ShardMessage },
+}
+
+impl<R> Event<R> {
+    /// Creates a write that waits for locks for as long as the core allows.
+    pub fn write(partition: PartitionId, command: Command, reply: R) -> Self {
+        Self::Write { partition, command, reply, wait_until: Time::NEVER }
+    }
 }
 
 /// An action that the driver must execute. The effects of a turn are executed in order, after the
@@ -256,6 +270,13 @@ pub enum Effect<R> {
     ViewChanged(Arc<ClusterState>),
     /// A replica has applied entries since [`ReadGate::watch_applied`] was called.
     Applied { partition: PartitionId },
+    /// A replica has released locks since [`LockGate::watch_releases`] was called.
+    ///
+    /// [`LockGate::watch_releases`]: crate::lock_gate::LockGate::watch_releases
+    Unlocked { partition: PartitionId },
+    /// Keeps a replica's state for a backup. It must be the store's current state, before any later
+    /// turn.
+    KeepCut { partition: PartitionId, cut: CutId },
     /// A snapshot replaced the data of a replica that had unreadable data.
     DataReplaced { group: GroupId },
     /// A reported difference between a partition's replicas is cleared: the replicas match again,

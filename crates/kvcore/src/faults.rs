@@ -12,7 +12,7 @@ macro_rules! faults {
     ($($(#[$meaning:meta])* $name:ident: $kind:ty = $none:expr,)*) => {
         /// The faults that a test injects into the core. They are an argument of
         /// [`crate::Core::boot`], never a global switch.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub struct Faults {
             $($(#[$meaning])* #[cfg(feature = "faults")] pub $name: $kind,)*
         }
@@ -86,6 +86,20 @@ faults! {
     logs_not_compared: bool = false,
     /// Any view with a later recovery is adopted, even if the recovery lacks local data.
     recoveries_believed: bool = false,
+    /// Reads do not wait for locks.
+    locks_ignored: bool = false,
+    /// A transaction locks only the keys that it writes.
+    read_keys_unlocked: bool = false,
+    /// A read-only transaction makes only one pass.
+    reads_unvalidated: bool = false,
+    /// A committed transaction's intent is applied whatever its ticket.
+    tickets_ignored: bool = false,
+    /// A commit is accepted at or below the floor.
+    floor_ignored: bool = false,
+    /// All prepares of a transaction wait for locks at the same time.
+    prepares_unordered: bool = false,
+    /// A partition is cut as soon as it is drained, without waiting for the other partitions.
+    cut_without_barrier: bool = false,
 }
 
 impl Default for Faults {

@@ -43,6 +43,14 @@ impl Version {
     /// The highest version that a restore may raise a counter to. It leaves headroom for all future
     /// writes, because nodes reject a snapshot whose counter is close to overflowing.
     pub const RAISED_MAX: Self = Self(COUNTER_MAX / 2);
+
+    /// The versions above this stand in for those that a prepared transaction will get when it is
+    /// resolved. No counter reaches them.
+    pub const PROVISIONAL: Self = Self(COUNTER_MAX);
+
+    /// Replaces a version in a transaction's results that its coordinator has not learned. No write
+    /// gets this version.
+    pub const MISSING: Self = Self(0);
 }
 
 /// Identifies a cluster. Chosen at random at bootstrap.

@@ -149,8 +149,11 @@ impl Level {
     /// An operator's acceptance of a recovery names the replicas that it discards.
     pub const ACCEPTED_LOSSES: Self = Self(14);
 
+    /// Transactions over any keys, and the cuts that keep them whole in backups.
+    pub const TRANSACTIONS: Self = Self(15);
+
     /// The newest level that this binary supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::FAILURE_ISOLATION;
+    pub const NEWEST: Self = Self::TRANSACTIONS;
 
     #[must_use]
     pub const fn get(self) -> u8 {

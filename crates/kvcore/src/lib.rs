@@ -9,6 +9,7 @@
 //!
 //! To read the crate, start with `event` (the interface) and `node` (the event loop). `group` has
 //! one replica of a Raft group, and `partition` and `cluster` have the two state machines.
+//! `transaction` has the coordinators of transactions and cuts, which a driver runs beside the core.
 //!
 //! The core keeps these invariants under any driver:
 //!
@@ -29,6 +30,7 @@ pub mod group;
 pub mod identity;
 pub mod ids;
 pub mod level;
+pub mod lock_gate;
 pub mod log_summary;
 pub mod message;
 pub mod node;
@@ -45,6 +47,7 @@ pub mod storage;
 #[path = "node/tests/store.rs"]
 pub mod test_store;
 pub mod time;
+pub mod transaction;
 
 pub use clocks::ClusterClock;
 pub use event::{Effect, Event, Reply};

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::ids::{Generation, LogIndex};
+use crate::lock_gate::LockGate;
 use crate::partition::{ClockOffset, PartitionState};
 use crate::time::Time;
 
@@ -37,6 +38,7 @@ pub struct ReadGate {
     /// Whether a watch waits for the applied index to change.
     has_watcher: AtomicBool,
     lease_unchecked: bool,
+    locks: LockGate,
 }
 
 /// The times at which sets of sleeping replicas were last proven up to date, one slot per set. The
@@ -101,6 +103,12 @@ impl ReadGate {
     pub fn is_lease_still_valid(&self, ticket: &ReadTicket, now: Time) -> bool {
         let until = Time::from_nanos(self.lease_until.load(Ordering::Acquire));
         self.lease_unchecked || (now < until && ticket.until <= until)
+    }
+
+    /// Returns what readers need to know about the partition's locks.
+    #[must_use]
+    pub fn locks(&self) -> &LockGate {
+        &self.locks
     }
 
     /// Returns the partition's current generation.
@@ -212,7 +220,7 @@ impl ReadGate {
     }
 
     /// Returns the partition's current time, in unix milliseconds. It is kept current only while
-    /// the partition has expiring rows, and is too early otherwise.
+    /// the partition has expiring rows, intents or decisions, and is too early otherwise.
     #[must_use]
     pub fn clock_ms(&self, now: Time) -> u64 {
         self.clock_ahead_ms.load(Ordering::Acquire).saturating_add(now.as_nanos() / 1_000_000)

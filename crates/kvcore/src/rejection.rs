@@ -73,4 +73,12 @@ pub enum Rejection {
     /// Too few of the partition's nodes keep up with writes. Since feature level 7.
     #[error("writes are throttled: {0}")]
     Throttled(Limit),
+    /// A transaction has locked a key, or a backup holds writes, and the request has waited for as
+    /// long as it may. Since feature level 15.
+    #[error("a key is locked")]
+    Locked {
+        /// Whether the lock has outlived its TTL. Its holder has probably failed, so back off
+        /// before a retry, and hold no other locks meanwhile.
+        is_overdue: bool,
+    },
 }

@@ -106,7 +106,7 @@ pub struct AlarmReport {
 }
 
 /// The codes of all alarms that nodes report.
-pub const ALARM_CODES: [&str; 15] = [
+pub const ALARM_CODES: [&str; 17] = [
     "forked-epoch",
     "bad-view",
     "unreadable-data",
@@ -122,6 +122,8 @@ pub const ALARM_CODES: [&str; 15] = [
     "node-renamed",
     "recovery-ignored",
     "data-left-out",
+    "locks-stuck",
+    "backup-without-cut",
 ];
 
 /// The report on one partition replica.

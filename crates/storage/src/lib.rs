@@ -43,6 +43,7 @@ mod store;
 mod sweep;
 mod sync;
 mod synced;
+mod transactions;
 mod trash;
 mod wal;
 mod warm;
@@ -64,6 +65,7 @@ pub use sidecar::SidecarFile;
 pub use stopped::{StoppedCluster, StoppedStore, with_original_paths};
 pub use store::StoreHandle;
 pub use sync::{SyncThread, SyncWatch};
+pub use transactions::{LockRange, decode_lock};
 pub use wal::WalDamage;
 pub use warm::WarmRead;
 

@@ -67,7 +67,8 @@ impl ReadPoint {
         generation: Generation,
         request: PageRequest<'_>,
     ) -> Result<Page, StorageError> {
-        let range = page_range(partition, generation, &request);
+        let range =
+            key_range(partition, generation, request.prefix, (request.after, request.before));
         if range.from >= range.to {
             return Ok(Page::default());
         }
@@ -112,12 +113,13 @@ impl ReadPoint {
     }
 }
 
-fn page_range(
+/// Returns the range of the rows that have a prefix and lie between two exclusive bounds.
+pub(super) fn key_range(
     partition: PartitionId,
     generation: Generation,
-    request: &PageRequest<'_>,
+    prefix: &[u8],
+    (after, before): (Option<&[u8]>, Option<&[u8]>),
 ) -> KeyRange {
-    let PageRequest { prefix, after, before, .. } = *request;
     let mut range = keys::data_range(partition, generation);
     range.from.extend_from_slice(prefix);
     if let Some(after) = after {

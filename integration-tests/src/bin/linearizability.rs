@@ -2,6 +2,7 @@
 
 use clap::Parser;
 use integration_tests::linearizability::{RunOptions, run};
+use integration_tests::list_append::WorkloadOptions;
 use integration_tests::nemesis::{Fault, NetworkFault};
 
 /// Runs clients and faults against a cluster of real processes, and checks the history for
@@ -17,6 +18,9 @@ struct Arguments {
     /// Join, drain and evict nodes during the run.
     #[arg(long)]
     plans: bool,
+    /// Also run transactions, and check them for strict serializability.
+    #[arg(long)]
+    transactions: bool,
     /// Inject network faults instead of pausing processes; see `scripts/cuts`.
     #[arg(long)]
     cuts: bool,
@@ -42,6 +46,7 @@ async fn main() -> anyhow::Result<()> {
         options.kinds.push(Fault::PowerOff);
     }
     options.faults_per_plan = arguments.plans.then_some(2);
+    options.transactions = arguments.transactions.then(|| WorkloadOptions::paced(arguments.seed));
     options.uses_compose = arguments.compose;
     options.faults_min = arguments.rounds * options.kinds.len();
     let report = run(&options).await?;

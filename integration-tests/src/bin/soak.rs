@@ -30,24 +30,26 @@ async fn main() -> ExitCode {
     let Arguments { seed, pieces, seconds, batch_clients } = Arguments::parse();
     let mut exit = ExitCode::SUCCESS;
     println!(
-        "seed,seconds,requests,batched_reads,batched_writes,faults,faults_amid_moves,plans,verdict"
+        "seed,seconds,requests,batched_reads,batched_writes,transactions,faults,\
+         faults_amid_moves,plans,verdict"
     );
     for seed in seed..seed + pieces {
         let options = RunOptions::soak(seed, Duration::from_secs(seconds));
         match run(&RunOptions { batch_clients, ..options }).await {
             Ok(report) => println!(
-                "{seed},{},{},{},{},{},{},{},ok",
+                "{seed},{},{},{},{},{},{},{},{},ok",
                 report.load_duration.as_secs(),
                 report.requests(),
                 report.registers.reads,
                 report.registers.writes,
+                report.transactions.committed(),
                 report.fault_count(),
                 report.faults_during_moves,
                 report.plans.len()
             ),
             Err(error) => {
                 eprintln!("seed {seed}: {error:#}");
-                println!("{seed},,,,,,,,failed");
+                println!("{seed},,,,,,,,,failed");
                 exit = ExitCode::FAILURE;
             }
         }

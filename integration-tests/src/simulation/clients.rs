@@ -251,10 +251,8 @@ impl World {
             return;
         };
         let (partition, group) = (key.partition, GroupId::of_partition(key.partition));
-        self.submit(node, group, Requester::Client(attempt), |reply| Event::Write {
-            partition,
-            command,
-            reply,
+        self.submit(node, group, Requester::Client(attempt), |reply| {
+            Event::write(partition, command, reply)
         });
     }
 
@@ -412,6 +410,9 @@ impl World {
                 | WriteOutcome::Series(_)
                 | WriteOutcome::Restored(_)
                 | WriteOutcome::ReadOnly { .. }
+                | WriteOutcome::Blocked(_)
+                | WriteOutcome::Transaction(_)
+                | WriteOutcome::ReadOnlyPending
                 | WriteOutcome::ReadOnlySet(_),
             )
             | Response::Appended(_)
@@ -545,6 +546,9 @@ fn i1_acknowledged_writes_are_committed(
         | WriteOutcome::Series(_)
         | WriteOutcome::Restored(_)
         | WriteOutcome::ReadOnly { .. }
+        | WriteOutcome::Blocked(_)
+        | WriteOutcome::Transaction(_)
+        | WriteOutcome::ReadOnlyPending
         | WriteOutcome::ReadOnlySet(_) => false,
     };
     if holds {

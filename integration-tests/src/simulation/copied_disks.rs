@@ -96,6 +96,7 @@ impl Operator {
             }
             self.run_workload(5 * SECONDS)?;
         }
+        self.world.i18_replicas_are_consistent()?;
         self.world.i15_one_process_and_one_history()
     }
 

@@ -1,5 +1,6 @@
 //! Fixtures: node identities, the initial cluster state, and the keys that clients use.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -77,6 +78,21 @@ pub fn keys(count: usize, bits: u8) -> Vec<Key> {
     };
     let journal = key("{journal}".to_owned(), true);
     (0..count).map(|number| key(format!("key-{number}"), false)).chain([journal]).collect()
+}
+
+/// Returns the partition of a key.
+pub fn partition_of(state: &ClusterState, key: &[u8]) -> PartitionId {
+    state.ring.partition_bits().partition_of(placement::key_hash(key))
+}
+
+/// Returns the keys of the transactional workload: two in each of the first four partitions.
+pub fn transaction_keys(state: &ClusterState) -> BTreeMap<Bytes, PartitionId> {
+    let keys_of = |partition: PartitionId| {
+        let names = (0..).map(|number: u64| Bytes::from(format!("txn-{number}")));
+        let names = names.filter(move |name| partition_of(state, name) == partition);
+        names.take(2).map(move |name| (name, partition))
+    };
+    state.ring.partition_bits().partitions().take(4).flat_map(keys_of).collect()
 }
 
 /// Returns all replicas that a cluster state refers to, in any role.

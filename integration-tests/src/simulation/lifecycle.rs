@@ -11,6 +11,7 @@ use super::node::Process;
 use super::profile::SECONDS;
 use super::report::Violation;
 use super::rng::Rng;
+use super::transactions::ProcessTransactions;
 use super::world::{SimEvent, World};
 
 impl World {
@@ -103,6 +104,7 @@ impl World {
             incoming_snapshots: BTreeMap::new(),
             epoch: 0,
             observed: BTreeMap::new(),
+            transactions: ProcessTransactions::default(),
         });
         self.record_trace(1, &[number as u64]);
         self.execute_effects(number, effects)?;
@@ -128,12 +130,13 @@ impl World {
         Ok(())
     }
 
-    /// Delivers the wall clock time to a node's core and checks for evictions. Repeats every
-    /// second.
+    /// Delivers the wall clock time to a node's core, checks for evictions and sweeps what
+    /// transactions have left behind. Repeats every second.
     pub(super) fn read_wall_clock(&mut self, number: usize) {
         let unix_ms = self.nodes[number].wall_ms(self.now);
         self.deliver(number, Event::WallClock { unix_ms });
         self.check_evictions(number);
+        self.sweep_transactions(number);
         let incarnation = self.nodes[number].incarnation;
         self.after(SECONDS, SimEvent::WallClock { node: number, incarnation });
     }
@@ -144,6 +147,7 @@ impl World {
         let node = &mut self.nodes[number];
         let Some(process) = node.process.take() else { return };
         self.counters.snapshots_broken_off += process.incoming_snapshots.len() as u64;
+        self.transactions.tasks.cancel(number);
         node.backlog = None;
         node.incarnation += 1;
         self.counters.crashes += 1;

@@ -7,6 +7,7 @@
 //! - [`clients`], [`journal`], [`watchers`], [`nemesis`], [`operator`]: the workload and the
 //!   faults;
 //! - [`reads`], [`followers`]: lease reads, quorum reads and follower reads;
+//! - [`transactions`]: transactions, the recovery of their locks, and the cuts of backups;
 //! - [`recovery`]: permanent loss of a majority, and recovery from it;
 //! - [`handshakes`]: peer admission and fencing; [`copied_disks`]: cloned disks, restored disks and
 //!   rival recoveries;
@@ -35,6 +36,7 @@ pub mod recovery;
 pub mod report;
 pub mod rng;
 pub mod runner;
+pub mod transactions;
 pub mod turn;
 pub mod upgrade;
 pub mod watchers;

@@ -14,6 +14,7 @@ use placement::NodeId;
 use super::cores::Cores;
 use super::disk::Disk;
 use super::profile::MILLIS;
+use super::transactions::ProcessTransactions;
 use super::world::SimEvent;
 
 /// The wall clock time at which every simulation starts, in Unix milliseconds.
@@ -92,6 +93,7 @@ pub struct Process {
     pub epoch: u64,
     /// The state of each replica at the last audit.
     pub observed: BTreeMap<GroupId, ObservedReplica>,
+    pub transactions: ProcessTransactions,
 }
 
 /// A simulated machine.

@@ -90,6 +90,9 @@ impl World {
         let partition = self.keys[index].partition;
         if let Some(leader) = self.leader(GroupId::of_partition(partition)) {
             let millis = self.rng.within(&(0..500));
+            if self.setup.profile.has_transactions() {
+                return self.set_read_only(leader, partition, millis);
+            }
             self.write(leader, partition, Command::SetReadOnly { millis });
         }
     }

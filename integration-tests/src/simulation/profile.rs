@@ -105,6 +105,8 @@ pub struct Profile {
     pub clients: usize,
     /// How long a client waits between two requests.
     pub think_time: Range<u64>,
+    /// Time between two bursts of transactions. An empty range disables transactions.
+    pub burst_interval: Range<u64>,
     /// Time per chunk of a snapshot.
     pub chunk: Range<u64>,
     /// Duration of the run before the faults are healed.
@@ -131,6 +133,7 @@ impl Profile {
             operator_interval: 0..0,
             clients: 6,
             think_time: 2 * MILLIS..20 * MILLIS,
+            burst_interval: 0..0,
             chunk: MILLIS..5 * MILLIS,
             length: 6 * SECONDS,
         }
@@ -145,6 +148,7 @@ impl Profile {
             late_per_mille: 2,
             drift_per_mille: 60,
             fault_interval: 50 * MILLIS..900 * MILLIS,
+            burst_interval: 300 * MILLIS..2 * SECONDS,
             length: 12 * SECONDS,
             ..Self::calm()
         }
@@ -369,6 +373,12 @@ impl Profile {
             think_time: MILLIS..10 * MILLIS,
             ..Self::lossy()
         }
+    }
+
+    /// Returns whether clients send transactions.
+    #[must_use]
+    pub fn has_transactions(&self) -> bool {
+        !self.burst_interval.is_empty()
     }
 
     /// Returns the profile for a seed.

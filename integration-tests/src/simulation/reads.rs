@@ -117,10 +117,8 @@ impl World {
     pub(super) fn tick_clock(&mut self, node: usize, attempt: Attempt) {
         let partition = self.keys[self.requests[attempt.request].key].partition;
         let (group, command) = (GroupId::of_partition(partition), Command::Tick);
-        self.submit(node, group, Requester::Client(attempt), |reply| Event::Write {
-            partition,
-            command,
-            reply,
+        self.submit(node, group, Requester::Client(attempt), |reply| {
+            Event::write(partition, command, reply)
         });
     }
 }

@@ -211,6 +211,46 @@ counters! {
     damage_met,
     /// Replicas whose data was replaced.
     damage_mended,
+    /// Requests of the transactional workload that succeeded.
+    transactions_committed,
+    /// Requests of the transactional workload whose condition failed.
+    transactions_failed,
+    /// Transactions that were replayed from an idempotency record.
+    transactions_replayed,
+    /// Requests of the transactional workload that were rejected as not applied.
+    transactions_rejected,
+    /// Requests of the transactional workload with an unknown outcome.
+    transactions_unknown,
+    /// Attempts that met a lock, and were repeated in partition order.
+    transaction_conflicts,
+    /// Attempts that were too old for their home's floor.
+    transactions_below_floor,
+    /// Aborts that coordinators sent because a commit had no response.
+    commits_lost,
+    /// Recoveries of locks that found a committed transaction.
+    locks_recovered_as_committed,
+    /// Recoveries of locks that aborted a transaction, or found it aborted.
+    locks_recovered_as_aborted,
+    /// Decisions that a home's leader set out to remove.
+    orphaned_decisions,
+    /// Times that a read waited for a lock.
+    read_lock_waits,
+    /// Read-only transactions whose two passes agreed.
+    two_pass_reads,
+    /// Times that the two passes differed.
+    two_pass_reads_repeated,
+    /// Read-only transactions that took locks.
+    reads_with_locks,
+    /// Times that read-only mode had to wait for intents.
+    read_only_drains,
+    /// Default cuts taken.
+    backup_cuts,
+    /// Instant cuts taken.
+    backup_cuts_instant,
+    /// Cuts that failed.
+    backup_cuts_failed,
+    /// Partitions that a cut had to drain.
+    backup_drains,
 }
 
 /// The result of one run.

@@ -73,6 +73,7 @@ impl World {
             self.await_write(*group, until)?;
         }
         self.i12_every_plan_ends()?;
+        self.i20_transactions_leave_nothing_behind()?;
         let until = self.now + SERVE_TIMEOUT;
         for group in &groups {
             self.await_write(*group, until)?;
@@ -210,11 +211,7 @@ impl World {
         command: Command,
     ) -> u64 {
         let group = GroupId::of_partition(partition);
-        self.submit(node, group, Requester::Script, |reply| Event::Write {
-            partition,
-            command,
-            reply,
-        })
+        self.submit(node, group, Requester::Script, |reply| Event::write(partition, command, reply))
     }
 
     /// Returns whether all members of a group have applied the leader's whole log.

@@ -14,4 +14,5 @@ mod shards;
 mod sleep;
 mod test_cluster;
 mod timeouts;
+mod transactions;
 mod transfers;

@@ -232,6 +232,8 @@ impl World {
             Effect::ViewChanged(_) => self.counters.views_changed += 1,
             Effect::DataReplaced { group: _ } => self.counters.damage_mended += 1,
             Effect::DifferenceCleared { group: _ } | Effect::Applied { partition: _ } => {}
+            Effect::Unlocked { partition } => self.wake_lock_waiters(number, partition),
+            Effect::KeepCut { partition, cut } => self.keep_cut(number, partition, cut)?,
             Effect::Fenced(fence) => self.fence(number, fence)?,
             Effect::SetAside { .. } if self.histories.is_some() => {
                 self.counters.replicas_set_aside += 1
@@ -354,6 +356,7 @@ impl World {
             Requester::Follower(read) => self.leader_confirmed(read, &reply),
             Requester::Watcher(watcher) => self.handle_retention_reply(watcher, &reply),
             Requester::Operator(kind) => self.handle_operator_reply(kind, &reply)?,
+            Requester::Task(task) => task.send(self, reply),
             Requester::Script => {
                 self.responses.insert(to, reply);
             }
@@ -440,7 +443,7 @@ impl World {
         });
         let delay = self.rng.within(&(MILLIS..20 * MILLIS));
         let incarnation = self.nodes[number].incarnation;
-        let event = Event::SnapshotBuilt { group, snapshot: built };
+        let event = Event::SnapshotBuilt { group, snapshot: built.map(Box::new) };
         self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
     }
 

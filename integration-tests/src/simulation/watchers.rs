@@ -81,11 +81,7 @@ impl World {
             let with_touches = level >= Level::TOUCH_EVENTS;
             let command = Command::KeepEvents { millis: RETENTION / MILLIS, with_touches };
             let requester = Requester::Watcher(watcher);
-            self.submit(leader, group, requester, |reply| Event::Write {
-                partition,
-                command,
-                reply,
-            });
+            self.submit(leader, group, requester, |reply| Event::write(partition, command, reply));
         }
     }
 

@@ -30,6 +30,7 @@ use super::operator::CommandKind;
 use super::profile::{MICROS, MILLIS, SECONDS, Setup};
 use super::report::{Counters, Violation, describe};
 use super::rng::Rng;
+use super::transactions::{Oneshot, TaskId, Transactions};
 use super::watchers::Watcher;
 
 /// Cache misses per thousand reads, assigned to nodes round-robin. The state of a replica must not
@@ -75,6 +76,10 @@ pub(crate) enum SimEvent {
     FollowerRead { node: usize, incarnation: u64, read: FollowerRead, step: Step },
     /// A watcher polls for new events.
     WatcherPolls { watcher: usize },
+    /// The clients of transactions start some requests.
+    Burst,
+    /// A task of a process may continue.
+    Poll(TaskId),
     /// A paused process resumes. It handles its backlog in one turn, or with one turn per event.
     Resume { node: usize, incarnation: u64, one_by_one: bool },
     /// A node starts.
@@ -124,6 +129,8 @@ pub(crate) enum Requester {
     /// A watcher that requests event retention.
     Watcher(usize),
     Operator(CommandKind),
+    /// A task that serves a call of the transactional workload.
+    Task(Oneshot<Reply>),
     /// The nemesis, for a leadership transfer.
     Transfer,
     /// A scripted test. The reply is stored in `World::responses`.
@@ -146,6 +153,7 @@ pub struct World {
     pub keys: Vec<Key>,
     /// The replies to scripted requests, by request ID.
     pub responses: BTreeMap<u64, Reply>,
+    pub transactions: Transactions,
     pub(super) rng: Rng,
     pub(super) clients: Vec<Client>,
     pub(super) requests: Vec<Request>,
@@ -212,7 +220,8 @@ impl World {
         let mut world = Self {
             now: 0,
             network: Network::default(),
-            oracle: Oracle::new(&initial_state),
+            oracle: Oracle::new(&initial_state, setup.faults),
+            transactions: Transactions::new(&setup),
             counters: Counters::default(),
             clients: Client::all(setup.profile.clients),
             setup,
@@ -251,6 +260,9 @@ impl World {
         }
         if world.setup.profile.clients > 0 {
             world.start_watchers();
+        }
+        if world.setup.profile.has_transactions() {
+            world.at(SECONDS, SimEvent::Burst);
         }
         if !world.setup.profile.fault_interval.is_empty() {
             world.at(2 * SECONDS, SimEvent::Nemesis);
@@ -381,6 +393,8 @@ impl World {
                 }
             }
             SimEvent::WatcherPolls { watcher } => self.watcher_polls(watcher)?,
+            SimEvent::Burst => self.start_burst(),
+            SimEvent::Poll(task) => self.poll_task(task)?,
             SimEvent::Resume { node, incarnation, one_by_one } => {
                 self.resume(node, incarnation, one_by_one)?;
             }
@@ -404,6 +418,7 @@ impl World {
             | SimEvent::WallClock { node, .. }
             | SimEvent::RequestArrives { node, .. }
             | SimEvent::GateRead { node, .. }
+            | SimEvent::Poll(TaskId { node, .. })
             | SimEvent::FollowerRead { node, .. } => *node,
             SimEvent::Synced { node, incarnation, sync, through } => {
                 // The kernel completes a sync even while the process is paused.
@@ -422,6 +437,7 @@ impl World {
             | SimEvent::ClientTimesOut { .. }
             | SimEvent::ResponseArrives { .. }
             | SimEvent::WatcherPolls { .. }
+            | SimEvent::Burst
             | SimEvent::Resume { .. }
             | SimEvent::Start { .. }
             | SimEvent::Cut { .. }

@@ -13,8 +13,11 @@ mod tour;
 
 /// Documentation pages whose examples run in one shell. An example is a line that starts with `$`,
 /// followed by its output.
-const PAGE: &str =
-    concat!(include_str!("../../../docs/api.md"), include_str!("../../../docs/api-advanced.md"));
+const PAGE: &str = concat!(
+    include_str!("../../../docs/api.md"),
+    include_str!("../../../docs/api-advanced.md"),
+    include_str!("../../../docs/transactions.md"),
+);
 
 /// Separates the output of two commands.
 const SEPARATOR: &str = "--- next";

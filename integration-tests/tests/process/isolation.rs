@@ -7,7 +7,6 @@ mod clients;
 mod features;
 mod fixture;
 mod isolated_node;
-mod links;
 mod matrix;
 mod watch;
 
@@ -15,12 +14,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use integration_tests::cluster::ClusterOptions;
+use integration_tests::network::LinkFault;
 use integration_tests::shim::Shim;
 use integration_tests::wire::Request;
 
 use clients::{Traffic, Unread};
 use fixture::{Fixture, Healthy, large_value, options};
-use links::LinkFault;
 
 /// With four nodes, each node forwards some partitions, because it has no replica of them.
 const NODES: usize = 4;

@@ -11,20 +11,21 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use integration_tests::cluster::{
-    Cluster, ClusterOptions, NO_PREVIOUS_BINARY, find_binary, previous_binary,
+    Cluster, ClusterOptions, NO_PREVIOUS_BINARY, READY_DEADLINE, find_binary, previous_binary,
 };
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{kvctl_ok, kvctl_through, wait_check};
 use integration_tests::skip::skip;
 use integration_tests::wait::wait_for;
-use kvapi::{GetOptions, PutOptions};
+use kvapi::{GetOptions, ProblemCode, PutOptions};
 use kvcore::Level;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use serde::Deserialize;
 
 use crate::identities::{EXIT_FENCED, check_fenced};
+use crate::transactions::session::{Session, increments, key, txn};
 
 /// Time for a graceful shutdown.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
@@ -92,6 +93,9 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
     restart_with(&mut cluster, 1, &new).await?;
     restart_with(&mut cluster, 2, &new).await?;
     wait_check(&cluster, STOP_DEADLINE).await?;
+    if old_level < Level::TRANSACTIONS.get() {
+        check_transactions_are_rejected(&cluster).await?;
+    }
     if old_level < NEWEST {
         wait_hint(&cluster, "all nodes are upgraded: `kvctl upgrade finish`").await?;
         let finished = kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
@@ -99,6 +103,7 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
     }
     let again = kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
     ensure!(again == format!("nothing to finish: the feature level is {NEWEST}\n"), "{again}");
+    check_transactions_work(&cluster).await?;
     large.write(&cluster).await?;
     kvctl_ok(&cluster, &["scrub"]).await?;
     if cluster.credentials().is_none() {
@@ -181,6 +186,37 @@ async fn check_finish_is_rejected(cluster: &Cluster) -> anyhow::Result<()> {
         let message = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.code() == Some(4), "it ended with {}: {message}", output.status);
         ensure!(message.contains(named), "{message}");
+    }
+    Ok(())
+}
+
+/// Checks that every node rejects a transaction, and names the command that enables it.
+async fn check_transactions_are_rejected(cluster: &Cluster) -> anyhow::Result<()> {
+    let request = txn(&increments(&[key(1, "upgrade"), key(2, "upgrade")]));
+    for node in cluster.running() {
+        let mut session = Session::new(cluster, node);
+        let problem = session.expect_problem(&request, ProblemCode::NotImplemented).await?;
+        ensure!(problem.hint.as_deref() == Some("kvctl upgrade finish"), "{problem:?}");
+    }
+    Ok(())
+}
+
+/// Checks that every node commits a transaction once it knows the new feature level, and that the
+/// rejected transactions have changed nothing.
+async fn check_transactions_work(cluster: &Cluster) -> anyhow::Result<()> {
+    for node in cluster.running() {
+        let mut session = Session::new(cluster, node);
+        wait_for("the new feature level", READY_DEADLINE, async || {
+            session.results(&txn(&[])).await.map_err(|error| format!("{error:#}"))
+        })
+        .await?;
+    }
+    let keys = [key(1, "upgrade"), key(2, "upgrade")];
+    for (count, node) in (1..).zip(cluster.running()) {
+        let mut session = Session::new(cluster, node);
+        session.commit(&increments(&keys)).await?;
+        let counters = session.counters(&keys).await?;
+        ensure!(counters == [count, count], "{counters:?} after {count} transactions");
     }
     Ok(())
 }

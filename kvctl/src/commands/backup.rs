@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backup::{
-    CreateOptions, Entry, KnownRanges, LockInfo, Observer, Pruned, ReadOptions, Source, Target,
+    Consistency, CreateOptions, Entry, KnownRanges, LockInfo, Observer, Pruned, ReadOptions,
+    Source, Target,
 };
 use backup_format::retention::Retention;
-use backup_format::{ContentDigest, Manifest};
+use backup_format::{ContentDigest, CutKind, Manifest};
 use comfy_table::Cell;
 use serde::Serialize;
 
@@ -56,7 +57,15 @@ struct CreateArgs {
     full: bool,
     #[command(flatten)]
     reading: ReadArgs,
+    /// Hold all writes for a moment, and back up the cluster's state at that instant; requires an
+    /// admin token.
+    #[arg(long, conflicts_with_all = ["per_partition", "stale", "partial"])]
+    instant: bool,
+    /// Read each partition at a different moment, without a cut; this can split transactions.
+    #[arg(long)]
+    per_partition: bool,
     /// Read partitions that have no leader from a surviving replica; recent writes may be missing.
+    /// Implies --per-partition.
     #[arg(long)]
     stale: bool,
     /// Skip and report partitions with no readable replica; implies --stale.
@@ -76,7 +85,7 @@ pub struct ReadArgs {
         value_parser = parse_amount
     )]
     rate: Option<u64>,
-    /// Fail if a partition stays unreadable for this long.
+    /// Fail if a partition stays unavailable for this long.
     #[arg(
         long = "read-timeout",
         alias = "patience",
@@ -140,6 +149,9 @@ struct BackupSummary {
     ended_ms: u64,
     #[serde(flatten)]
     content: ContentDigest,
+    cut: CutKind,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    may_split_transactions: bool,
     /// Bytes written by this backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     written: Option<u64>,
@@ -160,6 +172,8 @@ impl BackupSummary {
             began_ms: manifest.began_ms,
             ended_ms: manifest.ended_ms,
             content: manifest.content,
+            cut: manifest.cut,
+            may_split_transactions: manifest.may_split_transactions,
             written,
             stale_partitions: old.map(|it| it.partition).collect(),
             missing_partitions: manifest.missing_partitions.clone(),
@@ -169,8 +183,14 @@ impl BackupSummary {
 
 async fn create(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
     let target = Target::open_or_create(&args.target)?;
-    let source = args.reading.source(globals, args.stale || args.partial);
-    let options = CreateOptions { is_full: args.full, is_partial: args.partial };
+    let is_stale = args.stale || args.partial;
+    let source = args.reading.source(globals, is_stale);
+    let consistency = match (args.instant, args.per_partition || is_stale) {
+        (true, _) => Consistency::Instant,
+        (false, true) => Consistency::PerPartition,
+        (false, false) => Consistency::Atomic,
+    };
+    let options = CreateOptions { is_full: args.full, is_partial: args.partial, consistency };
     let cancelled = interruption(|| {
         Failure::interrupted("the backup was not created")
             .with_hint("run the same command again; it reuses the chunks already written")
@@ -179,6 +199,7 @@ async fn create(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
     let created = backup::create(source, &target, options, &observer, cancelled).await?;
     let summary = BackupSummary::new(created.name, &created.manifest, Some(created.written));
     warn_of_missing(&summary.missing_partitions);
+    warn_of_split(&summary.name, &created.manifest);
     if !summary.stale_partitions.is_empty() {
         let partitions = count(summary.stale_partitions.len() as u64, "partition");
         output::note(&format!(
@@ -196,9 +217,25 @@ async fn create(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
                 ),
                 entry("written", &bytes(created.written)),
                 entry("read", &format!("{} to {}", utc(summary.began_ms), utc(summary.ended_ms))),
+                entry("cut", describe_cut(summary.cut)),
             ]
             .concat(),
         ),
+    }
+}
+
+fn describe_cut(cut: CutKind) -> &'static str {
+    match cut {
+        CutKind::None => "none: each partition is a snapshot of its own",
+        CutKind::Atomic => "atomic: each transaction is whole or absent",
+        CutKind::Instant => "instant: the whole cluster at one instant",
+    }
+}
+
+/// Warns if a backup may have only a part of a transaction.
+pub fn warn_of_split(name: &str, manifest: &Manifest) {
+    if manifest.may_split_transactions {
+        output::note(&format!("warning: backup {name} has no cut, so it may split transactions"));
     }
 }
 
@@ -225,20 +262,26 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
             Ok(_) => (chunks_missing > 0)
                 .then(|| format!("{} missing", count(chunks_missing as u64, "chunk"))),
         };
-        let (records, size) = match &loaded {
-            Ok(Manifest { content, .. }) => (content.records.to_string(), bytes(content.bytes)),
+        let (records, size, cut) = match &loaded {
+            Ok(Manifest { content, cut, .. }) => {
+                (content.records.to_string(), bytes(content.bytes), cut.as_str())
+            }
             Err(_) => Default::default(),
         };
         let description = match (&state, &loaded) {
             (None, Ok(manifest)) if !manifest.missing_partitions.is_empty() => {
                 output::alarming("partial")
             }
+            (None, Ok(manifest)) if manifest.may_split_transactions => {
+                output::alarming("may split transactions")
+            }
             (None, _) => Cell::new("complete"),
             (Some(missing), Ok(_)) => output::alarming(missing),
             // The reason is too long for the table; `verify` prints it.
             (Some(_), Err(_)) => output::alarming("unreadable"),
         };
-        rows.push(vec![Cell::new(&name), description, Cell::new(records), Cell::new(size)]);
+        let (records, size, cut) = (Cell::new(records), Cell::new(size), Cell::new(cut));
+        rows.push(vec![Cell::new(&name), description, records, size, cut]);
         if let Ok(manifest) = &loaded {
             listed.backups.push(BackupSummary::new(name.clone(), manifest, None));
         }
@@ -250,7 +293,9 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
     }
     match rows.is_empty() {
         true => output::note(&format!("no backups found in {target}")),
-        false => output::text(&globals.table(&["backup", "state", "records", "bytes"], rows))?,
+        false => {
+            output::text(&globals.table(&["backup", "state", "records", "bytes", "cut"], rows))?
+        }
     }
     listed.unfinished.iter().for_each(report_unfinished);
     Ok(())
@@ -279,6 +324,7 @@ async fn verify(globals: &Globals, target: &Target, name: Option<String>) -> Res
             Err(reason) => vec![reason],
             Ok(manifest) => {
                 warn_of_missing(&manifest.missing_partitions);
+                warn_of_split(name, &manifest);
                 let verified = backup::verify(target, &manifest, &mut known, &Stderr).await?;
                 let lost = verified.records_lost;
                 let affected = (lost > 0).then(|| format!("{lost} records affected"));

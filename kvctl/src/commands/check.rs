@@ -496,6 +496,7 @@ fn alarms(status: &ClusterStatus) -> Line {
                 | "duplicate-node"
                 | "node-renamed"
                 | "recovery-ignored"
+                | "backup-without-cut"
         )
     };
     let finding = |alarm: &Alarm| {

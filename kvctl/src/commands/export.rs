@@ -24,6 +24,10 @@ use crate::progress::Progress;
 /// Number of keys between fsyncs, which bounds the work that a resumed export repeats.
 const SYNC_EVERY: u64 = 100_000;
 
+/// Shown in the help, and when an export starts.
+pub const SPLIT_WARNING: &str = "An export is not a snapshot: if transactions run meanwhile, it \
+    can have only a part of a transaction. `kvctl backup create` keeps transactions whole.";
+
 /// Arguments of `export`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -162,7 +166,9 @@ async fn list(
     // Partition order is cheaper than key order, and can also resume after a key.
     let options =
         ScanOptions { prefix, after, order: ScanOrder::Partition, ..ScanOptions::default() };
-    Ok(Listing::begin(globals.client().pin().await?, options.into(), partial).await)
+    let client = globals.client().pin().await?;
+    output::note(SPLIT_WARNING);
+    Ok(Listing::begin(client, options.into(), partial).await)
 }
 
 /// Calls `write` with each key's line and its number, and shows progress if `partitions` is given.

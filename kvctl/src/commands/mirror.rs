@@ -16,6 +16,10 @@ use crate::output::{self, Format, entry};
 /// Minimum request timeout, because the nodes' disks are busy during a mirror.
 const TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
+/// Shown in the help, and when a mirror starts to follow its source.
+pub const SPLIT_WARNING: &str = "Keys are copied independently: until the cutover, the destination \
+    can have only a part of a transaction.";
+
 /// Arguments of `mirror`. Each cluster is given as comma-separated node addresses, or as a
 /// credentials directory created by `kvctl credentials`.
 #[derive(Debug, clap::Args)]
@@ -59,6 +63,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let mirror =
         Mirror::new(side(&from).await?, side(&to).await?, after_recovery, Arc::new(Stderr));
     if !cut_over {
+        output::note(SPLIT_WARNING);
         return Ok(mirror.follow().await?);
     }
     let CutOver { paused, paused_before, compared, last } = mirror.cut_over().await?;

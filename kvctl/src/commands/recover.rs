@@ -10,6 +10,10 @@ use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format};
 
+/// Shown in the help, in the confirmation prompt, and after partitions were recovered.
+pub const SPLIT_WARNING: &str = "A recovery can keep only a part of a transaction: check the keys \
+    that your transactions change together.";
+
 /// Arguments of `recover`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -40,6 +44,9 @@ pub async fn run(globals: &Globals, Args { yes, restart_empty }: Args) -> Result
         restart_empty: lost.map(|it| it.partition).collect(),
     };
     let response: RecoveryAnswer = globals.client().order(RECOVERY_PATH, &request).await?;
+    if response.partitions > 0 || !request.restart_empty.is_empty() {
+        output::note(SPLIT_WARNING);
+    }
     match globals.output {
         Format::Json => output::json(&response),
         Format::Table => output::text(&describe_result(&response, &preview, restart_empty)),
@@ -84,6 +91,9 @@ fn consequence(preview: &RecoveryPreview, restart_empty: bool) -> String {
         text.push_str(&format!(
             "{unrecoverable} partitions have replicas only on {lost_nodes}: THEIR DATA IS LOST, and they {then}. "
         ));
+    }
+    if recoverable > 0 || (unrecoverable > 0 && restart_empty) {
+        text.push_str(&format!("{SPLIT_WARNING} "));
     }
     text.push_str(&format!(
         "{lost_nodes} cannot be used again with their current data: keep them off, and keep their disks. If one of them can \

@@ -6,7 +6,7 @@ use std::time::Duration;
 use backup::{RestoreOptions, Target};
 use serde::Serialize;
 
-use crate::commands::backup::ReadArgs;
+use crate::commands::backup::{ReadArgs, warn_of_split};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::unless_interrupted;
@@ -89,6 +89,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         "Backups do not include access tokens, rate limits or settings: create them again.",
     );
     warn_of_missing(&manifest.missing_partitions);
+    warn_of_split(name, manifest);
     if restored.damages.is_empty() {
         return Ok(());
     }

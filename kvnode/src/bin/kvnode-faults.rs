@@ -71,6 +71,10 @@ fn fault<'a>(faults: &'a mut Faults, name: &str) -> Option<&'a mut bool> {
         "corrupt-digest" => &mut faults.corrupt_digest,
         "follower-unasked" => &mut faults.follower_unasked,
         "writes-forgotten" => &mut faults.writes_forgotten,
+        "locks-ignored" => &mut faults.locks_ignored,
+        "read-keys-unlocked" => &mut faults.read_keys_unlocked,
+        "reads-unvalidated" => &mut faults.reads_unvalidated,
+        "cut-without-barrier" => &mut faults.cut_without_barrier,
         _ => return None,
     })
 }

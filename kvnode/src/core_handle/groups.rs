@@ -10,7 +10,8 @@ use arc_swap::{ArcSwap, Guard};
 use kvcore::GroupId;
 use kvcore::read_gate::ReadGate;
 use placement::{NodeId, PartitionId};
-use tokio::sync::broadcast;
+use tokio::sync::futures::Notified;
+use tokio::sync::{Notify, broadcast};
 
 /// Number of notifications that a subscriber may lag by. A subscriber that lags further checks all
 /// of its replicas.
@@ -34,7 +35,7 @@ pub struct LocalReplica {
     activity: Arc<Activity>,
 }
 
-/// Request counters of a replica. Each is a single atomic, because every request updates one.
+/// The requests on a replica. Each counter is a single atomic, because every request updates one.
 #[derive(Debug, Default)]
 struct Activity {
     /// Reads served by this replica.
@@ -43,6 +44,8 @@ struct Activity {
     writes: AtomicU64,
     /// Reads currently waiting for the leader's response.
     waiting: AtomicU64,
+    /// Wakes the reads that wait for a lock.
+    unlocked: Notify,
 }
 
 /// A guard that counts a read as waiting for the leader's response.
@@ -73,7 +76,7 @@ impl LocalReplica {
     /// Returns the number of reads served and writes accepted since the replica was created.
     #[must_use]
     pub fn request_counts(&self) -> (u64, u64) {
-        let Activity { reads, writes, waiting: _ } = &*self.activity;
+        let Activity { reads, writes, .. } = &*self.activity;
         (reads.load(Ordering::Relaxed), writes.load(Ordering::Relaxed))
     }
 
@@ -85,6 +88,13 @@ impl LocalReplica {
     pub(crate) fn wait_for_leader(&self) -> WaitingForLeader {
         let others = self.activity.waiting.fetch_add(1, Ordering::Relaxed);
         WaitingForLeader { activity: Arc::clone(&self.activity), others }
+    }
+
+    /// Returns a future that completes when the replica next releases a lock.
+    pub(crate) fn next_unlock(&self) -> Notified<'_> {
+        let notified = self.activity.unlocked.notified();
+        self.gate.locks().watch_releases();
+        notified
     }
 
     pub(crate) fn note_write(&self) {
@@ -201,6 +211,13 @@ impl GroupWriter {
         if let Some(applied) = self.table.applied.get() {
             // There may be no subscriber left.
             let _ = applied.send(partition);
+        }
+    }
+
+    pub(crate) fn unlocked(&self, partition: PartitionId) {
+        let groups = self.table.load();
+        if let Some(replica) = groups.of_partition(partition).and_then(|it| it.replica.as_ref()) {
+            replica.activity.unlocked.notify_waiters();
         }
     }
 

@@ -4,6 +4,7 @@
 //! the events that keep Raft groups alive: peer messages, completed syncs and fetched entries.
 
 mod budget;
+mod cuts;
 pub mod groups;
 mod inbox;
 mod peer_input;
@@ -29,6 +30,7 @@ use crate::pacer::Pacer;
 use crate::runtime::memory::{Memory, Permit, Purpose};
 
 pub use budget::{Budget, Reservation};
+pub use cuts::KeptCuts;
 pub use inbox::Inbox;
 use peer_input::PeerInput;
 pub use reply::{ReplyTo, TimedReply};
@@ -76,6 +78,7 @@ pub struct CoreHandle {
     shards: Shards,
     inboxes: Arc<[Inbox]>,
     budget: Budget,
+    cuts: KeptCuts,
     memory: Memory,
     peer_input: PeerInput,
     rejected: Counter,
@@ -89,6 +92,7 @@ impl CoreHandle {
             shards,
             inboxes: shards.all().map(|_| Inbox::default()).collect(),
             budget: Budget::new(memory.pool(Purpose::Writes).clone()),
+            cuts: KeptCuts::default(),
             peer_input: PeerInput::new(memory.pool(Purpose::PeerInput).clone()),
             memory,
             rejected: counter!("ringkv_core_requests_refused_total"),
@@ -105,6 +109,12 @@ impl CoreHandle {
     #[must_use]
     pub fn memory(&self) -> &Memory {
         &self.memory
+    }
+
+    /// Returns the read points that the core threads keep for backups.
+    #[must_use]
+    pub fn cuts(&self) -> &KeptCuts {
+        &self.cuts
     }
 
     /// Returns the queue that a shard's thread reads.
@@ -144,7 +154,8 @@ impl CoreHandle {
 
     /// Submits a client write. If the queue is full, `reply` immediately receives `Overloaded`.
     pub fn write(&self, partition: PartitionId, command: Command, reply: ReplyTo) {
-        self.request(Event::Write { partition, command, reply });
+        let wait_until = reply.wait_until;
+        self.request(Event::Write { partition, command, reply, wait_until });
     }
 
     /// Submits a linearizable read. If the queue is full, `reply` immediately receives

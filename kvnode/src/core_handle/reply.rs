@@ -1,11 +1,14 @@
 //! Reply channels for requests to the core.
 
-use kvcore::Reply;
+use std::time::Instant;
+
+use kvcore::{Reply, Time};
 use tokio::sync::oneshot;
 
 use super::budget::Reservation;
 use crate::rpc::messages::PeerResponse;
 use crate::rpc::timings::WriteTimings;
+use crate::runtime::clock;
 use crate::transport::Responder;
 
 /// A reply channel. It enters the core with a request and comes back with the reply.
@@ -13,6 +16,8 @@ use crate::transport::Responder;
 pub struct ReplyTo {
     destination: Destination,
     reservation: Option<Reservation>,
+    /// Until when a write may wait for a lock.
+    pub(super) wait_until: Time,
 }
 
 #[derive(Debug)]
@@ -31,13 +36,22 @@ impl ReplyTo {
     #[must_use]
     pub fn task(reservation: Option<Reservation>) -> (Self, oneshot::Receiver<TimedReply>) {
         let (sender, receiver) = oneshot::channel();
-        (Self { destination: Destination::Task(sender), reservation }, receiver)
+        let destination = Destination::Task(sender);
+        (Self { destination, reservation, wait_until: Time::NEVER }, receiver)
     }
 
     /// Creates a reply channel for a request from another node.
     #[must_use]
-    pub fn peer(responder: Responder, reservation: Reservation) -> Self {
-        Self { destination: Destination::Peer(responder), reservation: Some(reservation) }
+    pub fn peer(responder: Responder, reservation: Option<Reservation>) -> Self {
+        Self { destination: Destination::Peer(responder), reservation, wait_until: Time::NEVER }
+    }
+
+    /// Makes a write stop waiting for locks shortly before its deadline, so that its client learns
+    /// that it was not applied.
+    #[must_use]
+    pub fn with_deadline(self, deadline: Instant) -> Self {
+        let wait = clock::time_to_cutoff(deadline);
+        Self { wait_until: clock::now() + wait, ..self }
     }
 
     /// Delivers the reply, and releases the request's reservation.

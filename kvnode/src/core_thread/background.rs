@@ -284,7 +284,7 @@ impl WorkerContext {
                 self.find_expired(group, generation, times_ms);
             }
             Job::BuildSnapshot { group, is_streamed } => {
-                let snapshot = self.build(group, is_streamed);
+                let snapshot = self.build(group, is_streamed).map(Box::new);
                 self.core.deliver_blocking(Event::SnapshotBuilt { group, snapshot });
             }
             Job::DropSnapshot { id } => self.snapshots.discard(id),

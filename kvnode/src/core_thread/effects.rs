@@ -13,7 +13,7 @@ use kvcore::{Effect, GroupId, Level, Rejection, Reply};
 use metrics::counter;
 use migration::Plan;
 use placement::NodeId;
-use storage::{Database, StoreHandle, SyncThread};
+use storage::{Database, ReadPoint, StoreHandle, SyncThread};
 
 use super::background::{Background, DigestRequest, Job};
 use super::load::LoadReport;
@@ -78,8 +78,9 @@ impl Executor {
     }
 
     pub fn execute(&mut self, effects: &mut Vec<Effect<ReplyTo>>, store: &mut StoreHandle) {
+        let mut cut_point = None;
         for effect in effects.drain(..) {
-            self.execute_one(effect, store);
+            self.execute_one(effect, store, &mut cut_point);
         }
         // Publish first, because the recipient of a reply may read the group table immediately.
         self.groups.publish();
@@ -96,7 +97,13 @@ impl Executor {
         self.view.with(|view| view.map_or(Level::INITIAL, |view| view.state.level))
     }
 
-    fn execute_one(&mut self, effect: Effect<ReplyTo>, store: &mut StoreHandle) {
+    /// Executes one effect. All cuts of a turn share `cut_point`.
+    fn execute_one(
+        &mut self,
+        effect: Effect<ReplyTo>,
+        store: &mut StoreHandle,
+        cut_point: &mut Option<Arc<ReadPoint>>,
+    ) {
         match effect {
             Effect::Send { to, message } => self.outgoing.entry(to).or_default().push(message),
             Effect::ShardMessage { shard, message } => self.core.send_to_shard(shard, message),
@@ -188,6 +195,11 @@ impl Executor {
             }
             Effect::Fenced(fence) => self.admissions.fence(fence, "a peer", &self.view),
             Effect::Applied { partition } => self.groups.applied(partition),
+            Effect::Unlocked { partition } => self.groups.unlocked(partition),
+            Effect::KeepCut { partition, cut } => {
+                let point = cut_point.get_or_insert_with(|| Arc::new(self.database.read_point()));
+                self.core.cuts().keep(cut, partition, Arc::clone(point));
+            }
             Effect::DataReplaced { group } => self.alarms.data_replaced(group),
             Effect::DifferenceCleared { group } => self.alarms.clear_replicas_differ(group),
             Effect::Alarm(alarm) => {

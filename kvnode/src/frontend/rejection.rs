@@ -75,12 +75,24 @@ pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
             let detail = format!("{detail}{voters}");
             Problem::new(ProblemCode::NoLeader, detail).with_hint("kvctl status")
         }
-        RequestError::Overloaded | RequestError::Throttled(_) => problem(ProblemCode::Overloaded),
+        RequestError::Overloaded | RequestError::Throttled(_) | RequestError::TimedOut => {
+            problem(ProblemCode::Overloaded)
+        }
         RequestError::OutcomeUnknown => problem(ProblemCode::OutcomeUnknown),
         RequestError::KeyLength { bytes: 0 } => problem(ProblemCode::EmptyKey),
         RequestError::KeyLength { bytes: _ } => problem(ProblemCode::KeyTooLong),
-        RequestError::ValueTooLarge { bytes: _, bytes_max: _ } | RequestError::BatchTooLarge => {
-            problem(ProblemCode::ValueTooLarge)
+        RequestError::ValueTooLarge { bytes: _, bytes_max: _ }
+        | RequestError::BatchTooLarge
+        | RequestError::ReadTooLarge => problem(ProblemCode::ValueTooLarge),
+        RequestError::Locked { partition, is_overdue: false } => {
+            problem(ProblemCode::Overloaded).with_partition(partition)
+        }
+        RequestError::Locked { partition, is_overdue: true }
+        | RequestError::CutFailed { partition } => {
+            problem(ProblemCode::Overloaded).with_partition(partition).with_hint("kvctl status")
+        }
+        RequestError::NoCut { partition } => {
+            problem(ProblemCode::NotFound).with_partition(partition)
         }
         RequestError::RateLimited(_) => {
             problem(ProblemCode::RateLimited).with_hint("kvctl limit ls")

@@ -12,7 +12,7 @@ use storage::snapshot::Snapshots;
 use storage::{Database, DiskGuard, WriteMeter};
 use tokio::sync::watch;
 
-use crate::core_handle::{Activity, CoreHandle};
+use crate::core_handle::{Activity, CoreHandle, KeptCuts};
 use crate::observability::log_once::LogOnce;
 use crate::rate_limits::Limiter;
 use crate::router::Router;
@@ -51,9 +51,11 @@ pub(super) async fn watch_disk(
     let mut reported_spare = None;
     loop {
         let (disk, database, snapshots) = (Arc::clone(&disk), database.clone(), snapshots.clone());
+        let cuts = core.cuts().clone();
         let check = move || {
             let unflushed = database.unflushed_bytes();
             let (free_space, headroom) = (disk.check(unflushed)?, disk.headroom(unflushed)?);
+            drop_cuts(&cuts, &disk, free_space)?;
             if database.is_short_of_space() {
                 drop_idle_snapshots(&snapshots, free_space, headroom);
             }
@@ -84,6 +86,19 @@ pub(super) async fn watch_disk(
         }
         pause(&mut synced, reported == FreeSpace::Enough).await;
     }
+}
+
+/// Drops the cuts that are idle, or that keep too much data on a disk that is low on space.
+fn drop_cuts(cuts: &KeptCuts, disk: &DiskGuard, free_space: FreeSpace) -> std::io::Result<()> {
+    if cuts.count() == 0 {
+        return Ok(());
+    }
+    let growth_max = (free_space != FreeSpace::Enough).then(|| disk.reserve() / 8);
+    for (cut, reason) in cuts.to_drop(disk.space()?.available, growth_max) {
+        cuts.release(cut);
+        tracing::warn!(%cut, "dropped the cut of a backup, because {reason}");
+    }
+    Ok(())
 }
 
 fn drop_idle_snapshots(snapshots: &Snapshots, free_space: FreeSpace, headroom: DiskHeadroom) {
@@ -173,6 +188,7 @@ pub(super) async fn run_housekeeping(
         let Activity { busy_turns, awake, retained_log_bytes } = core.activity().await;
         gauge!("ringkv_log_retained_bytes").set(retained_log_bytes as f64);
         publish_memory(core.memory());
+        gauge!("ringkv_backup_cuts_kept").set(core.cuts().count() as f64);
         gauge!("ringkv_replicas_awake").set(awake as f64);
         if last_summary.0 != Some(busy_turns) || last_summary.1.elapsed() >= SUMMARIES_AGE_MAX {
             last_summary = (Some(busy_turns), Instant::now());

@@ -47,6 +47,7 @@ use crate::observability::log_once::LogOnce;
 use crate::observability::logging;
 use crate::observability::traffic::Traffic;
 use crate::rate_limits::Limiter;
+use crate::replica::locks::Recoveries;
 use crate::replica::scan::Scans;
 use crate::replica::scripts::Scripts;
 use crate::replica::store::LocalStore;
@@ -188,6 +189,7 @@ impl Node {
             (config.settings.lease(Duration::ZERO), config.settings.disk_stall);
         let cluster_clock = Arc::<ClusterClock>::default();
         let limiter = Limiter::default();
+        let (recoveries, overdue_locks) = Recoveries::new();
         let store = LocalStore {
             clock: Arc::clone(&cluster_clock),
             node: local.id(),
@@ -205,6 +207,7 @@ impl Node {
             disk_reads: Default::default(),
             transactions: TransactionQueues::new(memory.pool(Purpose::Transactions).clone()),
             scripts: Scripts::new(memory.pool(Purpose::Transactions)),
+            recoveries,
             event_reads: Default::default(),
             scans: Scans::new().map_err(StartError::Thread)?,
             closing: Arc::default(),
@@ -317,6 +320,10 @@ impl Node {
             let (view, router) = (local.view().clone(), Arc::clone(&router));
             tasks.spawn(maintain_credentials(credentials.clone(), alarms.clone(), view, router));
         }
+        tasks.spawn(Arc::clone(&router).recover_locks(overdue_locks));
+        tasks.spawn(Arc::clone(&router).sweep_locks(alarms.clone()));
+        tasks.spawn(Arc::clone(&router).forget_decisions());
+        tasks.spawn(Arc::clone(&router).sweep_decisions());
         tasks.spawn(share_rate_limits(limiter.clone(), Arc::clone(&router)));
         tasks.spawn(housekeeping::await_readiness(Arc::clone(&router)));
         tasks.spawn(run_housekeeping(Arc::clone(&router), reporter.clone(), snapshots));

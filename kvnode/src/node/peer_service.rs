@@ -16,7 +16,8 @@ use crate::control::bootstrap::Acceptor;
 use crate::control::view_refresh::EpochNotifier;
 use crate::identity::local::LocalNode;
 use crate::observability::traffic::Traffic;
-use crate::replica::store::{LocalStore, ReadResponse};
+use crate::replica::reads::ReadResponse;
+use crate::replica::store::LocalStore;
 use crate::router::Router;
 use crate::rpc::error::RequestError;
 use crate::rpc::events;
@@ -73,6 +74,22 @@ impl PeerService for PeerHandler {
                         PeerResponse::Transacted,
                     )
                 });
+            }
+            PeerRequest::ReadSnapshot { partition, request } => {
+                self.respond_async(responder, async move |store| {
+                    let read = store.read_snapshot(partition, request, deadline).await;
+                    to_response(read, PeerResponse::Snapshot)
+                });
+            }
+            PeerRequest::TransactionStatus { partition, with_locks } => {
+                self.respond_async(responder, async move |store| {
+                    let status = store.transaction_status(partition, with_locks, deadline).await;
+                    to_response(status, PeerResponse::TransactionStatus)
+                });
+            }
+            PeerRequest::RetainCut { cut, retention } => {
+                self.router.retain_cut_locally(cut, retention);
+                responder.respond(PeerResponse::Done);
             }
             PeerRequest::FindScript(id) => {
                 let script = self.router.store().scripts.get(id);
@@ -284,7 +301,7 @@ fn rejection(error: RequestError) -> Rejection {
         RequestError::NotInitialised => Rejection::NotInitialised,
         RequestError::Overloaded | RequestError::Throttled(_) => Rejection::Overloaded,
         RequestError::OutcomeUnknown => Rejection::OutcomeUnknown,
-        RequestError::NoLeader { .. } | RequestError::NoClusterLeader => {
+        RequestError::NoLeader { .. } | RequestError::NoClusterLeader | RequestError::TimedOut => {
             Rejection::DeadlineExceeded
         }
         RequestError::DiskFull => Rejection::DiskFull,
@@ -295,6 +312,10 @@ fn rejection(error: RequestError) -> Rejection {
         | RequestError::KeyLength { .. }
         | RequestError::ValueTooLarge { .. }
         | RequestError::BatchTooLarge
+        | RequestError::ReadTooLarge
+        | RequestError::Locked { .. }
+        | RequestError::NoCut { .. }
+        | RequestError::CutFailed { .. }
         | RequestError::RateLimited(_)
         | RequestError::ContentTypeTooLong { .. } => Rejection::Malformed,
     }

@@ -7,26 +7,32 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvapi::admin::{NodeInfo, NodeStage};
+use kvapi::cuts::CutRequest;
 use kvapi::scan::ScanOrder;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
+use kvcore::partition::transaction::CutId;
 use kvcore::partition::{Command, Record, RestoredRecord, WriteOutcome};
 use kvcore::report::NodeReport;
+use kvcore::transaction::Transaction;
 use kvcore::{Level, Version};
 use placement::{NodeId, NodeName, PartitionId};
 
 use super::Node;
 use crate::control::registration::RegistrationState;
 use crate::node;
+use crate::observability::alarms::Notice;
 use crate::observability::hot_keys::HottestKeys;
 use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
-use crate::router::contents::{Contents, ContentsRequest};
+use crate::router::contents::{Contents, ContentsRequest, CutChoice};
+use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
 use crate::rpc::scan::KeyRange;
+use crate::rpc::transactions::CutRetention;
 use crate::service::{AdminService, KeyService, TransferError};
 use crate::status::nodes as describe;
 use crate::status::nodes::ReportingNode;
@@ -77,6 +83,17 @@ impl KeyService for NodeService {
         Box::pin(async move {
             self.node.limiter().admit_command(&command)?;
             self.node.router().write(command, options).await
+        })
+    }
+
+    fn execute_transaction(
+        &self,
+        transaction: Transaction,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
+        Box::pin(async move {
+            self.node.limiter().admit_writes(&transaction.writes)?;
+            self.node.router.execute_transaction(transaction, deadline).await
         })
     }
 
@@ -217,7 +234,29 @@ impl AdminService for NodeService {
         wanted: ContentsRequest,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Contents, RequestError>> {
-        Box::pin(async move { self.node.router().contents(wanted, deadline).await })
+        Box::pin(async move {
+            let contents = self.node.router().contents(wanted, deadline).await?;
+            if contents.needs_cut && wanted.cut == CutChoice::Unspecified && !wanted.is_digest_only
+            {
+                let detail = "an older kvctl has read partitions for a backup or a mirror without a \
+                    cut, so its result may have parts of transactions: upgrade kvctl, and take a new backup; \
+                    this alarm clears after an hour";
+                self.node.alarms.notice(Notice::BackupWithoutCut, detail.to_owned());
+            }
+            Ok(contents)
+        })
+    }
+
+    fn take_cut(
+        &self,
+        request: CutRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Option<TakenCut>, RequestError>> {
+        Box::pin(self.node.router.take_cut(request, deadline))
+    }
+
+    fn retain_cut(&self, cut: CutId, retention: CutRetention) -> BoxFuture<'_, ()> {
+        Box::pin(self.node.router().retain_cut(cut, retention))
     }
 
     fn restore(

@@ -33,6 +33,8 @@ pub enum Notice {
     RecoveryIgnored,
     /// A node has stopped with replicas that a recovery did not include.
     DataLeftOut,
+    /// A client that does not know of cuts has read a partition that transactions have written to.
+    BackupWithoutCut,
 }
 
 impl Notice {
@@ -43,6 +45,7 @@ impl Notice {
             Self::Renamed => "node-renamed",
             Self::RecoveryIgnored => "recovery-ignored",
             Self::DataLeftOut => "data-left-out",
+            Self::BackupWithoutCut => "backup-without-cut",
         }
     }
 }
@@ -60,6 +63,8 @@ pub enum AlarmCondition {
     CredentialsUnusable,
     /// Connections without credentials are accepted.
     TlsOptional,
+    /// Locks cannot be recovered, because their transactions' homes are unavailable.
+    LocksStuck,
 }
 
 impl AlarmCondition {
@@ -71,6 +76,7 @@ impl AlarmCondition {
             Self::CertificateExpiring => "certificate-expiring",
             Self::CredentialsUnusable => "credentials-unusable",
             Self::TlsOptional => "tls-optional",
+            Self::LocksStuck => "locks-stuck",
         }
     }
 }

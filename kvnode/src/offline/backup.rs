@@ -1,8 +1,10 @@
 //! `kvnode backup`: writes an ordinary backup from the data directories of stopped nodes.
 //!
 //! Every partition is read twice. The first pass finds the most advanced readable replica, so that
-//! missing partitions are known before anything is written.
+//! missing partitions are known before anything is written. The second pass resolves the
+//! partition's intents and writes its records.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
@@ -13,7 +15,7 @@ use storage::{OpenError, StoppedStore, chain, with_original_paths};
 
 use super::choose::{Choice, History};
 use super::write::Writer;
-use super::{Error, print_line, warn, write};
+use super::{Error, intents, print_line, warn, write};
 use crate::runtime::clock;
 
 /// Write a backup from the data directories of stopped nodes
@@ -70,9 +72,16 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
         ));
     }
 
+    let mut is_whole = choices.iter().all(|(_, it)| it.as_ref().is_some_and(Choice::is_current));
+    let mut remaining: BTreeMap<_, _> =
+        choices.into_iter().filter_map(|(partition, it)| Some((partition, it?))).collect();
+    let needs_cut = remaining.values().any(|it| it.replay.state.transactions.needs_cut);
+
     let mut writer = Writer::create(&args.to).map_err(write_error)?;
-    for (partition, choice) in choices {
-        let Some(Choice { replay, may_be_old, is_readable }) = choice else { continue };
+    while let Some((partition, choice)) = remaining.pop_first() {
+        let Choice { mut replay, may_be_old, is_readable } = choice;
+        // A transaction's home is its highest partition, so it is among those that remain.
+        is_whole &= intents::resolve(&mut replay, &remaining);
         let emit = |item: Item| {
             if is_marker(item.key()) {
                 warn("a restore or mirror was still filling this cluster, so keys may be missing");
@@ -104,8 +113,16 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
             may_be_old,
         });
     }
+    manifest.may_split_transactions = needs_cut && !is_whole;
     let name = writer.finish(&mut manifest).map_err(write_error)?;
 
+    warn_of_gaps(&manifest);
+    print_line(&format!("backup       {name}\nrecords      {}", manifest.content.records));
+    Ok(())
+}
+
+/// Warns about what the backup may lack.
+fn warn_of_gaps(manifest: &Manifest) {
     let old: Vec<u32> =
         manifest.partitions.iter().filter(|it| it.may_be_old).map(|it| it.partition).collect();
     if !old.is_empty() {
@@ -118,11 +135,12 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
             "the newest writes may be missing from {which}: no majority of intact replicas was found"
         ));
     }
-    if is_partial {
-        warn(&format!("keys are missing from {missing}"));
+    if !manifest.missing_partitions.is_empty() {
+        warn(&format!("keys are missing from {}", list(&manifest.missing_partitions)));
     }
-    print_line(&format!("backup       {name}\nrecords      {}", manifest.content.records));
-    Ok(())
+    if manifest.may_split_transactions {
+        warn("the backup may split transactions, because partitions are missing, old or damaged");
+    }
 }
 
 /// Opens the directories. A corrupt directory is skipped, because other directories may have its

@@ -52,6 +52,13 @@ pub(super) struct Choice<'a> {
     pub is_readable: bool,
 }
 
+impl Choice<'_> {
+    /// Whether the replica is known to have every write that the partition has committed.
+    pub fn is_current(&self) -> bool {
+        self.is_readable && !self.may_be_old && !self.replay.record.is_set_aside
+    }
+}
+
 impl<'a> Member<'a> {
     fn of(store: &'a StoppedStore) -> Option<Self> {
         let cluster = store.cluster.as_ref()?;

@@ -2,6 +2,7 @@
 
 mod backup;
 mod choose;
+mod intents;
 mod new_cluster_id;
 mod replay;
 mod unfence;

@@ -1,18 +1,19 @@
 //! A stopped replica with its whole log applied in memory, as a recovery would apply it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::ControlFlow;
 
 use backup_format::{Content, Item};
 use bytes::Bytes;
 use kvcore::cluster::SurvivingReplica;
-use kvcore::partition::system::IdempotencyRecord;
-use kvcore::partition::{self, EntryPayload, PartitionState, Record, RecordHead, Records};
+use kvcore::partition::transaction::{Intent, TransactionId};
+use kvcore::partition::{self, Command, EntryPayload, PartitionState, Record, RecordHead, Records};
 use kvcore::storage::ReplicaRecord;
-use kvcore::{Generation, LogIndex, LogPosition, Term};
+use kvcore::{Generation, LogIndex, LogPosition, Term, codec};
 use placement::PartitionId;
 use raft::eraftpb::{Entry, EntryType};
+use serde::de::DeserializeOwned;
 use storage::StoppedStore;
 
 use super::warn;
@@ -28,7 +29,7 @@ pub(super) struct Replay<'a> {
     pub last: LogPosition,
     /// Whether the replica has every entry that it acknowledged.
     pub is_intact: bool,
-    partition: PartitionId,
+    pub partition: PartitionId,
     records: Changes,
     system: Changes,
 }
@@ -128,6 +129,33 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
+    /// Returns the transactions that have an intent. If rows are damaged, there are fewer than the
+    /// state counts.
+    pub fn intent_ids(&self) -> BTreeSet<TransactionId> {
+        let mut ids = BTreeSet::new();
+        if self.state.transactions.intents == 0 {
+            return ids;
+        }
+        let id_of =
+            |row: &[u8]| TransactionId::of_row(row).filter(|_| row.starts_with(&Intent::PREFIX));
+        let generation = self.record.generation.system();
+        let Ok(_) = self.store.keys(self.partition, generation, |row| {
+            ids.extend(id_of(row).filter(|_| !self.system.contains_key(row)));
+            Ok::<_, std::convert::Infallible>(())
+        });
+        let logged = self.system.iter().filter(|(_, value)| value.is_some());
+        ids.extend(logged.filter_map(|(row, _)| id_of(row)));
+        ids
+    }
+
+    /// Applies a command that is not in the log. After an error, it may be partially applied.
+    pub fn execute(&mut self, command: Command) -> Result<(), String> {
+        let mut state = self.state;
+        let applied = partition::apply(&mut state, self, command);
+        self.state = state;
+        applied.map(drop)
+    }
+
     fn changed_items(&self, emit: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
         let item = |(key, row): (&Bytes, &Option<Bytes>)| {
             self.item(key, row.clone()?).expect("it was encoded here")
@@ -210,9 +238,9 @@ impl Records for Replay<'_> {
         self.records.insert(key, None);
     }
 
-    fn idempotency_record(&self, row: &[u8]) -> Result<Option<IdempotencyRecord>, String> {
+    fn system<T: DeserializeOwned>(&self, row: &[u8]) -> Result<Option<T>, String> {
         let row = self.row(&self.system, self.record.generation.system(), row)?;
-        row.as_deref().map(IdempotencyRecord::decode).transpose().map_err(|error| error.to_string())
+        row.as_ref().map(codec::decode_shared).transpose().map_err(|error| error.to_string())
     }
 
     fn put_system(&mut self, row: Bytes, value: Bytes) {

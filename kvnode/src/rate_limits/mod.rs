@@ -135,16 +135,19 @@ impl Limiter {
         if self.table.load().is_none() {
             return Ok(());
         }
+        match command {
+            Command::Batch(writes) | Command::Series(writes) => self.admit_writes(writes),
+            other => self.admit(other.key().into_iter().map(|key| (&key[..], Access::Write))),
+        }
+    }
+
+    /// Like [`Limiter::admit`], for the operations of a batch or a transaction.
+    pub fn admit_writes(&self, writes: &[Write]) -> Result<(), LimitExceeded> {
         let access = |write: &Write| match write.action {
             Action::Read | Action::Check => Access::Read,
             _ => Access::Write,
         };
-        match command {
-            Command::Batch(writes) | Command::Series(writes) => {
-                self.admit(writes.iter().map(|write| (&write.key[..], access(write))))
-            }
-            other => self.admit(other.key().into_iter().map(|key| (&key[..], Access::Write))),
-        }
+        self.admit(writes.iter().map(|write| (&write.key[..], access(write))))
     }
 
     /// Like [`Limiter::admit`], for the keys on one page of a scan.

@@ -17,6 +17,7 @@ use kvcore::{Generation, LogIndex};
 use placement::PartitionId;
 use storage::{PageRequest, ReadPoint, StorageError};
 
+use super::locks::Holders;
 use crate::rpc::scan::{KeyRange, ScanResult};
 use crate::runtime::memory::{Permit, Pool};
 
@@ -57,6 +58,8 @@ pub(super) enum PageResult {
     /// These partitions have keys that have expired by the leader's clock, but not yet according to
     /// their logs.
     NeedsTick(BTreeSet<PartitionId>),
+    /// The page must wait for these transactions.
+    Locked(Holders),
     TimedOut,
 }
 

@@ -16,6 +16,7 @@ use storage::{ReadPoint, StorageError};
 use tokio::sync::{Semaphore, broadcast};
 use tokio::time::timeout_at;
 
+use super::resolved::complete_at;
 use super::store::LocalStore;
 use crate::core_handle::ReplyTo;
 use crate::core_handle::groups::LocalReplica;
@@ -57,7 +58,7 @@ struct Candidate {
     generation: Generation,
     applied: LogIndex,
     is_current: bool,
-    /// Everything committed before this time has been applied.
+    /// Every write that was acknowledged before this time has been applied.
     complete_at: Option<Time>,
 }
 
@@ -147,7 +148,7 @@ impl LocalStore {
         let mut indexes: Vec<usize> = (0..cursors.len()).collect();
         let mut quiet = BTreeMap::new();
         loop {
-            let candidates = self.candidates(&cursors, &indexes, &mut response);
+            let candidates = self.candidates(&cursors, &indexes, &mut response).await;
             for (index, seen) in self.read_page(candidates, &mut response).await {
                 cursors[index].seen = seen;
                 quiet.insert(cursors[index].partition, cursors[index]);
@@ -183,26 +184,24 @@ impl LocalStore {
 
     /// Returns the replicas that are ahead of the cursors at `indexes`, and requests a notification
     /// when a replica advances.
-    fn candidates(
+    async fn candidates(
         &self,
         cursors: &[EventCursor],
         indexes: &[usize],
         response: &mut Response,
     ) -> Vec<Candidate> {
+        // Read these times before the applied indexes, so that each index covers its time.
+        let times = self.resolved_at(indexes.iter().map(|it| cursors[*it].partition)).await;
         let (now, silence_max) = (clock::now(), self.view.scaled(SILENCE_MAX));
         let mut candidates = Vec::new();
-        for &index in indexes {
+        for (&index, resolved_at) in indexes.iter().zip(times) {
             let cursor = cursors[index];
             let Some(replica) = self.replica(cursor.partition) else {
                 response.found.unserved.push(cursor.partition);
                 continue;
             };
-            // Read this before the applied index, so that the index covers this time.
-            let complete_at = match replica.gate.begin_read(now, Duration::ZERO) {
-                Some(_lease) => Some(now),
-                None => replica.gate.complete_at(),
-            };
-            let is_current = complete_at.is_some_and(|at| now.since(at) < silence_max);
+            let is_current =
+                complete_at(&replica.gate, now).is_some_and(|at| now.since(at) < silence_max);
             if !is_current {
                 response.found.unserved.push(cursor.partition);
             }
@@ -215,10 +214,10 @@ impl LocalStore {
                     generation,
                     applied,
                     is_current,
-                    complete_at,
+                    complete_at: resolved_at,
                 });
             } else if applied > LogIndex(0) {
-                response.confirm(index, complete_at);
+                response.confirm(index, resolved_at);
             }
         }
         candidates

@@ -7,9 +7,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use kvcore::{LogIndex, Rejection};
 use placement::{NodeId, PartitionId};
-use storage::CacheLookup;
 
-use super::store::{LocalStore, expires_ms};
+use super::reads::{Stored, expires_ms};
+use super::store::LocalStore;
 use crate::runtime::clock;
 
 impl LocalStore {
@@ -42,8 +42,8 @@ impl LocalStore {
 
     /// Reads a key from the local replica, which must have applied `index`.
     ///
-    /// Returns `None` if the read must go to the leader. That includes any key with an expiry time,
-    /// because only the leader's clock decides expiry.
+    /// Returns `None` if the read must go to the leader. That includes a locked key, and any key
+    /// with an expiry time, because only the leader's clock decides expiry.
     pub async fn read_as_follower(
         &self,
         partition: PartitionId,
@@ -51,17 +51,13 @@ impl LocalStore {
         index: LogIndex,
     ) -> Option<Option<Bytes>> {
         let replica = self.replica(partition)?;
-        let generation = replica.gate.generation();
         if self.closing.load(Ordering::Acquire) || replica.gate.applied() < index {
             return None;
         }
-        let cached = self.database.get_cached(partition, generation, key);
-        let record = match cached.map_err(|error| self.read_failed(partition, &error)).ok()? {
-            CacheLookup::Hit(record) => record,
-            CacheLookup::NotInMemory => self.read_disk(partition, generation, key).await.ok()?,
-        };
+        let Stored { record, lock, is_expired } =
+            self.read_stored(partition, &replica, key).await.ok()??;
         let can_expire = record.as_ref().is_some_and(|record| expires_ms(record) != u64::MAX);
-        if can_expire || !self.is_current(partition, &replica, generation) {
+        if can_expire || is_expired || lock.is_some() {
             return None;
         }
         self.counters.follower.increment(1);

@@ -11,7 +11,7 @@ use kvcore::partition::{Command, Limits};
 use kvcore::{Generation, Rejection};
 use placement::PartitionId;
 
-use super::sizes::check_command;
+use super::sizes::{check_command, is_valid_step};
 use super::store::LocalStore;
 use crate::core_handle::Reservation;
 
@@ -27,13 +27,14 @@ enum Rewritten {
 }
 
 impl LocalStore {
-    /// Validates a command and reserves write budget for it.
+    /// Validates a command and reserves write budget for it. A step that releases locks needs no
+    /// budget, because the commands that hold the budget may be waiting for it.
     pub(crate) async fn admit(
         &self,
         partition: PartitionId,
         command: &Command,
         deadline: Instant,
-    ) -> Result<Reservation, Rejection> {
+    ) -> Result<Option<Reservation>, Rejection> {
         self.check(partition, command)?;
         let rewritten = match self.rewritten(partition, command) {
             Rewritten::Bytes(bytes) => bytes,
@@ -50,7 +51,7 @@ impl LocalStore {
         partition: PartitionId,
         command: &Command,
         deadline: Instant,
-    ) -> Option<Result<Reservation, Rejection>> {
+    ) -> Option<Result<Option<Reservation>, Rejection>> {
         if let Err(rejection) = self.check(partition, command) {
             return Some(Err(rejection));
         }
@@ -72,6 +73,11 @@ impl LocalStore {
                     Ok(records.iter().any(|record| is_misplaced(&record.key)))
                 }
                 Command::SetReadOnly { .. } => Ok(false),
+                Command::Transaction(step) => {
+                    let count = ring.partition_bits().partitions().len();
+                    Ok(!is_valid_step(step, partition, count)
+                        || command.keys().any(|it| is_misplaced(it)))
+                }
                 _ => key.map(is_misplaced).ok_or(Rejection::Malformed),
             }
         })?;
@@ -90,13 +96,18 @@ impl LocalStore {
         command: &Command,
         rewritten: usize,
         deadline: Instant,
-    ) -> Result<Reservation, Rejection> {
-        if matches!(command, Command::Batch(_)) && rewritten > Limits::BATCH_REWRITTEN_BYTES_MAX {
+    ) -> Result<Option<Reservation>, Rejection> {
+        if matches!(command, Command::Transaction(step) if !step.needs_admission()) {
+            return Ok(None);
+        }
+        if matches!(command, Command::Batch(_) | Command::Transaction(_))
+            && rewritten > Limits::BATCH_REWRITTEN_BYTES_MAX
+        {
             return Err(Rejection::OutOfLimits);
         }
         let groups = self.groups.load();
         let group = groups.of_partition(partition);
-        let bytes = command.size() + rewritten;
+        let bytes = command.stored_bytes() + rewritten;
         // Clients keep retrying a partition that has no leader. Large retries must not use up the
         // budget.
         if let Some(group) = group.filter(|it| it.replica.is_some() && !it.is_leader)
@@ -104,17 +115,17 @@ impl LocalStore {
         {
             return Err(Rejection::NotLeader { leader: group.leader, epoch: self.view.epoch() });
         }
+        let led = group.filter(|group| group.is_leader).and_then(|group| group.replica.as_ref());
+        led.map_or(Ok(()), |replica| self.reject_if_stuck(partition, &replica.gate, command))?;
         let timeout = deadline.saturating_duration_since(Instant::now());
         let reserved = self.core.budget().reserve(partition, bytes, timeout);
         let reserved = reserved.ok_or(Rejection::Overloaded)?;
-        if let Some(group) = group.filter(|group| group.is_leader)
-            && let Some(replica) = &group.replica
-        {
+        if let Some(replica) = led {
             replica.note_write();
             self.counters.writes.increment(1);
             self.hot_keys.note_command(command);
         }
-        Ok(reserved)
+        Ok(Some(reserved))
     }
 
     /// Returns the size of the values that a command rewrites. Returns 0 on a follower, because the

@@ -13,12 +13,14 @@ use kvapi::scan::PAGE_BYTES_MAX;
 use kvcore::read_gate::ReadTicket;
 use kvcore::{Event, GroupId, Rejection};
 use placement::PartitionId;
+use storage::ReadPoint;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{timeout, timeout_at};
 
 use super::cursors::{
     Cursors, PageResult, PartitionInfo, ReadContext, Unreadable, read_ahead_bytes_max,
 };
+use super::scan_locks::holders_on_page;
 use super::store::LocalStore;
 use crate::core_handle::ReplyTo;
 use crate::core_handle::groups::LocalReplica;
@@ -148,10 +150,13 @@ impl LocalStore {
         let not_led: BTreeSet<PartitionId> = unserved.iter().map(|(it, _)| *it).collect();
         led.retain(|led| !not_led.contains(&led.partition));
         led.iter_mut().for_each(|led| led.clock_ms = led.replica.gate.clock_ms(now));
+        let (wait_until, mut arrival) = (self.lock_deadline(deadline), None);
         for _ in 0..ATTEMPTS_MAX {
             let parts: Arc<[PartitionInfo]> = led.iter().map(LedPartition::part).collect();
+            let (point, locked) = self.read_point_with_locks(&led, &parts);
+            let arrival = Arc::clone(arrival.get_or_insert_with(|| Arc::clone(&point)));
             // The leases must hold when the read point is taken. The read itself may outlast them.
-            let (point, now) = (self.database.read_point(), clock::now());
+            let now = clock::now();
             let has_lapsed = |led: &&LedPartition<'_>| {
                 led.ticket
                     .as_ref()
@@ -167,8 +172,9 @@ impl LocalStore {
                 let cursors = self.scans.cursors.clone();
                 let pool = self.core.memory().pool(Purpose::Scans).clone();
                 let read = move || {
-                    let (point, parts, range, pool) = (&point, &parts[..], &range, &pool);
-                    read(&cursors, &ReadContext { point, parts, range, pool, deadline })
+                    let (point, parts, range, pool) = (&*point, &parts[..], &range, &pool);
+                    let context = ReadContext { point, parts, range, pool, deadline };
+                    read(&cursors, &context, &arrival, &locked)
                 };
                 let found = self.scans.threads.run(read).await;
                 found.map_err(|stopping| Rejection::Storage { reason: stopping.to_string() })?
@@ -219,10 +225,35 @@ impl LocalStore {
                     let ticked = led.iter_mut().filter(|led| needs_tick.contains(&led.partition));
                     ticked.for_each(|led| led.clock_ms = 0);
                 }
+                Ok(PageResult::Locked(holders)) => {
+                    drop(permit);
+                    match self.wait_for_holders(holders, wait_until).await {
+                        Ok(()) => {}
+                        Err((partition, Rejection::Locked { is_overdue })) => {
+                            let locked = Some((partition, is_overdue));
+                            return Ok(ScanResult { locked, ..ScanResult::default() });
+                        }
+                        Err((_, rejection)) => return Err(rejection),
+                    }
+                }
                 Ok(PageResult::TimedOut) | Err(_) => return Err(Rejection::DeadlineExceeded),
             }
         }
         Err(Rejection::Overloaded)
+    }
+
+    /// Takes a read point. Also returns the partitions that may have locks at that point.
+    fn read_point_with_locks(
+        &self,
+        led: &[LedPartition<'_>],
+        parts: &[PartitionInfo],
+    ) -> (Arc<ReadPoint>, Vec<PartitionInfo>) {
+        let gates = || led.iter().map(|led| led.replica.gate.locks());
+        let probes: Vec<_> = gates().map(|gate| gate.probe()).collect();
+        let point = Arc::new(self.database.read_point());
+        let masks = gates().zip(probes).map(|(gate, probe)| gate.mask_since(probe));
+        let locked = parts.iter().zip(masks).filter(|(_, mask)| !mask.is_empty());
+        (point, locked.map(|(part, _)| *part).filter(|_| !self.faults.locks_ignored()).collect())
     }
 
     /// Waits for permission to read a page. A page that may be large takes several permits.
@@ -244,12 +275,22 @@ impl LocalStore {
 
 /// Reads a page, and caches the cursor if there may be more. Also returns whether the page
 /// continues an earlier page.
-fn read(cursors: &Cursors, context: &ReadContext<'_>) -> (Result<PageResult, Unreadable>, bool) {
+fn read(
+    cursors: &Cursors,
+    context: &ReadContext<'_>,
+    arrival: &ReadPoint,
+    locked: &[PartitionInfo],
+) -> (Result<PageResult, Unreadable>, bool) {
     let mut cursor = cursors.take(context.parts, context.range);
     let is_continued = cursor.is_continued();
     let found = cursor.read(context);
     if matches!(found, Ok(PageResult::Page(ScanResult { more: true, .. }))) {
         cursors.cache(cursor, context.pool);
     }
+    let found = found.and_then(|found| {
+        let PageResult::Page(page) = &found else { return Ok(found) };
+        let holders = holders_on_page(context, page, arrival, locked)?;
+        Ok(if holders.is_empty() { found } else { PageResult::Locked(holders) })
+    });
     (found, is_continued)
 }

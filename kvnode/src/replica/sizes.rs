@@ -1,7 +1,9 @@
 //! Size limits of requests. They apply to requests from clients and from other nodes.
 
+use kvcore::partition::transaction::TransactionCommand;
 use kvcore::partition::{Action, Command, IdempotencyKey, Limits, RestoredRecord, Write};
-use placement::share_tag;
+use kvcore::transaction::recovery::FORGET_IDS_MAX;
+use placement::{PartitionId, share_tag};
 
 use crate::rpc::error::RequestError;
 
@@ -63,6 +65,10 @@ pub(crate) fn check_command(
             }
             Ok(records.first().map(|record| &record.key[..]))
         }
+        Command::Transaction(step) => {
+            step.writes().iter().try_for_each(|write| check_write(write, value_bytes_max))?;
+            Ok(command.key().map(|key| &key[..]))
+        }
         Command::Expire { .. }
         | Command::Tick
         | Command::KeepEvents { .. }
@@ -75,12 +81,43 @@ pub(crate) fn check_command(
     }
 }
 
+/// Whether a correct coordinator could have sent a step to `partition`, one of `count` partitions.
+/// A lock whose home does not exist could never be recovered.
+pub(crate) fn is_valid_step(
+    step: &TransactionCommand,
+    partition: PartitionId,
+    count: usize,
+) -> bool {
+    let is_valid = match step {
+        TransactionCommand::Prepare(prepare) => {
+            prepare.home > partition && prepare.home.as_usize() < count
+        }
+        TransactionCommand::Commit(commit) => {
+            commit.positions.len() == commit.writes.len()
+                && commit.tickets.len() < Limits::BATCH_MAX
+                && commit.tickets.iter().all(|(participant, _)| *participant < partition)
+                && commit.idempotency.as_ref().is_none_or(|it| {
+                    it.key.is_valid()
+                        && check_key(&it.scope).is_ok()
+                        && it.results.len() < Limits::BATCH_MAX
+                })
+        }
+        TransactionCommand::Forget { ids } => ids.len() <= FORGET_IDS_MAX,
+        TransactionCommand::Resolve { .. }
+        | TransactionCommand::Abort { .. }
+        | TransactionCommand::Hold { .. }
+        | TransactionCommand::Cut { .. }
+        | TransactionCommand::Release { .. } => true,
+    };
+    is_valid && step.writes().len() <= Limits::BATCH_MAX
+}
+
 /// Whether the write's idempotency key, if it has one, is within the limits.
 fn has_valid_idempotency_key(write: &Write) -> bool {
     write.idempotency_key.as_ref().is_none_or(IdempotencyKey::is_valid)
 }
 
-fn check_write(write: &Write, value_bytes_max: usize) -> Result<(), RequestError> {
+pub(crate) fn check_write(write: &Write, value_bytes_max: usize) -> Result<(), RequestError> {
     check_key(&write.key)?;
     match &write.action {
         Action::Put { value, content_type, lifetime: _ }

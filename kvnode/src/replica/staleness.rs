@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use kvcore::Time;
+use kvcore::partition::transaction::Lock;
 use kvcore::read_gate::{ReadGate, ReadTicket};
 
 use crate::runtime::clock;
@@ -25,5 +26,13 @@ impl StalenessBound {
         }
         let age = now.since(self.complete_at?);
         Some(u64::try_from(age.as_millis()).unwrap_or(u64::MAX).saturating_add(1))
+    }
+
+    /// Like [`StalenessBound::age_ms`], for a key that may be locked. The lock's holder may have
+    /// committed at any time since it took the lock.
+    pub fn age_with_lock_ms(&self, lock: Option<Lock>) -> Option<u64> {
+        let age_of =
+            |lock: Lock| self.gate.clock_ms(clock::now()).saturating_sub(lock.since_ms) + 1;
+        Some(self.age_ms()?.max(lock.map_or(0, age_of)))
     }
 }

@@ -1,22 +1,16 @@
-//! Executes reads and writes on this node's replicas, and rejects requests that need another node.
+//! Executes requests on this node's replicas, and rejects requests that need another node.
 //!
 //! A write passes admission control and is submitted to the core, which replies once the write is
 //! applied.
-//!
-//! A linearizable read under the leader's lease needs no other thread. The lease is checked when
-//! the read arrives, and again after the value is read. Without a valid lease, the core confirms
-//! leadership first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvapi::Consistency;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
-use kvcore::partition::WriteOutcome;
-use kvcore::partition::{Command, RecordHead};
+use kvcore::partition::{Command, WriteOutcome};
 use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Rejection, Reply};
 use placement::{NodeId, PartitionId};
@@ -26,10 +20,9 @@ use tokio::time::timeout_at;
 
 use super::counters::ServedCounters;
 use super::events::EventReads;
+use super::locks::Recoveries;
 use super::scan::Scans;
 use super::scripts::Scripts;
-use super::sizes::check_key;
-use super::staleness::StalenessBound;
 use super::transactions::TransactionQueues;
 use crate::core_handle::groups::{GroupTable, LocalReplica};
 use crate::core_handle::{CoreHandle, ReplyTo, Reservation, TimedReply};
@@ -40,9 +33,6 @@ use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
 use crate::transport::Responder;
 use crate::view::ViewHandle;
-
-/// Maximum attempts of a read whose replica or generation is replaced during the read.
-const READ_RETRIES_MAX: usize = 8;
 
 /// Maximum concurrent disk reads. Each takes a thread, and each thread retains memory of its own.
 const DISK_READS_MAX: usize = 64;
@@ -71,6 +61,7 @@ pub(crate) struct LocalStore {
     pub event_reads: EventReads,
     pub transactions: TransactionQueues,
     pub scripts: Scripts,
+    pub recoveries: Recoveries,
     /// Set during shutdown. The node then rejects client reads and writes.
     pub closing: Arc<AtomicBool>,
 }
@@ -104,37 +95,6 @@ impl WriteResponse {
     }
 }
 
-/// The response to a read.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ReadResponse {
-    /// The encoded record, or `None` if the key does not exist.
-    pub record: Option<Bytes>,
-    /// For a stale read: milliseconds since the replica last had every committed entry.
-    pub staleness_ms: Option<u64>,
-}
-
-/// The result of a read from memory only.
-enum FastRead {
-    /// The encoded record, or `None` if the key does not exist.
-    Value(Option<Bytes>),
-    /// The lease is valid, but the value is not in memory.
-    NeedsDisk,
-    /// The lease is not valid, or the value has expired by the leader's clock but not yet according
-    /// to the log.
-    NeedsCore,
-}
-
-/// Returns a record's expiry time in Unix milliseconds, or `u64::MAX` if it has none. A corrupt
-/// record also yields `u64::MAX`, and is reported when it is decoded in full.
-pub(crate) fn expires_ms(record: &Bytes) -> u64 {
-    RecordHead::decode(record).ok().and_then(|head| head.expires_at_ms).unwrap_or(u64::MAX)
-}
-
-/// Returns the record unless it has expired at the partition time `clock_ms`.
-fn live_at(clock_ms: u64, record: Option<Bytes>) -> Option<Bytes> {
-    record.filter(|record| expires_ms(record) > clock_ms)
-}
-
 impl LocalStore {
     /// Executes a write and waits until it is applied.
     pub async fn write(
@@ -144,9 +104,8 @@ impl LocalStore {
         deadline: Instant,
     ) -> Result<WriteResponse, Rejection> {
         command.limit_values(self.value_bytes_max);
-        let (reply, receiver) =
-            ReplyTo::task(Some(self.admit(partition, &command, deadline).await?));
-        self.submit(partition, command, reply);
+        let (reply, receiver) = ReplyTo::task(self.admit(partition, &command, deadline).await?);
+        self.submit(partition, command, reply.with_deadline(deadline));
         match self.wait_for_reply(receiver, deadline).await? {
             (Reply::Written(outcome), timings) => WriteResponse::of(outcome, timings),
             (reply, _) => Err(reply.into_rejection()),
@@ -166,23 +125,24 @@ impl LocalStore {
             let store = self.clone();
             tokio::spawn(async move {
                 let admitted = store.admit(partition, &command, deadline).await;
-                store.write_admitted(partition, command, admitted, responder);
+                store.write_admitted(partition, command, admitted, (responder, deadline));
             });
             return;
         };
-        self.write_admitted(partition, command, admitted, responder);
+        self.write_admitted(partition, command, admitted, (responder, deadline));
     }
 
     fn write_admitted(
         &self,
         partition: PartitionId,
         command: Command,
-        admitted: Result<Reservation, Rejection>,
-        responder: Responder,
+        admitted: Result<Option<Reservation>, Rejection>,
+        (responder, deadline): (Responder, Instant),
     ) {
         match admitted {
             Ok(reservation) => {
-                self.submit(partition, command, ReplyTo::peer(responder, reservation));
+                let reply = ReplyTo::peer(responder, reservation).with_deadline(deadline);
+                self.submit(partition, command, reply);
             }
             Err(rejection) => responder.reject(rejection),
         }
@@ -200,123 +160,6 @@ impl LocalStore {
             (Reply::Cluster(outcome), _) => Ok(outcome),
             (reply, _) => Err(reply.into_rejection()),
         }
-    }
-
-    /// Reads a key's record. Try [`LocalStore::read_fast`] first, because this may use another
-    /// thread even for a cached key.
-    pub async fn read(
-        &self,
-        partition: PartitionId,
-        key: &Bytes,
-        consistency: Consistency,
-        deadline: Instant,
-    ) -> Result<ReadResponse, Rejection> {
-        self.replica_to_read(partition, key)?;
-        let (record, staleness_ms) = match consistency {
-            Consistency::Linearizable => {
-                let mut record = self.read_linearizable(partition, key, deadline).await?;
-                if record.as_ref().is_some_and(|record| self.has_expired(partition, record)) {
-                    // Commit the current time, so that no later leader can return the expired
-                    // value.
-                    self.commit_tick(partition, deadline).await?;
-                    record = self.read_linearizable(partition, key, deadline).await?;
-                }
-                (record, None)
-            }
-            Consistency::Stale => {
-                let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
-                let staleness_bound = self.staleness_bound(partition).ok_or_else(no_replica)?;
-                let record = self.read_applied(partition, key).await?;
-                self.counters.stale.increment(1);
-                let record = record.filter(|it| !self.has_expired(partition, it));
-                (record, Some(staleness_bound.age_ms().ok_or_else(no_replica)?))
-            }
-        };
-        let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
-        let record =
-            self.finish_read(&self.replica(partition).ok_or_else(no_replica)?, key, record);
-        Ok(ReadResponse { record, staleness_ms })
-    }
-
-    /// Reads a key's record without blocking. Returns `None` if the read needs the core or the
-    /// disk.
-    pub fn read_fast(
-        &self,
-        partition: PartitionId,
-        key: &[u8],
-        consistency: Consistency,
-    ) -> Option<Result<ReadResponse, Rejection>> {
-        let replica = match self.replica_to_read(partition, key) {
-            Ok(replica) => replica,
-            Err(rejection) => return Some(Err(rejection)),
-        };
-        let staleness_bound = match consistency {
-            Consistency::Linearizable => None,
-            Consistency::Stale => match self.staleness_bound(partition) {
-                None => {
-                    let epoch = self.view.epoch();
-                    return Some(Err(Rejection::NoReplica { epoch }));
-                }
-                known => known,
-            },
-        };
-        let fast = match consistency {
-            Consistency::Linearizable => self.read_under_lease(&replica.gate, partition, key),
-            Consistency::Stale => self.read_in_memory(partition, key).transpose()?,
-        };
-        match fast {
-            Ok(FastRead::Value(record)) => {
-                let staleness_ms = match staleness_bound {
-                    None => {
-                        self.counters.lease.increment(1);
-                        None
-                    }
-                    Some(staleness_bound) => {
-                        // If the staleness is unknown, fall back to the slow path.
-                        let age_ms = staleness_bound.age_ms()?;
-                        self.counters.stale.increment(1);
-                        Some(age_ms)
-                    }
-                };
-                Some(Ok(ReadResponse {
-                    record: self.finish_read(&replica, key, record),
-                    staleness_ms,
-                }))
-            }
-            Ok(FastRead::NeedsDisk | FastRead::NeedsCore) => None,
-            Err(error) => Some(Err(self.read_failed(partition, &error))),
-        }
-    }
-
-    pub(super) fn replica_to_read(
-        &self,
-        partition: PartitionId,
-        key: &[u8],
-    ) -> Result<LocalReplica, Rejection> {
-        check_key(key).map_err(|_| Rejection::OutOfLimits)?;
-        if self.closing.load(Ordering::Acquire) {
-            return Err(Rejection::ShuttingDown);
-        }
-        self.replica(partition).ok_or_else(|| Rejection::NoReplica { epoch: self.view.epoch() })
-    }
-
-    /// Counts a read, and returns its record with the expiry time converted to wall time.
-    pub(crate) fn finish_read(
-        &self,
-        replica: &LocalReplica,
-        key: &[u8],
-        record: Option<Bytes>,
-    ) -> Option<Bytes> {
-        replica.note_read();
-        self.core.pacer().note_request();
-        self.hot_keys.note_read(key, record.as_ref().map_or(0, Bytes::len));
-        record.map(|record| replica.gate.offset().encoded_to_wall(record))
-    }
-
-    /// Whether a record has expired by the leader's clock.
-    fn has_expired(&self, partition: PartitionId, record: &Bytes) -> bool {
-        let clock = self.replica(partition).map(|replica| replica.gate.clock_ms(clock::now()));
-        clock.is_some_and(|clock_ms| expires_ms(record) <= clock_ms)
     }
 
     /// Advances the partition's time by committing a `Tick`.
@@ -415,16 +258,6 @@ impl LocalStore {
         (replica.gate.applied().get() > 0).then(|| replica.clone())
     }
 
-    /// Whether this node is an owner of the partition.
-    ///
-    /// A non-owner replica, during its transfer or the grace period, receives heartbeats more often
-    /// than entries. It therefore cannot bound its staleness.
-    fn owns(&self, partition: PartitionId) -> bool {
-        self.view.with(|view| {
-            view.is_some_and(|view| view.owners(partition).any(|owner| owner == self.node))
-        })
-    }
-
     /// Starts a read if the lease is valid, and requests a renewal if the lease expires soon.
     pub(crate) fn begin_lease_read(
         &self,
@@ -436,61 +269,6 @@ impl LocalStore {
             self.core.try_deliver(Event::RenewLease { partition });
         }
         Some(ticket)
-    }
-
-    fn read_under_lease(
-        &self,
-        gate: &ReadGate,
-        partition: PartitionId,
-        key: &[u8],
-    ) -> Result<FastRead, StorageError> {
-        for _ in 0..READ_RETRIES_MAX {
-            let Some(ticket) = self.begin_lease_read(gate, partition) else {
-                return Ok(FastRead::NeedsCore);
-            };
-            let generation = gate.generation();
-            // Read the clock before the value. Otherwise a key whose TTL is extended in between
-            // could look expired.
-            let clock_ms = gate.applied_clock_ms();
-            let record = match self.database.get_cached(partition, generation, key)? {
-                CacheLookup::Hit(record) => live_at(clock_ms, record),
-                CacheLookup::NotInMemory => return Ok(FastRead::NeedsDisk),
-            };
-            if gate.generation() != generation {
-                continue;
-            }
-            let now = clock::now();
-            let has_expired =
-                record.as_ref().is_some_and(|it| expires_ms(it) <= gate.clock_ms(now));
-            return Ok(match gate.is_lease_still_valid(&ticket, now) && !has_expired {
-                true => FastRead::Value(record),
-                false => FastRead::NeedsCore,
-            });
-        }
-        Ok(FastRead::NeedsCore)
-    }
-
-    /// Performs a linearizable read: from disk under the lease, or else after the core has
-    /// confirmed leadership.
-    async fn read_linearizable(
-        &self,
-        partition: PartitionId,
-        key: &Bytes,
-        deadline: Instant,
-    ) -> Result<Option<Bytes>, Rejection> {
-        if let Some(LocalReplica { gate, .. }) = self.replica(partition)
-            && let Some(ticket) = self.begin_lease_read(&gate, partition)
-        {
-            let (generation, clock_ms) = (gate.generation(), gate.applied_clock_ms());
-            let record = live_at(clock_ms, self.read_disk(partition, generation, key).await?);
-            if gate.generation() == generation && gate.is_lease_still_valid(&ticket, clock::now()) {
-                self.counters.lease.increment(1);
-                return Ok(record);
-            }
-        }
-        self.confirm_leadership(partition, deadline).await?;
-        self.counters.round.increment(1);
-        self.read_applied(partition, key).await
     }
 
     /// Waits until the core confirms that this replica is the leader and has applied everything
@@ -510,47 +288,6 @@ impl LocalStore {
         }
     }
 
-    /// Reads a key from the replica's applied state, from memory or disk. Does not check
-    /// leadership.
-    async fn read_applied(
-        &self,
-        partition: PartitionId,
-        key: &Bytes,
-    ) -> Result<Option<Bytes>, Rejection> {
-        for _ in 0..READ_RETRIES_MAX {
-            let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
-            let replica = self.replica(partition).ok_or_else(no_replica)?;
-            let generation = replica.gate.generation();
-            let clock_ms = replica.gate.applied_clock_ms();
-            let cached = self.database.get_cached(partition, generation, key);
-            let record = match cached.map_err(|error| self.read_failed(partition, &error))? {
-                CacheLookup::Hit(record) => record,
-                CacheLookup::NotInMemory => self.read_disk(partition, generation, key).await?,
-            };
-            if self.is_current(partition, &replica, generation) {
-                return Ok(live_at(clock_ms, record));
-            }
-        }
-        Err(Rejection::Overloaded)
-    }
-
-    /// Like [`LocalStore::read_applied`], but returns `None` unless the read can be served from
-    /// memory.
-    fn read_in_memory(
-        &self,
-        partition: PartitionId,
-        key: &[u8],
-    ) -> Result<Option<FastRead>, StorageError> {
-        let Some(replica) = self.replica(partition) else { return Ok(None) };
-        let generation = replica.gate.generation();
-        let CacheLookup::Hit(record) = self.database.get_cached(partition, generation, key)? else {
-            return Ok(None);
-        };
-        let current = self.is_current(partition, &replica, generation);
-        let record = live_at(replica.gate.clock_ms(clock::now()), record);
-        Ok(current.then_some(FastRead::Value(record)))
-    }
-
     /// Whether the replica and its generation are still current. Call it after a read, because the
     /// data of a removed replica or a replaced generation may be swept during the read.
     pub(crate) fn is_current(
@@ -561,6 +298,20 @@ impl LocalStore {
     ) -> bool {
         let same = |now: LocalReplica| Arc::ptr_eq(&now.gate, &replica.gate);
         self.replica(partition).is_some_and(same) && replica.gate.generation() == generation
+    }
+
+    /// Reads a row from memory, or else from disk.
+    pub(super) async fn read_row(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        key: &Bytes,
+    ) -> Result<Option<Bytes>, Rejection> {
+        let cached = self.database.get_cached(partition, generation, key);
+        match cached.map_err(|error| self.read_failed(partition, &error))? {
+            CacheLookup::Hit(row) => Ok(row),
+            CacheLookup::NotInMemory => self.read_disk(partition, generation, key).await,
+        }
     }
 
     pub(crate) async fn read_disk(
@@ -609,19 +360,5 @@ impl LocalStore {
         let group = GroupId::of_partition(partition);
         self.core.try_deliver(Event::DataUnreadable { group, reason: chain(error) });
         Rejection::Storage { reason }
-    }
-
-    /// Returns the staleness bound for a stale read that starts now. Returns `None` if this node
-    /// does not own the partition, or has not caught up since the process started.
-    fn staleness_bound(&self, partition: PartitionId) -> Option<StalenessBound> {
-        let replica = self.replica(partition).filter(|_| self.owns(partition))?;
-        let gate = Arc::clone(&replica.gate);
-        let ticket = gate.begin_read(clock::now(), Duration::ZERO);
-        let complete_at = gate.complete_at();
-        (ticket.is_some() || complete_at.is_some()).then_some(StalenessBound {
-            gate,
-            ticket,
-            complete_at,
-        })
     }
 }

@@ -32,9 +32,9 @@ use super::scripts::PooledInterpreter;
 use super::store::{LocalStore, WriteResponse};
 use crate::core_handle::ReplyTo;
 use crate::observability::rejections;
-use crate::runtime::clock;
+use crate::runtime::clock::{self, cutoff};
+use queues::QueuedTransaction;
 pub(crate) use queues::TransactionQueues;
-use queues::{QueuedTransaction, cutoff};
 
 /// A round starts no further transaction after this time, so that a slow script delays few other
 /// transactions.
@@ -292,8 +292,8 @@ impl LocalStore {
             false => {
                 let command = Command::Batch(batch);
                 Some(self.admit(partition, &command, deadline).await.map(|reservation| {
-                    let (reply, receiver) = ReplyTo::task(Some(reservation));
-                    self.core.write(partition, command, reply);
+                    let (reply, receiver) = ReplyTo::task(reservation);
+                    self.core.write(partition, command, reply.with_deadline(deadline));
                     receiver
                 }))
             }

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 use backup_format::ContentDigest;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, TryStreamExt};
+use kvcore::group::LOCK_WAIT_MAX;
+use kvcore::partition::transaction::CutId;
 use kvcore::partition::{ClockOffset, Command, PartitionState, Record, RestoredRecord};
 use kvcore::{Generation, GroupId, LogIndex, Version};
 use placement::PartitionId;
@@ -20,12 +22,13 @@ use storage::{ReadPoint, StorageError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::contents::{Contents, ContentsRequest};
+use super::contents::{Contents, ContentsRequest, CutChoice};
 use super::request::Write;
 use super::route::{ATTEMPT_TIMEOUT, no_leader};
 use super::{RequestOptions, Router};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
+use crate::runtime::clock;
 use crate::runtime::fatal::AbortOnPanic;
 use crate::runtime::memory::Purpose;
 
@@ -63,21 +66,19 @@ impl Router {
         deadline: Instant,
     ) -> Result<Contents, RequestError> {
         let partition = request.partition;
-        let index = match request.is_linearizable {
-            true => self.leader_read_index(partition, deadline).await?,
-            false => LogIndex(0),
+        let kept = match request.cut {
+            CutChoice::Cut(cut) => Some(self.cut_point(cut, partition, deadline).await?),
+            CutChoice::NoCut | CutChoice::Unspecified => {
+                self.catch_up(partition, request.is_linearizable, deadline).await?;
+                if request.is_linearizable {
+                    // A committed transaction may still be resolving. Without a cut, the export
+                    // promises no whole transactions, so a lock that stays does not fail it.
+                    let until = clock::cutoff(deadline).min(Instant::now() + LOCK_WAIT_MAX);
+                    let _ = self.store.wait_for_all_locks(partition, until).await;
+                }
+                None
+            }
         };
-        loop {
-            let replica = self.store.replica(partition);
-            let replica = replica.ok_or_else(|| self.no_replica_error(partition))?;
-            if replica.gate.applied() >= index {
-                break;
-            }
-            if Instant::now() + POLL_INTERVAL >= deadline {
-                return Err(RequestError::Overloaded);
-            }
-            sleep(POLL_INTERVAL).await;
-        }
         // Acquire the permit only here, so that it is not held while waiting for a leader.
         let semaphore = if request.is_digest_only { &self.snapshots } else { &self.readers };
         // Wait instead of failing. A reader releases its permit only after its last chunk, when its
@@ -86,7 +87,7 @@ impl Router {
         let Ok(Ok(permit)) = permit else { return Err(RequestError::Overloaded) };
         let (database, group) = (self.store.database.clone(), GroupId::of_partition(partition));
         let opened = tokio::task::spawn_blocking(move || {
-            let point = database.read_point();
+            let point = kept.unwrap_or_else(|| Arc::new(database.read_point()));
             point.replica(group).map(|replica| replica.map(|it| (point, it)))
         });
         let unreadable = |reason: String| RequestError::Storage { reason };
@@ -97,7 +98,7 @@ impl Router {
         })?;
         // The replica may have been removed in the meantime.
         let (point, (record, progress)) = opened.ok_or_else(|| self.no_replica_error(partition))?;
-        let PartitionState { version, offset, .. } = progress.state;
+        let PartitionState { version, offset, transactions, .. } = progress.state;
         let clock_ms = progress.state.wall_ms();
         let (chunks, unsent) = mpsc::channel(CHUNKS_MAX);
         let (sender, receiver) = mpsc::channel(1);
@@ -116,7 +117,51 @@ impl Router {
             true => drop(tokio::spawn(reader.wait_and_start(Arc::clone(&self.readers)))),
             false => reader.start(None).map_err(|error| unreadable(error.to_string()))?,
         }
-        Ok(Contents { index: progress.applied.index, version, clock_ms, chunks: receiver })
+        let (index, needs_cut) = (progress.applied.index, transactions.needs_cut);
+        Ok(Contents { index, version, clock_ms, needs_cut, chunks: receiver })
+    }
+
+    /// Returns the read point at which the local replica is at a cut.
+    async fn cut_point(
+        &self,
+        cut: CutId,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<Arc<ReadPoint>, RequestError> {
+        let cuts = self.store.core.cuts();
+        if let Some(point) = cuts.point(cut, partition) {
+            return Ok(point);
+        }
+        // A follower may not have applied the cut yet. It keeps the read point just after it has
+        // published that index.
+        self.catch_up(partition, true, deadline).await?;
+        sleep(POLL_INTERVAL).await;
+        cuts.point(cut, partition).ok_or(RequestError::NoCut { partition })
+    }
+
+    /// Checks that this node has a replica. If `is_linearizable`, waits until that has applied every
+    /// committed write.
+    async fn catch_up(
+        &self,
+        partition: PartitionId,
+        is_linearizable: bool,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let index = match is_linearizable {
+            true => self.leader_read_index(partition, deadline).await?,
+            false => LogIndex(0),
+        };
+        loop {
+            let replica = self.store.replica(partition);
+            let replica = replica.ok_or_else(|| self.no_replica_error(partition))?;
+            if replica.gate.applied() >= index {
+                return Ok(());
+            }
+            if Instant::now() + POLL_INTERVAL >= deadline {
+                return Err(RequestError::Overloaded);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Gets a read index from the partition's leader, retrying until the deadline.
@@ -223,7 +268,7 @@ fn entries(records: Vec<RestoredRecord>) -> Vec<Vec<RestoredRecord>> {
 /// Reads one partition.
 struct Reader {
     store: LocalStore,
-    point: ReadPoint,
+    point: Arc<ReadPoint>,
     generation: Generation,
     /// The partition's time at the snapshot, as wall time.
     clock_ms: u64,

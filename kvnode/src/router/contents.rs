@@ -1,6 +1,7 @@
 //! The request and response types for exporting a whole partition.
 
 use bytes::Bytes;
+use kvcore::partition::transaction::CutId;
 use kvcore::{LogIndex, Version};
 use placement::PartitionId;
 use tokio::sync::mpsc::Receiver;
@@ -18,6 +19,18 @@ pub struct ContentsRequest {
     pub alive_at_ms: u64,
     /// The maximum read rate.
     pub bytes_per_second: u64,
+    pub cut: CutChoice,
+}
+
+/// Which state of a partition is exported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CutChoice {
+    /// The state at a cut.
+    Cut(CutId),
+    /// The current state. The client accepts that it may have a part of a transaction.
+    NoCut,
+    /// The current state, for a client that does not know of cuts.
+    Unspecified,
 }
 
 /// A partition's contents at one applied index.
@@ -28,6 +41,8 @@ pub struct Contents {
     pub version: Version,
     /// The partition's time, in Unix milliseconds.
     pub clock_ms: u64,
+    /// Whether transactions that span partitions have written to this partition.
+    pub needs_cut: bool,
     /// The records in the `backup` encoding. The stream ends with their digest, unless the read
     /// failed.
     pub chunks: Receiver<Bytes>,

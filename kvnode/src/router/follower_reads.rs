@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout_at};
 use super::request::Read;
 use super::route::no_leader;
 use super::{Consistency, RequestOptions, Router};
-use crate::replica::store::ReadResponse;
+use crate::replica::reads::ReadResponse;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 
@@ -61,7 +61,9 @@ impl Router {
         match self.reads.call(&key, routed).await {
             // The sender of the shared request may have had an earlier deadline, so retry with this
             // caller's.
-            Err(RequestError::NoLeader { .. }) => self.route(group, request, options).await,
+            Err(RequestError::NoLeader { .. } | RequestError::Locked { .. }) => {
+                self.route(group, request, options).await
+            }
             response => response,
         }
     }

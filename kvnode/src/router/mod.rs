@@ -10,14 +10,19 @@
 mod backup;
 mod coalesce;
 pub mod contents;
+mod coordinator;
 mod counts;
+pub mod cuts;
 mod events;
 mod follower_reads;
 mod hints;
+mod lock_recovery;
+mod lock_wait;
 mod merge;
 mod multi_key;
 mod outages;
 mod read_only;
+mod read_transaction;
 mod request;
 mod route;
 mod scan;
@@ -41,15 +46,16 @@ use tokio::sync::Semaphore;
 
 use crate::identity::local::LocalNode;
 use crate::rate_limits::RatesByPrefix;
+use crate::replica::reads::ReadResponse;
 use crate::replica::sizes::{check_command, check_key};
-use crate::replica::store::WriteResponse;
-use crate::replica::store::{LocalStore, ReadResponse};
+use crate::replica::store::{LocalStore, WriteResponse};
 use crate::rpc::error::RequestError;
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::clock;
 use crate::transport::Peers;
 use crate::view::View;
 use coalesce::Coalesced;
+use coordinator::Coordination;
 use counts::RouteCounts;
 use hints::LeaderHints;
 pub use kvapi::Consistency;
@@ -113,6 +119,9 @@ pub struct Router {
     reads: Coalesced<Bytes, Result<(ReadResponse, NodeId), RequestError>>,
     /// Coalesces concurrent read index requests to a partition's leader.
     indexes: Coalesced<(PartitionId, NodeId), Option<LogIndex>>,
+    coordination: Coordination,
+    /// Held while this node takes a cut, and for a while after that.
+    cutting: tokio::sync::Mutex<()>,
     /// Whether the node has been ready at any time since it started.
     was_ready: AtomicBool,
 }
@@ -139,6 +148,8 @@ impl Router {
             snapshots,
             reads,
             indexes,
+            coordination: Coordination::default(),
+            cutting: tokio::sync::Mutex::default(),
             was_ready: AtomicBool::new(false),
         }
     }

@@ -38,7 +38,7 @@ const OUTAGE_RESET_AFTER: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_TIMEOUT_DOWN: Duration = Duration::from_millis(50);
 /// Estimated memory of a waiting request, excluding its payload.
-const REQUEST_BYTES: usize = 16 << 10;
+pub(super) const REQUEST_BYTES: usize = 16 << 10;
 /// A forwarded request of at least this size may be abandoned if the leader hangs.
 pub(super) const LARGE_REQUEST_BYTES: usize = 64 << 10;
 
@@ -109,6 +109,11 @@ impl Router {
             outage.first_failure.elapsed() >= self.node.view().scaled(UNAVAILABLE_AFTER)
                 && outage.last_failure.elapsed() < self.node.view().scaled(OUTAGE_RESET_AFTER)
         })
+    }
+
+    /// Returns the first of these partitions whose last request failed.
+    pub(super) fn first_failing(&self, partitions: &[PartitionId]) -> Option<PartitionId> {
+        self.find_outage(partitions, |_| true)
     }
 
     fn find_outage(

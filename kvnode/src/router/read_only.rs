@@ -2,7 +2,7 @@
 //!
 //! The mode is decided by each partition's log, not by the nodes' views. Once a partition has
 //! applied the command, no further write takes effect there under any leader. A full read after
-//! that therefore misses no write.
+//! that therefore misses no write. Transactions that are prepared by then are resolved first.
 
 use std::time::Instant;
 
@@ -33,10 +33,13 @@ impl Router {
         let requests = view.ring.partition_bits().partitions().map(async |partition| {
             let command = Command::SetReadOnly { millis };
             let group = GroupId::of_partition(partition);
-            let (written, _) = self.route(group, Write { partition, command }, options).await?;
-            match written.outcome {
-                WriteOutcome::ReadOnlySet(version) => Ok(version),
-                _ => Err(RequestError::OutcomeUnknown),
+            loop {
+                let request = Write { partition, command: command.clone() };
+                match self.route(group, request, options).await?.0.outcome {
+                    WriteOutcome::ReadOnlySet(version) => return Ok(version),
+                    WriteOutcome::ReadOnlyPending => self.drain(partition, deadline).await?,
+                    _ => return Err(RequestError::OutcomeUnknown),
+                }
             }
         });
         stream::iter(requests).buffered(CONCURRENCY_MAX).try_collect().await

@@ -11,7 +11,8 @@ use placement::{NodeId, PartitionId};
 
 use super::Consistency;
 use crate::rate_limits::RatesByPrefix;
-use crate::replica::store::{LocalStore, ReadResponse, WriteResponse};
+use crate::replica::reads::ReadResponse;
+use crate::replica::store::{LocalStore, WriteResponse};
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 
 /// A request to the leader of a group.
@@ -24,6 +25,11 @@ pub(super) trait Request: Clone + Send + Sync {
     /// Whether the request may be retried after an attempt with an unknown outcome.
     fn is_idempotent(&self) -> bool {
         Self::IS_READ
+    }
+
+    /// Whether the router retries the request while it meets a lock.
+    fn waits_for_locks(&self) -> bool {
+        true
     }
 
     /// Whether only the leader can execute the request.
@@ -62,6 +68,11 @@ impl Request for Write {
 
     fn is_idempotent(&self) -> bool {
         self.command.is_idempotent()
+    }
+
+    /// A transaction's coordinator decides by itself whether to wait.
+    fn waits_for_locks(&self) -> bool {
+        !matches!(self.command, Command::Transaction(_))
     }
 
     fn bytes(&self) -> usize {

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use kvcore::cluster::Health;
 use kvcore::partition::Command;
 use kvcore::{GroupId, Rejection};
-use placement::NodeId;
+use placement::{NodeId, PartitionId};
 use tokio::time::sleep;
 
+use super::lock_wait::LockWait;
 use super::outages::LARGE_REQUEST_BYTES;
 use super::request::Request;
 use super::{RequestOptions, Router};
@@ -80,6 +81,7 @@ impl Router {
         let outage_partition = group.partition().filter(|_| !direct && request.needs_leader());
         // The permit to keep waiting for an unavailable partition.
         let mut permit = None;
+        let mut lock_wait = LockWait::default();
         loop {
             if permit.is_none()
                 && let Some(partition) = self.first_unavailable(outage_partition.as_slice())
@@ -160,6 +162,16 @@ impl Router {
                     storage_error = Some(RequestError::Storage { reason });
                     Next::Retry(None)
                 }
+                Ok(Err(Rejection::Locked { is_overdue })) if request.waits_for_locks() => {
+                    self.note_leader(group, Some(to));
+                    self.note_successes(outage_partition.as_slice());
+                    let lock = (partition_of(group), is_overdue);
+                    Box::pin(self.wait_for_lock(&mut lock_wait, lock, request.bytes(), deadline))
+                        .await?;
+                    tried.clear();
+                    hint = Some(to);
+                    continue;
+                }
                 Ok(Err(rejection)) => self.after_rejection(group, &request, rejection),
                 Ok(Ok(response)) => {
                     self.note_leader(group, Some(to));
@@ -238,6 +250,9 @@ impl Router {
             Rejection::OutcomeUnknown => after_unknown_outcome(request),
             Rejection::Overloaded => Next::Fail(RequestError::Overloaded),
             Rejection::Throttled(limit) => Next::Fail(RequestError::Throttled(limit)),
+            Rejection::Locked { is_overdue } => {
+                Next::Fail(RequestError::Locked { partition: partition_of(group), is_overdue })
+            }
             Rejection::DiskFull => Next::Fail(RequestError::DiskFull),
             Rejection::ReadOnly { until_ms } => Next::Fail(RequestError::ReadOnly { until_ms }),
             Rejection::Storage { reason } => Next::Fail(RequestError::Storage { reason }),
@@ -257,7 +272,8 @@ impl Router {
     /// only the leader knows.
     fn out_of_limits<Q: Request>(&self, request: &Q) -> RequestError {
         let request = request.clone().to_peer();
-        if let PeerRequest::Write { command: command @ Command::Batch(_), .. } = &request
+        if let PeerRequest::Write { command, .. } = &request
+            && matches!(command, Command::Batch(_) | Command::Transaction(_))
             && !command.rewritten_keys().is_empty()
         {
             return RequestError::BatchTooLarge;
@@ -306,6 +322,12 @@ fn may_have_executed<T>(response: &Result<Result<T, Rejection>, CallError>) -> b
         response,
         Err(CallError::Lost | CallError::Deadline) | Ok(Err(Rejection::OutcomeUnknown))
     )
+}
+
+/// Returns the partition of a group that has reported a lock. Only a faulty node reports one in
+/// group 0.
+fn partition_of(group: GroupId) -> PartitionId {
+    group.partition().unwrap_or(PartitionId::new(0))
 }
 
 pub(super) fn no_leader(group: GroupId) -> RequestError {

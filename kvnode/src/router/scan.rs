@@ -20,6 +20,7 @@ use placement::{NodeId, PartitionId, key_tag};
 use tokio::time::{sleep, timeout_at};
 
 use super::Router;
+use super::lock_wait::LockWait;
 use super::merge::{Merge, Next};
 use super::route::{ATTEMPT_TIMEOUT, BACKOFF_MAX, BACKOFF_MIN, no_leader};
 use crate::rpc::error::RequestError;
@@ -87,10 +88,32 @@ impl Router {
     /// linearizable read, but there is no snapshot across partitions.
     ///
     /// # Errors
-    /// An unavailable partition fails the scan, unless it is in `skipped`.
+    /// An unavailable partition fails the scan, unless it is in `skipped`. So does a lock whose home
+    /// is unavailable.
     pub async fn scan(
         &self,
-        range: KeyRange,
+        mut range: KeyRange,
+        order: ScanOrder,
+        skipped: &BTreeSet<PartitionId>,
+        deadline: Instant,
+    ) -> Result<KeyPage, RequestError> {
+        let mut wait = LockWait::default();
+        loop {
+            match self.scan_with_permit(&range, order, skipped, deadline).await {
+                // Wait without a permit, because the lock may stay for a long time.
+                Err(RequestError::Locked { partition, is_overdue }) => {
+                    // Only now is it certain that all nodes can decode the field.
+                    range.skipped_homes = skipped.iter().copied().collect();
+                    self.wait_for_lock(&mut wait, (partition, is_overdue), 0, deadline).await?;
+                }
+                page => return page,
+            }
+        }
+    }
+
+    async fn scan_with_permit(
+        &self,
+        range: &KeyRange,
         order: ScanOrder,
         skipped: &BTreeSet<PartitionId>,
         deadline: Instant,
@@ -360,7 +383,8 @@ impl Router {
         match response {
             Ok(Ok(result)) => {
                 self.unresponsive.remove(node);
-                return Ok(result);
+                let Some((partition, is_overdue)) = result.locked else { return Ok(result) };
+                return Err(RequestError::Locked { partition, is_overdue });
             }
             Ok(Err(Rejection::Overloaded)) | Err(CallError::NotSent(NotSent::Overloaded)) => {
                 return Err(RequestError::Overloaded);

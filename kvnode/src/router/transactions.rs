@@ -88,7 +88,7 @@ impl Router {
     }
 
     /// Sends a request to all other nodes that are up.
-    fn broadcast(
+    pub(super) fn broadcast(
         &self,
         request: &PeerRequest,
     ) -> FuturesUnordered<impl Future<Output = Option<PeerResponse>> + use<'_>> {

@@ -56,10 +56,28 @@ pub enum RequestError {
     ValueTooLarge { bytes: usize, bytes_max: usize },
     /// An atomic batch would rewrite too many bytes.
     #[error(
-        "the total size of the values that the batch appends to or touches exceeds {} bytes",
+        "the values that the operations append to or touch, with their metadata, exceed {} bytes",
         Limits::BATCH_REWRITTEN_BYTES_MAX
     )]
     BatchTooLarge,
+    /// A transaction would read too many bytes.
+    #[error(
+        "the values that the transaction reads, with their metadata, exceed {} bytes",
+        Limits::BATCH_READ_BYTES_MAX
+    )]
+    ReadTooLarge,
+    /// A transaction's timeout was too short to tell whether its partitions are available.
+    #[error("the transaction timed out before it could commit: retry it with a longer timeout")]
+    TimedOut,
+    /// The request has waited for a lock or a backup's hold until its deadline.
+    #[error("{}", describe_lock(*partition, *is_overdue))]
+    Locked { partition: PartitionId, is_overdue: bool },
+    /// This node's replica does not have the requested cut.
+    #[error("this node does not have the cut of partition {partition}")]
+    NoCut { partition: PartitionId },
+    /// A partition has not finished its steps of a cut in time.
+    #[error("partition {partition} could not be cut before its hold on writes lapsed")]
+    CutFailed { partition: PartitionId },
     /// The rate limit of a key prefix is exceeded.
     #[error(transparent)]
     RateLimited(#[from] LimitExceeded),
@@ -101,6 +119,11 @@ impl RequestError {
             | Self::KeyLength { .. }
             | Self::ValueTooLarge { .. }
             | Self::BatchTooLarge
+            | Self::ReadTooLarge
+            | Self::TimedOut
+            | Self::Locked { .. }
+            | Self::NoCut { .. }
+            | Self::CutFailed { .. }
             | Self::RateLimited(_)
             | Self::ContentTypeTooLong { .. }
             | Self::DiskFull
@@ -108,6 +131,15 @@ impl RequestError {
             | Self::Storage { .. }
             | Self::ShuttingDown => Outcome::NotApplied,
         }
+    }
+}
+
+fn describe_lock(partition: PartitionId, is_overdue: bool) -> String {
+    match is_overdue {
+        true => format!(
+            "a key in partition {partition} is locked by a transaction whose outcome is not known yet"
+        ),
+        false => format!("timed out waiting for transactions or a backup in partition {partition}"),
     }
 }
 

@@ -11,8 +11,10 @@ use kvapi::Consistency;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Registration};
 use kvcore::identity::Fence;
 use kvcore::log_summary::Anchor;
+use kvcore::partition::transaction::CutId;
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::report::NodeReport;
+use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Rejection, Revision, SnapshotId};
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
@@ -25,6 +27,7 @@ use super::compaction::{CompactionCall, CompactionReport};
 use super::events::{Confirmation, EventCursor, EventsFound, Retention};
 use super::scan::{ForwardRange, KeyRange, ScanResult};
 use super::timings::WriteTimings;
+use super::transactions::{CutRetention, TransactionStatus};
 use crate::observability::hot_keys::HottestKeys;
 use crate::observability::traffic::{History, StepNumber};
 use crate::rate_limits::RatesByPrefix;
@@ -144,6 +147,14 @@ pub enum PeerRequest {
         partition: PartitionId,
         read: KeysRead,
     },
+    /// Read keys for one pass of a read-only transaction. The receiver must lead the partition.
+    /// Since feature level 15.
+    ReadSnapshot { partition: PartitionId, request: SnapshotRequest },
+    /// Report on a partition's transactions. The receiver must lead the partition. Since feature
+    /// level 15.
+    TransactionStatus { partition: PartitionId, with_locks: bool },
+    /// Renew or release the receiver's read points of a cut. Since feature level 15.
+    RetainCut { cut: CutId, retention: CutRetention },
 }
 
 /// The response to a [`PeerRequest`].
@@ -223,6 +234,10 @@ pub enum PeerResponse {
     /// One reply per key, or `None` if the values exceed the reply size limit. Since feature
     /// level 14.
     Replies(Option<Vec<Reply>>),
+    /// The keys of a read-only transaction. Since feature level 15.
+    Snapshot(SnapshotResponse),
+    /// The report on a partition's transactions. Since feature level 15.
+    TransactionStatus(TransactionStatus),
 }
 
 /// A node's identity.
@@ -245,6 +260,7 @@ impl PeerRequest {
                 Self::Read { partition: _, key, consistency: _ } => key.len(),
                 Self::Transact { partition: _, transaction } => transaction.size(),
                 Self::ReadKeys { partition: _, read } => read.size(),
+                Self::ReadSnapshot { partition: _, request } => request.size(),
                 Self::AcceptBootstrap(state) => state_size(state),
                 Self::Identify
                 | Self::Register(_)
@@ -262,6 +278,8 @@ impl PeerRequest {
                 | Self::Fenced { .. }
                 | Self::FindScript(_)
                 | Self::FlushScripts
+                | Self::TransactionStatus { .. }
+                | Self::RetainCut { .. }
                 | Self::SupportedLevel => 512,
                 Self::RecoverGroup0 { evicted } => 16 * evicted.len(),
                 Self::ReplaceData { partitions } | Self::FindLeaders { partitions } => {
@@ -328,6 +346,10 @@ impl PeerResponse {
                 Self::Replies(replies) => {
                     replies.iter().flatten().map(|reply| 16 + reply.value_bytes()).sum()
                 }
+                Self::Snapshot(SnapshotResponse::Read(read)) => {
+                    32 * read.keys.len() + read.record_bytes()
+                }
+                Self::TransactionStatus(status) => 40 * status.writing_locks.len(),
                 Self::Script(text) => text.as_ref().map_or(0, Bytes::len),
                 Self::Registered(state)
                 | Self::View { newer: Some(state), .. }
@@ -358,6 +380,7 @@ impl PeerResponse {
                 | Self::Rejected(_)
                 | Self::Transferred
                 | Self::Done
+                | Self::Snapshot(SnapshotResponse::TooLarge | SnapshotResponse::Contended)
                 | Self::ReadIndex(_)
                 | Self::Compaction(_)
                 | Self::Bootstrap(None)

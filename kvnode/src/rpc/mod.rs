@@ -6,3 +6,4 @@ pub mod events;
 pub mod messages;
 pub mod scan;
 pub mod timings;
+pub mod transactions;

@@ -1,6 +1,7 @@
 //! Requests and responses for key scans.
 
 use bytes::Bytes;
+use kvcore::codec::Since;
 use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +22,10 @@ pub struct KeyRange {
     pub bytes_max: u32,
     /// Whether values are omitted.
     pub keys_only: bool,
+    /// The page does not wait for abandoned locks whose home is one of these partitions. In
+    /// ascending order.
+    #[serde(with = "Since::<15>")]
+    pub skipped_homes: Vec<PartitionId>,
 }
 
 /// An ascending [`KeyRange`] without an upper bound, as nodes below feature level 14 encode it.
@@ -55,14 +60,17 @@ impl KeyRange {
     /// Converts the range to the encoding that all nodes support, if that encoding can express it.
     #[must_use]
     pub fn to_forward(&self) -> Option<ForwardRange> {
-        let Self { prefix, after, before, reverse, keys_max, bytes_max, keys_only } = self.clone();
+        let Self { prefix, after, before, reverse, keys_max, bytes_max, keys_only, skipped_homes } =
+            self.clone();
         let forward = ForwardRange { prefix, after, keys_max, bytes_max, keys_only };
-        (before.is_none() && !reverse).then_some(forward)
+        (before.is_none() && !reverse && skipped_homes.is_empty()).then_some(forward)
     }
 
-    /// Returns the size of the prefix and the bounds in bytes.
+    /// Returns the size of the prefix, the bounds and the skipped homes in bytes.
     pub(super) fn size(&self) -> usize {
-        self.prefix.len() + self.after.iter().chain(&self.before).map(Bytes::len).sum::<usize>()
+        4 * self.skipped_homes.len()
+            + self.prefix.len()
+            + self.after.iter().chain(&self.before).map(Bytes::len).sum::<usize>()
     }
 }
 
@@ -76,7 +84,7 @@ impl ForwardRange {
 impl From<ForwardRange> for KeyRange {
     fn from(range: ForwardRange) -> Self {
         let ForwardRange { prefix, after, keys_max, bytes_max, keys_only } = range;
-        Self { prefix, after, before: None, reverse: false, keys_max, bytes_max, keys_only }
+        Self { prefix, after, keys_max, bytes_max, keys_only, ..Self::default() }
     }
 }
 
@@ -89,4 +97,7 @@ pub struct ScanResult {
     pub more: bool,
     /// The partitions that must be requested from another node, with their leader if known.
     pub unserved: Vec<(PartitionId, Option<NodeId>)>,
+    /// If there is no page because of a lock: its partition, and whether it is overdue.
+    #[serde(with = "Since::<15>")]
+    pub locked: Option<(PartitionId, bool)>,
 }

@@ -30,6 +30,25 @@ pub fn wall_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Returns the time at which a request that starts now stops waiting. This is shortly before its
+/// deadline, so that the client learns that nothing was changed.
+#[must_use]
+pub fn cutoff(deadline: Instant) -> Instant {
+    deadline - reply_time(deadline.saturating_duration_since(Instant::now()))
+}
+
+/// Returns the time from now to the [`cutoff`].
+#[must_use]
+pub fn time_to_cutoff(deadline: Instant) -> Duration {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    remaining - reply_time(remaining)
+}
+
+fn reply_time(remaining: Duration) -> Duration {
+    const REPLY_TIME_MAX: Duration = Duration::from_millis(250);
+    (remaining / 10).min(REPLY_TIME_MAX)
+}
+
 /// Waits for the next full second. Tasks that run every second share this tick, so that an idle
 /// node wakes only once.
 pub async fn next_second() {

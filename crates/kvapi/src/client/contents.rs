@@ -13,6 +13,7 @@ use super::operations::uri;
 use super::pool::Connection;
 use super::{Client, ClientError};
 use crate::contents::{CONTENTS_PATH, ContentsParams, PartitionHead};
+use crate::cuts::{CUT_NEEDED, KV_CUT, NO_CUT};
 use crate::headers::KV_TIMEOUT_MS;
 use crate::problem::Problem;
 
@@ -26,6 +27,8 @@ const HEAD_BYTES_MAX: usize = 4 << 10;
 pub struct Contents {
     /// The point in time at which the partition was read.
     pub head: PartitionHead,
+    /// The response's `KV-Cut` header.
+    cut: Option<HeaderValue>,
     node: String,
     first: Option<Bytes>,
     body: Incoming,
@@ -34,7 +37,9 @@ pub struct Contents {
 }
 
 impl Client {
-    /// Requests a whole partition from the node at this address.
+    /// Requests a whole partition from the node at this address. If transactions have written to
+    /// the partition, the node raises the alarm `backup-without-cut`: use [`Client::contents_at`]
+    /// instead.
     ///
     /// # Errors
     /// Fails if the node rejects the request or is unreachable.
@@ -42,6 +47,40 @@ impl Client {
         &self,
         address: &str,
         params: &ContentsParams,
+    ) -> Result<Contents, ClientError> {
+        self.request_contents(address, params, None).await
+    }
+
+    /// Requests a whole partition as of the [cut](crate::cuts) with this ID. `None` reads the
+    /// current state, and accepts that it may have a part of a transaction.
+    ///
+    /// # Errors
+    /// Fails if the node rejects the request or is unreachable. The error is `not-found` if the
+    /// node's replica does not have the cut, and [`ClientError::Unexpected`] if the response does
+    /// not confirm the cut.
+    pub async fn contents_at(
+        &self,
+        address: &str,
+        params: &ContentsParams,
+        cut: Option<&str>,
+    ) -> Result<Contents, ClientError> {
+        let text = cut.unwrap_or(NO_CUT);
+        let header = HeaderValue::from_str(text)
+            .map_err(|_| ClientError::Argument { reason: format!("invalid cut ID {text:?}") })?;
+        let contents = self.request_contents(address, params, Some(header)).await?;
+        // An older node ignores the header, and a proxy may drop it.
+        if cut.is_some() && contents.cut() != cut {
+            let reason = format!("the response does not confirm cut {text} in `KV-Cut`");
+            return Err(ClientError::Unexpected { node: address.to_owned(), reason });
+        }
+        Ok(contents)
+    }
+
+    async fn request_contents(
+        &self,
+        address: &str,
+        params: &ContentsParams,
+        cut: Option<HeaderValue>,
     ) -> Result<Contents, ClientError> {
         let started = Instant::now();
         let unreachable =
@@ -59,6 +98,7 @@ impl Client {
         *request.uri_mut() = uri(&path)?;
         pool.add_headers(request.headers_mut());
         self.add_pin(request.headers_mut());
+        request.headers_mut().extend(cut.map(|cut| (KV_CUT, cut)));
         // Give the node 90% of the deadline, so that its error response arrives in time.
         let timeout_ms = u64::try_from(self.deadline.as_millis() * 9 / 10).unwrap_or(u64::MAX);
         request.headers_mut().insert(KV_TIMEOUT_MS, HeaderValue::from(timeout_ms.max(1)));
@@ -71,6 +111,7 @@ impl Client {
             Ok(result) => result.map_err(unreachable)?,
             Err(_) => return Err(unreachable(format!("{address}: request timed out"))),
         };
+        let cut = response.headers().get(KV_CUT).cloned();
         let (status, mut body) = (response.status(), response.into_body());
         let node = address.to_owned();
         if status != StatusCode::OK {
@@ -103,7 +144,7 @@ impl Client {
         })?;
         line.advance(end + 1);
         let first = Some(line.freeze());
-        Ok(Contents { head, node, first, body, _connection: connection })
+        Ok(Contents { head, cut, node, first, body, _connection: connection })
     }
 
     /// Stores encoded records with versions greater than `above`. Safe to retry.
@@ -126,6 +167,19 @@ impl Client {
 }
 
 impl Contents {
+    /// Returns the ID of the cut that is read, if any.
+    #[must_use]
+    pub fn cut(&self) -> Option<&str> {
+        self.cut.as_ref()?.to_str().ok().filter(|id| *id != CUT_NEEDED)
+    }
+
+    /// Returns whether the partition is read without a cut, although transactions have written to
+    /// it.
+    #[must_use]
+    pub fn needs_cut(&self) -> bool {
+        self.cut.as_ref().is_some_and(|it| it == CUT_NEEDED)
+    }
+
     /// Returns the next bytes, or `None` once the node has ended the response, which may be
     /// incomplete.
     ///

@@ -1,3 +1,4 @@
+mod cuts;
 mod idempotency;
 mod mock;
 mod range;

@@ -32,4 +32,5 @@ pub(crate) use replication::learner_batches::LearnerBatches;
 pub use snapshot::TransferState;
 pub(crate) use turn::{ClusterFreeSpace, CompletedSyncs, Turn};
 pub use write::expiry::EXPIRED_ROWS_MAX;
-pub(crate) use write::proposals::GroupCommand;
+pub use write::proposals::LOCK_WAIT_MAX;
+pub(crate) use write::proposals::{GroupCommand, Waiter};

@@ -113,6 +113,8 @@ impl RaftGroup {
         gate.note_applied(progress.applied.index, generation);
         gate.note_applied_clock(&progress.state);
         gate.note_commit(progress.commit);
+        gate.locks().note_replaced(&progress.state.transactions, progress.applied.index);
+        gate.locks().note_written(&progress.state.transactions);
         if raw.store().record.is_set_aside {
             gate.close();
         }

@@ -5,7 +5,7 @@ use placement::NodeId;
 use super::parts::{ControlLink, Parts};
 use crate::configuration::Member;
 use crate::event::{Effect, Event, Reply};
-use crate::group::{GroupCommand, Replica, Turn};
+use crate::group::{GroupCommand, Replica, Turn, Waiter};
 use crate::ids::{GroupId, SyncId};
 use crate::message::{GroupHeartbeat, PeerMessage, TransferFailure};
 use crate::rejection::Rejection;
@@ -27,9 +27,10 @@ impl<R> Parts<R> {
                     }
                 }
             }
-            Event::Write { partition, command, reply } => {
-                let command = GroupCommand::Partition(command);
-                self.submit(GroupId::of_partition(partition), command, reply, turn);
+            Event::Write { partition, command, reply, wait_until } => {
+                let (command, waiter) =
+                    (GroupCommand::Partition(command), Waiter::new(reply, wait_until, turn));
+                self.submit(GroupId::of_partition(partition), command, waiter, turn);
             }
             Event::Read { partition, reply } => {
                 match self.touch(GroupId::of_partition(partition)) {
@@ -56,7 +57,7 @@ impl<R> Parts<R> {
             }
             Event::SnapshotBuilt { group, snapshot } => {
                 if let Some(replica) = self.touch(group) {
-                    replica.snapshot_built(snapshot, turn);
+                    replica.snapshot_built(snapshot.map(|built| *built), turn);
                 }
             }
             Event::SnapshotChunkSent { group, to } => {
@@ -153,7 +154,8 @@ impl<R> Parts<R> {
         match event {
             Event::Cluster { mut command, reply } => {
                 command.set_time(control.cluster_ms(turn.clocks, turn.now));
-                self.submit(GroupId::CLUSTER, GroupCommand::Cluster(command), reply, turn);
+                let waiter = Waiter::new(reply, Time::ZERO, turn);
+                self.submit(GroupId::CLUSTER, GroupCommand::Cluster(command), waiter, turn);
             }
             Event::AdoptView(state) => control.offer_view(state, turn),
             Event::RecoverGroup0 { lost_nodes, reply } => {
@@ -175,10 +177,16 @@ impl<R> Parts<R> {
         }
     }
 
-    fn submit(&mut self, group: GroupId, command: GroupCommand, reply: R, turn: &mut Turn<'_, R>) {
+    fn submit(
+        &mut self,
+        group: GroupId,
+        command: GroupCommand,
+        waiter: Waiter<R>,
+        turn: &mut Turn<'_, R>,
+    ) {
         match self.touch(group) {
-            Some(replica) => replica.submit(command, Some(reply), turn),
-            None => turn.reply(reply, turn.no_replica()),
+            Some(replica) => replica.submit(command, Some(waiter), turn),
+            None => turn.reply(waiter.reply, turn.no_replica()),
         }
     }
 

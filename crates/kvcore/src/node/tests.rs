@@ -5,6 +5,7 @@ mod expiry;
 mod flow;
 mod harness;
 mod invalid_messages;
+mod lock_queue;
 mod lost_majority;
 mod prefetch;
 mod reads;
@@ -48,7 +49,7 @@ fn put(key: &str, value: &str) -> Command {
 
 fn write(trio: &mut Trio, number: usize, key: &str, value: &str) -> Reply {
     let command = put(key, value);
-    trio.request(number, |reply| Event::Write { partition: PARTITION, command, reply })
+    trio.request(number, |reply| Event::write(PARTITION, command, reply))
 }
 
 fn with_leader(bits: u8) -> (Trio, usize) {
@@ -69,7 +70,7 @@ fn short_commands_that_rewrite_long_values_are_spread_over_turns() {
             Action::Append { value: "x".into(), content_type: None, value_bytes_max: u32::MAX };
         let (key, condition) = ("long".into(), Condition::Always);
         let command = Command::Write(Write { key, action, condition, idempotency_key: None });
-        last = trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+        last = trio.send(leader, |reply| Event::write(PARTITION, command, reply));
     }
     trio.run_until("the last reply", |trio| trio.reply(last));
     trio.run_until("the same value on all nodes", |trio| {
@@ -330,7 +331,7 @@ fn a_voter_is_removed_only_after_all_remaining_voters_respond() {
 fn delete(trio: &mut Trio, number: usize, key: &str) -> Reply {
     let key = Bytes::copy_from_slice(key.as_bytes());
     let command = Command::Delete { key, condition: Condition::Always };
-    trio.request(number, |reply| Event::Write { partition: PARTITION, command, reply })
+    trio.request(number, |reply| Event::write(PARTITION, command, reply))
 }
 
 fn set_free_space(trio: &mut Trio, number: usize, free_space: FreeSpace) {

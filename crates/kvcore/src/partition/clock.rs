@@ -15,7 +15,7 @@ use super::record::{Record, RecordHead};
 pub const JITTER_MS: u64 = 1000;
 
 /// How far a partition's time is ahead of the wall clock.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClockOffset {
     pub ahead_ms: u64,
     /// When the offset last grew, in Unix milliseconds of wall time, or 0 if there is no offset.

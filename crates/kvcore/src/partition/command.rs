@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::clock::EntryTime;
 use super::record::RecordHead;
+use super::transaction::TransactionCommand;
 use super::write::{Action, IdempotencyKey, Write, short_content_type};
 use crate::codec::{self, DecodeError, Since};
 use crate::ids::{LogIndex, Version};
@@ -32,7 +33,7 @@ impl Limits {
 }
 
 /// A write's precondition on its key. It is evaluated when the command is applied.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Condition {
     /// No precondition.
     #[default]
@@ -79,7 +80,7 @@ pub enum SpaceNeed {
 
 /// A command in a partition's log. Add new variants only at the end, because the variant index is
 /// stored.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Command {
     /// Stores a value.
     Put {
@@ -144,10 +145,12 @@ pub enum Command {
     /// Rejects client writes for the next `millis` milliseconds. Zero makes the partition writable
     /// again. Since feature level 5.
     SetReadOnly { millis: u64 },
+    /// A step of a transaction, or of a backup's cut. Since feature level 15.
+    Transaction(TransactionCommand),
 }
 
 /// A record from a backup.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RestoredRecord {
     #[serde(deserialize_with = "codec::shared")]
     pub key: Bytes,
@@ -169,6 +172,7 @@ impl Command {
             Self::Write(write) => Some(&write.key),
             Self::Batch(writes) | Self::Series(writes) => writes.first().map(|write| &write.key),
             Self::Restore { records, above: _ } => records.first().map(|record| &record.key),
+            Self::Transaction(step) => step.writes().first().map(|write| &write.key),
             Self::Truncate { .. }
             | Self::Verify
             | Self::Scrub
@@ -178,6 +182,24 @@ impl Command {
             | Self::KeepEvents { .. }
             | Self::TrimEvents
             | Self::SetReadOnly { .. } => None,
+        }
+    }
+
+    /// Returns the client keys that the command reads or writes, possibly with duplicates.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let restored = if let Self::Restore { records, .. } = self { &records[..] } else { &[] };
+        let plain = self.key().filter(|_| matches!(self, Self::Put { .. } | Self::Delete { .. }));
+        let written = self.writes().iter().map(|write| &write.key);
+        plain.into_iter().chain(written).chain(restored.iter().map(|record| &record.key))
+    }
+
+    /// Returns the approximate bytes that applying the command stores. The writes of a prepare are
+    /// stored twice: in the intent, and then in the records.
+    #[must_use]
+    pub fn stored_bytes(&self) -> usize {
+        match self {
+            Self::Transaction(TransactionCommand::Prepare(_)) => 2 * self.size(),
+            _ => self.size(),
         }
     }
 
@@ -195,6 +217,7 @@ impl Command {
                 OVERHEAD + writes.iter().map(Write::size).sum::<usize>()
             }
             Self::Expire { due } => OVERHEAD + due.iter().map(|row| 8 + row.len()).sum::<usize>(),
+            Self::Transaction(step) => OVERHEAD + step.size(),
             Self::Restore { records, above: _ } => {
                 OVERHEAD + records.iter().map(RestoredRecord::size).sum::<usize>()
             }
@@ -209,10 +232,11 @@ impl Command {
         }
     }
 
-    /// Returns the writes of a `Write`, `Batch` or `Series` command, and an empty slice for other
-    /// commands.
-    fn writes(&self) -> &[Write] {
+    /// Returns the command's [`Write`]s. A plain put or delete has none.
+    #[must_use]
+    pub fn writes(&self) -> &[Write] {
         match self {
+            Self::Transaction(step) => step.writes(),
             Self::Write(write) => std::slice::from_ref(write),
             Self::Batch(writes) | Self::Series(writes) => writes,
             Self::Put { .. }
@@ -233,6 +257,9 @@ impl Command {
     /// Returns whether the command is safe to retry.
     #[must_use]
     pub fn is_idempotent(&self) -> bool {
+        if let Self::Transaction(step) = self {
+            return step.is_idempotent();
+        }
         let writes = self.writes();
         let all_have_keys =
             !writes.is_empty() && writes.iter().all(|write| write.idempotency_key.is_some());
@@ -244,7 +271,7 @@ impl Command {
     pub fn changes_keys(&self) -> bool {
         match self {
             Self::Put { .. } | Self::Delete { .. } | Self::Restore { .. } => true,
-            Self::Write(_) | Self::Batch(_) | Self::Series(_) => {
+            Self::Write(_) | Self::Batch(_) | Self::Series(_) | Self::Transaction(_) => {
                 self.writes().iter().any(|write| write.action.changes_key())
             }
             Self::Truncate { .. }
@@ -271,6 +298,7 @@ impl Command {
     pub fn limit_values(&mut self, bytes_max: usize) {
         match self {
             Self::Write(write) => write.limit_value(bytes_max),
+            Self::Transaction(step) => step.limit_values(bytes_max),
             Self::Batch(writes) | Self::Series(writes) => {
                 writes.iter_mut().for_each(|write| write.limit_value(bytes_max));
             }
@@ -294,6 +322,7 @@ impl Command {
     pub fn shift_received_time(&mut self, by_ms: u64) {
         let writes = match self {
             Self::Write(write) => std::slice::from_mut(write),
+            Self::Transaction(step) => return step.shift_received_time(by_ms),
             Self::Batch(writes) | Self::Series(writes) => &mut writes[..],
             Self::Put { .. }
             | Self::Delete { .. }
@@ -325,6 +354,7 @@ impl Command {
             Self::Batch(writes) | Self::Series(writes) => {
                 writes.iter().map(Write::space_need).max()
             }
+            Self::Transaction(step) => step.writes().iter().map(Write::space_need).max(),
             Self::Expire { .. } => Some(SpaceNeed::ToFreeSpace),
             Self::Restore { .. } => Some(SpaceNeed::ForValues),
             Self::Truncate { .. }
@@ -338,9 +368,9 @@ impl Command {
         }
     }
 
-    /// Whether the command's entry must carry the current time. Only plain puts and deletes, and
-    /// the commands that keep the log and moves going, can be proposed before a new leader has read
-    /// its voters' clocks.
+    /// Whether the command's entry must carry the current time. Only plain puts and deletes, the
+    /// commands that release locks, and those that keep the log and moves going, can be proposed
+    /// before a new leader has read its voters' clocks.
     #[must_use]
     pub fn needs_clock(&self, has_expiring_rows: bool) -> bool {
         match self {
@@ -349,6 +379,7 @@ impl Command {
                 has_expiring_rows && *condition != Condition::Always
             }
             Self::Truncate { .. } | Self::Verify => false,
+            Self::Transaction(step) => step.needs_clock(),
             Self::Scrub
             | Self::RecordComparison { .. }
             | Self::Write(_)
@@ -369,6 +400,7 @@ impl Command {
         let has_two_spellings =
             |idempotency_key: &IdempotencyKey| idempotency_key.as_sent() != idempotency_key.text;
         match self {
+            Self::Transaction(_) => Level::TRANSACTIONS,
             _ if self.writes().iter().any(|write| write.action == Action::DeleteIfPresent) => {
                 Level::MULTI_KEY_COMMANDS
             }

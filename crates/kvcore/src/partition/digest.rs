@@ -14,8 +14,10 @@ use placement::{PartitionBits, PartitionId, key_hash};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::apply::PartitionState;
 use super::events::Events;
+use super::state::PartitionState;
+use super::transaction::TransactionState;
+use crate::codec;
 
 /// xxh3-128 over a partition's replicated state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -81,6 +83,9 @@ fn feed_state(hasher: &mut Xxh3, state: &PartitionState) {
     if state.offset.ahead_ms > 0 {
         hasher.update(&state.offset.ahead_ms.to_le_bytes());
         hasher.update(&state.offset.since_ms.to_le_bytes());
+    }
+    if state.transactions != TransactionState::default() {
+        hasher.update(&codec::encode(&state.transactions));
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::PartitionState;
-use super::apply::Records;
+use super::rows::Records;
 use super::system::EVENT;
 use crate::codec::Since;
 use crate::ids::Version;
@@ -24,7 +24,7 @@ const REMOVED_PER_EVENT: u64 = 2;
 const REMOVED_PER_COMMAND: u64 = 512;
 
 /// A partition's event retention state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Events {
     /// Until when events are retained, in Unix milliseconds of partition time, or 0 if retention is
     /// off.

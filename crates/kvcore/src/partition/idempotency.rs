@@ -7,8 +7,11 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::apply::{PartitionState, Records, WriteOutcome, execute_batch_write};
 use super::command::{Condition, Limits};
+use super::execute::execute_batch_write;
+use super::outcome::WriteOutcome;
+use super::rows::Records;
+use super::state::PartitionState;
 use super::system::{Expiration, ExpiryTarget, IdempotencyRecord, idempotency_row};
 use super::write::{Action, IdempotencyError, IdempotencyKey, StoredResult, Write, WriteResult};
 use crate::codec;
@@ -30,33 +33,61 @@ pub(super) fn apply<R: Records>(
         let stored_result = execute(state, records, writes)?;
         return Ok(WriteOutcome::Completed { stored_result, is_replay: false });
     };
-    let until_ms = state.clock_ms.saturating_add(idempotency_key.window_ms);
-    if idempotency_key.received_ms.saturating_add(idempotency_key.window_ms) <= state.clock_ms {
-        return Ok(WriteOutcome::Rejected(IdempotencyError::WindowExpired));
+    let (fingerprint, window_ms) = (fingerprint(&writes), idempotency_key.window_ms);
+    match look_up(state, records, &row, idempotency_key, fingerprint)? {
+        Err(error) => Ok(WriteOutcome::Rejected(error)),
+        Ok(Some(stored_result)) => {
+            let stored_result = read_again(state, records, stored_result, &writes)?;
+            Ok(WriteOutcome::Completed { stored_result, is_replay: true })
+        }
+        Ok(None) => {
+            let stored_result = execute(state, records, writes)?;
+            store(state, records, row, (fingerprint, window_ms), &stored_result);
+            Ok(WriteOutcome::Completed { stored_result, is_replay: false })
+        }
     }
-    let fingerprint = fingerprint(&writes);
-    if let Some(record) = records.idempotency_record(&row)? {
+}
+
+/// Returns the result of an earlier attempt, or `None` if the request may be executed.
+pub(super) fn look_up<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    row: &Bytes,
+    idempotency_key: &IdempotencyKey,
+    fingerprint: u64,
+) -> Result<Result<Option<StoredResult>, IdempotencyError>, R::Error> {
+    if idempotency_key.received_ms.saturating_add(idempotency_key.window_ms) <= state.clock_ms {
+        return Ok(Err(IdempotencyError::WindowExpired));
+    }
+    if let Some(record) = records.idempotency_record(row)? {
         if record.until_ms <= state.clock_ms {
             remove(state, records, row.clone(), &record);
         } else if record.fingerprint == fingerprint {
-            let stored_result = read_again(state, records, record.stored_result, &writes)?;
-            return Ok(WriteOutcome::Completed { stored_result, is_replay: true });
+            return Ok(Ok(Some(record.stored_result)));
         } else {
-            return Ok(WriteOutcome::Rejected(IdempotencyError::KeyReused));
+            return Ok(Err(IdempotencyError::KeyReused));
         }
     }
-    if state.idempotency_records >= IDEMPOTENCY_RECORDS_MAX {
-        return Ok(WriteOutcome::Rejected(IdempotencyError::Full));
-    }
-    let stored_result = execute(state, records, writes)?;
+    let is_full = state.idempotency_records >= IDEMPOTENCY_RECORDS_MAX;
+    Ok(if is_full { Err(IdempotencyError::Full) } else { Ok(None) })
+}
+
+/// Stores an idempotency record and its expiry index row.
+pub(super) fn store<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    row: Bytes,
+    (fingerprint, window_ms): (u64, u64),
+    stored_result: &StoredResult,
+) {
+    let until_ms = state.clock_ms.saturating_add(window_ms);
     let record =
-        IdempotencyRecord { fingerprint, until_ms, stored_result: without_values(&stored_result) };
+        IdempotencyRecord { fingerprint, until_ms, stored_result: without_values(stored_result) };
     state.idempotency_records += record.weight();
     let expiration =
         Expiration { at_ms: until_ms, target: ExpiryTarget::IdempotencyRecord(row.clone()) };
     records.put_system(expiration.row(), Bytes::new());
     records.put_system(row, record.encode());
-    Ok(WriteOutcome::Completed { stored_result, is_replay: false })
 }
 
 /// Returns the row key of a write's idempotency record, whether or not the record exists.
@@ -123,7 +154,7 @@ pub(super) fn remove<R: Records>(
 
 /// Hashes the keys, actions and conditions of the writes, to detect an idempotency key that is
 /// reused for a different request.
-fn fingerprint(writes: &[Write]) -> u64 {
+pub(crate) fn fingerprint(writes: &[Write]) -> u64 {
     let parts: Vec<_> = writes.iter().map(|it| (&it.key, &it.action, &it.condition)).collect();
     xxh3_64(&codec::encode(&parts))
 }

@@ -4,15 +4,17 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 
-use super::apply::Records;
 use super::digest::{Digest, DigestBuilder};
 use super::record::{Record, RecordHead};
-use super::system::{Expiration, IdempotencyRecord};
+use super::rows::Records;
+use super::system::Expiration;
 use super::{PartitionState, apply};
+use crate::codec;
 
 /// Encoded rows in key order. Simulations and tests use this map instead of a store.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RecordMap {
     pub records: BTreeMap<Bytes, Bytes>,
     pub system: BTreeMap<Bytes, Bytes>,
@@ -79,11 +81,9 @@ impl Records for RecordMap {
         self.records.remove(&key);
     }
 
-    fn idempotency_record(&self, row: &[u8]) -> Result<Option<IdempotencyRecord>, Infallible> {
-        let idempotency_record = self.system.get(row).map(|row| IdempotencyRecord::decode(row));
-        Ok(idempotency_record.map(|idempotency_record| {
-            idempotency_record.expect("the map holds only valid encodings")
-        }))
+    fn system<T: DeserializeOwned>(&self, row: &[u8]) -> Result<Option<T>, Infallible> {
+        let value = self.system.get(row).map(codec::decode_shared);
+        Ok(value.map(|value| value.expect("the map holds only valid encodings")))
     }
 
     fn put_system(&mut self, row: Bytes, value: Bytes) {

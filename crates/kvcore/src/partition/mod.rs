@@ -9,24 +9,33 @@ mod clock;
 mod command;
 mod digest;
 mod events;
+mod execute;
 mod idempotency;
 mod map;
+mod outcome;
 mod reads;
 mod record;
+mod rows;
 mod staged;
+mod state;
 pub mod system;
+pub mod transaction;
 mod write;
 
-pub use apply::{PartitionState, Records, WriteOutcome, apply};
+pub use apply::apply;
 pub use clock::{ClockOffset, EntryTime, JITTER_MS};
 pub use command::{Command, Condition, EntryPayload, Limits, RestoredRecord, SpaceNeed};
 pub use digest::{
     Digest, DigestBuilder, PartitionDigest, PartitionDigestBuilder, RangeSums, SUB_RANGES, SubRange,
 };
 pub use events::{Change, EVENTS_MAX, EventAvailability, Events, KeyEvent};
+pub(crate) use idempotency::fingerprint;
 pub use map::RecordMap;
+pub use outcome::WriteOutcome;
 pub use reads::{Forecast, Need, RowKind, RowRead};
 pub use record::{Record, RecordError, RecordHead};
+pub use rows::Records;
+pub use state::PartitionState;
 pub use write::{
     Action, IdempotencyError, IdempotencyKey, Lifetime, StoredResult, Write, WriteResult,
 };

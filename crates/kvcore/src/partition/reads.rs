@@ -6,11 +6,13 @@
 use bytes::Bytes;
 use placement::key_tag;
 
-use super::apply::{PartitionState, parse_number};
 use super::command::{Command, Condition};
+use super::execute::parse_number;
 use super::idempotency;
 use super::record::{Record, RecordHead};
+use super::state::PartitionState;
 use super::system::{Expiration, ExpiryTarget, idempotency_row};
+use super::transaction::{Decision, Intent, Lock, LockMask, TransactionCommand};
 use super::write::{Action, IdempotencyKey, Lifetime, Write};
 
 /// A record up to this size is kept whole for an increment.
@@ -72,6 +74,8 @@ pub struct Forecast {
     has_expiring: bool,
     /// Whether events may be retained. If so, every delete checks whether the key exists.
     keeps_events: bool,
+    /// The keys that may be locked. Every command on such a key reads its lock.
+    locks: LockMask,
 }
 
 impl Forecast {
@@ -82,12 +86,17 @@ impl Forecast {
             rows: Vec::new(),
             has_expiring: state.expiring > 0,
             keeps_events: state.events.are_kept(),
+            locks: state.transactions.locks,
         }
     }
 
     /// Adds the rows that the next command reads.
     pub fn add(&mut self, command: &Command) {
+        if !self.locks.is_empty() {
+            command.keys().for_each(|key| self.lock(key));
+        }
         match command {
+            Command::Transaction(step) => self.transaction(step),
             Command::Put { key, condition, .. } => {
                 self.head_if(*condition != Condition::Always, key)
             }
@@ -100,17 +109,18 @@ impl Forecast {
                 if let Some(Write { key, idempotency_key: Some(idempotency_key), .. }) =
                     writes.first()
                 {
-                    let tag = key_tag(key).unwrap_or(key);
-                    self.idempotency_record(idempotency::other_row_of_batch(tag, idempotency_key));
-                    self.idempotency_records(tag, idempotency_key);
+                    self.batch_records(key_tag(key).unwrap_or(key), idempotency_key);
                 }
                 writes.iter().for_each(|write| self.write(write));
             }
             Command::Expire { due } => {
                 for Expiration { target, .. } in due.iter().filter_map(Expiration::parse) {
                     match target {
-                        ExpiryTarget::Record(key) => self.record(&key, Need::Head),
-                        ExpiryTarget::IdempotencyRecord(row) => self.idempotency_record(row),
+                        ExpiryTarget::Record(key) => {
+                            self.lock(&key);
+                            self.record(&key, Need::Head);
+                        }
+                        ExpiryTarget::IdempotencyRecord(row) => self.system(row),
                     }
                 }
             }
@@ -131,6 +141,48 @@ impl Forecast {
         }
     }
 
+    /// Adds the rows that resolving an intent reads. The command does not name them.
+    pub fn add_intent(&mut self, intent: &Intent) {
+        for write in &intent.writes {
+            self.write(write);
+        }
+    }
+
+    fn transaction(&mut self, step: &TransactionCommand) {
+        match step {
+            TransactionCommand::Prepare(prepare) => {
+                self.system(Intent::row(prepare.id));
+                prepare.writes.iter().for_each(|write| self.locks.insert(&write.key));
+            }
+            TransactionCommand::Commit(commit) => {
+                self.system(Decision::row(commit.id));
+                if let Some(idempotency) = &commit.idempotency {
+                    self.batch_records(&idempotency.scope, &idempotency.key);
+                }
+            }
+            TransactionCommand::Resolve { id, .. } => self.system(Intent::row(*id)),
+            TransactionCommand::Abort { id } => self.system(Decision::row(*id)),
+            TransactionCommand::Forget { ids } => {
+                ids.iter().for_each(|id| self.system(Decision::row(*id)));
+            }
+            TransactionCommand::Hold { .. }
+            | TransactionCommand::Cut { .. }
+            | TransactionCommand::Release { .. } => {}
+        }
+        step.writes().iter().for_each(|write| self.write(write));
+    }
+
+    fn lock(&mut self, key: &[u8]) {
+        if self.locks.may_contain(key) {
+            self.system(Lock::row(key));
+        }
+    }
+
+    fn batch_records(&mut self, tag: &[u8], idempotency_key: &IdempotencyKey) {
+        self.system(idempotency::other_row_of_batch(tag, idempotency_key));
+        self.idempotency_records(tag, idempotency_key);
+    }
+
     fn single(&mut self, write: &Write) {
         if let Some(idempotency_key) = &write.idempotency_key {
             self.idempotency_records(&write.key, idempotency_key);
@@ -139,9 +191,9 @@ impl Forecast {
     }
 
     fn idempotency_records(&mut self, key: &[u8], idempotency_key: &IdempotencyKey) {
-        self.idempotency_record(idempotency_row(key, idempotency_key));
+        self.system(idempotency_row(key, idempotency_key));
         if let Some(other) = idempotency_key.other_spelling() {
-            self.idempotency_record(idempotency_row(key, &other));
+            self.system(idempotency_row(key, &other));
         }
     }
 
@@ -178,7 +230,7 @@ impl Forecast {
         self.rows.push(RowRead { kind: RowKind::Record, key: key.clone(), need });
     }
 
-    fn idempotency_record(&mut self, key: Bytes) {
+    fn system(&mut self, key: Bytes) {
         self.rows.push(RowRead { kind: RowKind::System, key, need: Need::Whole });
     }
 }

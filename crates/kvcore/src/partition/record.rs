@@ -27,7 +27,7 @@ pub struct Record {
 }
 
 /// The fields of a record that conditions check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RecordHead {
     /// The version of the write that stored the value.
     pub version: Version,

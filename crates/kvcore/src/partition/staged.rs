@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 
-use super::apply::Records;
 use super::record::{Record, RecordHead};
-use super::system::IdempotencyRecord;
+use super::rows::Records;
+use crate::codec;
+use crate::faults::Faults;
 
 /// Uncommitted changes on top of other `Records`. Dropping the value discards the changes.
 pub(super) struct Staged<'a, R> {
@@ -69,12 +71,12 @@ impl<R: Records> Records for Staged<'_, R> {
         self.records.insert(key, None);
     }
 
-    fn idempotency_record(&self, row: &[u8]) -> Result<Option<IdempotencyRecord>, R::Error> {
+    fn system<T: DeserializeOwned>(&self, row: &[u8]) -> Result<Option<T>, R::Error> {
         match self.system.get(row) {
             Some(value) => Ok(value.as_ref().map(|value| {
-                IdempotencyRecord::decode(value).expect("staged rows are valid encodings")
+                codec::decode_shared(value).expect("staged rows are valid encodings")
             })),
-            None => self.base.idempotency_record(row),
+            None => self.base.system(row),
         }
     }
 
@@ -84,5 +86,9 @@ impl<R: Records> Records for Staged<'_, R> {
 
     fn delete_system(&mut self, row: Bytes) {
         self.system.insert(row, None);
+    }
+
+    fn faults(&self) -> Faults {
+        self.base.faults()
     }
 }

@@ -1,15 +1,18 @@
-//! A partition's system rows, which clients never see: the expiry index, idempotency records and
-//! events.
+//! A partition's system rows, which clients never see: the expiry index, idempotency records,
+//! events, and the locks, intents and decisions of transactions.
 //!
 //! Like records, system rows are replicated state, so snapshots and digests include them. Their
 //! keys have these layouts, with big-endian integers:
 //!
 //! * `1 | expiry, Unix ms (8) | 0 | key`: the expiry of a record. Each expiring record has exactly
-//!   one such row.
+//!   one such row, unless it has expired while it is locked.
 //! * `1 | expiry, Unix ms (8) | idempotency row`: the expiry of an idempotency record.
 //! * `2 | idempotency key length (1) | idempotency key | position in the batch (4) | key`: an
 //!   idempotency record. An atomic batch uses the shared tag of its keys as the key.
 //! * `3 | version (8)`: an event. The value is the kind of change (1), followed by the key.
+//! * `4 | key`: a lock.
+//! * `5 | transaction ID (16)`: an intent.
+//! * `6 | transaction ID (16)`: a decision.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -20,6 +23,9 @@ use crate::codec::{self, DecodeError};
 const EXPIRY: u8 = 1;
 const IDEMPOTENCY: u8 = 2;
 pub(super) const EVENT: u8 = 3;
+pub(super) const LOCK: u8 = 4;
+pub(super) const INTENT: u8 = 5;
+pub(super) const DECISION: u8 = 6;
 const OF_RECORD: u8 = 0;
 
 /// The stored result of a write with an idempotency key, which is returned to retries.

@@ -10,18 +10,18 @@ use crate::codec;
 use crate::ids::Version;
 
 /// One write to one key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Write {
     #[serde(deserialize_with = "codec::shared")]
     pub key: Bytes,
     pub action: Action,
     pub condition: Condition,
-    /// Identifies retries of this write. If `BatchAborted`, every attempt is executed.
+    /// Identifies retries of this write. If `None`, every attempt is executed.
     pub idempotency_key: Option<IdempotencyKey>,
 }
 
 /// The operation that a write performs on its key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Action {
     /// Stores a value.
     Put {
@@ -69,7 +69,7 @@ impl Action {
 }
 
 /// A value's time to live.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Lifetime {
     /// The value never expires.
     #[default]
@@ -83,7 +83,7 @@ pub enum Lifetime {
 }
 
 /// Identifies a write across retries, so that it takes effect at most once.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct IdempotencyKey {
     /// The key that the client chose.
     #[serde(deserialize_with = "short_name")]
@@ -97,7 +97,7 @@ pub struct IdempotencyKey {
 }
 
 /// The result of a [`Write`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum WriteResult {
     /// The value was stored with this version.
     Put(Version),
@@ -107,7 +107,7 @@ pub enum WriteResult {
     Incremented { version: Version, number: i64 },
     /// The expiry time of the value with this version was changed.
     Touched(Version),
-    /// The encoded record, or `BatchAborted` if the key is absent.
+    /// The encoded record, or `None` if the key is absent.
     Read(Option<Bytes>),
     /// The value was not returned, because the batch's reads exceeded their byte limit.
     ReadSkipped,
@@ -153,7 +153,7 @@ impl WriteResult {
 }
 
 /// The result of a single write or an atomic batch, as an idempotency record stores it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum StoredResult {
     Single(WriteResult),
     /// All writes of the batch took effect.
@@ -168,7 +168,7 @@ pub enum StoredResult {
 }
 
 /// Why a write with an idempotency key was rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum IdempotencyError {
     /// The idempotency key was already used for a different write.
     KeyReused,

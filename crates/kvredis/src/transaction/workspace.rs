@@ -9,10 +9,10 @@ use std::mem;
 
 use bytes::Bytes;
 use kvcore::Version;
-use kvcore::partition::system::IdempotencyRecord;
 use kvcore::partition::{
     Action, Condition, Lifetime, Limits, PartitionState, Record, RecordHead, Records, Write, apply,
 };
+use serde::de::DeserializeOwned;
 
 use super::Stop;
 use super::drafts::{Draft, Drafts};
@@ -304,7 +304,7 @@ impl Records for Layers {
         self.set_pending(key, None);
     }
 
-    fn idempotency_record(&self, _: &[u8]) -> Result<Option<IdempotencyRecord>, Bytes> {
+    fn system<T: DeserializeOwned>(&self, _: &[u8]) -> Result<Option<T>, Bytes> {
         Ok(None)
     }
 

@@ -1,7 +1,10 @@
 //! The invariant checks. Function names start with the invariant's number in ARCHITECTURE.md.
 
+mod faulty_rows;
 pub mod histories;
 pub mod keys;
 pub mod oracle;
 pub mod plans;
 pub mod replicas;
+pub mod serial;
+pub mod transactions;

@@ -14,11 +14,15 @@ use kvcore::partition::{
     Command, Digest, EntryPayload, PartitionState, Record, RecordMap, StoredResult, WriteOutcome,
     WriteResult,
 };
-use kvcore::{GroupId, LogIndex, ReplicaId, Revision, Version, codec};
+use kvcore::{Faults, GroupId, LogIndex, ReplicaId, Revision, Version, codec};
+use placement::PartitionId;
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{Entry, EntryType};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::faulty_rows::FaultyRows;
+use super::transactions::{Applied, TransactionOracle};
+use crate::simulation::fixtures::transaction_keys;
 use crate::simulation::report::Violation;
 
 /// A write that took effect.
@@ -76,8 +80,9 @@ struct Group {
 }
 
 /// The reference state of all groups.
-#[derive(Default)]
 pub struct Oracle {
+    pub transactions: TransactionOracle,
+    faults: Faults,
     groups: BTreeMap<GroupId, Group>,
     writes: BTreeMap<Bytes, Vec<AppliedWrite>>,
     /// The key and version of each stored value.
@@ -100,9 +105,10 @@ impl Group {
         self.initial_index + self.entries.len() as u64
     }
 
-    fn apply(&mut self, command: Command) -> WriteOutcome {
+    fn apply(&mut self, command: Command, faults: Faults) -> WriteOutcome {
         let (after, before) = (self.state.version, self.rows.records.clone());
-        let outcome = self.rows.apply(&mut self.state, command);
+        let mut rows = FaultyRows { rows: &mut self.rows, faults };
+        let Ok(outcome) = kvcore::partition::apply(&mut self.state, &mut rows, command);
         let through = self.state.version;
         let version = |record: &Bytes| {
             Record::decode(record.clone()).expect("it was encoded when it was stored").version
@@ -124,8 +130,13 @@ impl Group {
 impl Oracle {
     /// Creates an oracle for a cluster that bootstraps with this state.
     #[must_use]
-    pub fn new(initial_state: &Arc<ClusterState>) -> Self {
-        let mut oracle = Self::default();
+    pub fn new(initial_state: &Arc<ClusterState>, faults: Faults) -> Self {
+        let transactions = TransactionOracle::new(transaction_keys(initial_state));
+        let (groups, writes, values) = Default::default();
+        // The reference shares the faults of transactions, so that their consequences show. It
+        // keeps its idempotency records, so that a replica without them differs from it.
+        let faults = Faults { writes_forgotten: false, ..faults };
+        let mut oracle = Self { transactions, faults, groups, writes, values };
         for group in initial_state.groups() {
             let mut known = Group::starting_at(1);
             if group == GroupId::CLUSTER {
@@ -232,10 +243,10 @@ impl Oracle {
         }
         known.entries.push(fingerprint);
         known.first_applied_at.push(now);
-        self.advance(group, entry)
+        self.advance(group, entry, now)
     }
 
-    fn advance(&mut self, group: GroupId, entry: &Entry) -> Result<(), Violation> {
+    fn advance(&mut self, group: GroupId, entry: &Entry, now: u64) -> Result<(), Violation> {
         let normal = entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty();
         let malformed = |error: codec::DecodeError| Violation::new("codec", error.to_string());
         let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
@@ -263,18 +274,37 @@ impl Oracle {
             let payload = EntryPayload::decode(&entry.data).map_err(malformed)?;
             let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
             known.state.apply_entry_time(payload.entry_time());
+            let partition = group.partition().expect("group 0 has a cluster state");
+            self.transactions.note_time(partition, known.state.clock_ms, now);
             for command in payload.commands.into_iter().flat_map(split_series) {
-                let key = command.key().cloned();
-                let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
-                let outcome = known.apply(command);
-                if let Some(key) = key {
-                    self.record_write(key, group, outcome)?;
-                }
+                self.apply_command(partition, command, now)?;
             }
         }
         let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
         known.digests.push(known.rows.digest(&known.state));
         Ok(())
+    }
+
+    fn apply_command(
+        &mut self,
+        partition: PartitionId,
+        command: Command,
+        now: u64,
+    ) -> Result<(), Violation> {
+        let (group, key) = (GroupId::of_partition(partition), command.key().cloned());
+        let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
+        let tracked = self.transactions.tracks(&command).then(|| command.clone());
+        let (is_expiry, changes) = (matches!(command, Command::Expire { .. }), known.changes.len());
+        let outcome = known.apply(command, self.faults);
+        if !is_expiry && known.changes.len() > changes {
+            self.transactions.note_write(partition);
+        }
+        let applied = Applied { partition, state: &known.state, rows: &known.rows, now };
+        match (tracked, key) {
+            (Some(command), _) => self.transactions.note_command(&command, &outcome, applied),
+            (None, Some(key)) => self.record_write(key, group, outcome),
+            (None, None) => Ok(()),
+        }
     }
 
     fn record_write(
@@ -319,6 +349,9 @@ impl Oracle {
             | WriteOutcome::Series(_)
             | WriteOutcome::Restored(_)
             | WriteOutcome::ReadOnly { .. }
+            | WriteOutcome::Blocked(_)
+            | WriteOutcome::Transaction(_)
+            | WriteOutcome::ReadOnlyPending
             | WriteOutcome::ReadOnlySet(_) => return Ok(()),
         };
         let clock_ms = self.groups[&group].state.clock_ms;
@@ -422,6 +455,12 @@ impl Oracle {
     #[must_use]
     pub fn cluster(&self) -> Option<&Arc<ClusterState>> {
         self.groups.get(&GroupId::CLUSTER)?.cluster.as_ref()
+    }
+
+    /// Returns a group's metadata after all committed entries.
+    #[must_use]
+    pub fn state(&self, group: GroupId) -> &PartitionState {
+        &self.groups[&group].state
     }
 
     /// Returns a key's record after all committed entries.

@@ -144,6 +144,7 @@ impl World {
             let seen = format!("{node_name}: group {group} applied {applied}, stored {stored:?}");
             return Err(Violation::new("I5", seen));
         }
+        self.i18_the_gate_covers_all_locks(number, group)?;
         let digest = match group.partition() {
             Some(partition) => tables.digest(partition),
             None => tables.cluster.as_ref().map(|state| digest_of_cluster(state)),

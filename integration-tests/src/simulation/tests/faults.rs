@@ -10,18 +10,25 @@ use crate::simulation::{Profile, Setup, run};
 /// The number of seeds within which a bug must be detected.
 const SEEDS_MAX: usize = 100;
 
+/// None of these bugs needs transactions, so a change to that workload must not change the seeds
+/// that detect them.
+fn setup_without_transactions(seed: u64) -> Setup {
+    let setup = Setup::of_seed(seed);
+    Setup { profile: Profile { burst_interval: 0..0, ..setup.profile }, ..setup }
+}
+
 /// Runs the seeds of a profile, or of all profiles, until the fault causes a violation of
 /// `invariant` whose description contains `text`. Panics and other violations do not count, and the
 /// seed must pass without the fault.
 fn check(profile: Option<&str>, faults: Faults, invariant: &str, text: &str) {
     let fits = |seed: &u64| profile.is_none_or(|name| Profile::of_seed(*seed).name == name);
     for seed in (0..).filter(fits).take(SEEDS_MAX) {
-        let setup = Setup { faults, ..Setup::of_seed(seed) };
+        let setup = Setup { faults, ..setup_without_transactions(seed) };
         let outcome = catch_unwind(AssertUnwindSafe(|| run(setup)));
         let Some(violation) = outcome.ok().and_then(|outcome| outcome.violation) else { continue };
         println!("seed {seed}: {}", violation.to_string().lines().next().unwrap_or_default());
         if violation.invariant == invariant && violation.details.contains(text) {
-            let control = run(Setup::of_seed(seed)).violation;
+            let control = run(setup_without_transactions(seed)).violation;
             assert_eq!(control, None, "seed {seed} also fails without the fault");
             return;
         }

@@ -263,7 +263,7 @@ impl Matrix {
     }
 
     fn write(&mut self, partition: PartitionId, command: Command) -> Result<WriteOutcome, String> {
-        match self.request(partition, |reply| Event::Write { partition, command, reply })? {
+        match self.request(partition, |reply| Event::write(partition, command, reply))? {
             (_, Reply::Written(outcome)) => Ok(outcome),
             (node, reply) => Err(format!("n{node} returned {reply:?}")),
         }

@@ -136,8 +136,27 @@ fn every_invariant_holds_in_every_profile() {
         ("waits for rows from disk", counters.prefetches),
         ("slow waits for rows from disk", counters.prefetches_slow),
         ("nodes behind with their writes", counters.nodes_behind),
+        ("committed transactions", counters.transactions_committed),
+        ("failed transactions", counters.transactions_failed),
+        ("replayed transactions", counters.transactions_replayed),
+        ("conflicts between transactions", counters.transaction_conflicts),
+        ("reads that waited for a lock", counters.read_lock_waits),
+        ("reads in two passes", counters.two_pass_reads),
+        ("locks recovered as aborted", counters.locks_recovered_as_aborted),
+        ("orphaned decisions", counters.orphaned_decisions),
     ] {
         assert!(hits >= HITS_MIN, "the seeds covered only {hits} {what}");
+    }
+    // Each of these needs two things to meet within milliseconds, or is kept rare to save time.
+    for (what, hits) in [
+        ("locks recovered as committed", counters.locks_recovered_as_committed),
+        ("lost commits", counters.commits_lost),
+        ("passes that differed", counters.two_pass_reads_repeated),
+        ("cuts for backups", counters.backup_cuts),
+        ("instant cuts for backups", counters.backup_cuts_instant),
+        ("partitions drained for a cut", counters.backup_drains),
+    ] {
+        assert!(hits >= HITS_MIN / 5, "the seeds covered only {hits} {what}");
     }
     let evictions = counters.automatic_evictions;
     assert!(evictions >= HITS_MIN / 10, "the seeds covered only {evictions} automatic evictions");

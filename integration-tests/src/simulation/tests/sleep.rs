@@ -110,11 +110,7 @@ fn a_key_expires_in_a_sleeping_partition() {
         condition: Condition::Always,
         idempotency_key: None,
     });
-    let put = cluster.submit(leader, |reply| kvcore::Event::Write {
-        partition: PARTITION,
-        command,
-        reply,
-    });
+    let put = cluster.submit(leader, |reply| kvcore::Event::write(PARTITION, command, reply));
     cluster.await_response(put);
     cluster.wait_until("all partitions to sleep again", all_sleep);
     cluster.run(15 * SECONDS);
@@ -130,7 +126,8 @@ pub fn idle_setup(seed: u64) -> Setup {
     let Profile { fault_interval, length, .. } = setup.profile.clone();
     let fault_interval = fault_interval.start..fault_interval.end.saturating_mul(3);
     let (think_time, length) = (100 * MILLIS..12 * SECONDS, 3 * length);
-    let profile = Profile { think_time, fault_interval, length, ..setup.profile };
+    let burst_interval = 5 * SECONDS..30 * SECONDS;
+    let profile = Profile { think_time, burst_interval, fault_interval, length, ..setup.profile };
     Setup { profile, level: kvcore::Level::NEWEST, ..setup }
 }
 

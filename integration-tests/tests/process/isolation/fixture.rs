@@ -11,13 +11,13 @@ use futures_util::future::try_join_all;
 use integration_tests::cluster::ports::{self, Reservation};
 use integration_tests::cluster::{Cluster, ClusterOptions, Node, READY_DEADLINE};
 use integration_tests::measure::key_in;
+use integration_tests::network::Links;
 use integration_tests::plain_http;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::{Health, InitRequest};
 use placement::PartitionId;
 
-use super::links::Links;
 use super::watch::Watch;
 
 /// Twice a node's `request_timeout`, so that a failure shows the node's own response.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use integration_tests::background::Background;
 use integration_tests::cluster::{NO_PREVIOUS_BINARY, find_binary, ports, previous_kvctl};
+use integration_tests::network::LinkFault;
 use integration_tests::skip::skip;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::ProblemCode;
@@ -15,7 +16,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use super::fixture::{Fixture, RESPONSE_TIMEOUT, options};
-use super::links::LinkFault;
 
 /// The node that is cut off. The fixture writes through node 0.
 const ISOLATED: usize = 2;

@@ -176,6 +176,10 @@ fn a_node_with_misplaced_replicas_is_reported() {
     );
     assert_eq!(verdict_and_detail(&disks(&status)), (Verdict::Warn, "n3 has only 3 B free (3%)"));
     assert_eq!(verdict_and_detail(&alarms(&status)), (Verdict::Fail, "bad-view: n3: odd"));
+    for (code, verdict) in [("locks-stuck", Verdict::Fail), ("backup-without-cut", Verdict::Warn)] {
+        status.alarms = vec![Alarm { code: code.to_owned(), detail: "n3: odd".to_owned() }];
+        assert_eq!(verdict_and_detail(&alarms(&status)).0, verdict, "{code}");
+    }
     // While a plan is moving, extra replicas are expected.
     let mut copied = a_move(9, "copying", false);
     let moving = migrations(&[plan(1, "moving", json!([copied]))]);

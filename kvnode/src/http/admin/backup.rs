@@ -9,14 +9,16 @@ use axum::response::{IntoResponse, Response};
 use backup_format::StreamElement;
 use bytes::Bytes;
 use futures_util::stream;
-use http::StatusCode;
 use http::header::{CONTENT_TYPE, HeaderValue};
+use http::{HeaderMap, StatusCode};
 use kvapi::ProblemCode;
 use kvapi::contents::{
     CONTENTS_PATH, ContentsParams, PartitionHead, RESTORE_BYTES_MAX, RestoreParams,
 };
+use kvapi::cuts::{CUT_NEEDED, KV_CUT, NO_CUT};
 use kvapi::headers::CONTENT_TYPE_DEFAULT;
 use kvcore::partition::RestoredRecord;
+use kvcore::partition::transaction::CutId;
 use kvcore::{Level, Version};
 
 use crate::frontend::rejection::{
@@ -27,7 +29,7 @@ use crate::http::server::app::App;
 use crate::http::server::body::read;
 use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::watchdog::OpenRequest;
-use crate::router::contents::ContentsRequest;
+use crate::router::contents::{ContentsRequest, CutChoice};
 
 /// Default read rate for one partition.
 const BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
@@ -41,13 +43,18 @@ const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 #[utoipa::path(
     get,
     path = CONTENTS_PATH,
-    params(ContentsParams),
+    params(
+        ContentsParams,
+        ("KV-Cut" = Option<String>, Header, pattern = "^([0-9a-f]{16}|none)$",
+            description = "The ID of the cut to read, or `none` to accept that transactions may be split"),
+    ),
     responses((status = 200, description = "The contents of the partition", content_type = CONTENT_TYPE_DEFAULT, body = Binary))
 )]
 pub async fn contents(
     State(app): State<Arc<App>>,
     Deadline(deadline): Deadline,
     Params(params): Params<ContentsParams>,
+    headers: HeaderMap,
     extensions: http::Extensions,
 ) -> Result<Response, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
@@ -56,8 +63,10 @@ pub async fn contents(
         let detail = format!("partition {partition} does not exist");
         return Err(reject(ProblemCode::NoSuchPartition, detail));
     }
+    let cut = parse_cut(&headers)?;
     let contents_request = ContentsRequest {
         partition,
+        cut,
         is_linearizable: !params.stale,
         is_digest_only: params.digest,
         alive_at_ms: params.alive_at_ms,
@@ -78,6 +87,12 @@ pub async fn contents(
     let mut line =
         serde_json::to_vec(&head).expect("a partition head has only strings and numbers");
     line.push(b'\n');
+    let cut_header = match cut {
+        CutChoice::Cut(_) => headers.get(KV_CUT).cloned(),
+        CutChoice::NoCut | CutChoice::Unspecified => {
+            contents.needs_cut.then(|| HeaderValue::from_static(CUT_NEEDED))
+        }
+    };
     // The request counts as open until the response stream ends.
     let open_request = extensions.get::<Arc<OpenRequest>>().cloned();
     let rest = (Some(Bytes::from(line)), contents.chunks, open_request);
@@ -89,7 +104,20 @@ pub async fn contents(
         Some((Ok::<_, Infallible>(piece), (None, pieces, open_request)))
     });
     let kind = HeaderValue::from_static(CONTENT_TYPE_DEFAULT);
-    Ok(([(CONTENT_TYPE, kind)], Body::from_stream(pieces)).into_response())
+    let mut response = ([(CONTENT_TYPE, kind)], Body::from_stream(pieces)).into_response();
+    response.headers_mut().extend(cut_header.map(|value| (KV_CUT, value)));
+    Ok(response)
+}
+
+fn parse_cut(headers: &HeaderMap) -> Result<CutChoice, ApiError> {
+    let Some(value) = headers.get(KV_CUT) else { return Ok(CutChoice::Unspecified) };
+    if value == NO_CUT {
+        return Ok(CutChoice::NoCut);
+    }
+    value.to_str().ok().and_then(CutId::parse).map(CutChoice::Cut).ok_or_else(|| {
+        let detail = format!("`{KV_CUT}` must be the ID of a cut, or `{NO_CUT}`");
+        reject(ProblemCode::MalformedRequest, detail)
+    })
 }
 
 /// Restore records from a backup.

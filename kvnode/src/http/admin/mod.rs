@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod compaction;
+pub(crate) mod cuts;
 mod databases;
 pub(crate) mod hot_keys;
 pub(crate) mod maintenance;

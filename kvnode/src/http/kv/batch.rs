@@ -5,72 +5,39 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use axum::extract::{FromRequest, Request, State};
-use axum::response::{IntoResponse, Response};
+use axum::extract::State;
+use axum::response::Response;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use http::header::{CONTENT_ENCODING, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH};
-use http::{Extensions, StatusCode};
-use kvapi::batch::{
-    ATOMIC_BYTES_MAX, BATCH_BYTES_MAX, BATCH_PATH, BatchAnswer, BatchOp, BatchRequest, OpKind,
-    OpResult, TtlField, VersionField, is_for_now,
-};
-use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_IDEMPOTENT_REPLAY};
-use kvapi::{Consistency, Outcome, Problem, ProblemCode, Retry};
+use http::{Extensions, HeaderMap};
+use kvapi::batch::{BATCH_BYTES_MAX, BATCH_PATH, BatchAnswer, BatchRequest, OpResult, is_for_now};
+use kvapi::txn::TXN_PATH;
+use kvapi::{Consistency, Problem, ProblemCode};
+use kvcore::Level;
 use kvcore::partition::{
-    Action, Command, Condition, IdempotencyKey, Lifetime, Limits, Record, RecordHead, StoredResult,
-    Write, WriteOutcome, WriteResult,
+    Action, Command, IdempotencyKey, Lifetime, Limits, Record, StoredResult, Write, WriteOutcome,
+    WriteResult,
 };
-use kvcore::{Level, Version};
 use placement::share_tag;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
+use super::atomic::{Atomic, Kind};
 use super::key_params::{TimeoutHeader, WriteHeaders};
-use super::read_permits::ReadPermits;
-use super::writes::{
-    TtlKeyword, idempotency_problem, parse_idempotency_key, parse_ttl, problem_of,
-    require_extended_writes,
+use super::operations::{
+    Operations, failure, op_result, parse_all, read_result, request_problem, unexpected_outcome,
 };
-use crate::frontend::auth::{Caller, Permission};
+use super::read_permits::ReadPermits;
+use super::writes::{idempotency_problem, require_extended_writes};
+use crate::frontend::auth::Caller;
 use crate::frontend::quotas::Share;
-use crate::frontend::rejection::{ApiError, reject, request_rejection, response_buffer_full};
+use crate::frontend::rejection::{ApiError, reject, response_buffer_full};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
-use crate::http::server::extract::{Deadline, NoParams, Params, json_with_share};
+use crate::http::server::extract::{Deadline, NoParams, Params};
 use crate::http::server::responses;
-use crate::http::server::values::{decode_text_or_base64, text_or_base64};
 use crate::router::{RequestOptions, Served};
 use crate::rpc::error::RequestError;
-
-/// The extractor for a batch request, which has a higher size limit than other JSON bodies.
-#[derive(Debug)]
-pub struct Batch {
-    request: BatchRequest,
-    idempotency_key: Option<IdempotencyKey>,
-    /// The body's share of the request buffer.
-    body: Share,
-}
-
-impl FromRequest<Arc<App>> for Batch {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, ApiError> {
-        let headers = request.headers();
-        if headers.contains_key(CONTENT_ENCODING) {
-            let detail = "the body must be plain JSON, without `Content-Encoding`";
-            return Err(reject(ProblemCode::UnsupportedMediaType, detail));
-        }
-        if headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH) {
-            let detail = "a batch does not accept conditional headers: set `if_match` or \
-                `if_none_match` on each operation";
-            return Err(reject(ProblemCode::MalformedCondition, detail));
-        }
-        let idempotency_key = parse_idempotency_key(app, headers)?;
-        let (request, body) = json_with_share(request, app, BATCH_BYTES_MAX).await?;
-        Ok(Self { request, idempotency_key, body })
-    }
-}
 
 /// Execute a batch of operations.
 ///
@@ -78,7 +45,8 @@ impl FromRequest<Arc<App>> for Batch {
 ///
 /// Without `atomic`, a batch promises nothing across keys, even within a tag: operations run in any order, some can fail
 /// while others are applied, other clients can see a part of the writes, and the reads are not a snapshot. If `atomic` is
-/// set, all keys must share a tag, and the batch is one step: either all operations are applied or none.
+/// set, all keys must share a tag, and the batch is one step: either all operations are applied or none. For any keys,
+/// use `POST /v1/txn`.
 ///
 /// With an `Idempotency-Key`, each operation is identified by its index in the batch.
 #[utoipa::path(
@@ -94,117 +62,58 @@ pub async fn batch(
     caller: Caller,
     headers: HeaderMap,
     extensions: Extensions,
-    Batch { request, idempotency_key, mut body }: Batch,
+    Operations { request, idempotency_key, mut body }: Operations<BatchRequest>,
 ) -> Result<Response, ApiError> {
     // The request timeout starts here, after the body has been received.
     let Deadline(deadline) = Deadline::of(&headers, app.limits())?;
     super::claims::require(&app, &headers, deadline).await?;
     let options = RequestOptions { direct: false, deadline };
-    let mut writes = Vec::with_capacity(request.ops.len());
-    for (index, op) in (0..).zip(request.ops) {
-        let idempotency_key = idempotency_key
-            .clone()
-            .map(|idempotency_key| IdempotencyKey { position: index, ..idempotency_key });
-        let write = parse(&app, op, idempotency_key).map_err(|detail| {
-            reject(ProblemCode::MalformedRequest, format!("operation {index}: {detail}"))
-        })?;
-        if write.action == Action::Check && !request.atomic {
-            let detail = format!("operation {index}: `check` requires `\"atomic\": true`");
-            return Err(reject(ProblemCode::MalformedRequest, detail));
-        }
-        let permission = match write.action {
-            Action::Read | Action::Check => Permission::Read(&write.key),
-            _ => Permission::Write(&write.key),
-        };
-        caller.require(permission)?;
-        writes.push(write);
-    }
+    let writes = parse_all(&app, &caller, request.ops, idempotency_key.as_ref(), request.atomic)?;
     let response_quota = &app.quotas_of(&extensions).responses;
     body.shrink_to(writes.iter().map(Write::size).sum());
-    if !request.atomic {
-        let reads = writes.iter().filter(|write| write.action == Action::Read).count();
-        let memory = ResponseMemory::new(response_quota, app.limits(), reads, deadline);
-        let mut results = execute_independently(&app, writes, options, body, &memory).await;
-        let share = memory.into_share().unwrap_or_else(|| response_quota.empty_share());
-        let epoch = app.service().epoch();
-        for problem in results.iter_mut().filter_map(|result| result.problem.as_mut()) {
-            problem.epoch = problem.epoch.max(epoch);
-        }
-        return Ok(responses::document(&app, BatchAnswer { results }, share).await);
+    if request.atomic {
+        return execute_atomically(&app, writes, options, response_quota.empty_share()).await;
     }
-    let mut share = response_quota.empty_share();
-    let (executed, is_replay) = execute_atomically(&app, writes, options, &mut share).await?;
-    let mut response = match executed {
-        Ok(results) => responses::document(&app, BatchAnswer { results }, share).await,
-        Err(rejection) => rejection.into_response(),
-    };
-    if is_replay {
-        response.headers_mut().insert(KV_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
+    let reads = writes.iter().filter(|write| write.action == Action::Read).count();
+    let memory = ResponseMemory::new(response_quota, app.limits(), reads, deadline);
+    let mut results = execute_independently(&app, writes, options, body, &memory).await;
+    let share = memory.into_share().unwrap_or_else(|| response_quota.empty_share());
+    let epoch = app.service().epoch();
+    for problem in results.iter_mut().filter_map(|result| result.problem.as_mut()) {
+        problem.epoch = problem.epoch.max(epoch);
     }
-    Ok(response)
+    Ok(responses::document(&app, BatchAnswer { results }, share).await)
 }
 
-/// Validates an operation and converts it to a `Write`.
-fn parse(app: &App, op: BatchOp, idempotency_key: Option<IdempotencyKey>) -> Result<Write, String> {
-    op.check()?;
-    let BatchOp { op: kind, key, key_b64, value, value_b64, content_type, ttl, by, .. } = op;
-    let key = decode_text_or_base64(key, key_b64, "key")?.unwrap_or_default();
-    if !(1..=Limits::KEY_BYTES_MAX).contains(&key.len()) {
-        return Err(format!("a key must be 1 to {} bytes long", Limits::KEY_BYTES_MAX));
+/// Executes an atomic batch: either all operations are applied or none.
+async fn execute_atomically(
+    app: &App,
+    mut writes: Vec<Write>,
+    options: RequestOptions,
+    share: Share,
+) -> Result<Response, ApiError> {
+    require_extended_writes(app, "an atomic batch")?;
+    let Some(first) = writes.first_mut() else {
+        return Ok(responses::document(app, BatchAnswer::default(), share).await);
+    };
+    // Nodes below feature level 4 would look the idempotency record up under another index.
+    if let Some(idempotency_key) =
+        first.idempotency_key.as_mut().filter(|_| supports_write_series(app))
+    {
+        idempotency_key.position = IdempotencyKey::WHOLE_BATCH;
     }
-    let condition = parse_condition(op.if_match, op.if_none_match.is_some())?;
-    let condition = match (condition, op.if_expires_at_ms) {
-        (condition, None) => condition,
-        (Condition::Version(version), Some(at_ms)) => Condition::Unchanged(RecordHead {
-            version,
-            expires_at_ms: (at_ms > 0).then_some(at_ms),
-        }),
-        (_, Some(_)) => {
-            return Err("`if_expires_at_ms` requires a version in `if_match`".to_owned());
-        }
-    };
-    let is_default = |text: &String| text.is_empty() || text == CONTENT_TYPE_DEFAULT;
-    let content_type = content_type.filter(|text| !is_default(text));
-    let ttl = ttl.map(|ttl| match ttl {
-        TtlField::Seconds(seconds) => seconds.to_string(),
-        TtlField::Text(text) => text,
-    });
-    let lifetime =
-        |keyword| ttl.as_deref().map_or(Ok(Lifetime::Unlimited), |text| parse_ttl(text, keyword));
-    let value = decode_text_or_base64(value, value_b64, "value")?.unwrap_or_default();
-    let action = match kind {
-        OpKind::Get => Action::Read,
-        OpKind::Check => Action::Check,
-        OpKind::Delete => Action::Delete,
-        OpKind::Put => Action::Put { value, content_type, lifetime: lifetime(TtlKeyword::Keep)? },
-        OpKind::Append => Action::Append {
-            value,
-            content_type,
-            value_bytes_max: u32::try_from(app.limits().value_bytes_max).unwrap_or(u32::MAX),
-        },
-        OpKind::Incr => {
-            Action::Increment { by: by.unwrap_or(1), lifetime: lifetime(TtlKeyword::Disallowed)? }
-        }
-        OpKind::Touch => Action::Touch { lifetime: lifetime(TtlKeyword::None)? },
-    };
-    Ok(Write { key, action, condition, idempotency_key })
-}
-
-fn parse_condition(
-    if_match: Option<VersionField>,
-    must_be_absent: bool,
-) -> Result<Condition, String> {
-    let version = match if_match {
-        None if must_be_absent => return Ok(Condition::Absent),
-        None => return Ok(Condition::Always),
-        Some(VersionField::Number(version)) => Some(version),
-        Some(VersionField::Text(text)) if text == "*" => return Ok(Condition::Present),
-        Some(VersionField::Text(text)) => {
-            kvapi::headers::parse_etag(text.strip_prefix("W/").unwrap_or(&text))
-        }
-    };
-    let version = version.ok_or("`if_match` must be a version number, a quoted ETag, or `*`")?;
-    Ok(Condition::Version(Version(version)))
+    let first = &writes[0];
+    if let Some(index) = writes.iter().position(|write| !share_tag(&first.key, &write.key)) {
+        let detail = format!(
+            "the keys of operations 0 and {index} do not share a tag: use the same `{{tag}}` in \
+             all keys, or send the operations to `{TXN_PATH}`"
+        );
+        return Err(reject(ProblemCode::KeysApart, detail));
+    }
+    let atomic = Atomic::new(Kind::Batch, &writes, first.idempotency_key.is_some())?;
+    let command = Command::Batch(writes);
+    app.require_level(command.since(), "one of the operations")?;
+    atomic.respond(app, app.service().write(command, options).await, share).await
 }
 
 /// Executes the operations of a non-atomic batch. Different keys run concurrently, so that writes
@@ -342,18 +251,6 @@ impl<'a> BatchBudget<'a> {
     }
 }
 
-/// Charges a read's value to the response buffer. Returns an `overloaded` result instead if the
-/// value does not fit.
-fn charge_response(read: OpResult, response_quota: &mut Share) -> OpResult {
-    let bytes: usize = [&read.value, &read.value_b64].into_iter().flatten().map(String::len).sum();
-    let total = response_quota.count() + bytes;
-    if response_quota.overdraw_to(total) {
-        read
-    } else {
-        failure(response_buffer_full().into_problem())
-    }
-}
-
 async fn read(
     app: &App,
     key: Bytes,
@@ -475,137 +372,6 @@ fn result_of(outcome: WriteOutcome) -> OpResult {
     }
 }
 
-/// Maps the error of a command that was not applied or has an unknown outcome. A command with an
-/// idempotency key can be retried with the same key.
-fn request_problem(app: &App, error: RequestError, is_idempotent: bool) -> Problem {
-    let is_unknown = matches!(error, RequestError::OutcomeUnknown);
-    let problem = request_rejection(error, app.service().view().as_deref()).into_problem();
-    match is_unknown && is_idempotent {
-        true => problem.with_outcome(Outcome::Unknown, Retry::SameIdempotencyKey),
-        false => problem,
-    }
-}
-
-/// The results of an atomic batch or its rejection, and whether the outcome is an idempotent
-/// replay.
-type AtomicOutcome = (Result<Vec<OpResult>, ApiError>, bool);
-
-/// Executes an atomic batch: either all operations are applied or none.
-async fn execute_atomically(
-    app: &App,
-    mut writes: Vec<Write>,
-    options: RequestOptions,
-    share: &mut Share,
-) -> Result<AtomicOutcome, ApiError> {
-    require_extended_writes(app, "an atomic batch")?;
-    let Some(first) = writes.first_mut() else { return Ok((Ok(Vec::new()), false)) };
-    // Nodes below feature level 4 would look the idempotency record up under another index.
-    if let Some(idempotency_key) =
-        first.idempotency_key.as_mut().filter(|_| supports_write_series(app))
-    {
-        idempotency_key.position = IdempotencyKey::WHOLE_BATCH;
-    }
-    let first = &writes[0];
-    let is_idempotent = first.idempotency_key.is_some();
-    if let Some(index) = writes.iter().position(|write| !share_tag(&first.key, &write.key)) {
-        let detail = format!(
-            "the keys of operations 0 and {index} do not share a tag: use the same `{{tag}}` in \
-             all keys"
-        );
-        return Err(reject(ProblemCode::KeysApart, detail));
-    }
-    let bytes: usize = writes.iter().map(Write::size).sum();
-    if bytes > ATOMIC_BYTES_MAX {
-        let detail = format!("the atomic batch is {bytes} bytes; the limit is {ATOMIC_BYTES_MAX}");
-        return Err(reject(ProblemCode::ValueTooLarge, detail));
-    }
-    let keys: Vec<(Bytes, bool)> =
-        writes.iter().map(|write| (write.key.clone(), write.action.changes_key())).collect();
-    let command = Command::Batch(writes);
-    app.require_level(command.since(), "one of the operations")?;
-    let served = app.service().write(command, options).await;
-    let served = served.map_err(|error| request_problem(app, error, is_idempotent))?;
-    let with_origin = |problem: Problem| {
-        ApiError::from(problem.with_partition(served.partition).with_epoch(served.epoch))
-    };
-    match served.value {
-        WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_replay } => {
-            let results = results.into_iter().zip(&keys).map(|(result, (_, is_written))| {
-                let op_result = op_result(result, is_replay);
-                if *is_written { op_result } else { charge_response(op_result, share) }
-            });
-            Ok((Ok(results.collect()), is_replay))
-        }
-        WriteOutcome::Completed {
-            stored_result: StoredResult::BatchAborted { position: index, result },
-            is_replay,
-        } => {
-            let mut problem = problem_of(&result).unwrap_or_else(|| unexpected_outcome(&result));
-            let mut before = keys.iter().take(index as usize).filter(|(_, is_written)| *is_written);
-            if keys.get(index as usize).is_some_and(|(key, _)| before.any(|(it, _)| it == key)) {
-                // The version that this operation saw was discarded with the rest of the batch.
-                problem.etag = None;
-                if problem.code == ProblemCode::PreconditionFailed {
-                    "an earlier operation in the batch writes the key"
-                        .clone_into(&mut problem.detail);
-                }
-            }
-            let detail = format!("operation {index}: {}", problem.detail);
-            let problem = Problem { detail, operation: Some(index), ..problem };
-            Ok((Err(with_origin(problem)), is_replay))
-        }
-        WriteOutcome::Rejected(rejection) => Err(with_origin(idempotency_problem(rejection))),
-        other => Err(unexpected_outcome(&other).into()),
-    }
-}
-
-fn op_result(result: WriteResult, replayed: bool) -> OpResult {
-    let of = |status: StatusCode, version: Option<Version>| OpResult {
-        status: status.as_u16(),
-        outcome: Outcome::Applied,
-        version: version.map(Version::get),
-        replayed,
-        ..OpResult::default()
-    };
-    match (problem_of(&result), result) {
-        (Some(problem), _) => OpResult { replayed, ..failure(problem) },
-        (None, WriteResult::Put(version) | WriteResult::Touched(version)) => {
-            of(StatusCode::NO_CONTENT, Some(version))
-        }
-        (None, WriteResult::Incremented { version, number }) => {
-            OpResult { value: Some(number.to_string()), ..of(StatusCode::OK, Some(version)) }
-        }
-        (None, WriteResult::Read(record)) => match record.map(Record::decode).transpose() {
-            Ok(record) => read_result(record),
-            Err(error) => failure(Problem::new(ProblemCode::Internal, error.to_string())),
-        },
-        (None, _) => of(StatusCode::NO_CONTENT, None),
-    }
-}
-
-fn read_result(record: Option<Record>) -> OpResult {
-    let Some(Record { version, expires_at_ms, content_type, value }) = record else {
-        return failure(Problem::new(ProblemCode::NotFound, "key not found"));
-    };
-    let (value, value_b64) = text_or_base64(&value);
-    OpResult {
-        status: StatusCode::OK.as_u16(),
-        outcome: Outcome::Applied,
-        version: Some(version.get()),
-        value,
-        value_b64,
-        content_type,
-        expires_at_ms,
-        ..OpResult::default()
-    }
-}
-
-fn failure(problem: Problem) -> OpResult {
-    let version = problem.etag.as_deref().and_then(kvapi::headers::parse_etag);
-    let (status, outcome) = (problem.status, problem.outcome);
-    OpResult { status, outcome, version, problem: Some(problem), ..OpResult::default() }
-}
-
 /// Returns the result for an operation that is skipped because an earlier operation on its key may
 /// still take effect, now or when the batch is retried. Executing the later operation could reorder
 /// the two.
@@ -617,12 +383,4 @@ fn skipped(earlier: ProblemCode) -> OpResult {
     let detail =
         "not executed, because an earlier operation on this key failed or has an unknown outcome";
     failure(Problem::new(code, detail))
-}
-
-fn unexpected_outcome(outcome: &impl std::fmt::Debug) -> Problem {
-    tracing::error!(
-        ?outcome,
-        "internal error: a batch returned the result of another command type"
-    );
-    Problem::new(ProblemCode::Internal, "internal error: the batch returned an unexpected result")
 }

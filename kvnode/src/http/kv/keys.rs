@@ -404,6 +404,9 @@ async fn write(
         | WriteOutcome::Series(_)
         | WriteOutcome::Restored(_)
         | WriteOutcome::ReadOnly { .. }
+        | WriteOutcome::Blocked(_)
+        | WriteOutcome::Transaction(_)
+        | WriteOutcome::ReadOnlyPending
         | WriteOutcome::ReadOnlySet(_) => return Err(unexpected_outcome(&outcome)),
     };
     let mut response = match (problem_of(&result), result) {

@@ -1,12 +1,15 @@
-//! The API for applications: keys, batches, scans, watches and the ring.
+//! The API for applications: keys, batches, transactions, scans, watches and the ring.
 
+mod atomic;
 pub(crate) mod batch;
 pub(crate) mod claims;
 mod conditions;
 pub(crate) mod key_params;
 pub(crate) mod keys;
+mod operations;
 mod read_permits;
 pub(crate) mod ring;
 pub(crate) mod scan;
+pub(crate) mod txn;
 pub(crate) mod watch;
 mod writes;

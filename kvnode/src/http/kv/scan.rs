@@ -107,6 +107,7 @@ pub async fn scan(
         keys_max,
         bytes_max: PAGE_BYTES_MAX,
         keys_only: params.keys_only,
+        ..KeyRange::default()
     };
     caller.require(Permission::Read(&range.prefix))?;
     if range.reverse || range.before.is_some() {

@@ -12,6 +12,7 @@ use http::request::Parts;
 use http::{HeaderMap, Method};
 use kvapi::ProblemCode;
 use kvapi::contents::CONTENTS_PATH;
+use kvapi::cuts::{CUTS_PATH, RELEASE_CUT_PATH, RENEW_CUT_PATH};
 use kvapi::token::Token;
 
 use super::app::App;
@@ -27,11 +28,12 @@ pub fn required_permission(method: &Method, path: &str) -> Option<Permission<'st
     match path {
         "/livez" | "/readyz" => Some(Permission::Public),
         "/metrics" => Some(Permission::Metrics),
-        "/version" | "/openapi.json" | "/v1/ring" | "/v1/kv" | "/v1/batch" | "/v1/watch" => {
-            Some(Permission::AnyToken)
-        }
+        "/version" | "/openapi.json" | "/v1/ring" | "/v1/kv" | "/v1/batch" | "/v1/txn"
+        | "/v1/watch" => Some(Permission::AnyToken),
         // The contents include all keys and values, so the `view` scope is not enough.
         CONTENTS_PATH if is_read => Some(Permission::Read(b"")),
+        // A backup needs no more than its reads do. The handler checks for an instant cut.
+        CUTS_PATH | RENEW_CUT_PATH | RELEASE_CUT_PATH => Some(Permission::Read(b"")),
         _ if path.starts_with("/v1/admin/") => {
             Some(if is_read { Permission::View } else { Permission::Admin })
         }

@@ -273,6 +273,7 @@ fn operation_of(head: &Parts) -> Operation {
     match path {
         "/v1/kv" => Operation::Scan,
         "/v1/batch" => Operation::Batch,
+        "/v1/txn" => Operation::Transaction,
         "/v1/watch" => Operation::Watch,
         _ if is_under("/v1/ring") => Operation::Ring,
         _ if is_under("/v1/admin") || is_under("/ui") => Operation::Admin,

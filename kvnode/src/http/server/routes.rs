@@ -28,10 +28,10 @@ use super::extract::{NoParams, Params};
 use super::problem::{method_not_allowed, no_such_path};
 use crate::frontend::auth::Permission;
 use crate::http::admin::{
-    backup, cluster, compaction, hot_keys, maintenance, plans, probes, rate_limits, recovery,
+    backup, cluster, compaction, cuts, hot_keys, maintenance, plans, probes, rate_limits, recovery,
     scrub, tokens, ui,
 };
-use crate::http::kv::{batch, keys, ring, scan, watch};
+use crate::http::kv::{batch, keys, ring, scan, txn, watch};
 
 /// The paths that end in a key, each paired with its base64url variant.
 const KEY_PATHS: [(&str, &str); 2] =
@@ -77,6 +77,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(ring::ring))
         .routes(routes!(scan::scan))
         .routes(routes!(batch::batch))
+        .routes(routes!(txn::txn))
         .routes(routes!(watch::watch, watch::watch_from))
         .routes(routes!(probes::live))
         .routes(routes!(probes::ready))
@@ -108,6 +109,9 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(scrub::repair_copies))
         .routes(routes!(compaction::compaction_status, compaction::start_compaction))
         .routes(routes!(backup::contents, backup::restore))
+        .routes(routes!(cuts::take_cut))
+        .routes(routes!(cuts::renew_cut))
+        .routes(routes!(cuts::release_cut))
         .routes(routes!(maintenance::maintain))
         .routes(routes!(maintenance::set_read_only))
         .routes(routes!(maintenance::finish_upgrade))
@@ -208,9 +212,14 @@ fn describe_headers(path: &str, method: &str, operation: &mut Value) {
             (is_read, "KV-Consistency", header("string", "`stale` for a stale read")),
             (is_read, "KV-Staleness-Ms", header("integer", "Maximum age of a stale read")),
             (
-                is_on_key && !is_read,
+                (is_on_key && !is_read) || path == kvapi::txn::TXN_PATH,
                 "KV-Idempotent-Replay",
                 header("boolean", "The write was applied before"),
+            ),
+            (
+                path == kvapi::contents::CONTENTS_PATH && method == "get" && !is_error,
+                "KV-Cut",
+                header("string", "The cut that was read, or `needed` if transactions may be split"),
             ),
             (
                 path == kvapi::watch::WATCH_PATH && !is_error,

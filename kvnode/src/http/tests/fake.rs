@@ -25,13 +25,18 @@ use tokio::sync::{mpsc, watch};
 use crate::observability::hot_keys::{HotKeys, HottestKeys};
 use crate::observability::traffic::RecentTraffic;
 use crate::router::contents::{Contents, ContentsRequest};
+use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
 use crate::rpc::scan::KeyRange;
+use crate::rpc::transactions::CutRetention;
 use crate::service::{AdminService, KeyService, TransferError};
 use crate::view::{View, ViewHandle};
 use crate::watch::{Position, Subscription, WatchError, WatchHandle};
+use kvapi::cuts::CutRequest;
+use kvcore::partition::transaction::CutId;
+use kvcore::transaction::Transaction;
 
 /// Keys with this prefix are led by n2; this node is n1.
 pub const REMOTE: &[u8] = b"remote";
@@ -192,6 +197,16 @@ impl KeyService for FakeNode {
             }
             self.served(&key, outcome)
         })
+    }
+
+    fn execute_transaction(
+        &self,
+        Transaction { mut writes, idempotency_key }: Transaction,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
+        // The fake has only one store, in which a batch is a transaction.
+        writes[0].idempotency_key = idempotency_key;
+        self.write(Command::Batch(writes), RequestOptions { direct: false, deadline })
     }
 
     fn read(
@@ -429,8 +444,22 @@ impl AdminService for FakeNode {
             backup_format::encode_end(&mut piece, &digest);
             sender.try_send(piece.freeze()).unwrap();
             let PartitionState { version, clock_ms, .. } = store.state;
-            Ok(Contents { index: LogIndex(7), version, clock_ms, chunks })
+            let needs_cut = store.state.transactions.needs_cut;
+            Ok(Contents { index: LogIndex(7), version, clock_ms, needs_cut, chunks })
         })
+    }
+
+    fn take_cut(
+        &self,
+        request: CutRequest,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<Option<TakenCut>, RequestError>> {
+        let cut = TakenCut { id: CutId(7), hold: Duration::from_millis(12) };
+        Box::pin(async move { Ok((request.instant || !request.if_needed).then_some(cut)) })
+    }
+
+    fn retain_cut(&self, _: CutId, _: CutRetention) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
     }
 
     fn restore(

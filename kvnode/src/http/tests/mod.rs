@@ -4,6 +4,7 @@ mod bodies;
 mod connections;
 mod contents;
 mod cors;
+mod cuts;
 pub(crate) mod fake;
 mod golden;
 mod keys;
@@ -15,6 +16,7 @@ mod problems;
 mod raw;
 mod scans;
 mod secured;
+mod txn;
 mod writes;
 
 use std::net::SocketAddr;

@@ -159,6 +159,9 @@ async fn each_endpoint_accepts_exactly_the_tokens_with_its_scope() {
         ("POST /v1/batch".into(), batch("a/w/1", "delete"), &["keys", "admin"]),
         ("POST /v1/batch".into(), batch("a/2", "delete"), &["admin"]),
         ("POST /v1/batch".into(), batch("b/2", "get"), &["admin"]),
+        ("POST /v1/txn".into(), batch("a/w/1", "delete"), &["keys", "admin"]),
+        ("POST /v1/txn".into(), batch("a/2", "delete"), &["admin"]),
+        ("POST /v1/txn".into(), batch("b/2", "get"), &["admin"]),
     ];
     for (request, body, allowed) in key_requests {
         // Watches are not tested with the admin token.
@@ -171,7 +174,8 @@ async fn each_endpoint_accepts_exactly_the_tokens_with_its_scope() {
     let description: serde_json::Value = serde_json::from_str(json).unwrap();
     let mut count = 0;
     for (path, item) in description["paths"].as_object().unwrap() {
-        if path.contains("{key}") || ["/v1/kv", "/v1/batch", "/v1/watch"].contains(&path.as_str()) {
+        let key_paths = ["/v1/kv", "/v1/batch", "/v1/txn", "/v1/watch"];
+        if path.contains("{key}") || key_paths.contains(&path.as_str()) {
             continue;
         }
         for method in item.as_object().unwrap().keys() {
@@ -194,6 +198,24 @@ async fn each_endpoint_accepts_exactly_the_tokens_with_its_scope() {
     assert_eq!(secured.request(None, "GET /livez", "").await.0, 200);
     assert_eq!(secured.request(Some("expired"), "GET /livez", "").await.0, 200);
     assert_eq!(secured.request(None, "GET /readyz", "").await.0, 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_that_reads_all_keys_may_take_a_cut_but_not_an_instant_cut() {
+    let secured = Secured::start().await;
+    secured.change_tokens(|tokens| {
+        let keys = tokens.by_id.values_mut().find(|token| token.name == "keys").unwrap();
+        keys.scopes.read = vec![Bytes::new()];
+    });
+    let cut = r#"{"id":"0000000000000007"}"#;
+    for (request, body, allowed) in [
+        ("POST /v1/admin/cuts", "{}", &["keys", "admin"][..]),
+        ("POST /v1/admin/cuts", r#"{"instant":true}"#, &["admin"][..]),
+        ("POST /v1/admin/cuts/renew", cut, &["keys", "admin"][..]),
+        ("POST /v1/admin/cuts/release", cut, &["keys", "admin"][..]),
+    ] {
+        check(&secured, request, body, allowed, None).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

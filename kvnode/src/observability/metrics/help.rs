@@ -8,6 +8,7 @@ const COUNTERS: &[(&str, &str)] = &[
         "ringkv_appends_dropped_total",
         "Appends from leaders dropped because the peer_input pool was full.",
     ),
+    ("ringkv_backup_cuts_total", "Attempts by this node to take a cut for a backup, by outcome."),
     ("ringkv_copy_damaged_chunks_total", "Corrupt snapshot chunks received."),
     (
         "ringkv_core_messages_dropped_total",
@@ -35,6 +36,7 @@ const COUNTERS: &[(&str, &str)] = &[
     ),
     ("ringkv_peer_messages_refused_total", "Invalid peer messages rejected."),
     ("ringkv_rate_limited_total", "Requests rejected by a rate limit."),
+    ("ringkv_read_lock_waits_total", "Times that a read waited for the lock of a transaction."),
     ("ringkv_reads_from_disk_total", "Reads that missed the block cache."),
     ("ringkv_reads_total", "Reads served by this node, by read path."),
     (
@@ -48,6 +50,12 @@ const COUNTERS: &[(&str, &str)] = &[
     ("ringkv_snapshot_sent_bytes_total", "Snapshot bytes sent."),
     ("ringkv_snapshots_dropped_total", "Idle snapshots dropped to reclaim disk space."),
     ("ringkv_store_background_errors_total", "RocksDB background errors."),
+    ("ringkv_transaction_retries_total", "Attempts of transactions that were repeated, by cause."),
+    (
+        "ringkv_transactions_recovered_total",
+        "Intents that this node resolved because their locks were overdue, by decision.",
+    ),
+    ("ringkv_transactions_total", "Transactions that this node coordinated, by outcome."),
     ("ringkv_writes_throttled_total", "Writes rejected by flow control, by limit."),
     ("ringkv_writes_total", "Client writes accepted by partition leaders on this node."),
 ];
@@ -57,6 +65,8 @@ const GAUGES: &[(&str, &str)] = &[
         "ringkv_background_bytes_per_second_limit",
         "The rate that the pacer allows background work; infinite without clients.",
     ),
+    ("ringkv_backup_cuts_kept", "Cuts that this node keeps for backups in progress."),
+    ("ringkv_backup_hold_seconds", "How long this node's last attempt at a cut held writes."),
     ("ringkv_log_retained_bytes", "Bytes of Raft log kept on disk for replicas that are behind."),
     (
         "ringkv_log_retained_limit_bytes",
@@ -81,6 +91,18 @@ const GAUGES: &[(&str, &str)] = &[
     ("ringkv_store_memtable_bytes", "Bytes in memtables, by column family."),
     ("ringkv_store_pending_compaction_bytes", "Bytes pending compaction, by column family."),
     ("ringkv_store_writes_stopped", "1 while RocksDB has stopped writes."),
+    (
+        "ringkv_transaction_decisions",
+        "Stored decisions of transactions, in the partitions that this node leads.",
+    ),
+    (
+        "ringkv_transaction_intents",
+        "Prepared transactions that hold locks, summed over the partitions that this node leads.",
+    ),
+    (
+        "ringkv_transaction_oldest_lock_seconds",
+        "Age of the oldest lock in the partitions that this node leads; 0 without locks.",
+    ),
     (
         "ringkv_write_pressure_ratio",
         "Share of a flow control limit in use, by limit; 0 below 0.6, where writes start to slow.",
@@ -117,8 +139,23 @@ const RARE: &[&str] = &[
     "ringkv_snapshots_dropped_total",
 ];
 
-/// Label values with which the per-channel counter is initialized, for the same reason as [`RARE`].
-const CHANNELS: [&str; 2] = ["messages", "requests"];
+/// Counters with a label, and the values with which they are initialized, for the same reason as
+/// [`RARE`].
+const RARE_BY_LABEL: &[(&str, &str, &[&str])] = &[
+    ("ringkv_backup_cuts_total", "outcome", &["taken", "failed"]),
+    ("ringkv_peer_connections_lost_total", "channel", &["messages", "requests"]),
+    (
+        "ringkv_transaction_retries_total",
+        "cause",
+        &["conflict", "aborted", "too_old", "overdue_lock", "unavailable", "changed"],
+    ),
+    ("ringkv_transactions_recovered_total", "decision", &["committed", "aborted"]),
+    (
+        "ringkv_transactions_total",
+        "outcome",
+        &["committed", "failed", "replayed", "rejected", "unknown"],
+    ),
+];
 
 /// Registers the help texts and initializes the rare counters.
 pub(super) fn describe_all() {
@@ -126,8 +163,10 @@ pub(super) fn describe_all() {
     GAUGES.iter().for_each(|(name, help)| describe_gauge!(*name, *help));
     HISTOGRAMS.iter().for_each(|(name, help)| describe_histogram!(*name, *help));
     RARE.iter().for_each(|name| counter!(*name).increment(0));
-    for channel in CHANNELS {
-        counter!("ringkv_peer_connections_lost_total", "channel" => channel).increment(0);
+    for &(name, label, values) in RARE_BY_LABEL {
+        for &value in values {
+            counter!(name, label => value).increment(0);
+        }
     }
     gauge!("ringkv_copies_running", "direction" => "in").set(0);
 }

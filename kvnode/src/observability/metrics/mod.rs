@@ -68,6 +68,7 @@ pub enum Operation {
     Touch,
     Scan,
     Batch,
+    Transaction,
     /// A watch, timed until its stream starts.
     Watch,
     /// A ring request, which may be a long poll, or a lookup of a key's placement.
@@ -79,7 +80,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::Get,
         Self::Put,
         Self::Delete,
@@ -88,6 +89,7 @@ impl Operation {
         Self::Touch,
         Self::Scan,
         Self::Batch,
+        Self::Transaction,
         Self::Watch,
         Self::Ring,
         Self::Admin,
@@ -104,6 +106,7 @@ impl Operation {
             Self::Touch => "touch",
             Self::Scan => "scan",
             Self::Batch => "batch",
+            Self::Transaction => "txn",
             Self::Watch => "watch",
             Self::Ring => "ring",
             Self::Admin => "admin",

@@ -32,7 +32,8 @@ impl Metrics {
                 | Operation::Increment
                 | Operation::Append
                 | Operation::Touch
-                | Operation::Batch => &mut writes,
+                | Operation::Batch
+                | Operation::Transaction => &mut writes,
                 Operation::Watch | Operation::Ring | Operation::Admin | Operation::Other => {
                     continue;
                 }

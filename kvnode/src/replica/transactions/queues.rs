@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::mem;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::Rejection;
@@ -17,6 +17,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
 
 use crate::core_handle::ReplyTo;
+use crate::runtime::clock::cutoff;
 use crate::runtime::memory::{Permit, Pool};
 
 /// One partition's transactions use at most `1 / PARTITION_SHARE` of the pool.
@@ -27,8 +28,6 @@ const SMALL_BYTES_MAX: usize = 16 << 10;
 const LARGE_ROUND_BYTES: usize = 128 << 20;
 /// Maximum concurrent rounds. Each takes a thread.
 const THREADS_MAX: usize = 16;
-/// The most time reserved before the deadline for replying to a stopped transaction.
-const REPLY_TIME_MAX: Duration = Duration::from_millis(250);
 
 type VerdictSender = oneshot::Sender<Result<Verdict, Rejection>>;
 type Held = Vec<(Command, ReplyTo)>;
@@ -72,19 +71,12 @@ struct Queue {
 pub(super) struct QueuedTransaction {
     pub transaction: Transaction,
     pub deadline: Instant,
-    /// See [`cutoff`].
+    /// When the transaction is stopped, so that the writes held behind it do not time out.
     pub cutoff: Instant,
     /// Whether the transaction has exceeded the allowance of an ordinary round.
     pub is_large: bool,
     reply: VerdictSender,
     _memory: MemoryPermits,
-}
-
-/// Returns the time at which a transaction that arrives now is stopped. This is shortly before its
-/// deadline, so that the client learns that nothing was changed, and the writes held behind it do
-/// not time out.
-pub(super) fn cutoff(deadline: Instant) -> Instant {
-    deadline - (deadline.saturating_duration_since(Instant::now()) / 10).min(REPLY_TIME_MAX)
 }
 
 impl QueuedTransaction {
@@ -179,7 +171,9 @@ impl TransactionQueues {
 
     /// Holds back a plain write if its tag has a queue. Otherwise returns the write.
     pub(super) fn hold(&self, command: Command, reply: ReplyTo) -> Option<(Command, ReplyTo)> {
+        // A round may be waiting for a lock, so nothing that leads to its release may be held.
         if self.0.count.load(Ordering::Relaxed) > 0
+            && !matches!(&command, Command::Transaction(step) if step.spans_partitions())
             && let Some(tag) = command.key().map(tag_of)
             && let Some(queue) = self.lock().get_mut(&tag)
         {

@@ -12,9 +12,10 @@ use crate::group::turn::Turn;
 use crate::group::write::event_retention::EventRetention;
 use crate::group::write::expiry::ExpiryTracker;
 use crate::group::write::proposals::Outcomes;
-use crate::ids::Revision;
+use crate::ids::{LogIndex, Revision};
 use crate::level::Level;
-use crate::partition::{EntryPayload, RowRead, WriteOutcome};
+use crate::partition::transaction::{Intent, TransactionCommand};
+use crate::partition::{Command, EntryPayload, Forecast, Records, RowRead, WriteOutcome};
 use crate::storage::{FetchedRow, PrefetchTicket, Store, StoreError, WriteOp};
 use crate::{cluster, codec, partition};
 
@@ -145,8 +146,10 @@ impl StateMachine {
                 let partition =
                     raft.group.partition().expect("only partitions have a partition state machine");
                 let record_bytes = turn.record_bytes;
-                let mut records = TurnRecords { partition, generation, store, overlay, turn };
                 let mut state = raft.raw.store().progress.state;
+                let version = state.version;
+                let mut records =
+                    TurnRecords { partition, generation, version, store, overlay, turn };
                 state.apply_entry_time(payload.entry_time());
                 let mut outcomes = Vec::with_capacity(payload.commands.len());
                 for command in payload.commands {
@@ -159,7 +162,15 @@ impl StateMachine {
                         }
                     }
                 }
-                let first_expiry_ms = overlay.end_entry();
+                let changes = overlay.end_entry();
+                let (locks, index) = (raft.gate.locks(), LogIndex(entry.index));
+                locks.note_locked(&state.transactions);
+                if changes.has_removed {
+                    locks.note_removal(index);
+                }
+                if changes.has_touched {
+                    locks.note_touch(index);
+                }
                 raft.raw.mut_store().progress.state = state;
                 if outcomes.contains(&WriteOutcome::Expired) {
                     expiry.note_removed(state.clock_ms);
@@ -167,18 +178,36 @@ impl StateMachine {
                 if outcomes.contains(&WriteOutcome::EventsTrimmed) {
                     retention.note_trimmed();
                 }
-                first_expiry_ms.inspect(|at_ms| expiry.note_expiry(*at_ms));
+                changes.first_expiry_ms.inspect(|at_ms| expiry.note_expiry(*at_ms));
                 Ok(Ok(Outcomes::Partition(outcomes)))
             }
         }
     }
 
     /// Pauses applying, and requests the `missing` row that the next entry needs.
-    pub fn park<R>(&mut self, raft: &RaftGroup, missing: RowRead, turn: &mut Turn<'_, R>) {
-        let MachineKind::Partition { overlay } = &mut self.kind else {
+    pub fn park<R, S: Store>(
+        &mut self,
+        raft: &RaftGroup,
+        missing: RowRead,
+        turn: &mut Turn<'_, R>,
+        store: &S,
+    ) {
+        let (MachineKind::Partition { overlay }, Some(partition)) =
+            (&mut self.kind, raft.group.partition())
+        else {
             unreachable!("group 0 reads no rows");
         };
-        overlay.prefetched.park(raft, missing, &self.committed, turn);
+        let (state, generation) = (&raft.log().progress.state, raft.log().record.generation);
+        let mut forecast = Forecast::new(state);
+        forecast.rows.push(missing);
+        if state.transactions.intents > 0
+            && let Some(entry) = self.committed.front()
+        {
+            let version = state.version;
+            let records = TurnRecords { partition, generation, version, store, overlay, turn };
+            resolved_intents(entry, &records).iter().for_each(|it| forecast.add_intent(it));
+        }
+        overlay.prefetched.park(raft, forecast, &self.committed, turn);
     }
 
     /// Accepts rows that were read from disk.
@@ -187,6 +216,18 @@ impl StateMachine {
             overlay.prefetched.on_fetched(ticket, rows);
         }
     }
+}
+
+/// Returns the intents that an entry resolves, as far as they are in memory.
+fn resolved_intents(entry: &Entry, records: &impl Records) -> Vec<Intent> {
+    let commands = EntryPayload::decode_shared(&entry.data).unwrap_or_default().commands;
+    let intent = |command| {
+        let Command::Transaction(TransactionCommand::Resolve { id, .. }) = command else {
+            return None;
+        };
+        records.system(&Intent::row(id)).ok()?
+    };
+    commands.into_iter().filter_map(intent).collect()
 }
 
 pub(crate) fn undecodable(entry: &Entry, error: &dyn std::fmt::Display) -> StoreError {

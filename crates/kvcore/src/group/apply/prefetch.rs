@@ -85,18 +85,16 @@ impl Prefetched {
         self.is_parked
     }
 
-    /// Parks the partition, and requests the `missing` row and the rows that the `committed`
-    /// entries will need.
+    /// Parks the partition, and requests the rows of `forecast` and those that the `committed`
+    /// entries will need. The first row of `forecast` must be missing.
     pub fn park<R>(
         &mut self,
         raft: &RaftGroup,
-        missing: RowRead,
+        mut forecast: Forecast,
         committed: &VecDeque<Entry>,
         turn: &mut Turn<'_, R>,
     ) {
         let log = raft.log();
-        let mut forecast = Forecast::new(&log.progress.state);
-        forecast.rows.push(missing);
         *turn.entries_to_warm =
             (*turn.entries_to_warm + WARM_ENTRIES_PER_MISS).min(WARM_ENTRIES_MAX);
         for entry in committed {

@@ -5,11 +5,14 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use placement::PartitionId;
+use serde::de::DeserializeOwned;
 
 use super::prefetch::Prefetched;
+use crate::codec;
+use crate::faults::Faults;
 use crate::group::turn::Turn;
-use crate::ids::Generation;
-use crate::partition::system::{Expiration, IdempotencyRecord};
+use crate::ids::{Generation, Version};
+use crate::partition::system::Expiration;
 use crate::partition::{Need, Record, RecordHead, Records, RowKind, RowRead};
 use crate::storage::{ReadError, Store, Unreadable, WriteOp};
 
@@ -29,11 +32,21 @@ pub(crate) struct WriteOverlay {
     entry: u64,
     /// The previous state of each row that the current entry has changed.
     undo_log: Vec<(RowKind, Bytes, Option<Row>)>,
-    /// The earliest expiry time that the current entry has written, in Unix milliseconds.
-    first_expiry_ms: Option<u64>,
+    changes: EntryChanges,
     /// The rows that were read from disk for the next entries. Changed rows take precedence over
     /// them.
     pub(crate) prefetched: Prefetched,
+}
+
+/// What an entry has done to rows, as far as that matters outside the state machine.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct EntryChanges {
+    /// The earliest expiry time that the entry has written, in Unix milliseconds.
+    pub first_expiry_ms: Option<u64>,
+    /// Whether it has deleted a record.
+    pub has_removed: bool,
+    /// Whether it has changed a record without giving it a new version.
+    pub has_touched: bool,
 }
 
 type Rows = HashMap<Bytes, Row>;
@@ -66,13 +79,13 @@ impl WriteOverlay {
         self.prefetched.clear();
     }
 
-    /// Finishes the current entry. Returns the earliest expiry time that it wrote.
-    pub fn end_entry(&mut self) -> Option<u64> {
+    /// Finishes the current entry.
+    pub fn end_entry(&mut self) -> EntryChanges {
         self.entry += 1;
         for (kind, key, _) in self.undo_log.drain(..) {
             self.prefetched.invalidate(kind, &key);
         }
-        self.first_expiry_ms.take()
+        std::mem::take(&mut self.changes)
     }
 
     /// Rolls back all changes of the current entry.
@@ -132,6 +145,8 @@ impl WriteOverlay {
 pub(crate) struct TurnRecords<'a, 'b, R, S> {
     pub partition: PartitionId,
     pub generation: Generation,
+    /// The partition's version before the entry.
+    pub version: Version,
     pub store: &'a S,
     pub overlay: &'a mut WriteOverlay,
     pub turn: &'a mut Turn<'b, R>,
@@ -195,31 +210,34 @@ impl<R, S: Store> Records for TurnRecords<'_, '_, R, S> {
     }
 
     fn put(&mut self, key: Bytes, record: Record) {
+        self.overlay.changes.has_touched |= record.version <= self.version;
         self.change(RowKind::Record, key, Some(record.encode()));
     }
 
     fn delete(&mut self, key: Bytes) {
+        self.overlay.changes.has_removed = true;
         self.change(RowKind::Record, key, None);
     }
 
-    fn idempotency_record(&self, row: &[u8]) -> Result<Option<IdempotencyRecord>, Unavailable> {
-        if self.turn.faults.writes_forgotten() {
-            return Ok(None);
-        }
+    fn system<T: DeserializeOwned>(&self, row: &[u8]) -> Result<Option<T>, Unavailable> {
         let row = self.row(RowKind::System, row, Need::Whole)?;
-        row.as_deref().map(IdempotencyRecord::decode).transpose().map_err(unreadable)
+        row.as_ref().map(codec::decode_shared).transpose().map_err(unreadable)
     }
 
     fn put_system(&mut self, row: Bytes, value: Bytes) {
         if let Some(expiration) = Expiration::parse(&row) {
-            let first = self.overlay.first_expiry_ms.unwrap_or(u64::MAX);
-            self.overlay.first_expiry_ms = Some(first.min(expiration.at_ms));
+            let first = &mut self.overlay.changes.first_expiry_ms;
+            *first = Some(first.unwrap_or(u64::MAX).min(expiration.at_ms));
         }
         self.change(RowKind::System, row, Some(value));
     }
 
     fn delete_system(&mut self, row: Bytes) {
         self.change(RowKind::System, row, None);
+    }
+
+    fn faults(&self) -> Faults {
+        self.turn.faults
     }
 }
 

@@ -20,14 +20,20 @@ use crate::ids::{LogIndex, LogPosition, Term};
 use crate::storage::{Store, StoreError, Unreadable, WriteOp};
 
 impl<R> Replica<R> {
-    /// Applies committed entries until a digest boundary, the turn's byte limit or a row that is
-    /// not in memory. The rest waits for a later turn.
+    /// Returns whether the state must stay at its index until the turn's batch is written, because
+    /// a digest or a cut will read it.
+    pub(super) fn is_paused(&self) -> bool {
+        self.verifier.is_paused_for_digest() || self.cut.is_some()
+    }
+
+    /// Applies committed entries until a digest or a cut, the turn's byte limit or a row that is not
+    /// in memory. The rest waits for a later turn.
     pub(super) fn apply<S: Store>(
         &mut self,
         turn: &mut Turn<'_, R>,
         store: &S,
     ) -> Result<(), StoreError> {
-        while !self.verifier.is_paused_for_digest()
+        while !self.is_paused()
             && !self.machine.is_turn_budget_spent(turn)
             && !self.machine.is_parked()
             && let Some(entry) = self.machine.committed.pop_front()
@@ -55,7 +61,7 @@ impl<R> Replica<R> {
                     Ok(outcomes) => outcomes,
                     Err(Unavailable::NotInMemory(row)) => {
                         self.machine.committed.push_front(entry);
-                        self.machine.park(&self.raft, row, turn);
+                        self.machine.park(&self.raft, row, turn, store);
                         break;
                     }
                     Err(Unavailable::Unreadable(Unreadable { reason })) => {
@@ -72,7 +78,7 @@ impl<R> Replica<R> {
             progress.applied = position;
             progress.commit = progress.commit.max(position.index);
             self.raft.progress_dirty = true;
-            self.proposer.proposals.resolve(position.index, position.term, &outcomes, turn);
+            self.proposer.note_applied(&self.raft, &entry, &outcomes, turn);
             if let Some(through) = outcomes.truncation() {
                 self.raft.truncate_log(through, turn);
             }
@@ -84,6 +90,7 @@ impl<R> Replica<R> {
             // A digest covers the state at exactly one index, so later entries wait for the next
             // batch.
             self.verifier.note_applied(&mut self.raft, position.index, &outcomes);
+            self.cut = outcomes.cut();
         }
         if let MachineKind::Partition { overlay } = &mut self.machine.kind
             && self.machine.committed.is_empty()
@@ -153,6 +160,7 @@ impl<R> Replica<R> {
             MachineKind::Partition { overlay } => {
                 overlay.clear();
                 let (generation, manifest) = self.incoming.take_complete();
+                self.raft.gate.locks().note_replaced(&manifest.state.transactions, position.index);
                 let log = self.raft.raw.mut_store();
                 let old = log.record.generation;
                 assert!(generation > old, "a snapshot is installed into a newer generation");

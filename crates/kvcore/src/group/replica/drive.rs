@@ -3,6 +3,7 @@
 use raft::eraftpb::Entry;
 
 use super::Replica;
+use crate::event::Effect;
 use crate::group::apply::machine::MachineKind;
 use crate::group::apply::prefetch;
 use crate::group::log::release_capacity;
@@ -35,7 +36,7 @@ impl<R> Replica<R> {
         self.mark_dirty();
         self.process_completed_syncs(turn);
         self.raft.check_lost_entries()?;
-        if self.verifier.is_paused_for_digest() {
+        if self.is_paused() {
             return Ok(true);
         }
         self.apply(turn, store)?;
@@ -46,19 +47,20 @@ impl<R> Replica<R> {
         }
         self.reads.start_round(&mut self.raft, turn);
         let mut readies = 0;
-        while !self.verifier.is_paused_for_digest() && self.raft.raw.has_ready() && !self.is_removed
-        {
+        while !self.is_paused() && self.raft.raw.has_ready() && !self.is_removed {
             if readies == READIES_PER_TURN {
                 return Ok(true);
             }
             readies += 1;
             self.handle_ready(turn, store)?;
+            // Applying may have released commands that waited for a lock.
+            let Self { proposer, raft, leadership, transfers, .. } = self;
+            proposer.propose_waiting(raft, leadership, transfers, turn);
             self.reads.start_round(&mut self.raft, turn);
         }
         self.reads.release(&self.raft, turn);
         self.offers.build_snapshot_if_requested(&mut self.raft, &self.machine, turn);
-        Ok((!self.machine.committed.is_empty() && !self.machine.is_parked())
-            || self.verifier.is_paused_for_digest())
+        Ok((!self.machine.committed.is_empty() && !self.machine.is_parked()) || self.is_paused())
     }
 
     /// Handles one `Ready`. The order of the numbered steps matters.
@@ -190,6 +192,7 @@ impl<R> Replica<R> {
             && let Some(partition) = group.partition()
         {
             overlay.take_into(&mut turn.batch.ops, partition, generation);
+            turn.effects.extend(self.cut.take().map(|cut| Effect::KeepCut { partition, cut }));
         }
         self.verifier.request_digest(&self.raft, turn);
         self.raft.publish_clock(turn);
@@ -199,13 +202,13 @@ impl<R> Replica<R> {
         release_capacity(&mut self.machine.committed);
     }
 
-    /// Publishes the applied state to the read gate after the batch was written. Returns whether to
-    /// notify a watch.
-    pub fn publish_applied(&mut self) -> bool {
+    /// Publishes the applied state to the read gate after the batch was written. Notifies the
+    /// watches and readers that wait for it.
+    pub fn publish_applied(&mut self, effects: &mut Vec<Effect<R>>) {
         if self.raft.is_damaged() || self.raft.is_set_aside() {
             // Readers treat a closed gate, whose applied index is 0, as a missing replica.
             self.raft.gate.close();
-            return false;
+            return;
         }
         let log = self.raft.log();
         let has_new_events = log.progress.state.events.are_kept()
@@ -213,7 +216,15 @@ impl<R> Replica<R> {
         self.raft.gate.note_applied(log.progress.applied.index, log.record.generation);
         self.raft.gate.note_learner(log.record.configuration.learners.contains(&self.raft.id));
         self.raft.gate.note_applied_clock(&log.progress.state);
+        // This follows the generation, so that no reader applies a snapshot's mask to older data.
+        let has_unlocked = self.raft.gate.locks().note_written(&log.progress.state.transactions);
         self.freshness.publish(&self.raft);
-        has_new_events && self.raft.gate.take_watcher()
+        let Some(partition) = self.raft.group.partition() else { return };
+        if has_new_events && self.raft.gate.take_watcher() {
+            effects.push(Effect::Applied { partition });
+        }
+        if has_unlocked {
+            effects.push(Effect::Unlocked { partition });
+        }
     }
 }

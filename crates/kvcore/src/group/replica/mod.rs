@@ -33,13 +33,14 @@ use super::snapshot::{IncomingSnapshots, Offers, Transfers};
 use super::turn::Turn;
 use super::write::event_retention::EventRetention;
 use super::write::expiry::ExpiryTracker;
-use super::write::proposals::GroupCommand;
+use super::write::proposals::{GroupCommand, Waiter};
 use super::write::propose::Proposer;
 use crate::cluster::{ClusterOutcome, ClusterRejection};
 use crate::configuration::{Configuration, Member};
 use crate::event::{Alarm, Effect, Reply};
 use crate::ids::{LogIndex, ReplicaId, Revision, SyncId};
 use crate::level::Level;
+use crate::partition::transaction::CutId;
 use crate::read_gate::ReadGate;
 use crate::snapshot::BuiltSnapshot;
 use crate::storage::{BootReplica, Progress, ReplicaRecord};
@@ -66,6 +67,8 @@ pub(crate) struct Replica<R> {
     /// The leader that was last reported to the driver. `None` before the first report.
     pub reported_leader: Option<Option<NodeId>>,
     deferral: Deferral,
+    /// The cut that the last applied entry has taken in this turn.
+    cut: Option<CutId>,
     held: VecDeque<HeldReady>,
     /// The last sync that `take_awaited_sync` returned.
     awaited_sync: SyncId,
@@ -123,6 +126,7 @@ impl<R> Replica<R> {
             counted_backlog: 0,
             reported_leader: None,
             deferral: Deferral::new(last),
+            cut: None,
             held: VecDeque::new(),
             awaited_sync: SyncId(0),
             vote_sync: None,
@@ -178,7 +182,12 @@ impl<R> Replica<R> {
     }
 
     /// Queues a command, or rejects it. The command is proposed when the group is next driven.
-    pub fn submit(&mut self, work: GroupCommand, reply: Option<R>, turn: &mut Turn<'_, R>) {
+    pub fn submit(
+        &mut self,
+        work: GroupCommand,
+        waiter: Option<Waiter<R>>,
+        turn: &mut Turn<'_, R>,
+    ) {
         if let GroupCommand::Cluster(command) = &work
             && command.since()
                 > self.machine.cluster_state().map_or(Level::INITIAL, |state| state.level)
@@ -187,10 +196,10 @@ impl<R> Replica<R> {
         {
             // Followers may run an older binary that cannot decode the command.
             let rejection = ClusterRejection::LevelTooLow { needed: command.since() };
-            turn.reply_all(reply, &Reply::Cluster(ClusterOutcome::Rejected(rejection)));
+            Waiter::reply_all([waiter], &Reply::Cluster(ClusterOutcome::Rejected(rejection)), turn);
             return;
         }
-        self.proposer.submit(&self.raft, work, reply, turn);
+        self.proposer.submit(&self.raft, work, waiter, turn);
     }
 
     /// Stops the replica's work: responds to all waiting clients, drops its snapshots and revokes

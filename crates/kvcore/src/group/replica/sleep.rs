@@ -31,6 +31,7 @@ impl<R> Replica<R> {
         let log = self.raft.log();
         log.progress.applied.index == log.last()
             && !self.wants_turn()
+            && self.proposer.lock_queue.is_empty()
             && self.held.is_empty()
             && self.vote_sync.is_none()
             && !self.raft.is_damaged()

@@ -29,6 +29,7 @@ impl<R> Replica<R> {
     pub fn tick(&mut self, turn: &mut Turn<'_, R>) {
         self.is_dirty |= self.process_completed_syncs(turn);
         self.proposer.proposals.expire(&self.raft, turn);
+        self.proposer.lock_queue.expire(turn);
         // The election timer pauses while this replica's own vote is waiting for a sync.
         if self.raft.is_set_aside() || (self.vote_sync.is_some() && !self.raft.is_leader()) {
             return;

@@ -28,7 +28,7 @@ const CHANGE_BYTES_MAX: usize = 2 << 10;
 /// The kind of entries that a message appends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Contents {
-    /// Only client writes to a partition, and log truncations.
+    /// Only client writes to a partition, steps of transactions, and log truncations.
     OnlyWrites,
     /// Any other entry, or the message is not an append.
     Other,
@@ -141,8 +141,11 @@ fn classify_entry(raft: &RaftGroup, entry: &Entry) -> Option<Contents> {
         (EntryType::EntryNormal, None) => codec::decode::<Vec<ClusterCommand>>(&entry.data).is_ok(),
         (EntryType::EntryNormal, Some(_)) => {
             let commands = EntryPayload::decode_shared(&entry.data).ok()?.commands;
-            let is_write =
-                |it: &Command| it.changes_keys() || matches!(it, Command::Truncate { .. });
+            let is_write = |it: &Command| {
+                it.changes_keys()
+                    || matches!(it, Command::Truncate { .. })
+                    || matches!(it, Command::Transaction(step) if !step.is_of_cut())
+            };
             return Some(if commands.iter().all(is_write) {
                 Contents::OnlyWrites
             } else {

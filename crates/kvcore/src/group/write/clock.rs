@@ -91,7 +91,7 @@ impl RaftGroup {
     /// a value as expired.
     pub fn publish_clock<R>(&self, turn: &Turn<'_, R>) {
         let state = &self.log().progress.state;
-        if state.has_expiring_rows() {
+        if state.has_expiring_rows() || state.transactions.has_rows() {
             let latest = || state.offset.to_partition(turn.clocks.latest_ms(turn.now));
             let clock_ms =
                 self.entry_time(turn).map_or_else(latest, |entry_time| entry_time.clock_ms);

@@ -7,6 +7,7 @@
 pub(super) mod clock;
 pub(super) mod event_retention;
 pub(super) mod expiry;
+pub(super) mod lock_queue;
 pub(super) mod proposals;
 pub(super) mod propose;
 pub(super) mod throttle;

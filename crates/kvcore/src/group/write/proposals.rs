@@ -1,12 +1,14 @@
 //! Tracks the entries that this replica has proposed, until their clients have a response.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use crate::cluster::{ClusterCommand, ClusterOutcome};
 use crate::event::{CommitTimes, Effect, Reply};
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, Term};
+use crate::partition::transaction::{Blocker, CutId, TransactionOutcome};
 use crate::partition::{Command, WriteOutcome};
 use crate::rejection::Rejection;
 use crate::time::Time;
@@ -14,6 +16,39 @@ use crate::time::Time;
 /// How many election timeouts an entry may wait for a majority before its clients get
 /// `Reply::Unknown`.
 const COMMIT_TIMEOUTS: u32 = 5;
+
+/// The longest that one request waits for locks on a leader. It is shorter than a router's timeout
+/// for one attempt, and the router sends the request again. Scaled with the election timeout.
+pub const LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// A client that waits for the outcome of a command.
+#[derive(Debug)]
+pub(crate) struct Waiter<R> {
+    pub reply: R,
+    /// Until when the command may wait for a lock or a hold.
+    pub wait_until: Time,
+    /// How often the command was applied without effect, because it was blocked.
+    pub times_blocked: u32,
+}
+
+impl<R> Waiter<R> {
+    pub fn new(reply: R, wait_until: Time, turn: &Turn<'_, R>) -> Self {
+        let wait_until = wait_until.min(turn.now + turn.settings.scaled(LOCK_WAIT_MAX));
+        Self { reply, wait_until, times_blocked: 0 }
+    }
+
+    pub fn reply_all(
+        waiters: impl IntoIterator<Item = Option<Self>>,
+        reply: &Reply,
+        turn: &mut Turn<'_, R>,
+    ) {
+        turn.reply_all(waiters.into_iter().flatten().map(|waiter| waiter.reply), reply);
+    }
+}
+
+/// A command that was blocked when it was applied: its position in the entry, the cause, and its
+/// client.
+pub(crate) type BlockedProposal<R> = (usize, Blocker, Waiter<R>);
 
 /// A command for a partition or for group 0.
 #[derive(Debug)]
@@ -23,6 +58,12 @@ pub(crate) enum GroupCommand {
 }
 
 impl GroupCommand {
+    /// Returns whether the command must be admitted however long the queue is, because it releases
+    /// locks or belongs to a hold.
+    pub fn bypasses_admission(&self) -> bool {
+        matches!(self, Self::Partition(Command::Transaction(step)) if !step.needs_admission())
+    }
+
     /// Returns whether the command is a client write.
     pub fn changes_keys(&self) -> bool {
         matches!(self, Self::Partition(command) if command.changes_keys())
@@ -34,7 +75,7 @@ impl GroupCommand {
 pub(crate) struct Proposal<R> {
     pub index: LogIndex,
     pub term: Term,
-    pub replies: Vec<Option<R>>,
+    pub replies: Vec<Option<Waiter<R>>>,
     /// When the entry was proposed.
     pub at: Time,
     /// When the entry became durable on this node.
@@ -76,6 +117,18 @@ pub(crate) enum Outcomes {
 }
 
 impl Outcomes {
+    /// Returns the cut that the entry has taken. A cut that other commands follow is ignored,
+    /// because the state after the entry would include them.
+    pub fn cut(&self) -> Option<CutId> {
+        let Self::Partition(outcomes) = self else { return None };
+        let WriteOutcome::Transaction(TransactionOutcome::Cut { id, is_repeat: false }) =
+            outcomes.last()?
+        else {
+            return None;
+        };
+        Some(*id)
+    }
+
     /// Returns the index through which the entry's last truncation command truncates the log.
     pub fn truncation(&self) -> Option<LogIndex> {
         match self {
@@ -136,31 +189,33 @@ impl<R> Proposals<R> {
         let late = self.current.iter_mut().take_while(|it| it.synced.is_some_and(is_late));
         for proposal in late.filter(|it| is_uncommitted(it)) {
             proposal.is_overdue = true;
-            turn.reply_all(proposal.replies.drain(..).flatten(), &Reply::Unknown);
+            Waiter::reply_all(proposal.replies.drain(..), &Reply::Unknown, turn);
         }
         // A later term shows that an election is in progress, which slow disks can prolong.
         let is_abandoned = |proposal: &Proposal<R>| is_leaderless && proposal.term == raft.term();
         let is_expired =
             |it: &mut Proposal<R>| is_uncommitted(it) && (is_abandoned(it) || is_late(it.at));
         for proposal in self.orphans.extract_if(.., is_expired) {
-            turn.reply_all(proposal.replies.into_iter().flatten(), &Reply::Unknown);
+            Waiter::reply_all(proposal.replies, &Reply::Unknown, turn);
         }
     }
 
     /// Responds to the proposals that are decided by the entry applied at `index` and `term`.
+    /// Returns the blocked commands instead of responding to them.
     pub fn resolve(
         &mut self,
         index: LogIndex,
         term: Term,
         outcomes: &Outcomes,
         turn: &mut Turn<'_, R>,
-    ) {
+    ) -> Vec<BlockedProposal<R>> {
+        let mut blocked = Vec::new();
         while self.current.front().is_some_and(|proposal| proposal.index <= index) {
             let proposal = self.current.pop_front().expect("the queue is not empty");
-            respond(proposal, index, term, outcomes, turn);
+            blocked.extend(respond(proposal, index, term, outcomes, turn));
         }
         if self.orphans.is_empty() {
-            return;
+            return blocked;
         }
         // Terms never decrease along a log, so no entry of an earlier term can commit after this
         // entry.
@@ -170,8 +225,9 @@ impl<R> Proposals<R> {
         self.orphans = orphans;
         let resolved: Vec<Proposal<R>> = resolved;
         for proposal in resolved {
-            respond(proposal, index, term, outcomes, turn);
+            blocked.extend(respond(proposal, index, term, outcomes, turn));
         }
+        blocked
     }
 
     /// Responds with `Reply::Unknown` to the proposals up to `index`. A snapshot has replaced those
@@ -183,7 +239,7 @@ impl<R> Proposals<R> {
         self.orphans = orphans;
         let compacted: Vec<Proposal<R>> = compacted;
         for proposal in compacted {
-            turn.reply_all(proposal.replies.into_iter().flatten(), &Reply::Unknown);
+            Waiter::reply_all(proposal.replies, &Reply::Unknown, turn);
         }
     }
 
@@ -191,7 +247,7 @@ impl<R> Proposals<R> {
     pub fn abandon(&mut self, turn: &mut Turn<'_, R>) {
         self.orphan_all();
         for proposal in std::mem::take(&mut self.orphans) {
-            turn.reply_all(proposal.replies.into_iter().flatten(), &Reply::Unknown);
+            Waiter::reply_all(proposal.replies, &Reply::Unknown, turn);
         }
     }
 }
@@ -202,16 +258,22 @@ fn respond<R>(
     term: Term,
     outcomes: &Outcomes,
     turn: &mut Turn<'_, R>,
-) {
+) -> Vec<BlockedProposal<R>> {
+    let mut blocked = Vec::new();
     if proposal.term != term || proposal.index != index {
-        let overwritten = Reply::Rejected(Rejection::Overwritten);
-        turn.reply_all(proposal.replies.into_iter().flatten(), &overwritten);
-        return;
+        Waiter::reply_all(proposal.replies, &Reply::Rejected(Rejection::Overwritten), turn);
+        return blocked;
     }
     let synced = proposal.synced.unwrap_or(turn.now);
     let commit_times = Some(CommitTimes { proposed: proposal.at, synced, committed: turn.now });
-    for (position, reply) in proposal.replies.into_iter().enumerate() {
-        let Some(to) = reply else { continue };
+    for (position, waiter) in proposal.replies.into_iter().enumerate() {
+        let Some(waiter) = waiter else { continue };
+        if let Outcomes::Partition(outcomes) = outcomes
+            && let Some(WriteOutcome::Blocked(blocker)) = outcomes.get(position)
+        {
+            blocked.push((position, *blocker, waiter));
+            continue;
+        }
         let reply = match outcomes {
             Outcomes::Partition(outcomes) => outcomes
                 .get(position)
@@ -222,6 +284,7 @@ fn respond<R>(
             Outcomes::ConfigurationChanged => Reply::Done,
             Outcomes::Empty => Reply::Rejected(Rejection::NotNow),
         };
-        turn.effects.push(Effect::Reply { to, reply, commit_times });
+        turn.effects.push(Effect::Reply { to: waiter.reply, reply, commit_times });
     }
+    blocked
 }

@@ -2,7 +2,10 @@
 
 use std::collections::VecDeque;
 
-use super::proposals::{GroupCommand, Proposal, Proposals};
+use raft::eraftpb::Entry;
+
+use super::lock_queue::{LockQueue, Released};
+use super::proposals::{GroupCommand, Outcomes, Proposal, Proposals, Waiter};
 use super::throttle;
 use crate::cluster::ClusterCommand;
 use crate::codec;
@@ -12,9 +15,10 @@ use crate::group::raft_group::RaftGroup;
 use crate::group::replication::leadership::Leadership;
 use crate::group::snapshot::Transfers;
 use crate::group::turn::Turn;
-use crate::ids::{LogIndex, ReplicaId};
+use crate::ids::{LogIndex, ReplicaId, Term};
 use crate::level::Level;
 use crate::message::FreeSpace;
+use crate::partition::transaction::TransactionCommand;
 use crate::partition::{Command, Condition, EntryPayload, EntryTime, SpaceNeed, WriteOutcome};
 use crate::rejection::Rejection;
 use crate::time::Time;
@@ -28,6 +32,7 @@ const LARGE_ENTRY_DIVISOR: u64 = 8;
 pub(crate) struct Proposer<R> {
     waiting: Waiting<R>,
     pub(crate) proposals: Proposals<R>,
+    pub(crate) lock_queue: LockQueue<R>,
     /// The index of the truncation in flight. Cleared whenever an internal command is dropped, so
     /// that the truncation is proposed again.
     pending_truncation: Option<LogIndex>,
@@ -37,15 +42,15 @@ pub(crate) struct Proposer<R> {
 impl<R> Default for Proposer<R> {
     fn default() -> Self {
         let waiting = Waiting { commands: VecDeque::new(), not_before: Time::ZERO };
-        let (proposals, lagging_since) = Default::default();
-        Self { waiting, proposals, pending_truncation: None, lagging_since }
+        let (proposals, lock_queue, lagging_since) = Default::default();
+        Self { waiting, proposals, lock_queue, pending_truncation: None, lagging_since }
     }
 }
 
 /// The commands that will share the next entry, each with its reply handle if a client is waiting.
 #[derive(Debug)]
 struct Waiting<R> {
-    commands: VecDeque<(GroupCommand, Option<R>)>,
+    commands: VecDeque<(GroupCommand, Option<Waiter<R>>)>,
     /// Flow control holds the commands back until this time.
     not_before: Time,
 }
@@ -89,13 +94,15 @@ impl<R> Proposer<R> {
         &mut self,
         raft: &RaftGroup,
         command: GroupCommand,
-        reply: Option<R>,
+        waiter: Option<Waiter<R>>,
         turn: &mut Turn<'_, R>,
     ) {
         let rejection = if !raft.is_leader() {
             Some(turn.not_leader(raft.leader_node()))
         } else if !raft.may_serve(turn) {
             Some(turn.not_leader(None))
+        } else if command.bypasses_admission() {
+            None
         } else if let Some(rejection) = reject_if_read_only(raft, &command, turn) {
             Some(rejection)
         } else if let Some(rejection) = reject_if_disk_full(raft, &command, turn) {
@@ -120,16 +127,58 @@ impl<R> Proposer<R> {
                 Err(limit) => Some(Reply::Rejected(Rejection::Throttled(limit))),
             }
         };
-        match (rejection, reply) {
-            (None, reply) if turn.faults.batches_apart() => self.submit_split(command, reply),
-            (None, reply) => self.waiting.commands.push_back((command, reply)),
-            (Some(rejection), Some(to)) => turn.reply(to, rejection),
-            (Some(_), None) => self.pending_truncation = None,
+        match (rejection, command, waiter) {
+            (None, GroupCommand::Partition(command), Some(waiter))
+                if !self.lock_queue.is_empty() =>
+            {
+                let released = self.lock_queue.admit(command, waiter, turn);
+                self.enqueue(released);
+            }
+            (None, command, waiter) if turn.faults.batches_apart() => {
+                self.submit_split(command, waiter);
+            }
+            (None, command, waiter) => self.waiting.commands.push_back((command, waiter)),
+            (Some(rejection), _, Some(waiter)) => turn.reply(waiter.reply, rejection),
+            (Some(_), _, None) => self.pending_truncation = None,
+        }
+    }
+
+    fn enqueue(&mut self, released: Released<R>) {
+        let waiting = |(command, waiter)| (GroupCommand::Partition(command), Some(waiter));
+        self.waiting.commands.extend(released.into_iter().map(waiting));
+    }
+
+    /// Responds to the clients of an applied entry. Queues its blocked commands, and releases the
+    /// commands that it has unblocked.
+    pub fn note_applied(
+        &mut self,
+        raft: &RaftGroup,
+        entry: &Entry,
+        outcomes: &Outcomes,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let blocked =
+            self.proposals.resolve(LogIndex(entry.index), Term(entry.term), outcomes, turn);
+        let Outcomes::Partition(outcomes) = outcomes else { return };
+        if blocked.is_empty() && self.lock_queue.is_empty() {
+            return;
+        }
+        let payload = EntryPayload::decode_shared(&entry.data).expect("the entry was applied");
+        for (position, blocker, mut waiter) in blocked {
+            waiter.times_blocked += 1;
+            if !raft.is_leader() {
+                waiter.wait_until = Time::ZERO;
+            }
+            self.lock_queue.push(payload.commands[position].clone(), blocker, waiter, turn);
+        }
+        for (command, outcome) in payload.commands.iter().zip(outcomes) {
+            let released = self.lock_queue.note_applied(command, outcome);
+            self.enqueue(released);
         }
     }
 
     /// Injected fault: splits a conditional batch into one batch per write.
-    fn submit_split(&mut self, command: GroupCommand, mut reply: Option<R>) {
+    fn submit_split(&mut self, command: GroupCommand, mut reply: Option<Waiter<R>>) {
         let mut parts = match command {
             GroupCommand::Partition(Command::Batch(writes))
                 if writes.iter().any(|write| write.condition != Condition::Always) =>
@@ -183,25 +232,28 @@ impl<R> Proposer<R> {
                 Err(_) => {
                     self.pending_truncation = None;
                     let overloaded = Reply::Rejected(Rejection::Overloaded);
-                    turn.reply_all(replies.into_iter().flatten(), &overloaded);
+                    Waiter::reply_all(replies, &overloaded, turn);
+                    // Queued commands may wait for a prepare in this entry, which never applies.
+                    self.lock_queue.reject_all(&overloaded, turn);
                 }
             }
         }
     }
 
     /// Records the reply handles for the entry that was just proposed.
-    pub fn note_proposal(&mut self, raft: &RaftGroup, replies: Vec<Option<R>>, at: Time) {
+    pub fn note_proposal(&mut self, raft: &RaftGroup, replies: Vec<Option<Waiter<R>>>, at: Time) {
         let index = LogIndex(raft.raw.raft.raft_log.last_index());
         let term = raft.term();
         self.proposals.push(Proposal { index, term, replies, at, synced: None, is_overdue: false });
     }
 
-    /// Responds with `NotLeader` to all waiting commands. None of them was proposed.
+    /// Responds with `NotLeader` to all waiting commands. None of them has taken effect.
     pub fn reject_waiting(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let not_leader = turn.not_leader(raft.leader_node());
         self.pending_truncation = None;
         let waiting = std::mem::take(&mut self.waiting.commands);
-        turn.reply_all(waiting.into_iter().filter_map(|(_, reply)| reply), &not_leader);
+        Waiter::reply_all(waiting.into_iter().map(|(_, waiter)| waiter), &not_leader, turn);
+        self.lock_queue.reject_all(&not_leader, turn);
     }
 
     fn next_payload(
@@ -209,7 +261,7 @@ impl<R> Proposer<R> {
         raft: &RaftGroup,
         bytes_max: usize,
         EntryTime { clock_ms, ahead_ms }: EntryTime,
-    ) -> (Vec<u8>, Vec<Option<R>>) {
+    ) -> (Vec<u8>, Vec<Option<Waiter<R>>>) {
         let mut replies = Vec::new();
         match raft.group.partition() {
             None => {
@@ -237,9 +289,17 @@ impl<R> Proposer<R> {
                         break;
                     }
                     bytes += size;
-                    command.shift_received_time(ahead_ms);
+                    // A blocked command comes from the log, where its time is already shifted.
+                    if reply.as_ref().is_none_or(|waiter| waiter.times_blocked == 0) {
+                        command.shift_received_time(ahead_ms);
+                    }
+                    let ends_entry =
+                        matches!(command, Command::Transaction(TransactionCommand::Cut { .. }));
                     payload.commands.push(command);
                     replies.push(reply);
+                    if ends_entry {
+                        break;
+                    }
                 }
                 (payload.encode(), replies)
             }

@@ -23,7 +23,7 @@ pub(crate) fn admit<R>(
 ) -> Result<Time, Limit> {
     let bytes = match command {
         GroupCommand::Partition(command) if turn.flow.is_active() && command.changes_keys() => {
-            command.size()
+            command.stored_bytes()
         }
         GroupCommand::Partition(_) | GroupCommand::Cluster(_) => return Ok(turn.now),
     };

@@ -416,10 +416,7 @@ impl<R> Host<R> {
         for group in self.driven.drain(..) {
             let mut replica = self.replicas.get_mut(group);
             if let Some(replica) = &mut replica {
-                if replica.publish_applied() {
-                    effects
-                        .extend(group.partition().map(|partition| Effect::Applied { partition }));
-                }
+                replica.publish_applied(effects);
                 self.log_usage.update(replica);
                 replica.take_awaited_sync().inspect(|sync| disk.wake_after(*sync, group));
             }

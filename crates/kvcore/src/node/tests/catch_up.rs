@@ -35,7 +35,7 @@ fn after_an_outage(settings: Settings) -> Trio {
             let (key, value) = (key.to_string().into(), vec![0; VALUE_BYTES].into());
             let command =
                 Command::Put { key, value, content_type: None, condition: Condition::Absent };
-            let reply = trio.request(leader, |reply| Event::Write { partition, command, reply });
+            let reply = trio.request(leader, |reply| Event::write(partition, command, reply));
             assert!(matches!(reply, Reply::Written(_)), "{reply:?}");
         }
     }

@@ -23,11 +23,7 @@ impl Frozen {
     }
 
     fn commit(&mut self, command: Command) {
-        let request = self.trio.send(self.leader, |reply| Event::Write {
-            partition: PARTITION,
-            command,
-            reply,
-        });
+        let request = self.trio.send(self.leader, |reply| Event::write(PARTITION, command, reply));
         (0..6).for_each(|_| self.trio.step_by(Duration::ZERO));
         assert!(self.trio.reply(request).is_some());
     }
@@ -81,7 +77,7 @@ fn commands_other_than_writes_are_applied_without_deferral() {
 fn a_completed_sync_releases_the_acknowledgement_without_driving_the_group() {
     let Frozen { mut trio, leader, follower } = Frozen::new();
     let command = put("k", "v");
-    trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+    trio.send(leader, |reply| Event::write(PARTITION, command, reply));
     trio.step_by(Duration::ZERO);
     let [Effect::Sync { sync }] = trio.isolated_turn(follower)[..] else {
         panic!("nothing is sent before the sync")

@@ -21,7 +21,7 @@ fn put(key: &str, millis: u64, idempotency_key: Option<IdempotencyKey>) -> Comma
 }
 
 fn write(trio: &mut Trio, number: usize, command: Command) -> Reply {
-    trio.request(number, |reply| Event::Write { partition: PARTITION, command, reply })
+    trio.request(number, |reply| Event::write(PARTITION, command, reply))
 }
 
 fn state(trio: &Trio, number: usize) -> (u64, u64) {
@@ -47,7 +47,7 @@ fn expired_keys_are_hidden_from_readers_and_then_removed_from_every_replica() {
         let text = format!("w{number}");
         let idempotency_key = IdempotencyKey { text, position: 0, received_ms, window_ms: 19_000 };
         let command = put(&number.to_string(), 20_000, Some(idempotency_key));
-        last = trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+        last = trio.send(leader, |reply| Event::write(PARTITION, command, reply));
     }
     trio.run_until("the last reply", |trio| trio.reply(last));
     let record = trio.value(leader, PARTITION, b"0").expect("it has not expired yet");

@@ -20,6 +20,7 @@ use crate::level::Level;
 use crate::message::{InvalidMessage, PeerMessage, TransferFailure, entries_memory};
 use crate::node::{Core, CoreConfig};
 use crate::partition::Record;
+use crate::partition::transaction::CutId;
 use crate::read_gate::ReadGate;
 use crate::settings::Settings;
 use crate::storage::{Prefetch, ReplicaRecord, StoreError};
@@ -58,6 +59,10 @@ pub struct Trio {
     pub entries_sent: [usize; 3],
     /// The bytes of those entries.
     pub bytes_sent: [usize; 3],
+    /// The node of each `Effect::Unlocked` so far.
+    pub unlocked: Vec<usize>,
+    /// The node and the ID of each `Effect::KeepCut` so far, with the keys that the partition had.
+    pub cuts: Vec<(usize, CutId, Vec<Bytes>)>,
 }
 
 pub fn node_id(number: usize) -> NodeId {
@@ -113,6 +118,8 @@ impl Trio {
             slow_reads: None,
             entries_sent: [0; 3],
             bytes_sent: [0; 3],
+            unlocked: Vec::new(),
+            cuts: Vec::new(),
         };
         let state = bootstrap_state(bits, level);
         for number in 0..3 {
@@ -303,6 +310,12 @@ impl Trio {
                 node.gates.remove(&group);
             }
             Effect::Applied { .. } => {}
+            Effect::Unlocked { .. } => self.unlocked.push(number),
+            Effect::KeepCut { partition, cut } => {
+                let data = (partition, node.gates[&GroupId::of_partition(partition)].generation());
+                let rows = node.store.records.keys().filter(|row| (row.0, row.1) == data);
+                self.cuts.push((number, cut, rows.map(|(.., key)| key.clone()).collect()));
+            }
             Effect::Alarm(Alarm::ReplicasDiffer { .. }) | Effect::DifferenceCleared { .. } => {}
             effect @ (Effect::SetAside { .. } | Effect::RecoveryIgnored(_) | Effect::Fenced(_)) => {
                 panic!("{effect:?}")

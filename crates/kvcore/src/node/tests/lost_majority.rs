@@ -36,7 +36,7 @@ fn a_write_outlasts_a_slow_election() {
     let [own, candidate] = [leader, followers[0]].map(|it| trio.summary(it, group()).unwrap());
     followers.into_iter().for_each(|node| trio.stop(node));
     let command = put("k", "v");
-    let request = trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+    let request = trio.send(leader, |reply| Event::write(PARTITION, command, reply));
     trio.run_until("the step-down", |trio| trio.leader(group()).is_none().then_some(()));
     let mut message = Message {
         from: candidate.replica.get(),
@@ -65,7 +65,7 @@ fn a_leader_whose_followers_reject_entries_times_out_its_writes_and_accepts_no_m
         .for_each(|node| trio.inject(node, Event::StorePressure(Pressure::STALLED)));
     trio.now = trio.now + trio.settings.tick;
     let command = put("k", "v");
-    let request = trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+    let request = trio.send(leader, |reply| Event::write(PARTITION, command, reply));
     assert_eq!(trio.run_until("a response", |trio| trio.reply(request)), Reply::Unknown);
     assert_eq!(write(&mut trio, leader, "next", "v"), Reply::Rejected(Rejection::Overloaded));
     assert_eq!(term(&trio), before);

@@ -25,7 +25,7 @@ fn on(key: &str, action: Action) -> Write {
 }
 
 fn send(trio: &mut Trio, node: usize, command: Command) -> u64 {
-    trio.send(node, |reply| Event::Write { partition: PARTITION, command, reply })
+    trio.send(node, |reply| Event::write(PARTITION, command, reply))
 }
 
 /// Returns a cluster in which every read misses the cache, and the leader of the first partition.
@@ -65,7 +65,7 @@ fn a_parked_partition_keeps_its_leader_and_replicates_while_others_apply() {
     let other = PartitionId::new(1);
     let (node, command) =
         (trio.leader(GroupId::of_partition(other)).expect("it has one"), put("k", "v"));
-    let reply = trio.request(node, |reply| Event::Write { partition: other, command, reply });
+    let reply = trio.request(node, |reply| Event::write(other, command, reply));
     assert!(matches!(reply, Reply::Written(_)), "{reply:?}");
     trio.end_slow_reads();
     until_everywhere(&mut trio, "n", "1");

@@ -43,7 +43,7 @@ fn reads_wait_until_committed_entries_are_applied() {
     read(&mut trio, leader);
     for _ in 0..20 {
         let command = put("k", "v");
-        trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+        trio.send(leader, |reply| Event::write(PARTITION, command, reply));
     }
     let behind = trio.run_until("a backlog", |trio| {
         trio.summary(leader, group()).filter(|it| it.applied.get() + 10 < it.commit.get())
@@ -63,7 +63,7 @@ fn tiny_rows_count_against_the_size_of_a_turn() {
     read(&mut trio, leader);
     for number in 0..30 {
         let command = put(&number.to_string(), "v");
-        trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+        trio.send(leader, |reply| Event::write(PARTITION, command, reply));
     }
     let behind = trio.run_until("a backlog", |trio| {
         trio.summary(leader, group()).filter(|it| it.applied.get() + 10 < it.commit.get())

@@ -18,8 +18,7 @@ fn large_writes_carry_the_truncation_of_the_entries_before_them() {
     let (value, before) = ("x".repeat(16 << 10), trio.applied(leader, group()));
     for _ in 0..3 {
         let command = put("k", &value);
-        let reply =
-            trio.request(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+        let reply = trio.request(leader, |reply| Event::write(PARTITION, command, reply));
         assert!(matches!(reply, Reply::Written(_)), "{reply:?}");
         trio.step();
     }

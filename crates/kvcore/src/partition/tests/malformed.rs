@@ -2,15 +2,20 @@
 //! partition.
 
 use bytes::Bytes;
+use placement::PartitionId;
 use proptest::prelude::*;
 
 use super::writes::any_write;
 use crate::ids::Version;
+use crate::partition::transaction::{
+    Commit, CommitIdempotency, CutId, Failure, Prepare, Ticket, TransactionCommand, TransactionId,
+};
 use crate::partition::{
     Action, Command, Condition, EntryPayload, IdempotencyKey, KeyEvent, Lifetime, PartitionState,
-    Record, RecordHead, RecordMap, RestoredRecord, Write,
+    Record, RecordHead, RecordMap, RestoredRecord, Write, WriteResult,
 };
 
+/// Returns any command but a resolve, whose rows cannot be forecast from the command alone.
 pub(super) fn any_command() -> impl Strategy<Value = Command> {
     let writes = || proptest::collection::vec(any_write(), 0..4);
     prop_oneof![
@@ -36,7 +41,66 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
         }),
         1 => proptest::collection::vec(any::<u8>(), 0..20)
             .prop_map(|row| Command::Expire { due: vec![row.into()] }),
+        3 => any_step().prop_map(Command::Transaction),
     ]
+}
+
+fn any_id() -> impl Strategy<Value = TransactionId> {
+    (0..4_u64).prop_map(|timestamp_ms| TransactionId { timestamp_ms, random: 0 })
+}
+
+fn any_ticket() -> impl Strategy<Value = Ticket> {
+    (0..4_u64).prop_map(Ticket)
+}
+
+fn any_step() -> impl Strategy<Value = TransactionCommand> {
+    let operations = || (any_id(), proptest::collection::vec(any_write(), 0..4), 0..40_u32);
+    let partition = PartitionId::new(1);
+    let prepare = operations().prop_map(move |(id, writes, read_bytes_max)| Prepare {
+        id,
+        home: partition,
+        writes,
+        read_bytes_max,
+        ttl_ms: 50,
+        may_wait: true,
+    });
+    let commit = (operations(), proptest::option::of(any_ticket()), any::<bool>()).prop_map(
+        move |((id, writes, read_bytes_max), ticket, has_failed)| {
+            let key = writes.first().and_then(|write| write.idempotency_key.clone());
+            let (scope, results) = (Bytes::from_static(b"0"), vec![(1, WriteResult::Checked)]);
+            Commit {
+                id,
+                writes,
+                positions: vec![0, 2],
+                read_bytes_max,
+                tickets: ticket.map(|ticket| (partition, ticket)).into_iter().collect(),
+                failure: has_failed.then_some(Failure { position: 1, result: WriteResult::Absent }),
+                idempotency: key.map(|key| CommitIdempotency {
+                    key,
+                    scope,
+                    fingerprint: 0,
+                    results,
+                }),
+            }
+        },
+    );
+    prop_oneof![
+        3 => prepare.prop_map(|prepare| TransactionCommand::Prepare(Box::new(prepare))),
+        3 => commit.prop_map(|commit| TransactionCommand::Commit(Box::new(commit))),
+        1 => any_id().prop_map(|id| TransactionCommand::Abort { id }),
+        1 => proptest::collection::vec(any_id(), 0..3)
+            .prop_map(|ids| TransactionCommand::Forget { ids }),
+        1 => any::<bool>()
+            .prop_map(|is_instant| TransactionCommand::Hold { millis: 50, is_instant }),
+        1 => any_ticket().prop_map(|ticket| TransactionCommand::Cut { id: CutId(1), ticket }),
+        1 => any_ticket().prop_map(|ticket| TransactionCommand::Release { ticket }),
+    ]
+}
+
+fn any_command_or_resolve() -> impl Strategy<Value = Command> {
+    let resolve = (any_id(), proptest::option::of(any_ticket()))
+        .prop_map(|(id, ticket)| Command::Transaction(TransactionCommand::Resolve { id, ticket }));
+    prop_oneof![4 => any_command(), 1 => resolve]
 }
 
 /// Returns a write whose idempotency key and content type have the given lengths.
@@ -84,7 +148,7 @@ proptest! {
     fn no_decodable_entry_crashes_a_partition(
         entries in proptest::collection::vec(
             (
-                proptest::collection::vec(any_command(), 1..4),
+                proptest::collection::vec(any_command_or_resolve(), 1..4),
                 0..1_000_u64,
                 proptest::collection::vec((any::<usize>(), any::<u8>()), 0..3),
             ),

@@ -7,11 +7,11 @@ use proptest::prelude::*;
 
 use super::malformed::any_command;
 use crate::ids::Version;
-use crate::partition::system::IdempotencyRecord;
 use crate::partition::{
     Action, Command, Condition, Forecast, Lifetime, Need, PartitionState, Record, RecordHead,
     RecordMap, Records, RowKind, RowRead, Write, apply,
 };
+use serde::de::DeserializeOwned;
 
 /// Allows reads only of forecast rows, and only of the forecast part of each row.
 struct ForecastOnly<'a> {
@@ -46,9 +46,9 @@ impl Records for ForecastOnly<'_> {
         Ok(row.map(|row| Record::decode(row).expect("a record")))
     }
 
-    fn idempotency_record(&self, row: &[u8]) -> Result<Option<IdempotencyRecord>, Infallible> {
+    fn system<T: DeserializeOwned>(&self, row: &[u8]) -> Result<Option<T>, Infallible> {
         let row = self.read(RowKind::System, row, Need::Whole);
-        Ok(row.map(|row| IdempotencyRecord::decode(&row).expect("an idempotency record")))
+        Ok(row.map(|row| crate::codec::decode(&row).expect("a system row")))
     }
 
     fn put(&mut self, key: Bytes, record: Record) {

@@ -2,16 +2,18 @@
 //! root privileges.
 
 use std::io;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use anyhow::ensure;
-use integration_tests::cluster::Cluster;
-use integration_tests::cluster::ports::{self, Reservation};
-use integration_tests::wait::hold;
+use anyhow::{Context, ensure};
+use kvapi::InitRequest;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
+
+use crate::cluster::Cluster;
+use crate::cluster::ports::{self, Reservation};
+use crate::wait::hold;
 
 /// Offset of the sender's node ID in a frame header. See `kvnode/src/transport/frame.rs`.
 const NODE_ID_OFFSET: usize = 24;
@@ -20,14 +22,18 @@ const CHUNK_BYTES: usize = 64 << 10;
 const CHUNK_DELAY: Duration = Duration::from_millis(100);
 
 /// A fault on all links of a node, in both directions.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkFault {
     /// All data is lost, and connections stay open.
     Cut,
+    /// No data passes until the fault is healed. Then all of it arrives, as when TCP retransmits
+    /// after an outage.
+    Blocked,
     /// Data is delayed, and the bandwidth is low.
     Slow,
 }
 
+#[derive(Clone, Copy, Debug)]
 struct FaultyNode {
     index: usize,
     id: u128,
@@ -35,24 +41,46 @@ struct FaultyNode {
 }
 
 /// One proxy for each node. They run until this is dropped.
+#[derive(Debug)]
 pub struct Links {
     ports: Vec<Reservation>,
-    faulty: Arc<OnceLock<FaultyNode>>,
+    faulty: watch::Sender<Option<FaultyNode>>,
     _proxies: JoinSet<()>,
 }
 
 impl Links {
     pub async fn start(cluster: &Cluster) -> anyhow::Result<Self> {
-        let faulty = Arc::new(OnceLock::new());
+        let faulty = watch::Sender::new(None);
         let (mut reserved, mut proxies) = (Vec::new(), JoinSet::new());
         for (index, node) in cluster.nodes().iter().enumerate() {
             let port = ports::reserve()?;
             let listener = TcpListener::bind(port.address()).await?;
             reserved.push(port);
-            let proxy = Proxy { index, address: node.peer_address(), faulty: Arc::clone(&faulty) };
+            let proxy = Proxy { index, address: node.peer_address(), faulty: faulty.subscribe() };
             proxies.spawn(proxy.serve(listener));
         }
         Ok(Self { ports: reserved, faulty, _proxies: proxies })
+    }
+
+    /// Restarts the empty nodes behind new proxies, and bootstraps the cluster. The cluster must
+    /// not be secure, because the proxies read frame headers.
+    pub async fn bootstrap(cluster: &mut Cluster) -> anyhow::Result<Self> {
+        let links = Self::start(cluster).await?;
+        let peers = links.addresses();
+        for (node, peer) in peers.iter().enumerate() {
+            let seeds: Vec<String> = peers.iter().filter(|it| *it != peer).cloned().collect();
+            cluster.node(node).kill()?;
+            cluster.set_seeds(node, &seeds);
+            cluster.set_own_arguments(node, &["--advertise-peer-addr", peer]);
+            cluster.node(node).start()?;
+        }
+        for node in cluster.running() {
+            cluster.wait_status(node, "/livez", 200).await?;
+        }
+        let request = InitRequest { partitions: cluster.partitions(), ..InitRequest::new(peers) };
+        cluster.client().init(&request).await.context("cannot bootstrap the cluster")?;
+        cluster.wait_ready().await?;
+        Ok(links)
     }
 
     /// Returns the peer address that each node must advertise.
@@ -68,11 +96,14 @@ impl Links {
         fault: LinkFault,
     ) -> anyhow::Result<()> {
         let id = cluster.info(index).await?.id.as_u128();
-        ensure!(
-            self.faulty.set(FaultyNode { index, id, fault }).is_ok(),
-            "a node is already impaired"
-        );
+        let before = self.faulty.send_replace(Some(FaultyNode { index, id, fault }));
+        ensure!(before.is_none(), "a node is already impaired");
         Ok(())
+    }
+
+    /// Ends the fault. A connection that has lost data stays dead.
+    pub fn heal(&self) {
+        self.faulty.send_replace(None);
     }
 }
 
@@ -81,7 +112,7 @@ impl Links {
 struct Proxy {
     index: usize,
     address: String,
-    faulty: Arc<OnceLock<FaultyNode>>,
+    faulty: watch::Receiver<Option<FaultyNode>>,
 }
 
 impl Proxy {
@@ -123,8 +154,16 @@ impl Proxy {
             if length == 0 {
                 return Ok(());
             }
-            match self.fault(dialer_id) {
-                Some(LinkFault::Cut) => continue,
+            let fault = self.fault(*self.faulty.borrow(), dialer_id);
+            match fault {
+                Some(LinkFault::Cut) => {
+                    return tokio::io::copy(&mut from, &mut tokio::io::sink()).await.map(drop);
+                }
+                Some(LinkFault::Blocked) => {
+                    let mut faulty = self.faulty.clone();
+                    let healed = faulty.wait_for(|it| self.fault(*it, dialer_id) != fault);
+                    healed.await.map(drop).map_err(io::Error::other)?;
+                }
                 Some(LinkFault::Slow) => hold(CHUNK_DELAY).await,
                 None => {}
             }
@@ -132,8 +171,8 @@ impl Proxy {
         }
     }
 
-    fn fault(&self, dialer_id: u128) -> Option<LinkFault> {
-        let faulty = self.faulty.get()?;
+    fn fault(&self, faulty: Option<FaultyNode>, dialer_id: u128) -> Option<LinkFault> {
+        let faulty = faulty?;
         (faulty.index == self.index || faulty.id == dialer_id).then_some(faulty.fault)
     }
 }

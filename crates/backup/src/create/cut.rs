@@ -1,0 +1,145 @@
+//! Takes the cut that a backup reads, renews it in the background, and releases it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use backup_format::CutKind;
+use kvapi::cuts::{CUT_IDLE_TIMEOUT, CutRequest};
+use kvapi::{Client, ClientError, ErrorKind, ProblemCode};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::Consistency;
+use super::pass::UNAVAILABLE_HINT;
+use crate::source::{ReadAt, Source};
+use crate::{Error, Observer};
+
+/// A tenth of [`CUT_IDLE_TIMEOUT`], so that several renewals may fail.
+const RENEW_INTERVAL: Duration = Duration::from_secs(60);
+/// The timeout of one request for a cut. A node works on it for at most a minute.
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// Delay before a failed request for a cut is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Keeps the current cut of a backup. Call [`CutKeeper::release`] at the end; otherwise the nodes
+/// keep the cut for [`CUT_IDLE_TIMEOUT`].
+pub(super) struct CutKeeper {
+    client: Client,
+    consistency: Consistency,
+    /// How long a failed cut is retried.
+    timeout: Duration,
+    observer: Arc<dyn Observer>,
+    /// Whether an earlier pass has shown that the backup needs a cut.
+    is_required: bool,
+    current: Option<KeptCut>,
+}
+
+struct KeptCut {
+    id: Arc<str>,
+    /// The task that renews the cut. It is aborted on drop.
+    _renewing: JoinSet<()>,
+}
+
+impl CutKeeper {
+    pub(super) fn new(
+        source: &Source,
+        consistency: Consistency,
+        observer: &Arc<dyn Observer>,
+    ) -> Self {
+        Self {
+            client: source.client.clone(),
+            consistency,
+            timeout: source.options.timeout,
+            observer: Arc::clone(observer),
+            is_required: false,
+            current: None,
+        }
+    }
+
+    /// Releases the current cut, and returns the state that the next pass reads. For an atomic
+    /// backup, only the first call may do without a cut.
+    pub(super) async fn take(&mut self) -> Result<(ReadAt, CutKind), Error> {
+        self.release().await;
+        let if_needed = !std::mem::replace(&mut self.is_required, true);
+        let (request, kind) = match self.consistency {
+            Consistency::PerPartition => return Ok((ReadAt::Now, CutKind::None)),
+            Consistency::Atomic => (CutRequest::new(false, if_needed), CutKind::Atomic),
+            Consistency::Instant => (CutRequest::new(true, false), CutKind::Instant),
+        };
+        let id: Arc<str> = match self.request(request).await? {
+            Some(id) => id.into(),
+            None if request.if_needed => return Ok((ReadAt::NowUnlessCutNeeded, CutKind::None)),
+            None => return Err(Error::other("cannot take a cut: the response has no ID")),
+        };
+        let mut renewing = JoinSet::new();
+        renewing.spawn(renew(self.client.clone(), Arc::clone(&id), Arc::clone(&self.observer)));
+        self.current = Some(KeptCut { id: Arc::clone(&id), _renewing: renewing });
+        Ok((ReadAt::Cut(id), kind))
+    }
+
+    /// Releases the current cut, if any. If this is cancelled, the next call repeats it.
+    pub(super) async fn release(&mut self) {
+        let Some(cut) = &self.current else { return };
+        if let Err(error) = self.client.release_cut(&cut.id).await {
+            let minutes = CUT_IDLE_TIMEOUT.as_secs() / 60;
+            self.observer.note(&format!(
+                "cannot release the cut, so the nodes keep it for up to {minutes} minutes: {error}"
+            ));
+        }
+        self.current = None;
+    }
+
+    /// Requests a cut until the timeout. Returns its ID, or `None` if no cut was taken.
+    async fn request(&self, request: CutRequest) -> Result<Option<String>, Error> {
+        let started = Instant::now();
+        loop {
+            let left = self.timeout.saturating_sub(started.elapsed());
+            let timeout = left.min(REQUEST_TIMEOUT_MAX).max(self.client.deadline());
+            let error = match self.client.with_deadline(timeout).take_cut(request).await {
+                Ok(cut) => return Ok(cut.id),
+                // This is safe whatever the cause, because each read reports if it needs a cut.
+                Err(error) if request.if_needed && may_be_older_node(&error) => return Ok(None),
+                Err(error) => error,
+            };
+            let is_transient = matches!(error, ClientError::Unexpected { .. })
+                || matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown);
+            if !is_transient || started.elapsed() + RETRY_PAUSE >= self.timeout {
+                return Err(cut_error(error, request, is_transient));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+async fn renew(client: Client, id: Arc<str>, observer: Arc<dyn Observer>) {
+    loop {
+        sleep(RENEW_INTERVAL).await;
+        if let Err(error) = client.renew_cut(&id).await {
+            observer.note(&format!("cannot renew the cut: {error}"));
+        }
+    }
+}
+
+/// Returns whether a node without cuts returns this error. Such a node requires an admin token for
+/// any unknown `POST` below `/v1/admin`.
+fn may_be_older_node(error: &ClientError) -> bool {
+    matches!(code_of(error), Some(ProblemCode::NoSuchRoute | ProblemCode::Forbidden))
+}
+
+fn code_of(error: &ClientError) -> Option<ProblemCode> {
+    error.problem().map(|problem| problem.code)
+}
+
+fn cut_error(cause: ClientError, request: CutRequest, is_transient: bool) -> Error {
+    let is_forbidden = code_of(&cause) == Some(ProblemCode::Forbidden);
+    let message = format!("cannot take a cut: {cause}");
+    let error = Error { message, ..Error::from(cause) };
+    if is_transient {
+        // A cut changes no data, so an unknown outcome is only a failure.
+        Error { kind: ErrorKind::Unavailable, ..error }.with_hint(UNAVAILABLE_HINT)
+    } else if is_forbidden && request.instant {
+        error.with_hint("--instant holds all writes for a moment, so it needs an admin token")
+    } else {
+        error
+    }
+}

@@ -1,0 +1,143 @@
+//! The part of a [read gate](crate::read_gate) that describes a replica's locks.
+//!
+//! The gate errs on the side of caution. A lock, a removal or a touch is published before it is
+//! written to the store, and the release of a lock is published after that.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::ids::LogIndex;
+use crate::partition::transaction::{LockMask, TransactionState};
+
+/// What readers need to know about a replica's locks. The core writes it, and any thread can read
+/// it.
+#[derive(Debug, Default)]
+pub struct LockGate {
+    mask: AtomicU64,
+    /// Changes whenever keys may have been locked.
+    lock_epoch: AtomicU64,
+    /// The last ticket that `lock_epoch` covers.
+    last_ticket: AtomicU64,
+    intents: AtomicU64,
+    decisions: AtomicU64,
+    needs_cut: AtomicBool,
+    /// The tickets that belong to no intent anymore. It changes whenever locks are released.
+    ended_tickets: AtomicU64,
+    last_removal: AtomicU64,
+    last_touch: AtomicU64,
+    /// Whether a reader waits for the release of a lock.
+    has_waiter: AtomicBool,
+}
+
+/// The state of a [`LockGate`] before a snapshot of the store is taken.
+#[derive(Clone, Copy, Debug)]
+#[must_use = "pass it to `mask_since` after the snapshot was taken"]
+pub struct LockProbe {
+    lock_epoch: u64,
+    mask: LockMask,
+}
+
+impl LockGate {
+    /// Returns a mask that covers all locks in the store at this instant.
+    #[must_use]
+    pub fn mask(&self) -> LockMask {
+        LockMask(self.mask.load(Ordering::SeqCst))
+    }
+
+    /// Starts to determine the locks in a snapshot that is about to be taken.
+    pub fn probe(&self) -> LockProbe {
+        let lock_epoch = self.lock_epoch.load(Ordering::SeqCst);
+        LockProbe { lock_epoch, mask: self.mask() }
+    }
+
+    /// Returns a mask that covers the locks in any snapshot that was taken since the probe.
+    #[must_use]
+    pub fn mask_since(&self, probe: LockProbe) -> LockMask {
+        match self.lock_epoch.load(Ordering::SeqCst) == probe.lock_epoch {
+            true => probe.mask,
+            false => LockMask::ALL,
+        }
+    }
+
+    /// Returns the number of intents in the store.
+    #[must_use]
+    pub fn intents(&self) -> u64 {
+        self.intents.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of decisions in the store.
+    #[must_use]
+    pub fn decisions(&self) -> u64 {
+        self.decisions.load(Ordering::Relaxed)
+    }
+
+    /// Returns [`TransactionState::needs_cut`].
+    #[must_use]
+    pub fn needs_cut(&self) -> bool {
+        self.needs_cut.load(Ordering::Relaxed)
+    }
+
+    /// Returns an index after which no entry has removed a record.
+    #[must_use]
+    pub fn last_removal(&self) -> LogIndex {
+        LogIndex(self.last_removal.load(Ordering::SeqCst))
+    }
+
+    /// Returns an index after which no entry has changed a record without changing its version.
+    #[must_use]
+    pub fn last_touch(&self) -> LogIndex {
+        LogIndex(self.last_touch.load(Ordering::SeqCst))
+    }
+
+    /// Requests one [`Effect::Unlocked`](crate::Effect::Unlocked) for the next release of a lock.
+    /// Check the lock after this call.
+    pub fn watch_releases(&self) {
+        // Both sides swap. So either the core sees the request, or the caller sees the release.
+        self.has_waiter.swap(true, Ordering::SeqCst);
+    }
+
+    /// Publishes the locks of an entry that is applied, but not written yet.
+    pub(crate) fn note_locked(&self, state: &TransactionState) {
+        if self.last_ticket.load(Ordering::Relaxed) != state.last_ticket.get() {
+            self.add_locks(state);
+        }
+    }
+
+    pub(crate) fn note_removal(&self, index: LogIndex) {
+        self.last_removal.store(index.get(), Ordering::SeqCst);
+    }
+
+    pub(crate) fn note_touch(&self, index: LogIndex) {
+        self.last_touch.store(index.get(), Ordering::SeqCst);
+    }
+
+    /// Publishes a state that the replica has not reached entry by entry: at its start, or from a
+    /// snapshot that is not written yet.
+    pub(crate) fn note_replaced(&self, state: &TransactionState, index: LogIndex) {
+        self.add_locks(state);
+        self.note_removal(index);
+        self.note_touch(index);
+    }
+
+    /// Publishes the state that is visible in the store. Returns whether to notify waiting readers.
+    pub(crate) fn note_written(&self, state: &TransactionState) -> bool {
+        let change = |field: &AtomicU64, value: u64| {
+            // Load first, to avoid writing to a cache line that all readers share.
+            field.load(Ordering::Relaxed) != value && field.swap(value, Ordering::SeqCst) != value
+        };
+        if self.needs_cut() != state.needs_cut {
+            self.needs_cut.store(state.needs_cut, Ordering::Relaxed);
+        }
+        change(&self.mask, state.locks.0);
+        change(&self.intents, state.intents);
+        change(&self.decisions, state.decisions);
+        change(&self.ended_tickets, state.last_ticket.get().saturating_sub(state.intents))
+            && self.has_waiter.swap(false, Ordering::SeqCst)
+    }
+
+    fn add_locks(&self, state: &TransactionState) {
+        // The mask comes first: a probe that sees the new epoch must see the new locks.
+        self.mask.fetch_or(state.locks.0, Ordering::SeqCst);
+        self.lock_epoch.fetch_add(1, Ordering::SeqCst);
+        self.last_ticket.store(state.last_ticket.get(), Ordering::Relaxed);
+    }
+}

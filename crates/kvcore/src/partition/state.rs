@@ -1,0 +1,94 @@
+//! A partition's metadata, which is replicated beside its rows.
+
+use serde::{Deserialize, Serialize};
+
+use super::clock::{ClockOffset, EntryTime, JITTER_MS};
+use super::events::Events;
+use super::transaction::TransactionState;
+use crate::codec::Since;
+use crate::ids::{COUNTER_MAX, Version};
+
+/// A partition's replicated metadata: all of its state other than rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct PartitionState {
+    /// The last version issued. Each write that takes effect increments it.
+    pub version: Version,
+    /// The partition's time in Unix milliseconds, as carried by log entries. Expiry is based on
+    /// this time.
+    pub clock_ms: u64,
+    /// The number of records with an expiry time.
+    #[serde(with = "Since::<3>")]
+    pub expiring: u64,
+    /// The number of writes that have an idempotency record. A successful batch counts once per
+    /// write.
+    #[serde(with = "Since::<3>")]
+    pub idempotency_records: u64,
+    /// Which events are retained for watches.
+    #[serde(with = "Since::<4>")]
+    pub events: Events,
+    /// Until when client writes are rejected, in Unix milliseconds of partition time, or 0 if the
+    /// partition is writable.
+    #[serde(with = "Since::<5>")]
+    pub read_only_until_ms: u64,
+    /// How far the partition's time is ahead of the wall clock.
+    #[serde(with = "Since::<9>")]
+    pub offset: ClockOffset,
+    /// The partition's part in transactions.
+    #[serde(with = "Since::<15>")]
+    pub transactions: TransactionState,
+}
+
+impl PartitionState {
+    /// Applies the time that an entry carries. An entry time that is behind the partition's clock
+    /// does not change the offset.
+    pub fn apply_entry_time(&mut self, EntryTime { clock_ms, ahead_ms }: EntryTime) {
+        if clock_ms > 0 && clock_ms.saturating_add(JITTER_MS) >= self.clock_ms {
+            let since_ms = match ahead_ms {
+                0 => 0,
+                _ if ahead_ms > self.offset.ahead_ms => clock_ms.saturating_sub(ahead_ms),
+                _ => self.offset.since_ms,
+            };
+            self.offset = ClockOffset { ahead_ms, since_ms };
+        }
+        self.advance_clock(clock_ms);
+    }
+
+    /// Returns the partition's time as wall time, in Unix milliseconds.
+    #[must_use]
+    pub fn wall_ms(&self) -> u64 {
+        self.offset.to_wall(self.clock_ms)
+    }
+
+    /// Advances the partition's time. The time never goes back, even across leader changes.
+    pub fn advance_clock(&mut self, clock_ms: u64) {
+        self.clock_ms = self.clock_ms.max(clock_ms);
+    }
+
+    /// Returns whether any record or idempotency record has an expiry time.
+    #[must_use]
+    pub fn has_expiring_rows(&self) -> bool {
+        self.expiring > 0 || self.idempotency_records > 0
+    }
+
+    /// Returns the wall time until which the partition is read-only, or `None` if it is writable at
+    /// partition time `clock_ms`.
+    #[must_use]
+    pub fn read_only_until(&self, clock_ms: u64) -> Option<u64> {
+        (self.read_only_until_ms > clock_ms).then(|| self.offset.to_wall(self.read_only_until_ms))
+    }
+
+    /// Returns whether all counters are far from overflowing. Used to validate snapshots from other
+    /// nodes.
+    #[must_use]
+    pub fn has_valid_counters(&self) -> bool {
+        let [_, after, removed] = self.events.numbers();
+        let counters =
+            [self.version.get(), self.expiring, self.idempotency_records, after, removed];
+        counters.into_iter().chain(self.transactions.counters()).all(|it| it < COUNTER_MAX)
+    }
+
+    pub(super) fn next_version(&mut self) -> Version {
+        self.version = Version(self.version.get() + 1);
+        self.version
+    }
+}

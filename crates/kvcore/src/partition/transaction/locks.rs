@@ -1,0 +1,99 @@
+//! Finds what blocks a command: a lock on one of its keys, or a hold.
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::rows::{Lock, TransactionId};
+use crate::partition::{Command, PartitionState, Records};
+
+/// A 64-bit Bloom filter of locked keys. A key whose bit is clear is not locked, so a request for
+/// it reads no lock row.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LockMask(pub(crate) u64);
+
+/// Why a command must wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Blocker {
+    Lock {
+        holder: TransactionId,
+        /// The [`lock_hash`] of the locked key.
+        key_hash: u64,
+        /// Whether the lock has outlived its TTL.
+        is_overdue: bool,
+    },
+    Hold,
+}
+
+/// Hashes a whole key. The ring's hash would give all keys of a tag the same bit. The mask is
+/// stored, so the function must not change.
+#[must_use]
+pub fn lock_hash(key: &[u8]) -> u64 {
+    xxh3_64(key)
+}
+
+impl LockMask {
+    pub const ALL: Self = Self(u64::MAX);
+
+    #[must_use]
+    pub fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    /// Returns `false` if the key is certainly not locked.
+    #[must_use]
+    pub fn may_contain(self, key: &[u8]) -> bool {
+        !self.is_empty() && self.0 & Self::bit(key) != 0
+    }
+
+    pub(in crate::partition) fn insert(&mut self, key: &[u8]) {
+        self.0 |= Self::bit(key);
+    }
+
+    fn bit(key: &[u8]) -> u64 {
+        1 << (lock_hash(key) % u64::from(u64::BITS))
+    }
+}
+
+impl Blocker {
+    #[must_use]
+    pub fn is_overdue(self) -> bool {
+        matches!(self, Self::Lock { is_overdue: true, .. })
+    }
+}
+
+/// Returns the lock on a key.
+pub(in crate::partition) fn lock_of<R: Records>(
+    state: &PartitionState,
+    records: &R,
+    key: &[u8],
+) -> Result<Option<Lock>, R::Error> {
+    match state.transactions.locks.may_contain(key) {
+        true => records.system(&Lock::row(key)),
+        false => Ok(None),
+    }
+}
+
+/// Returns what blocks a command, or `None` if it may be applied.
+pub(in crate::partition) fn blocker<R: Records>(
+    state: &PartitionState,
+    records: &R,
+    command: &Command,
+) -> Result<Option<Blocker>, R::Error> {
+    if let Some(hold) = state.transactions.hold_at(state.clock_ms)
+        && command.changes_keys()
+        && (hold.is_instant || matches!(command, Command::Transaction(it) if it.spans_partitions()))
+    {
+        return Ok(Some(Blocker::Hold));
+    }
+    if state.transactions.locks.is_empty() {
+        return Ok(None);
+    }
+    for key in command.keys() {
+        if let Some(lock) = lock_of(state, records, key)? {
+            let is_overdue = lock.is_overdue(state.clock_ms);
+            let (holder, key_hash) = (lock.holder, lock_hash(key));
+            return Ok(Some(Blocker::Lock { holder, key_hash, is_overdue }));
+        }
+    }
+    Ok(None)
+}

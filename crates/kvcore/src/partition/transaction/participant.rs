@@ -1,0 +1,170 @@
+//! A participant's steps: prepare and resolve.
+//!
+//! A locked record never changes, and an intent's writes are executed as of the time of its
+//! prepare. So resolving gives the results that the prepare has returned, and cannot fail. Only
+//! the versions differ: watches need versions in log order, so they are issued by the resolve.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::command::{Failure, Prepare, TransactionOutcome};
+use super::rows::{Intent, Lock, Ticket, TransactionId};
+use super::{LockMask, Stop, execute_all};
+use crate::codec;
+use crate::ids::Version;
+use crate::partition::execute::execute;
+use crate::partition::staged::Staged;
+use crate::partition::system::{Expiration, ExpiryTarget};
+use crate::partition::{Action, Condition, Events, PartitionState, Records, Write, WriteResult};
+
+/// The longest TTL of a lock, whatever a prepare asks for.
+const TTL_MS_MAX: u64 = 60_000;
+
+/// Returns the outcome of a prepare whose intent already exists.
+pub(super) fn repeat<R: Records>(
+    state: &PartitionState,
+    records: &mut R,
+    prepare: &Prepare,
+) -> Result<Option<TransactionOutcome>, R::Error> {
+    let Some(intent) = intent_of(state, records, prepare.id)? else { return Ok(None) };
+    Ok(Some(match dry_run(&as_of(state, &intent), records, prepare)? {
+        Ok(results) => TransactionOutcome::Prepared { ticket: intent.ticket, results },
+        Err(outcome) => outcome,
+    }))
+}
+
+pub(super) fn prepare<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    prepare: Prepare,
+) -> Result<TransactionOutcome, R::Error> {
+    let results = match dry_run(state, records, &prepare)? {
+        Ok(results) => results,
+        Err(outcome) => return Ok(outcome),
+    };
+    let Prepare { id, home, writes, ttl_ms, .. } = prepare;
+    let (since_ms, transactions) = (state.clock_ms, &mut state.transactions);
+    let overdue_ms = since_ms.saturating_add(ttl_ms.min(TTL_MS_MAX));
+    let intent = Intent {
+        lock: Lock { holder: id, home, since_ms, overdue_ms },
+        ticket: transactions.next_ticket(),
+        offset: state.offset,
+        writes: writes.into_iter().map(unconditional).collect(),
+    };
+    let lock = Bytes::from(codec::encode(&intent.lock));
+    for key in locked_keys(records, &intent) {
+        transactions.locks.insert(key);
+        records.put_system(Lock::row(key), lock.clone());
+    }
+    transactions.intents += 1;
+    transactions.writing_intents += u64::from(intent.is_writing());
+    transactions.needs_cut |= intent.is_writing();
+    records.put_system(Intent::row(id), codec::encode(&intent).into());
+    Ok(TransactionOutcome::Prepared { ticket: intent.ticket, results })
+}
+
+pub(super) fn resolve<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    id: TransactionId,
+    ticket: Option<Ticket>,
+) -> Result<TransactionOutcome, R::Error> {
+    let Some(intent) = intent_of(state, records, id)? else {
+        return Ok(TransactionOutcome::Resolved(None));
+    };
+    // With another ticket, the intent comes from a duplicate prepare that arrived after the
+    // committed intent was resolved.
+    let is_committed =
+        ticket.is_some_and(|it| it == intent.ticket || records.faults().tickets_ignored());
+    let results = is_committed.then(|| apply_writes(state, records, &intent)).transpose()?;
+    for key in locked_keys(records, &intent) {
+        records.delete_system(Lock::row(key));
+        restore_expiry(state, records, key)?;
+    }
+    records.delete_system(Intent::row(id));
+    let transactions = &mut state.transactions;
+    transactions.intents -= 1;
+    transactions.writing_intents =
+        transactions.writing_intents.saturating_sub(u64::from(intent.is_writing()));
+    if transactions.intents == 0 {
+        transactions.locks = LockMask::default();
+    }
+    Ok(TransactionOutcome::Resolved(results))
+}
+
+fn intent_of<R: Records>(
+    state: &PartitionState,
+    records: &R,
+    id: TransactionId,
+) -> Result<Option<Intent>, R::Error> {
+    match state.transactions.intents {
+        0 => Ok(None),
+        _ => records.system(&Intent::row(id)),
+    }
+}
+
+/// Returns the state with the time at which an intent was prepared.
+fn as_of(state: &PartitionState, intent: &Intent) -> PartitionState {
+    PartitionState { clock_ms: intent.lock.since_ms, offset: intent.offset, ..*state }
+}
+
+/// Executes a prepare's operations and discards their changes. Returns their results, or the
+/// outcome of a prepare that fails.
+fn dry_run<R: Records>(
+    state: &PartitionState,
+    records: &mut R,
+    prepare: &Prepare,
+) -> Result<Result<Vec<WriteResult>, TransactionOutcome>, R::Error> {
+    let mut state =
+        PartitionState { version: Version::PROVISIONAL, events: Events::default(), ..*state };
+    let (mut staged, writes) = (Staged::new(records), prepare.writes.iter().cloned());
+    let results = execute_all(&mut state, &mut staged, writes, prepare.read_bytes_max)?;
+    Ok(results.map_err(|stop| match stop {
+        Stop::Failed(index, result) => {
+            let position = u32::try_from(index).unwrap_or(u32::MAX);
+            TransactionOutcome::Failed(Failure { position, result })
+        }
+        Stop::ReadLimit => TransactionOutcome::ReadLimit,
+    }))
+}
+
+fn apply_writes<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    intent: &Intent,
+) -> Result<Vec<WriteResult>, R::Error> {
+    let mut earlier = as_of(state, intent);
+    let results = intent.writes.iter().map(|write| execute(&mut earlier, records, write.clone()));
+    let results = results.collect::<Result<_, _>>()?;
+    *state = PartitionState { clock_ms: state.clock_ms, offset: state.offset, ..earlier };
+    Ok(results)
+}
+
+fn unconditional(write: Write) -> Write {
+    let action = if write.action.changes_key() { write.action } else { Action::Check };
+    Write { key: write.key, action, condition: Condition::Always, idempotency_key: None }
+}
+
+/// Returns every key of an intent, including the keys that it only reads.
+fn locked_keys<'a, R: Records>(records: &R, intent: &'a Intent) -> BTreeSet<&'a Bytes> {
+    let skips_reads = records.faults().read_keys_unlocked();
+    let locked = intent.writes.iter().filter(|write| write.action.changes_key() || !skips_reads);
+    locked.map(|write| &write.key).collect()
+}
+
+/// Stores the expiry index row of a record that has expired while it was locked.
+fn restore_expiry<R: Records>(
+    state: &PartitionState,
+    records: &mut R,
+    key: &Bytes,
+) -> Result<(), R::Error> {
+    if state.expiring > 0
+        && let Some(at_ms) = records.head(key)?.and_then(|head| head.expires_at_ms)
+        && at_ms <= state.clock_ms
+    {
+        let expiration = Expiration { at_ms, target: ExpiryTarget::Record(key.clone()) };
+        records.put_system(expiration.row(), Bytes::new());
+    }
+    Ok(())
+}

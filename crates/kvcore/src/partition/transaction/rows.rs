@@ -1,0 +1,178 @@
+//! The system rows of transactions: locks, intents and decisions. Their keys are described in
+//! [`crate::partition::system`].
+
+use std::fmt;
+
+use bytes::Bytes;
+use migration::counter;
+use placement::PartitionId;
+use serde::{Deserialize, Serialize};
+
+use super::command::TransactionCommand;
+use crate::partition::system::{DECISION, INTENT, LOCK};
+use crate::partition::{ClockOffset, Command, Write, WriteResult};
+
+/// Identifies one attempt of a transaction.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct TransactionId {
+    /// When the attempt began, in Unix milliseconds. A wrong time can only delay the transaction.
+    pub timestamp_ms: u64,
+    pub random: u64,
+}
+
+counter! {
+    /// Identifies one intent or hold in its partition. A duplicate command that arrives after the
+    /// original has ended gets another ticket.
+    Ticket(u64)
+}
+
+/// Identifies a cut: a state of every partition, in which each transaction is whole or absent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct CutId(pub u64);
+
+/// An exclusive lock on a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Lock {
+    pub holder: TransactionId,
+    /// The partition that decides the holder.
+    pub home: PartitionId,
+    /// When the key was locked, in Unix milliseconds of partition time.
+    pub since_ms: u64,
+    /// The partition time from which the holder is presumed to have failed.
+    pub overdue_ms: u64,
+}
+
+/// The prepared operations of a participant.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Intent {
+    /// The lock on each key of `writes`. The writes take effect as of its `since_ms`.
+    pub lock: Lock,
+    pub ticket: Ticket,
+    /// The partition's offset when the intent was stored.
+    pub offset: ClockOffset,
+    /// The operations, without conditions. Reads are reduced to checks.
+    pub writes: Vec<Write>,
+}
+
+/// A home's record of how a transaction ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decision {
+    /// When the decision was stored, in Unix milliseconds of partition time.
+    pub at_ms: u64,
+    pub verdict: Verdict,
+}
+
+/// How a transaction ended.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Verdict {
+    Aborted,
+    Committed {
+        /// The ticket of each participant's intent.
+        tickets: Vec<(PartitionId, Ticket)>,
+        /// The results of the home's operations, for a coordinator that has missed the response.
+        /// Large values are replaced by [`WriteResult::ReadSkipped`].
+        results: Vec<WriteResult>,
+    },
+}
+
+impl TransactionId {
+    fn row(self, kind: u8) -> Bytes {
+        [&[kind][..], &self.timestamp_ms.to_be_bytes(), &self.random.to_be_bytes()].concat().into()
+    }
+
+    /// Decodes the row key of an intent or a decision.
+    #[must_use]
+    pub fn of_row(row: &[u8]) -> Option<Self> {
+        let (&(INTENT | DECISION), id) = row.split_first()? else { return None };
+        let (timestamp_ms, random) = id.split_first_chunk()?;
+        let random = u64::from_be_bytes(random.try_into().ok()?);
+        Some(Self { timestamp_ms: u64::from_be_bytes(*timestamp_ms), random })
+    }
+}
+
+impl fmt::Display for TransactionId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}-{:016x}", self.timestamp_ms, self.random)
+    }
+}
+
+impl fmt::Display for CutId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{:016x}", self.0)
+    }
+}
+
+impl CutId {
+    /// Parses the form that `Display` writes.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        u64::from_str_radix(text, 16).ok().map(Self).filter(|id| id.to_string() == text)
+    }
+}
+
+impl Lock {
+    /// The first byte of every lock's row key. The locked key follows.
+    pub const PREFIX: [u8; 1] = [LOCK];
+
+    /// Returns the row key of a key's lock.
+    #[must_use]
+    pub fn row(key: &[u8]) -> Bytes {
+        [&Self::PREFIX[..], key].concat().into()
+    }
+
+    /// Returns whether the lock has outlived its TTL at partition time `clock_ms`.
+    #[must_use]
+    pub fn is_overdue(&self, clock_ms: u64) -> bool {
+        clock_ms >= self.overdue_ms
+    }
+}
+
+impl Intent {
+    /// The first byte of every intent's row key.
+    pub const PREFIX: [u8; 1] = [INTENT];
+
+    #[must_use]
+    pub fn row(id: TransactionId) -> Bytes {
+        id.row(INTENT)
+    }
+
+    /// Returns whether any of the operations may change a key.
+    #[must_use]
+    pub fn is_writing(&self) -> bool {
+        self.writes.iter().any(|write| write.action.changes_key())
+    }
+}
+
+impl Decision {
+    /// The first byte of every decision's row key.
+    pub const PREFIX: [u8; 1] = [DECISION];
+
+    #[must_use]
+    pub fn row(id: TransactionId) -> Bytes {
+        id.row(DECISION)
+    }
+}
+
+impl Verdict {
+    /// Returns the participants that must be resolved before the decision may be forgotten. An
+    /// abort has none, because the floor stands in for it.
+    pub fn participants(&self) -> impl Iterator<Item = PartitionId> {
+        self.tickets().iter().map(|(partition, _)| *partition)
+    }
+
+    /// Returns the command that resolves a participant's intent by this verdict.
+    #[must_use]
+    pub fn resolve(&self, id: TransactionId, participant: PartitionId) -> Command {
+        let ticket = self.tickets().iter().find(|(it, _)| *it == participant).map(|(_, it)| *it);
+        Command::Transaction(TransactionCommand::Resolve { id, ticket })
+    }
+
+    fn tickets(&self) -> &[(PartitionId, Ticket)] {
+        match self {
+            Self::Aborted => &[],
+            Self::Committed { tickets, results: _ } => tickets,
+        }
+    }
+}

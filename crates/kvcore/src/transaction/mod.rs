@@ -1,0 +1,40 @@
+//! The coordinators of transactions and cuts.
+//!
+//! They are state machines without I/O, which `kvnode`, the simulator and the model checker all
+//! drive. They store nothing: if one dies, the partitions' leaders recover its locks. The rules
+//! that partitions enforce are in [`crate::partition::transaction`].
+//!
+//! - [`Coordinator`]: two-phase commit for one transaction.
+//! - [`reads`]: when a read waits for a lock, and read-only transactions that take no locks.
+//! - [`recovery`]: locks and decisions that a coordinator has left behind.
+//! - [`cut`]: the hold and the cut of a backup.
+
+mod coordinator;
+pub mod cut;
+mod ids;
+mod part;
+pub mod reads;
+pub mod recovery;
+
+pub use coordinator::{Action, Coordinator, Outcome, Setback, Step, StepError};
+pub use ids::IdSource;
+
+use crate::partition::{IdempotencyKey, Write};
+
+/// Operations on any keys, which take effect atomically and in order.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Transaction {
+    /// At least one operation. Their own idempotency keys are ignored.
+    pub writes: Vec<Write>,
+    pub idempotency_key: Option<IdempotencyKey>,
+}
+
+impl Transaction {
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        !self.writes.iter().any(|write| write.action.changes_key())
+    }
+}
+
+#[cfg(test)]
+mod tests;

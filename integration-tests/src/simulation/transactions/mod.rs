@@ -1,0 +1,123 @@
+//! Transactions and cuts. Simulated processes drive the real coordinators and read rules of
+//! [`kvcore::transaction`], as the router and the replicas of `kvnode` do.
+//!
+//! - `workload`: the clients, which have keys of their own;
+//! - `coordinator`: transactions and cuts; `recovery`: the locks and decisions that they leave
+//!   behind;
+//! - `router`: calls to a partition's leader, and their faults; `replica`: the leader's side;
+//! - `tasks`: the executor on which all of these run.
+//!
+//! Their random choices come from a generator of their own. A run without transactions therefore
+//! does not depend on this module.
+
+mod coordinator;
+mod recovery;
+mod replica;
+mod router;
+mod tasks;
+mod workload;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use kvcore::partition::transaction::{CutId, TransactionId};
+use kvcore::transaction::IdSource;
+use placement::PartitionId;
+
+pub use self::router::{Call, CallFault, ScriptedFault};
+use self::tasks::Tasks;
+pub(crate) use self::tasks::{Oneshot, TaskId};
+pub use self::workload::Operation;
+use super::profile::Setup;
+use super::report::Violation;
+use super::rng::Rng;
+use super::world::World;
+
+/// The state of the transactional workload.
+pub struct Transactions {
+    /// The faults that a scripted test has prepared. Each applies to the first matching call.
+    pub scripted_faults: Vec<ScriptedFault>,
+    /// The latest outcome of each request, by its number.
+    pub outcomes: BTreeMap<usize, kvcore::transaction::Outcome>,
+    /// Whether each finished cut has succeeded.
+    pub cuts: BTreeMap<CutId, bool>,
+    pub(super) tasks: Tasks,
+    rng: Rng,
+    /// Whether decisions are removed within seconds. That is as safe as the real delays, and lets a
+    /// short run reach the floor.
+    forgets_early: bool,
+    /// The number of values that clients have made up.
+    values: u64,
+}
+
+/// What a process keeps for transactions. All of it is lost when the process ends.
+#[derive(Default)]
+pub struct ProcessTransactions {
+    /// The records that this node keeps for backups.
+    pub cuts: BTreeMap<(CutId, PartitionId), BTreeMap<Bytes, Bytes>>,
+    ids: IdSource,
+    /// The node that has last served each partition.
+    leaders: BTreeMap<PartitionId, usize>,
+    /// The decisions of finished transactions, each with the time at which it is due.
+    to_forget: Vec<(u64, PartitionId, TransactionId)>,
+    /// The intents that are being recovered.
+    recoveries: BTreeSet<(PartitionId, TransactionId)>,
+    /// The reads that wait for the release of a lock.
+    lock_waiters: Vec<(PartitionId, Oneshot<()>)>,
+    sweeps: u64,
+}
+
+impl Transactions {
+    pub(super) fn new(setup: &Setup) -> Self {
+        let mut rng = Rng::new(setup.seed ^ 0x7a45_ac71_0115);
+        Self {
+            scripted_faults: Vec::new(),
+            outcomes: BTreeMap::new(),
+            cuts: BTreeMap::new(),
+            tasks: Tasks::default(),
+            forgets_early: setup.profile.has_transactions() && rng.chance(500),
+            rng,
+            values: 0,
+        }
+    }
+}
+
+impl World {
+    /// Returns the state of a process that runs a task or a turn.
+    fn local(&mut self, node: usize) -> &mut ProcessTransactions {
+        &mut self.nodes[node].process.as_mut().expect("tasks end with their process").transactions
+    }
+
+    /// Wakes the reads that wait for a lock in a partition.
+    pub(super) fn wake_lock_waiters(&mut self, node: usize, partition: PartitionId) {
+        let Some(process) = &mut self.nodes[node].process else { return };
+        let waiters = &mut process.transactions.lock_waiters;
+        let woken: Vec<_> = waiters.extract_if(.., |(it, _)| *it == partition).collect();
+        woken.into_iter().for_each(|(_, waiter)| waiter.send(self, ()));
+    }
+
+    /// Keeps the current records of a replica for a backup.
+    pub(super) fn keep_cut(
+        &mut self,
+        node: usize,
+        partition: PartitionId,
+        cut: CutId,
+    ) -> Result<(), Violation> {
+        let current = self.nodes[node].disk.visible().current(partition);
+        let Some((_, rows)) = current.filter(|_| self.nodes[node].process.is_some()) else {
+            return Ok(());
+        };
+        if self.histories.is_none() {
+            self.oracle.transactions.i21_a_replica_keeps_the_cut(cut, partition, &rows)?;
+        }
+        self.local(node).cuts.insert((cut, partition), rows.records);
+        Ok(())
+    }
+
+    /// Returns whether no process has anything left to do for transactions.
+    pub(super) fn are_transactions_idle(&self) -> bool {
+        let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        self.transactions.tasks.is_empty()
+            && processes.all(|process| process.transactions.to_forget.is_empty())
+    }
+}

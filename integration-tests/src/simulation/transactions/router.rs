@@ -1,0 +1,234 @@
+//! Routes calls to a partition's leader, over a network that delays, loses and duplicates them.
+
+use bytes::Bytes;
+use kvcore::partition::transaction::Lock;
+use kvcore::partition::{Command, WriteOutcome};
+use kvcore::transaction::StepError;
+use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
+use kvcore::{GroupId, LogIndex, Rejection};
+use placement::PartitionId;
+
+use super::tasks::{Oneshot, Task};
+use crate::simulation::profile::{MILLIS, SECONDS};
+use crate::simulation::world::World;
+
+/// The timeout of one attempt of an idempotent call.
+pub(super) const ATTEMPT_TIMEOUT: u64 = SECONDS;
+/// The timeout of a step that releases locks or learns a decision.
+pub(super) const CLEANUP_TIMEOUT: u64 = 3 * SECONDS;
+pub(super) const BACKOFF_MIN: u64 = 5 * MILLIS;
+pub(super) const BACKOFF_MAX: u64 = 80 * MILLIS;
+
+/// A request to a partition's leader.
+#[derive(Clone, Debug)]
+pub enum Call {
+    Write(Command),
+    Get(Bytes),
+    Snapshot(SnapshotRequest),
+    ReadIndex,
+    /// Lists a lock of each intent that writes.
+    WritingLocks,
+}
+
+/// The response to the [`Call`] of the same name.
+#[derive(Clone, Debug)]
+pub(super) enum Served {
+    Write(WriteOutcome),
+    Get(Option<Bytes>),
+    Snapshot(SnapshotResponse),
+    ReadIndex(LogIndex),
+    WritingLocks(Vec<Lock>),
+}
+
+/// What the network does to a call. Times are in nanoseconds.
+#[derive(Clone, Copy, Debug)]
+pub enum CallFault {
+    Delay(u64),
+    /// The call arrives in time, and again after this delay.
+    Duplicate(u64),
+    LoseRequest,
+    LoseResponse,
+}
+
+/// A fault for the next matching call to a partition.
+#[derive(Clone, Copy, Debug)]
+pub struct ScriptedFault {
+    pub partition: PartitionId,
+    pub matches: fn(&Call) -> bool,
+    pub fault: CallFault,
+}
+
+/// One attempt of a call.
+#[derive(Clone)]
+struct Envelope {
+    from: usize,
+    partition: PartitionId,
+    call: Call,
+    timeout: u64,
+    response: Option<Oneshot<Result<Served, Rejection>>>,
+}
+
+impl Task {
+    /// Executes a command on a partition's leader.
+    pub(super) async fn send(
+        &self,
+        partition: PartitionId,
+        command: Command,
+        deadline: u64,
+    ) -> Result<WriteOutcome, StepError> {
+        match self.route(partition, Call::Write(command), deadline).await? {
+            Served::Write(outcome) => Ok(outcome),
+            other => unreachable!("a write has returned {other:?}"),
+        }
+    }
+
+    /// Executes a call on a partition's leader, and retries for as long as that is safe.
+    pub(super) async fn route(
+        &self,
+        partition: PartitionId,
+        call: Call,
+        deadline: u64,
+    ) -> Result<Served, StepError> {
+        let is_idempotent = !matches!(&call, Call::Write(command) if !command.is_idempotent());
+        let (mut backoff, mut is_outcome_unknown) = (BACKOFF_MIN, false);
+        let error = loop {
+            let timeout = deadline.saturating_sub(self.now());
+            let timeout = if is_idempotent { timeout.min(ATTEMPT_TIMEOUT) } else { timeout };
+            let error = match self.attempt(partition, call.clone(), timeout).await {
+                Ok(served) => return Ok(served),
+                Err(rejection) => step_error(&rejection),
+            };
+            is_outcome_unknown |= error == StepError::Unknown && matches!(call, Call::Write(_));
+            let may_retry = match error {
+                // A coordinator decides whether its step waits.
+                StepError::Locked { .. } => !matches!(call, Call::Write(Command::Transaction(_))),
+                StepError::Unavailable => true,
+                StepError::Unknown => is_idempotent,
+                StepError::Rejected => false,
+            };
+            if !may_retry || self.now() + backoff >= deadline {
+                break error;
+            }
+            self.sleep(backoff).await;
+            backoff = (2 * backoff).min(BACKOFF_MAX);
+        };
+        Err(if is_outcome_unknown { StepError::Unknown } else { error })
+    }
+
+    /// Sends a call to one node.
+    async fn attempt(
+        &self,
+        partition: PartitionId,
+        call: Call,
+        timeout: u64,
+    ) -> Result<Served, Rejection> {
+        let (from, response) = (self.id.node, self.oneshot());
+        let envelope =
+            Envelope { from, partition, call, timeout, response: Some(response.clone()) };
+        let to = self.with(move |world| world.send_call(envelope)).await;
+        let to = to.ok_or(Rejection::ShuttingDown)?;
+        let response = self.receive(response, self.now() + timeout).await;
+        let response = response.unwrap_or(Err(Rejection::OutcomeUnknown));
+        if matches!(response, Ok(_) | Err(Rejection::Locked { .. })) {
+            self.update(move |world| world.local(from).leaders.extend([(partition, to)]));
+        } else {
+            self.update(move |world| world.local(from).leaders.retain(|it, _| *it != partition));
+        }
+        response
+    }
+}
+
+impl World {
+    /// Sends a call to the presumed leader. Returns that node, unless it is unreachable.
+    fn send_call(&mut self, envelope: Envelope) -> Option<usize> {
+        let Envelope { from, partition, .. } = envelope;
+        // A node keeps calling a deposed leader until a call fails.
+        let known = self.local(from).leaders.get(&partition).copied();
+        let any = self.transactions.rng.index(self.nodes.len());
+        let to = known.or_else(|| self.leader(GroupId::of_partition(partition))).unwrap_or(any);
+        let node = &self.nodes[to];
+        if node.process.is_none() || node.lost || self.network.is_cut(from, to, self.now) {
+            return None;
+        }
+        // A node does not talk to another history of its cluster.
+        if self.histories.is_some() && from != to && !self.are_mutually_admitted(from, to) {
+            return None;
+        }
+        let latency = self.call_latency(from, to);
+        match self.call_fault(&envelope, to) {
+            None => self.serve_call(to, envelope, latency),
+            Some(CallFault::Delay(delay)) => self.serve_call(to, envelope, delay),
+            Some(CallFault::Duplicate(delay)) => {
+                self.serve_call(to, Envelope { response: None, ..envelope.clone() }, delay);
+                self.serve_call(to, envelope, latency);
+            }
+            Some(CallFault::LoseRequest) => {}
+            Some(CallFault::LoseResponse) => {
+                self.serve_call(to, Envelope { response: None, ..envelope }, latency);
+            }
+        }
+        Some(to)
+    }
+
+    fn call_fault(&mut self, envelope: &Envelope, to: usize) -> Option<CallFault> {
+        let scripted = &mut self.transactions.scripted_faults;
+        let matches =
+            |it: &ScriptedFault| it.partition == envelope.partition && (it.matches)(&envelope.call);
+        if let Some(index) = scripted.iter().position(matches) {
+            return Some(scripted.remove(index).fault);
+        }
+        if self.is_healing || envelope.from == to {
+            return None;
+        }
+        let (profile, rng) = (&self.setup.profile, &mut self.transactions.rng);
+        // A duplicate stands for an earlier attempt that the router has given up.
+        let may_repeat = matches!(&envelope.call,
+            Call::Write(command @ Command::Transaction(_)) if command.is_idempotent());
+        [
+            (profile.slow_per_mille, CallFault::Delay(rng.within(&profile.slow))),
+            (profile.late_per_mille, CallFault::Delay(rng.within(&(SECONDS..5 * SECONDS)))),
+            (profile.loss_per_mille / 2, CallFault::LoseRequest),
+            (profile.loss_per_mille / 2, CallFault::LoseResponse),
+            (
+                if may_repeat { profile.duplicate_per_mille / 2 } else { 0 },
+                CallFault::Duplicate(rng.within(&(MILLIS..SECONDS))),
+            ),
+        ]
+        .into_iter()
+        .find_map(|(per_mille, fault)| rng.chance(per_mille).then_some(fault))
+    }
+
+    fn call_latency(&mut self, from: usize, to: usize) -> u64 {
+        if from == to { 0 } else { self.transactions.rng.within(&self.setup.profile.delay) }
+    }
+
+    fn serve_call(&mut self, node: usize, envelope: Envelope, delay: u64) {
+        let Envelope { from, partition, call, timeout, response } = envelope;
+        let latency = self.call_latency(node, from);
+        self.spawn(node, async move |task| {
+            task.sleep(delay).await;
+            let served = task.serve(partition, call, task.now() + timeout).await;
+            task.sleep(latency).await;
+            task.update(move |world| {
+                let is_cut = world.network.is_cut(node, from, world.now);
+                if let Some(response) = response.filter(|_| !is_cut) {
+                    response.send(world, served);
+                }
+            });
+        });
+    }
+}
+
+fn step_error(rejection: &Rejection) -> StepError {
+    match rejection {
+        Rejection::OutcomeUnknown => StepError::Unknown,
+        Rejection::Locked { is_overdue } => StepError::Locked { is_overdue: *is_overdue },
+        Rejection::NotInitialised
+        | Rejection::NotLeader { .. }
+        | Rejection::NoReplica { .. }
+        | Rejection::Overwritten
+        | Rejection::DeadlineExceeded
+        | Rejection::ShuttingDown => StepError::Unavailable,
+        _ => StepError::Rejected,
+    }
+}

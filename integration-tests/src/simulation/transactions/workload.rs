@@ -1,0 +1,266 @@
+//! The clients of transactions. Their requests come in bursts, so that a few of them are enough for
+//! conflicts.
+
+use bytes::Bytes;
+use kvcore::GroupId;
+use kvcore::Level;
+use kvcore::partition::transaction::{CutId, Failure};
+use kvcore::partition::{
+    Action, Command, Condition, IdempotencyKey, Lifetime, Record, StoredResult, Write,
+    WriteOutcome, WriteResult,
+};
+use kvcore::transaction::{Outcome, StepError, Transaction};
+
+use super::router::{Call, Served};
+use super::tasks::Task;
+use crate::simulation::fixtures::partition_of;
+use crate::simulation::profile::{MILLIS, SECONDS};
+use crate::simulation::world::{SimEvent, World};
+
+const REQUEST_TIMEOUT: u64 = 2500 * MILLIS;
+/// The time over which the requests of a burst arrive.
+const BURST_LENGTH: u64 = 25 * MILLIS;
+/// How long idempotency records are kept: several times longer than any client retries.
+const IDEMPOTENCY_WINDOW_MS: u64 = 15_000;
+/// The range of TTLs. Some end while their key is locked.
+const LIFETIME_MS: std::ops::Range<u64> = 5..1500;
+
+/// What a client requests.
+#[derive(Clone, Debug)]
+pub enum Operation {
+    Transaction {
+        writes: Vec<Write>,
+        has_idempotency_key: bool,
+    },
+    Write(Write),
+    Get(Bytes),
+    /// A get that the receiving node serves from its own replica, if it can.
+    FollowerGet(Bytes),
+}
+
+impl Operation {
+    /// Returns the operations of the equivalent transaction.
+    #[must_use]
+    pub fn writes(&self) -> Vec<Write> {
+        match self {
+            Self::Transaction { writes, .. } => writes.clone(),
+            Self::Write(write) => vec![write.clone()],
+            Self::Get(key) | Self::FollowerGet(key) => vec![Write {
+                key: key.clone(),
+                action: Action::Read,
+                condition: Condition::Always,
+                idempotency_key: None,
+            }],
+        }
+    }
+}
+
+impl World {
+    /// Starts a few concurrent requests, and sometimes a cut. Schedules the next burst.
+    pub(crate) fn start_burst(&mut self) {
+        if self.is_healing {
+            return;
+        }
+        for _ in 0..2 + self.transactions.rng.index(4) {
+            let Some(node) = self.pick_coordinator() else { continue };
+            let delay = self.transactions.rng.within(&(0..BURST_LENGTH));
+            if self.transactions.rng.chance(40) {
+                let is_instant = self.transactions.rng.chance(400);
+                self.start_cut(node, is_instant, delay);
+                continue;
+            }
+            let operation = self.draw_operation();
+            let is_retried =
+                matches!(operation, Operation::Transaction { has_idempotency_key: true, .. })
+                    && self.transactions.rng.chance(500);
+            let request = self.oracle.transactions.add_request(operation);
+            self.send_request(node, request, delay, REQUEST_TIMEOUT);
+            if is_retried && let Some(node) = self.pick_coordinator() {
+                // The client has lost its connection. The first request may still be running.
+                let pause = self.transactions.rng.within(&(0..SECONDS));
+                self.send_request(node, request, delay + pause, REQUEST_TIMEOUT);
+            }
+        }
+        let interval = self.transactions.rng.within(&self.setup.profile.burst_interval);
+        self.after(interval, SimEvent::Burst);
+    }
+
+    /// Sends a request that the oracle knows to a node, which receives it after `delay`. The
+    /// outcome is checked, and stored in `Transactions::outcomes`.
+    pub fn send_request(&mut self, node: usize, request: usize, delay: u64, timeout: u64) {
+        let operation = self.oracle.transactions.note_sent(request, self.now + delay);
+        self.spawn(node, async move |task| {
+            task.sleep(delay).await;
+            let outcome = task.execute(request, operation, task.now() + timeout).await;
+            task.check(move |world| {
+                world.count_outcome(&outcome);
+                world.transactions.outcomes.insert(request, outcome.clone());
+                match world.histories {
+                    Some(_) => Ok(()),
+                    None => world.oracle.transactions.check_outcome(request, &outcome),
+                }
+            });
+        });
+    }
+
+    /// Makes a node take a cut after `delay`. The result is checked, and stored in
+    /// `Transactions::cuts`.
+    pub fn start_cut(&mut self, node: usize, is_instant: bool, delay: u64) -> CutId {
+        let id = CutId(self.transactions.rng.draw());
+        self.spawn(node, async move |task| {
+            task.sleep(delay).await;
+            let is_taken = task.take_cut(id, is_instant).await;
+            task.check(move |world| {
+                world.transactions.cuts.insert(id, is_taken);
+                *match (is_taken, is_instant) {
+                    (true, false) => &mut world.counters.backup_cuts,
+                    (true, true) => &mut world.counters.backup_cuts_instant,
+                    (false, _) => &mut world.counters.backup_cuts_failed,
+                } += 1;
+                if !is_taken || world.histories.is_some() {
+                    return Ok(());
+                }
+                world.oracle.transactions.i21_a_cut_is_consistent(id, is_instant)
+            });
+        });
+        id
+    }
+
+    /// Picks a random node. Returns `None` if it is down, or its feature level is too low.
+    fn pick_coordinator(&mut self) -> Option<usize> {
+        let node = self.transactions.rng.index(self.nodes.len());
+        let view = self.nodes[node].process.as_ref()?.core.view()?;
+        (view.level >= Level::TRANSACTIONS).then_some(node)
+    }
+
+    fn draw_operation(&mut self) -> Operation {
+        if self.histories.is_some() {
+            let writes = (0..3).map(|_| self.put_of_new_key()).collect();
+            return Operation::Transaction { writes, has_idempotency_key: false };
+        }
+        let mut keys: Vec<Bytes> = self.oracle.transactions.keys().keys().cloned().collect();
+        let rng = &mut self.transactions.rng;
+        let count = (2 + rng.index(3)).min(keys.len());
+        let keys: Vec<Bytes> =
+            (0..count).map(|_| keys.swap_remove(rng.index(keys.len()))).collect();
+        let first = keys[0].clone();
+        match rng.index(20) {
+            0..2 => Operation::Get(first),
+            2 => Operation::FollowerGet(first),
+            3..6 => Operation::Write(self.draw_write(first, 4..12)),
+            6..10 => {
+                let writes = keys.into_iter().map(|key| self.draw_write(key, 0..4)).collect();
+                Operation::Transaction { writes, has_idempotency_key: false }
+            }
+            _ => {
+                let mut writes: Vec<_> =
+                    keys.into_iter().map(|key| self.draw_write(key, 1..12)).collect();
+                if self.transactions.rng.chance(200) {
+                    // A read of the transaction's own write.
+                    writes.extend(Operation::Get(first).writes());
+                }
+                let has_idempotency_key = self.transactions.rng.chance(400);
+                Operation::Transaction { writes, has_idempotency_key }
+            }
+        }
+    }
+
+    /// Runs with copied disks identify a history by its keys, so they write each key once.
+    fn put_of_new_key(&mut self) -> Write {
+        self.transactions.values += 1;
+        let key = Bytes::from(format!("t{}", self.transactions.values));
+        let (value, lifetime) = (key.clone(), Lifetime::Unlimited);
+        let action = Action::Put { value, content_type: None, lifetime };
+        Write { key, action, condition: Condition::Always, idempotency_key: None }
+    }
+
+    /// Draws an operation on a key. The `kinds` below 4 change nothing.
+    fn draw_write(&mut self, key: Bytes, kinds: std::ops::Range<u64>) -> Write {
+        let group = GroupId::of_partition(self.oracle.transactions.keys()[&key]);
+        // What the client would have read just before.
+        let current = self.oracle.current(group, &key);
+        let unchanged =
+            current.map_or(Condition::Absent, |Record { version, .. }| Condition::Version(version));
+        self.transactions.values += 1;
+        let value = Bytes::from(format!("t{};", self.transactions.values));
+        let (rng, content_type) = (&mut self.transactions.rng, None);
+        let lifetime = match rng.chance(250) {
+            true => Lifetime::Millis(rng.within(&LIFETIME_MS)),
+            false => Lifetime::Unlimited,
+        };
+        let condition = if rng.chance(150) { unchanged } else { Condition::Always };
+        let (action, condition) = match rng.within(&kinds) {
+            0..3 => (Action::Read, Condition::Always),
+            3 => (Action::Check, unchanged),
+            4..7 => (Action::Put { value, content_type, lifetime }, condition),
+            7..10 => (Action::Append { value, content_type, value_bytes_max: u32::MAX }, condition),
+            10 if rng.chance(500) => (Action::Touch { lifetime }, condition),
+            _ => (Action::Delete, condition),
+        };
+        Write { key, action, condition, idempotency_key: None }
+    }
+
+    fn count_outcome(&mut self, outcome: &Outcome) {
+        let counters = &mut self.counters;
+        *match outcome {
+            Outcome::Committed(_) => &mut counters.transactions_committed,
+            Outcome::Failed(_) => &mut counters.transactions_failed,
+            Outcome::Replayed(_) => &mut counters.transactions_replayed,
+            Outcome::Rejected(_) | Outcome::ReadLimit | Outcome::NotApplied(_) => {
+                &mut counters.transactions_rejected
+            }
+            Outcome::Unknown => &mut counters.transactions_unknown,
+        } += 1;
+    }
+}
+
+impl Task {
+    /// Executes a request. A single-key request has the outcome of the equivalent transaction.
+    async fn execute(&self, request: usize, operation: Operation, deadline: u64) -> Outcome {
+        let (node, key) = (self.id.node, operation.writes().swap_remove(0).key);
+        let partition = self.with(move |world| partition_of(&world.initial_state, &key)).await;
+        let read = |record| Outcome::Committed(vec![WriteResult::Read(record)]);
+        let call = match operation {
+            Operation::Transaction { writes, has_idempotency_key } => {
+                let idempotency_key = IdempotencyKey {
+                    text: format!("t{request}"),
+                    position: IdempotencyKey::WHOLE_BATCH,
+                    received_ms: self.with(move |world| world.cluster_ms(node)).await,
+                    window_ms: IDEMPOTENCY_WINDOW_MS,
+                };
+                let idempotency_key = has_idempotency_key.then_some(idempotency_key);
+                let transaction = Transaction { writes, idempotency_key };
+                return match transaction.is_read_only() {
+                    true => self.read_transaction(request, transaction.writes, deadline).await,
+                    false => self.coordinate(request, transaction, deadline).await,
+                };
+            }
+            Operation::Write(write) => Call::Write(Command::Write(write)),
+            Operation::Get(key) => Call::Get(key),
+            Operation::FollowerGet(key) => {
+                let index = self.route(partition, Call::ReadIndex, deadline).await;
+                if let Ok(Served::ReadIndex(index)) = index
+                    && let Some(record) = self.read_as_follower(partition, &key, index).await
+                {
+                    return read(record);
+                }
+                Call::Get(key)
+            }
+        };
+        match self.route(partition, call, deadline).await {
+            Ok(Served::Get(record)) => read(record),
+            Ok(Served::Write(WriteOutcome::Completed {
+                stored_result: StoredResult::Single(result),
+                ..
+            })) => match result.is_success() {
+                true => Outcome::Committed(vec![result]),
+                false => Outcome::Failed(Failure { position: 0, result }),
+            },
+            Err(StepError::Unknown) => Outcome::Unknown,
+            Ok(Served::Write(WriteOutcome::ReadOnly { .. })) | Err(_) => {
+                Outcome::NotApplied(partition)
+            }
+            Ok(other) => unreachable!("a single-key request has returned {other:?}"),
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Transactions with an `Idempotency-Key`.
+
+use anyhow::{Context, ensure};
+use futures_util::future::try_join_all;
+use integration_tests::cluster::Cluster;
+use integration_tests::wire::{Reply, Request};
+use kvapi::ProblemCode;
+use serde_json::json;
+
+use super::session::{Session, get, idempotent, increments, key, numbers, put, results_of, txn};
+
+fn is_replay(reply: &Reply) -> bool {
+    reply.header("kv-idempotent-replay") == Some("true")
+}
+
+/// Checks that every node replays a success, even though its conditions no longer hold.
+pub async fn check_replay(cluster: &Cluster) -> anyhow::Result<()> {
+    let mut session = Session::new(cluster, 0);
+    let keys = [1, 5, 9].map(|partition| key(partition, "replay"));
+    let create = |key: &str| json!({"op": "incr", "key": key, "if_none_match": "*"});
+    let request = idempotent(txn(&[create(&keys[0]), get(&keys[1]), create(&keys[2])]));
+    let first = session.results(&request).await?;
+    ensure!(numbers(&first)? == [1, 0, 1], "{first:?}");
+    let home_version = session.get(&keys[2]).await?.version();
+    session.commit(&increments(&keys)).await?;
+
+    for node in cluster.running() {
+        let reply = Session::new(cluster, node).call(&request).await?;
+        let again = results_of(&reply)?;
+        // The increments have their original results, and the get reads again.
+        ensure!(is_replay(&reply) && numbers(&again)? == [1, 1, 1], "{reply}");
+        ensure!((again[0].version, again[2].version) == (None, home_version), "{reply}");
+    }
+    // Only an operation of a participant differs, which the home does not execute.
+    let other = txn(&[put(&keys[0], "9"), get(&keys[1]), create(&keys[2])]);
+    let reuse = Request { body: other.body, ..request };
+    let problem = session.expect_problem(&reuse, ProblemCode::IdempotencyKeyReused).await?;
+    ensure!(problem.detail.contains("different operations"), "{}", problem.detail);
+    let counters = session.counters(&keys).await?;
+    ensure!(counters == [2, 1, 2], "{counters:?}");
+    Ok(())
+}
+
+/// Checks that a failure in a participant or in the home is replayed, even though the condition
+/// holds by then.
+pub async fn check_failed_replay(cluster: &Cluster) -> anyhow::Result<()> {
+    let mut session = Session::new(cluster, 1);
+    for (checked, written) in [(2, 6), (7, 3)] {
+        let keys = [key(written, "failed-replay"), key(checked, "failed-replay")];
+        let check = json!({"op": "check", "key": keys[1], "if_match": "*"});
+        let request = idempotent(txn(&[put(&keys[0], "9"), check]));
+        session.expect_problem(&request, ProblemCode::PreconditionFailed).await?;
+        session.increment(&keys[1]).await?;
+
+        let reply = Session::new(cluster, 2).call(&request).await?;
+        let problem = reply.problem().with_context(|| format!("no error: {reply}"))?;
+        let is_same = (problem.status, problem.operation) == (412, Some(1));
+        ensure!(is_replay(&reply) && is_same, "{reply}");
+        let counters = session.counters(&keys).await?;
+        ensure!(counters == [0, 1], "{counters:?}");
+    }
+    Ok(())
+}
+
+/// Sends each transaction to all nodes at once.
+pub async fn check_concurrent_duplicates(cluster: &Cluster) -> anyhow::Result<()> {
+    let mut sessions: Vec<_> =
+        cluster.running().into_iter().map(|node| Session::new(cluster, node)).collect();
+    let keys = [0, 4, 8].map(|partition| key(partition, "duplicates"));
+    for count in 1..=10 {
+        let request = idempotent(txn(&increments(&keys)));
+        for results in try_join_all(sessions.iter_mut().map(|it| it.results(&request))).await? {
+            ensure!(numbers(&results)? == [count; 3], "transaction {count}: {results:?}");
+        }
+    }
+    let counters = sessions[0].counters(&keys).await?;
+    ensure!(counters == [10; 3], "{counters:?}");
+    Ok(())
+}

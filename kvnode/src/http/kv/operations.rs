@@ -1,0 +1,225 @@
+//! The operations of batches and transactions: parsing them, and describing their results.
+
+use std::sync::Arc;
+
+use axum::extract::{FromRequest, Request};
+use http::StatusCode;
+use http::header::{CONTENT_ENCODING, IF_MATCH, IF_NONE_MATCH};
+use kvapi::batch::{BATCH_BYTES_MAX, BatchOp, OpKind, OpResult, TtlField, VersionField};
+use kvapi::headers::CONTENT_TYPE_DEFAULT;
+use kvapi::{Outcome, Problem, ProblemCode, Retry};
+use kvcore::Version;
+use kvcore::partition::{
+    Action, Condition, IdempotencyKey, Lifetime, Limits, Record, RecordHead, Write, WriteResult,
+};
+use serde::de::DeserializeOwned;
+
+use super::writes::{TtlKeyword, parse_idempotency_key, parse_ttl, problem_of};
+use crate::frontend::auth::{Caller, Permission};
+use crate::frontend::quotas::Share;
+use crate::frontend::rejection::{ApiError, reject, request_rejection};
+use crate::http::server::app::App;
+use crate::http::server::extract::json_with_share;
+use crate::http::server::values::{decode_text_or_base64, text_or_base64};
+use crate::rpc::error::RequestError;
+
+/// The extractor for a batch or a transaction, which has a higher size limit than other JSON bodies.
+#[derive(Debug)]
+pub struct Operations<T> {
+    pub(super) request: T,
+    pub(super) idempotency_key: Option<IdempotencyKey>,
+    /// The body's share of the request buffer.
+    pub(super) body: Share,
+}
+
+impl<T: DeserializeOwned + Send + 'static> FromRequest<Arc<App>> for Operations<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, ApiError> {
+        let headers = request.headers();
+        if headers.contains_key(CONTENT_ENCODING) {
+            let detail = "the body must be plain JSON, without `Content-Encoding`";
+            return Err(reject(ProblemCode::UnsupportedMediaType, detail));
+        }
+        if headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH) {
+            let detail = "a batch or transaction does not accept conditional headers: set \
+                `if_match` or `if_none_match` on each operation";
+            return Err(reject(ProblemCode::MalformedCondition, detail));
+        }
+        let idempotency_key = parse_idempotency_key(app, headers)?;
+        let (request, body) = json_with_share(request, app, BATCH_BYTES_MAX).await?;
+        Ok(Self { request, idempotency_key, body })
+    }
+}
+
+/// Validates all operations, and checks that the caller may execute them. Each gets the idempotency
+/// key with its own position.
+pub(super) fn parse_all(
+    app: &App,
+    caller: &Caller,
+    ops: Vec<BatchOp>,
+    idempotency_key: Option<&IdempotencyKey>,
+    is_atomic: bool,
+) -> Result<Vec<Write>, ApiError> {
+    let mut writes = Vec::with_capacity(ops.len());
+    for (index, op) in (0..).zip(ops) {
+        let idempotency_key =
+            idempotency_key.map(|it| IdempotencyKey { position: index, ..it.clone() });
+        let write = parse(app, op, idempotency_key).map_err(|detail| {
+            reject(ProblemCode::MalformedRequest, format!("operation {index}: {detail}"))
+        })?;
+        if write.action == Action::Check && !is_atomic {
+            let detail = format!("operation {index}: `check` requires `\"atomic\": true`");
+            return Err(reject(ProblemCode::MalformedRequest, detail));
+        }
+        let permission = match write.action.changes_key() {
+            true => Permission::Write(&write.key),
+            false => Permission::Read(&write.key),
+        };
+        caller.require(permission).map_err(|error| match error.code {
+            ProblemCode::Forbidden => in_operation(index, error),
+            _ => error,
+        })?;
+        writes.push(write);
+    }
+    Ok(writes)
+}
+
+/// Names the operation that has caused a rejection.
+pub(super) fn in_operation(index: u32, error: ApiError) -> ApiError {
+    let problem = error.into_problem();
+    Problem { detail: format!("operation {index}: {}", problem.detail), ..problem }.into()
+}
+
+/// Validates an operation and converts it to a `Write`.
+fn parse(app: &App, op: BatchOp, idempotency_key: Option<IdempotencyKey>) -> Result<Write, String> {
+    op.check()?;
+    let BatchOp { op: kind, key, key_b64, value, value_b64, content_type, ttl, by, .. } = op;
+    let key = decode_text_or_base64(key, key_b64, "key")?.unwrap_or_default();
+    if !(1..=Limits::KEY_BYTES_MAX).contains(&key.len()) {
+        return Err(format!("a key must be 1 to {} bytes long", Limits::KEY_BYTES_MAX));
+    }
+    let condition = parse_condition(op.if_match, op.if_none_match.is_some())?;
+    let condition = match (condition, op.if_expires_at_ms) {
+        (condition, None) => condition,
+        (Condition::Version(version), Some(at_ms)) => Condition::Unchanged(RecordHead {
+            version,
+            expires_at_ms: (at_ms > 0).then_some(at_ms),
+        }),
+        (_, Some(_)) => {
+            return Err("`if_expires_at_ms` requires a version in `if_match`".to_owned());
+        }
+    };
+    let is_default = |text: &String| text.is_empty() || text == CONTENT_TYPE_DEFAULT;
+    let content_type = content_type.filter(|text| !is_default(text));
+    let ttl = ttl.map(|ttl| match ttl {
+        TtlField::Seconds(seconds) => seconds.to_string(),
+        TtlField::Text(text) => text,
+    });
+    let lifetime =
+        |keyword| ttl.as_deref().map_or(Ok(Lifetime::Unlimited), |text| parse_ttl(text, keyword));
+    let value = decode_text_or_base64(value, value_b64, "value")?.unwrap_or_default();
+    let action = match kind {
+        OpKind::Get => Action::Read,
+        OpKind::Check => Action::Check,
+        OpKind::Delete => Action::Delete,
+        OpKind::Put => Action::Put { value, content_type, lifetime: lifetime(TtlKeyword::Keep)? },
+        OpKind::Append => Action::Append {
+            value,
+            content_type,
+            value_bytes_max: u32::try_from(app.limits().value_bytes_max).unwrap_or(u32::MAX),
+        },
+        OpKind::Incr => {
+            Action::Increment { by: by.unwrap_or(1), lifetime: lifetime(TtlKeyword::Disallowed)? }
+        }
+        OpKind::Touch => Action::Touch { lifetime: lifetime(TtlKeyword::None)? },
+    };
+    Ok(Write { key, action, condition, idempotency_key })
+}
+
+fn parse_condition(
+    if_match: Option<VersionField>,
+    must_be_absent: bool,
+) -> Result<Condition, String> {
+    let version = match if_match {
+        None if must_be_absent => return Ok(Condition::Absent),
+        None => return Ok(Condition::Always),
+        Some(VersionField::Number(version)) => Some(version),
+        Some(VersionField::Text(text)) if text == "*" => return Ok(Condition::Present),
+        Some(VersionField::Text(text)) => {
+            kvapi::headers::parse_etag(text.strip_prefix("W/").unwrap_or(&text))
+        }
+    };
+    let version = version.ok_or("`if_match` must be a version number, a quoted ETag, or `*`")?;
+    Ok(Condition::Version(Version(version)))
+}
+
+/// Maps the error of a command that was not applied or has an unknown outcome. A command with an
+/// idempotency key can be retried with the same key.
+pub(super) fn request_problem(app: &App, error: RequestError, is_idempotent: bool) -> Problem {
+    let is_unknown = matches!(error, RequestError::OutcomeUnknown);
+    let problem = request_rejection(error, app.service().view().as_deref()).into_problem();
+    match is_unknown && is_idempotent {
+        true => problem.with_outcome(Outcome::Unknown, Retry::SameIdempotencyKey),
+        false => problem,
+    }
+}
+
+pub(super) fn op_result(result: WriteResult, replayed: bool) -> OpResult {
+    let of = |status: StatusCode, version: Option<Version>| OpResult {
+        status: status.as_u16(),
+        outcome: Outcome::Applied,
+        version: version.and_then(known_version),
+        replayed,
+        ..OpResult::default()
+    };
+    match (problem_of(&result), result) {
+        (Some(problem), _) => OpResult { replayed, ..failure(problem) },
+        (None, WriteResult::Put(version) | WriteResult::Touched(version)) => {
+            of(StatusCode::NO_CONTENT, Some(version))
+        }
+        (None, WriteResult::Incremented { version, number }) => {
+            OpResult { value: Some(number.to_string()), ..of(StatusCode::OK, Some(version)) }
+        }
+        (None, WriteResult::Read(record)) => match record.map(Record::decode).transpose() {
+            Ok(record) => read_result(record),
+            Err(error) => failure(Problem::new(ProblemCode::Internal, error.to_string())),
+        },
+        (None, _) => of(StatusCode::NO_CONTENT, None),
+    }
+}
+
+pub(super) fn read_result(record: Option<Record>) -> OpResult {
+    let Some(Record { version, expires_at_ms, content_type, value }) = record else {
+        return failure(Problem::new(ProblemCode::NotFound, "key not found"));
+    };
+    let (value, value_b64) = text_or_base64(&value);
+    OpResult {
+        status: StatusCode::OK.as_u16(),
+        outcome: Outcome::Applied,
+        version: known_version(version),
+        value,
+        value_b64,
+        content_type,
+        expires_at_ms,
+        ..OpResult::default()
+    }
+}
+
+fn known_version(version: Version) -> Option<u64> {
+    (version != Version::MISSING).then(|| version.get())
+}
+
+pub(super) fn failure(problem: Problem) -> OpResult {
+    let version = problem.etag.as_deref().and_then(kvapi::headers::parse_etag);
+    let (status, outcome) = (problem.status, problem.outcome);
+    OpResult { status, outcome, version, problem: Some(problem), ..OpResult::default() }
+}
+
+pub(super) fn unexpected_outcome(outcome: &impl std::fmt::Debug) -> Problem {
+    tracing::error!(
+        ?outcome,
+        "internal error: a batch returned the result of another command type"
+    );
+    Problem::new(ProblemCode::Internal, "internal error: the batch returned an unexpected result")
+}

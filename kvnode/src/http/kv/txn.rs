@@ -1,0 +1,65 @@
+//! `POST /v1/txn`: runs operations on any keys atomically.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::Response;
+use http::{Extensions, HeaderMap};
+use kvapi::batch::BatchAnswer;
+use kvapi::txn::{TXN_PATH, TxnRequest};
+use kvcore::Level;
+use kvcore::partition::{IdempotencyKey, Write};
+use kvcore::transaction::Transaction;
+
+use super::atomic::{Atomic, Kind};
+use super::key_params::{TimeoutHeader, WriteHeaders};
+use super::operations::{Operations, in_operation, parse_all};
+use crate::frontend::auth::Caller;
+use crate::frontend::rejection::{ApiError, request_rejection};
+use crate::http::server::app::App;
+use crate::http::server::extract::{Deadline, NoParams, Params};
+use crate::http::server::responses;
+use crate::replica::sizes::check_write;
+
+/// Execute a transaction.
+///
+/// The operations may name any keys. They run in order, and either all take effect or none. Transactions are strictly
+/// serializable with each other and with all other linearizable requests.
+///
+/// If an operation fails, the response is that operation's error, and `operation` has its index.
+#[utoipa::path(
+    post,
+    path = TXN_PATH,
+    params(WriteHeaders, TimeoutHeader),
+    request_body = TxnRequest,
+    responses((status = 200, description = "The transaction is committed: one result for each operation", body = BatchAnswer))
+)]
+pub async fn txn(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    caller: Caller,
+    headers: HeaderMap,
+    extensions: Extensions,
+    Operations { request, idempotency_key, mut body }: Operations<TxnRequest>,
+) -> Result<Response, ApiError> {
+    // The request timeout starts here, after the body has been received.
+    let Deadline(deadline) = Deadline::of(&headers, app.limits())?;
+    app.require_level(Level::TRANSACTIONS, "a transaction")?;
+    super::claims::require(&app, &headers, deadline).await?;
+    let writes = parse_all(&app, &caller, request.ops, None, true)?;
+    for (index, write) in (0..).zip(&writes) {
+        check_write(write, app.limits().value_bytes_max)
+            .map_err(|error| in_operation(index, request_rejection(error, None)))?;
+    }
+    let share = app.quotas_of(&extensions).responses.empty_share();
+    if writes.is_empty() {
+        return Ok(responses::document(&app, BatchAnswer::default(), share).await);
+    }
+    body.shrink_to(writes.iter().map(Write::size).sum());
+    let atomic = Atomic::new(Kind::Transaction, &writes, idempotency_key.is_some())?;
+    let idempotency_key =
+        idempotency_key.map(|it| IdempotencyKey { position: IdempotencyKey::WHOLE_BATCH, ..it });
+    let served =
+        app.service().execute_transaction(Transaction { writes, idempotency_key }, deadline);
+    atomic.respond(&app, served.await, share).await
+}

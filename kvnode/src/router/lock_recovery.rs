@@ -1,0 +1,336 @@
+//! [Recovers](kvcore::transaction::recovery) overdue locks, and removes decisions that are not
+//! needed anymore.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures_util::future::try_join_all;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvcore::partition::transaction::{Lock, TransactionId, Verdict};
+use kvcore::read_gate::ReadGate;
+use kvcore::transaction::recovery::{self, FORGET_AFTER_MS, FORGET_IDS_MAX};
+use kvcore::{GroupId, Rejection};
+use metrics::{counter, gauge};
+use placement::PartitionId;
+use storage::ReadPoint;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::request::Request;
+use super::{RequestOptions, Router};
+use crate::observability::alarms::{AlarmCondition, Alarms, format_partitions};
+use crate::replica::store::LocalStore;
+use crate::rpc::error::RequestError;
+use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::rpc::transactions::TransactionStatus;
+use crate::runtime::clock::{self, next_second};
+
+/// Maximum concurrent steps of one drain or one cleanup.
+const CONCURRENCY_MAX: usize = 64;
+/// Maximum decisions that wait to be forgotten. The homes' leaders remove any others.
+const TO_FORGET_MAX: usize = 1 << 18;
+/// How often a node forgets its transactions' decisions, with one command for each home.
+const FORGET_INTERVAL: Duration = Duration::from_secs(5);
+/// A leader looks for orphaned decisions in every this many seconds.
+const ORPHAN_SWEEP_SECONDS: u64 = 10;
+/// Maximum orphaned decisions that one sweep removes from a partition.
+const ORPHANS_MAX: usize = 8 * FORGET_IDS_MAX;
+/// The pause after a recovery has failed, before the same lock is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A lock that has been overdue for this long raises an alarm. Its recovery has failed by then.
+const ALARM_AFTER_MS: u64 = 5000;
+
+/// The decisions of finished transactions, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct ForgetQueue(Mutex<VecDeque<(Instant, PartitionId, TransactionId)>>);
+
+impl ForgetQueue {
+    pub fn push(&self, home: PartitionId, id: TransactionId) {
+        let mut queue = self.lock();
+        if queue.len() < TO_FORGET_MAX {
+            queue.push_back((Instant::now(), home, id));
+        }
+    }
+
+    fn take_due(&self) -> BTreeMap<PartitionId, Vec<TransactionId>> {
+        let (mut queue, now) = (self.lock(), Instant::now());
+        let delay = Duration::from_millis(FORGET_AFTER_MS);
+        let count = queue.partition_point(|(since, ..)| *since + delay <= now);
+        let mut due: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        queue.drain(..count).for_each(|(_, home, id)| due.entry(home).or_default().push(id));
+        queue.shrink_to(count);
+        due
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<(Instant, PartitionId, TransactionId)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A request for a leader's [`TransactionStatus`].
+#[derive(Clone, Copy, Debug)]
+struct Inspect {
+    partition: PartitionId,
+    with_locks: bool,
+    /// The size of the request that waits for the response.
+    bytes: usize,
+}
+
+impl Request for Inspect {
+    type Response = TransactionStatus;
+    const IS_READ: bool = true;
+
+    fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    async fn execute(
+        self,
+        store: &LocalStore,
+        deadline: Instant,
+    ) -> Result<Self::Response, Rejection> {
+        store.transaction_status(self.partition, self.with_locks, deadline).await
+    }
+
+    fn to_peer(self) -> PeerRequest {
+        PeerRequest::TransactionStatus { partition: self.partition, with_locks: self.with_locks }
+    }
+
+    fn from_peer(response: PeerResponse) -> Result<Self::Response, Rejection> {
+        match response {
+            PeerResponse::TransactionStatus(status) => Ok(status),
+            other => Err(other.into_rejection()),
+        }
+    }
+}
+
+impl Router {
+    /// Returns a leader's report on its transactions. `bytes` is the size of the request that waits
+    /// for it.
+    pub(super) async fn transaction_status(
+        &self,
+        partition: PartitionId,
+        with_locks: bool,
+        (bytes, deadline): (usize, Instant),
+    ) -> Result<TransactionStatus, RequestError> {
+        let (group, options) =
+            (GroupId::of_partition(partition), RequestOptions { direct: false, deadline });
+        Ok(self.route(group, Inspect { partition, with_locks, bytes }, options).await?.0)
+    }
+
+    /// Recovers a partition's intents that write, until none is left. The partition must not accept
+    /// new ones.
+    pub(super) async fn drain(
+        &self,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        loop {
+            let locks =
+                self.transaction_status(partition, true, (0, deadline)).await?.writing_locks;
+            if locks.is_empty() {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                return Err(RequestError::Locked { partition, is_overdue: false });
+            }
+            let recover = async |lock| self.recover(partition, lock, deadline).await.map(drop);
+            stream::iter(locks).map(Ok).try_for_each_concurrent(CONCURRENCY_MAX, recover).await?;
+        }
+    }
+
+    /// Makes a lock's home decide its holder, and resolves the intent. Returns whether the
+    /// transaction was committed.
+    async fn recover(
+        &self,
+        partition: PartitionId,
+        lock: Lock,
+        deadline: Instant,
+    ) -> Result<bool, RequestError> {
+        let outcome = self.send(lock.home, recovery::abort(&lock), deadline).await;
+        let outcome = outcome.map_err(|error| match error {
+            RequestError::OutcomeUnknown => RequestError::NoLeader { partition: lock.home },
+            error => error,
+        })?;
+        let verdict = recovery::verdict_of(outcome).ok_or(RequestError::OutcomeUnknown)?;
+        self.resolve(partition, lock.holder, &verdict, deadline).await?;
+        Ok(verdict != Verdict::Aborted)
+    }
+
+    async fn resolve(
+        &self,
+        partition: PartitionId,
+        id: TransactionId,
+        verdict: &Verdict,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let outcome = self.send(partition, verdict.resolve(id, partition), deadline).await?;
+        recovery::is_resolved(&outcome).then_some(()).ok_or(RequestError::OutcomeUnknown)
+    }
+
+    /// Recovers the locks that readers, writers and the sweep report. Runs until the node stops.
+    pub(crate) async fn recover_locks(
+        self: Arc<Self>,
+        mut requests: UnboundedReceiver<(PartitionId, Lock)>,
+    ) {
+        let mut running = JoinSet::new();
+        while let Some((partition, lock)) = requests.recv().await {
+            while running.try_join_next().is_some() {}
+            let router = Arc::clone(&self);
+            running.spawn(async move {
+                match router.recover(partition, lock, router.cleanup_deadline()).await {
+                    Ok(is_committed) => {
+                        let decision = if is_committed { "committed" } else { "aborted" };
+                        counter!("ringkv_transactions_recovered_total", "decision" => decision).increment(1);
+                        tracing::debug!(%partition, transaction = %lock.holder, decision, "recovered overdue locks");
+                    }
+                    Err(_) => sleep(RETRY_PAUSE).await,
+                }
+                router.store.recoveries.finish(partition, &lock);
+            });
+        }
+    }
+
+    /// Finds the abandoned locks in the partitions that this node leads, once a second. Raises an
+    /// alarm for those that cannot be recovered.
+    pub(crate) async fn sweep_locks(self: Arc<Self>, alarms: Alarms) {
+        let mut reported = BTreeSet::new();
+        loop {
+            next_second().await;
+            let led = self.led_with(|gate| gate.locks().intents() + gate.locks().decisions() > 0);
+            let sum =
+                |count: fn(&ReadGate) -> u64| led.iter().map(|(_, it)| count(it)).sum::<u64>();
+            gauge!("ringkv_transaction_intents").set(sum(|it| it.locks().intents()) as f64);
+            gauge!("ringkv_transaction_decisions").set(sum(|it| it.locks().decisions()) as f64);
+            let (mut oldest_ms, mut stuck) = (0, Vec::new());
+            for (partition, gate) in led.iter().filter(|(_, gate)| gate.locks().intents() > 0) {
+                let clock_ms = gate.clock_ms(clock::now());
+                for lock in self.locks_of(*partition).await {
+                    oldest_ms = oldest_ms.max(clock_ms.saturating_sub(lock.since_ms));
+                    if recovery::is_abandoned(&lock, clock_ms) {
+                        self.store.recoveries.request(*partition, lock);
+                    }
+                    stuck.extend(
+                        lock.is_overdue(clock_ms.saturating_sub(ALARM_AFTER_MS))
+                            .then_some(lock.home),
+                    );
+                }
+            }
+            gauge!("ringkv_transaction_oldest_lock_seconds").set(oldest_ms as f64 / 1000.0);
+            report_stuck(&alarms, &stuck, &mut reported);
+        }
+    }
+
+    /// Removes the decisions of this node's finished transactions. Runs until the node stops.
+    pub(crate) async fn forget_decisions(self: Arc<Self>) {
+        loop {
+            for _ in 0..FORGET_INTERVAL.as_secs() {
+                next_second().await;
+            }
+            let due = stream::iter(self.coordination.to_forget.take_due());
+            let forget = async |(home, ids): (_, Vec<_>)| self.forget(home, &ids).await;
+            due.for_each_concurrent(None, forget).await;
+        }
+    }
+
+    /// Removes the decisions that coordinators have left in the partitions that this node leads.
+    /// Runs until the node stops.
+    pub(crate) async fn sweep_decisions(self: Arc<Self>) {
+        loop {
+            for _ in 0..ORPHAN_SWEEP_SECONDS {
+                next_second().await;
+            }
+            let homes = stream::iter(self.led_with(|gate| gate.locks().decisions() > 0));
+            let sweep = async |(home, gate): (_, Arc<ReadGate>)| {
+                self.forget_orphans(home, gate.clock_ms(clock::now())).await;
+            };
+            homes.for_each_concurrent(8, sweep).await;
+        }
+    }
+
+    async fn forget_orphans(&self, home: PartitionId, clock_ms: u64) {
+        let list = move |point: &ReadPoint| {
+            let mut orphans = Vec::new();
+            point.decisions(home, |id, decision| {
+                if recovery::is_orphaned(&decision, clock_ms) {
+                    orphans.push((id, decision.verdict));
+                }
+                if orphans.len() < ORPHANS_MAX {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
+            })?;
+            Ok(orphans)
+        };
+        let orphans = self.store.list(home, list).await.unwrap_or_default();
+        let resolve = async |(id, verdict): (TransactionId, Verdict)| {
+            // Do not let an unavailable participant hold up the other decisions.
+            let participants: Vec<_> = verdict.participants().collect();
+            if let Some(partition) = self.first_unavailable(&participants) {
+                self.require_leader(partition, self.cleanup_deadline()).await.ok()?;
+            }
+            let deadline = self.cleanup_deadline();
+            let resolves = participants.iter().map(|it| self.resolve(*it, id, &verdict, deadline));
+            try_join_all(resolves).await.ok().map(|_| id)
+        };
+        let resolved = stream::iter(orphans).map(resolve).buffer_unordered(CONCURRENCY_MAX);
+        let ids: Vec<_> = resolved.collect::<Vec<_>>().await.into_iter().flatten().collect();
+        self.forget(home, &ids).await;
+    }
+
+    async fn forget(&self, home: PartitionId, ids: &[TransactionId]) {
+        for command in recovery::forget(ids).collect::<Vec<_>>() {
+            // The home's leader removes the decisions that remain.
+            if self.send(home, command, self.cleanup_deadline()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns a lock of each intent in the local replica.
+    async fn locks_of(&self, partition: PartitionId) -> Vec<Lock> {
+        let list = move |point: &ReadPoint| {
+            let mut locks = Vec::new();
+            point.intents(partition, |intent| {
+                locks.push(intent.lock);
+                ControlFlow::Continue(())
+            })?;
+            Ok(locks)
+        };
+        self.store.list(partition, list).await.unwrap_or_default()
+    }
+
+    /// Returns the partitions that this node leads and whose gates match.
+    fn led_with(&self, matches: fn(&ReadGate) -> bool) -> Vec<(PartitionId, Arc<ReadGate>)> {
+        let groups = self.store.groups.load();
+        let led = groups.local().filter(|(_, group, it)| group.is_leader && matches(&it.gate));
+        led.filter_map(|(group, _, it)| Some((group.partition()?, Arc::clone(&it.gate)))).collect()
+    }
+}
+
+/// Sets or clears the alarm for locks that cannot be recovered, given the home of each. Logs
+/// whenever the homes change.
+fn report_stuck(alarms: &Alarms, stuck: &[PartitionId], reported: &mut BTreeSet<PartitionId>) {
+    let homes: BTreeSet<_> = stuck.iter().copied().collect();
+    let detail = (!homes.is_empty()).then(|| {
+        let homes = format_partitions(&homes.iter().copied().collect::<Vec<_>>());
+        format!(
+            "keys on this node stay locked, because their transactions cannot be decided without \
+             {homes}: restore a majority of the replicas there"
+        )
+    });
+    if homes != *reported {
+        match &detail {
+            Some(detail) => tracing::warn!(alarm = AlarmCondition::LocksStuck.code(), "{detail}"),
+            None => {
+                tracing::info!("no keys on this node wait for an undecided transaction anymore")
+            }
+        }
+        alarms.set_condition(AlarmCondition::LocksStuck, detail);
+        *reported = homes;
+    }
+}
