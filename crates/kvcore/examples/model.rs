@@ -3,12 +3,16 @@
 //! Without arguments, `model` explores two plans with two crashes, and the other bounds listed in
 //! docs/testing.md. `model plans=2 stops=1` explores the given bounds. `without=GraceIsKept`
 //! disables a rule and prints the counterexample.
+//!
+//! The large scenarios of transactions follow the default bounds. `model transactions` explores
+//! only those scenarios.
 
 #[path = "../tests/model/main.rs"]
 pub mod model;
 
 use std::process::ExitCode;
 
+use model::transactions::{TransactionModel, scenarios};
 use model::{Bounds, MoveModel, Rule};
 
 /// The default bounds, explored one after another.
@@ -57,8 +61,12 @@ const RULES: [Rule; 27] = [
 ];
 
 fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    if arguments == ["transactions"] {
+        return if explore_transactions() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    }
     let (mut bounds, mut without) = (Bounds::NOTHING, None);
-    for argument in std::env::args().skip(1) {
+    for argument in &arguments {
         let is_valid = match argument.split_once('=') {
             Some(("without", name)) => {
                 without = RULES.into_iter().find(|rule| format!("{rule:?}") == name);
@@ -79,7 +87,21 @@ fn main() -> ExitCode {
         println!("{bounds:?}\n{explored}");
         holds &= explored.violation.is_none();
     }
+    if arguments.is_empty() {
+        holds &= explore_transactions();
+    }
     if holds { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Returns whether every large scenario of transactions keeps the invariants and reaches its goals.
+fn explore_transactions() -> bool {
+    let mut holds = true;
+    for scenario in scenarios::large() {
+        let explored = TransactionModel::new(scenario, None).explore();
+        println!("{explored}");
+        holds &= explored.is_success();
+    }
+    holds
 }
 
 /// Sets the named bound. Returns `None` if the name is unknown or the count is invalid.

@@ -18,6 +18,7 @@
 //! - `scenarios`: the tests.
 //!
 //! `identities` is a separate, smaller model of cloned disks, rolled-back disks and recoveries.
+//! [`transactions`] is a separate model of transactions and cuts.
 //!
 //! `examples/model.rs` explores larger bounds than a test has time for.
 
@@ -36,6 +37,7 @@ pub mod moves;
 pub mod reductions;
 pub mod state;
 pub mod steps;
+pub mod transactions;
 
 #[cfg(test)]
 mod identities;
