@@ -1,5 +1,5 @@
-//! The parts `large` (more data than memory), `scale` (moving data, many partitions) and `cpu`.
-//! Their cases compare measurements with targets, which the output calls "bars".
+//! The parts `large` (more data than memory), `scale` (moving data, many partitions), `cpu` and
+//! `transactions`. Their cases compare measurements with targets, which the output calls "bars".
 //!
 //! Each case starts its own clusters. The cases share [`bulk`] to load data, [`writes`] to send
 //! measured writes, and [`observe`] to watch the servers.
@@ -16,6 +16,7 @@ mod overwrite;
 mod partitions;
 mod shim;
 mod slow_reads;
+mod transactions;
 mod writes;
 mod written;
 
@@ -37,8 +38,10 @@ pub struct Options {
     pub sizes: Sizes,
     /// The value of `kvnode --compaction-bytes-per-second` in the case `overwrite`.
     pub compaction_limit: String,
-    /// The directory with the binaries that the case `baseline` compares against.
+    /// The directory with the binaries that the cases `baseline` and `plain` compare against.
     pub baseline: Option<PathBuf>,
+    /// Transactions per second in the case `beside-transactions`.
+    pub transaction_rate: u32,
 }
 
 /// The data sizes and durations of all cases.
@@ -127,6 +130,16 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::ManyPartitions => partitions::run(&mut run),
         Case::Baseline => cpu::baseline(&mut run, options.baseline.as_deref()),
         Case::Shards => cpu::shards(&mut run),
+        Case::Plain => transactions::plain::alone(&mut run, options.baseline.as_deref()),
+        Case::BesideTransactions => transactions::plain::beside(&mut run, options.transaction_rate),
+        Case::WriteTwo => transactions::speed::write_two(&mut run),
+        Case::OneClient => transactions::speed::one_client(&mut run),
+        Case::WriteTen => transactions::speed::write_ten(&mut run),
+        Case::ReadTwo => transactions::speed::read_two(&mut run),
+        Case::SharedKey => transactions::shared_key::run(&mut run),
+        Case::CoordinatorKilled => transactions::kill::run(&mut run),
+        Case::Hold => transactions::hold::default_partitions(&mut run),
+        Case::HoldManyPartitions => transactions::hold::many_partitions(&mut run),
     };
     // Record the error as a missed target. Otherwise a case that stopped early could appear to
     // pass.

@@ -258,6 +258,7 @@ impl Cluster {
                 let route = match load.sent_to {
                     SentTo::Leader => target.route.clone(),
                     SentTo::AnyNode => Route::Any(self.addresses.clone().into()),
+                    SentTo::Node(node) => Route::Any([self.addresses[node].clone()].into()),
                 };
                 let target = Arc::new(Target { route, ..Target::clone(target) });
                 loadgen::run(plan, schedule, options, |number| {
@@ -268,6 +269,7 @@ impl Cluster {
                 let addresses = match load.sent_to {
                     SentTo::Leader => vec![etcd_leader(&self.addresses)?],
                     SentTo::AnyNode => self.addresses.clone(),
+                    SentTo::Node(node) => vec![self.addresses[node].clone()],
                 };
                 let targets =
                     addresses.iter().map(|it| etcd::Target::new(it, TIMEOUT).map(Arc::new));

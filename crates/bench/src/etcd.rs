@@ -1,7 +1,7 @@
 //! A minimal etcd client that talks to one member.
 //!
 //! It needs no gRPC library: a call is an HTTP/2 `POST` whose body is a protobuf message after a
-//! five-byte prefix, and the two requests used here need only two fields.
+//! five-byte prefix, and the requests used here need only length-delimited fields.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +22,11 @@ const PREFIX_BYTES: usize = 5;
 const KEY: u8 = field(1);
 /// Tag of `PutRequest.value`.
 const VALUE: u8 = field(2);
+/// Tag of `TxnRequest.success`. Without comparisons, these operations always run.
+const SUCCESS: u8 = field(2);
+/// Tags of `RequestOp.request_range` and `RequestOp.request_put`.
+const REQUEST_RANGE: u8 = field(1);
+const REQUEST_PUT: u8 = field(2);
 
 /// The etcd member that receives the requests.
 #[derive(Debug)]
@@ -29,6 +34,7 @@ pub struct Target {
     address: String,
     range: Uri,
     put: Uri,
+    txn: Uri,
     timeout: Duration,
 }
 
@@ -45,7 +51,8 @@ impl Target {
     /// Creates a target for the member at `host:port`.
     pub fn new(address: &str, timeout: Duration) -> Result<Self, http::uri::InvalidUri> {
         let uri = |method| format!("http://{address}/etcdserverpb.KV/{method}").parse();
-        Ok(Self { address: address.to_owned(), range: uri("Range")?, put: uri("Put")?, timeout })
+        let (range, put, txn) = (uri("Range")?, uri("Put")?, uri("Txn")?);
+        Ok(Self { address: address.to_owned(), range, put, txn, timeout })
     }
 }
 
@@ -60,9 +67,10 @@ impl EtcdClient {
 impl Client for EtcdClient {
     async fn perform(&mut self, index: u64, operation: Operation) -> (Completion, u64) {
         self.plan.write_key(operation.key, &mut self.key);
-        let (uri, body) = match operation.kind {
-            Kind::Get => (&self.target.range, message(&[(KEY, &self.key)])),
-            Kind::Put => {
+        let (uri, body) = match (self.plan.transaction(index), operation.kind) {
+            (Some(entries), kind) => (&self.target.txn, transaction(kind, entries)),
+            (None, Kind::Get) => (&self.target.range, message(&[(KEY, &self.key)])),
+            (None, Kind::Put) => {
                 let value = self.plan.value(index);
                 (&self.target.put, message(&[(KEY, &self.key), (VALUE, &value)]))
             }
@@ -155,6 +163,17 @@ const fn field(number: u8) -> u8 {
     (number << 3) | 2
 }
 
+/// Encodes a `TxnRequest` that reads all of the keys, or writes all of them.
+fn transaction(kind: Kind, entries: impl Iterator<Item = (Vec<u8>, Bytes)>) -> Bytes {
+    let nested = |fields: &[(u8, &[u8])]| message(fields).slice(PREFIX_BYTES..);
+    let op = |(key, value): (Vec<u8>, Bytes)| match kind {
+        Kind::Get => nested(&[(REQUEST_RANGE, &nested(&[(KEY, &key)]))]),
+        Kind::Put => nested(&[(REQUEST_PUT, &nested(&[(KEY, &key), (VALUE, &value)]))]),
+    };
+    let ops: Vec<Bytes> = entries.map(op).collect();
+    message(&ops.iter().map(|op| (SUCCESS, &op[..])).collect::<Vec<_>>())
+}
+
 /// Encodes length-delimited fields as a protobuf message with the gRPC prefix.
 fn message(fields: &[(u8, &[u8])]) -> Bytes {
     let length: usize = fields.iter().map(|(_, bytes)| bytes.len() + 11).sum();
@@ -185,6 +204,19 @@ mod tests {
         let put = message(&[(KEY, b"k"), (VALUE, &[7; 300])]);
         assert_eq!(put[..11], *b"\0\0\0\x01\x32\x0a\x01k\x12\xac\x02");
         assert_eq!(put.len(), PREFIX_BYTES + 0x132);
+    }
+
+    #[test]
+    fn a_transaction_nests_a_request_for_each_key() {
+        let entries = || [b"a", b"b"].map(|key| (key.to_vec(), Bytes::from("v"))).into_iter();
+        assert_eq!(
+            transaction(Kind::Put, entries()).as_ref(),
+            b"\0\0\0\0\x14\x12\x08\x12\x06\x0a\x01a\x12\x01v\x12\x08\x12\x06\x0a\x01b\x12\x01v"
+        );
+        assert_eq!(
+            transaction(Kind::Get, entries()).as_ref(),
+            b"\0\0\0\0\x0e\x12\x05\x0a\x03\x0a\x01a\x12\x05\x0a\x03\x0a\x01b"
+        );
     }
 
     #[test]

@@ -26,10 +26,21 @@ pub fn get(address: &str, path: &str) -> Result<String> {
 /// Sends a request with a JSON body, which may be empty. Uses HTTP/1.0, so the response ends when
 /// the connection closes.
 pub fn request(address: &str, method: &str, path: &str, json: &[u8]) -> Result<Response> {
+    request_within(TIMEOUT, address, method, path, json)
+}
+
+/// Like [`request`], with another timeout.
+pub fn request_within(
+    timeout: Duration,
+    address: &str,
+    method: &str,
+    path: &str,
+    json: &[u8],
+) -> Result<Response> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
     let head = format!(
         "{method} {path} HTTP/1.0\r\nHost: {address}\r\nContent-Type: application/json\r\n\
          Content-Length: {}\r\n\r\n",

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
@@ -39,13 +39,14 @@ use crate::temp_dir::TempDir;
 /// charts.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Parts to run [default: all but large, scale and cpu].
+    /// Parts to run [default: all but large, scale, cpu and transactions].
     #[arg(value_enum)]
     parts: Vec<Part>,
     /// Measure less: a few minutes instead of half an hour.
     #[arg(long)]
     quick: bool,
-    /// Cases of the parts `large`, `scale` and `cpu` to run, separated by commas [default: all].
+    /// Cases of the parts `large`, `scale`, `cpu` and `transactions` to run, separated by commas
+    /// [default: all].
     #[arg(
         long = "case",
         value_enum,
@@ -54,16 +55,30 @@ struct Args {
         requires = "parts"
     )]
     cases: Vec<Case>,
-    /// Rounds of the comparison and of the parts `scale` and `cpu` [default: 5, or 3 with --quick].
+    /// Rounds of the comparison and of the parts `scale`, `cpu` and `transactions` [default: 5, or
+    /// 3 with --quick].
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: Option<u8>,
+    /// Duration of each load, except in the parts `changes`, `large` and `scale` [default: 3, or 1
+    /// with --quick].
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    duration: Option<u64>,
+    /// Transactions per second in the case `beside-transactions`.
+    #[arg(
+        long,
+        default_value_t = 200,
+        value_name = "RATE",
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
+    transaction_rate: u32,
     /// Each node's compaction rate limit in the case `overwrite`.
     #[arg(long, default_value = "8MiB", value_name = "SIZE")]
     compaction_bytes_per_second: String,
     /// Directory with the kvnode and kvctl to measure [default: the directory of this binary].
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
-    /// Directory with the kvnode and kvctl of an earlier release, for the case `baseline`.
+    /// Directory with the kvnode and kvctl of an earlier release, for the cases `baseline` and
+    /// `plain`.
     #[arg(long, value_name = "DIR")]
     baseline: Option<PathBuf>,
     /// File for the HTML page; the results are written next to it as JSON.
@@ -127,6 +142,7 @@ fn measure(args: &Args) -> Result<Session> {
     let is_interrupted = interrupt_flag()?;
     let mut effort = if args.quick { Effort::QUICK } else { Effort::FULL };
     effort.rounds = args.rounds.map_or(effort.rounds, usize::from);
+    effort.duration = args.duration.map_or(effort.duration, Duration::from_secs);
     let mut results = Results {
         began: now()?,
         machine: Machine::detect(dir.path())?,
@@ -142,11 +158,7 @@ fn measure(args: &Args) -> Result<Session> {
         figures: Vec::new(),
     };
     let chosen = match args.parts.is_empty() {
-        true => Part::value_variants()
-            .iter()
-            .copied()
-            .filter(|it| !matches!(it, Part::Large | Part::Scale | Part::Cpu))
-            .collect(),
+        true => Part::value_variants().iter().copied().filter(|it| !it.has_cases()).collect(),
         false => args.parts.clone(),
     };
     let kvrocks = chosen.contains(&Part::Large).then_some(System::Kvrocks);
@@ -170,7 +182,9 @@ fn measure(args: &Args) -> Result<Session> {
             Part::Partitions => run_part(&mut session, "numbers of partitions", sweep::partitions),
             Part::Cache => run_part(&mut session, "sizes of the cache", sweep::caches),
             Part::Changes => run_part(&mut session, "changes of the cluster", changes::run),
-            Part::Large | Part::Scale | Part::Cpu => run_cases(&mut session, part, args),
+            Part::Large | Part::Scale | Part::Cpu | Part::Transactions => {
+                run_cases(&mut session, part, args)
+            }
         }
     }
     session.results.sync_times.push(SyncTime::measure(dir.path())?);
@@ -183,6 +197,7 @@ fn run_cases(session: &mut Session, part: Part, args: &Args) {
         sizes: if args.quick { cases::Sizes::QUICK } else { cases::Sizes::FULL },
         compaction_limit: args.compaction_bytes_per_second.clone(),
         baseline: args.baseline.clone(),
+        transaction_rate: args.transaction_rate,
     };
     let chosen = if args.cases.is_empty() { Case::value_variants() } else { &args.cases };
     for &case in chosen.iter().filter(|case| case.part() == part) {

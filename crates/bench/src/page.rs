@@ -14,7 +14,7 @@ use studies::{Cell, Sheet, Study, in_bytes};
 
 use crate::cluster::System;
 use crate::results::{Part, Results, Sample, Spread};
-use cases::{cpu, large, scale};
+use cases::{cpu, large, scale, transactions};
 use changes::changes;
 use sweeps::{caches, clients, partitions, value_sizes};
 
@@ -26,8 +26,14 @@ const OTHERS_SHARE_MAX: f64 = 0.1;
 pub fn page(results: &Results) -> String {
     let parts = [small_values(results), ycsb(results), systems_section(results)];
     let sweeps = [value_sizes(results), clients(results), partitions(results), caches(results)];
-    let rest =
-        [changes(results), large(results), scale(results), cpu(results), Some(method(results))];
+    let rest = [
+        changes(results),
+        large(results),
+        scale(results),
+        cpu(results),
+        transactions(results),
+        Some(method(results)),
+    ];
     let studies: Vec<Study> = parts.into_iter().chain(sweeps).chain(rest).flatten().collect();
     let machine = &results.machine;
     let lead = format!(

@@ -34,9 +34,19 @@ pub enum Part {
     /// CPU time per request compared with an earlier release, and with shards. Runs only if named;
     /// see --case.
     Cpu,
+    /// Transactions over several partitions, and the hold of a backup. Runs only if named; see
+    /// --case.
+    Transactions,
 }
 
-/// A case of the parts `large`, `scale` and `cpu`.
+impl Part {
+    /// Returns whether the part consists of cases. Such a part runs only if it is named.
+    pub fn has_cases(self) -> bool {
+        Case::value_variants().iter().any(|case| case.part() == self)
+    }
+}
+
+/// A case of the parts `large`, `scale`, `cpu` and `transactions`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Case {
@@ -62,6 +72,26 @@ pub enum Case {
     Baseline,
     /// Eight shards compared with one.
     Shards,
+    /// Puts and gets without transactions, compared with the binaries in --baseline if it is set.
+    Plain,
+    /// Puts and gets beside a fixed rate of transactions on other keys.
+    BesideTransactions,
+    /// Transactions that write two partitions, compared with puts and with etcd.
+    WriteTwo,
+    /// The latency of one client's transactions that write two partitions.
+    OneClient,
+    /// Transactions that write ten partitions.
+    WriteTen,
+    /// Transactions that read two partitions.
+    ReadTwo,
+    /// Transactions that all write one key, beside plain puts to that key.
+    SharedKey,
+    /// How long keys stay locked after their coordinator is killed.
+    CoordinatorKilled,
+    /// How long a backup holds writes at 256 partitions.
+    Hold,
+    /// How long a backup holds writes at 4,096 partitions.
+    HoldManyPartitions,
 }
 
 impl Case {
@@ -69,6 +99,16 @@ impl Case {
         match self {
             Self::Join | Self::Background | Self::ManyPartitions => Part::Scale,
             Self::Baseline | Self::Shards => Part::Cpu,
+            Self::Plain
+            | Self::BesideTransactions
+            | Self::WriteTwo
+            | Self::OneClient
+            | Self::WriteTen
+            | Self::ReadTwo
+            | Self::SharedKey
+            | Self::CoordinatorKilled
+            | Self::Hold
+            | Self::HoldManyPartitions => Part::Transactions,
             Self::SlowReads
             | Self::Gets
             | Self::Listing
@@ -91,6 +131,16 @@ impl Case {
             Self::ManyPartitions => "4,096 partitions against 256",
             Self::Baseline => "Requests against an earlier release",
             Self::Shards => "Eight shards against one",
+            Self::Plain => "Puts and gets without transactions",
+            Self::BesideTransactions => "Puts and gets beside transactions on other keys",
+            Self::WriteTwo => "Transactions that write two partitions",
+            Self::OneClient => "Transactions that write two partitions, one client",
+            Self::WriteTen => "Transactions that write ten partitions",
+            Self::ReadTwo => "Transactions that read two partitions",
+            Self::SharedKey => "All transactions share one key",
+            Self::CoordinatorKilled => "The coordinator is killed",
+            Self::Hold => "A backup's hold at 256 partitions",
+            Self::HoldManyPartitions => "A backup's hold at 4,096 partitions",
         }
     }
 }

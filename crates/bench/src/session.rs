@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use loadgen::{Distribution, Plan, PlanOptions, Report, RunOptions, Schedule, UNFINISHED};
+use loadgen::{Distribution, KeySets, Plan, PlanOptions, Report, RunOptions, Schedule, UNFINISHED};
 
 use crate::cluster::{Cluster, ClusterConfig};
 use crate::machine::{self, Usage};
@@ -52,15 +52,19 @@ pub struct Load {
     pub read_share: f64,
     pub distribution: Distribution,
     pub sent_to: SentTo,
+    /// The keys of each operation. If set, `keys` and `distribution` are ignored.
+    pub key_sets: Option<KeySets>,
 }
 
 /// The node that a client sends its requests to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SentTo {
-    /// The leader of the key's partition.
+    /// The leader of the key's partition. A transaction goes to the leader for its first key.
     Leader,
     /// Each client uses one fixed node, as behind a load balancer.
     AnyNode,
+    /// All clients use the node with this index.
+    Node(usize),
 }
 
 impl Load {
@@ -75,12 +79,13 @@ impl Load {
             read_share,
             distribution,
             sent_to: SentTo::Leader,
+            key_sets: None,
         }
     }
 
     /// Returns the load's sequence of operations for `seed`.
     pub fn plan(&self, seed: u64) -> Arc<Plan> {
-        Arc::new(Plan::new(PlanOptions {
+        let plan = Plan::new(PlanOptions {
             seed,
             keys: self.keys,
             read_share: self.read_share,
@@ -88,7 +93,11 @@ impl Load {
             value_bytes: self.value_bytes,
             // Loads with the same value size share their keys.
             key_prefix: format!("{}-", self.value_bytes),
-        }))
+        });
+        Arc::new(match &self.key_sets {
+            Some(key_sets) => plan.with_key_sets(Arc::clone(key_sets)),
+            None => plan,
+        })
     }
 }
 

@@ -19,7 +19,7 @@ mod timeline;
 mod worker;
 
 pub use connection::{ConnectionError, HttpResponse, Watchdog};
-pub use plan::{Distribution, Kind, Operation, Plan, PlanOptions};
+pub use plan::{Distribution, KeySets, Kind, Operation, Plan, PlanOptions};
 pub use ringkv::{RingkvClient, Route, Target, Write, classify};
 pub use routing::{Routes, Routing};
 pub use run::{RunOptions, Schedule, run, run_ringkv};

@@ -1,5 +1,7 @@
 //! The sequence of operations. Kinds, keys and values are functions of the seed and the index.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kvapi::paths;
 use rand::rngs::SmallRng;
@@ -30,9 +32,13 @@ pub enum Distribution {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
     pub kind: Kind,
-    /// The key's number, in `0..keys`.
+    /// The key's number: in `0..keys`, or the first key of the operation's [key set](KeySets).
     pub key: u64,
 }
+
+/// Sets of key numbers, which the operations of a plan use in turn. A set of several keys is read
+/// or written in one transaction, and a set of one key with a plain request.
+pub type KeySets = Arc<[Vec<u64>]>;
 
 /// The parameters of a [`Plan`].
 #[derive(Clone, Debug)]
@@ -56,6 +62,7 @@ pub struct Plan {
     /// An operation is a read if its random draw is below this threshold.
     read_threshold: u64,
     zipf: Option<Zipf>,
+    key_sets: Option<KeySets>,
     value_bytes: usize,
     values: Bytes,
     key_prefix: String,
@@ -78,6 +85,7 @@ impl Plan {
             keys: options.keys,
             read_threshold: (options.read_share * u64::MAX as f64) as u64,
             zipf,
+            key_sets: None,
             value_bytes: options.value_bytes,
             values: Bytes::from(values),
             key_prefix: options.key_prefix,
@@ -85,6 +93,17 @@ impl Plan {
         }
     }
 
+    /// Takes the keys from `key_sets` instead of the distribution.
+    ///
+    /// # Panics
+    /// Panics if there is no set, or if a set is empty.
+    #[must_use]
+    pub fn with_key_sets(self, key_sets: KeySets) -> Self {
+        assert!(!key_sets.is_empty() && key_sets.iter().all(|keys| !keys.is_empty()));
+        Self { keys: key_sets.len() as u64, key_sets: Some(key_sets), ..self }
+    }
+
+    /// Returns the number of keys, or of key sets.
     pub fn keys(&self) -> u64 {
         self.keys
     }
@@ -93,13 +112,34 @@ impl Plan {
     pub fn operation(&self, index: u64) -> Operation {
         let first = mix(self.seed ^ mix(index));
         let second = mix(first);
-        let key = match &self.zipf {
-            None => scale(second, self.keys),
-            Some(zipf) => zipf.rank(second),
+        let key = match (self.key_set(index), &self.zipf) {
+            (Some(keys), _) => keys[0],
+            (None, None) => scale(second, self.keys),
+            (None, Some(zipf)) => zipf.rank(second),
         };
         // A draw of `u64::MAX` must also be a read when `read_share` is 1.
         let is_read = first < self.read_threshold || self.read_threshold == u64::MAX;
         Operation { kind: if is_read { Kind::Get } else { Kind::Put }, key }
+    }
+
+    /// Returns the operation at `index` of a preload.
+    pub(crate) fn preload_operation(&self, index: u64) -> Operation {
+        Operation { kind: Kind::Put, key: self.key_set(index).map_or(index, |keys| keys[0]) }
+    }
+
+    /// If the operation at `index` is a transaction, returns its keys, each with the value that a
+    /// write stores.
+    pub fn transaction(&self, index: u64) -> Option<impl Iterator<Item = (Vec<u8>, Bytes)>> {
+        let keys = self.key_set(index).filter(|keys| keys.len() > 1)?;
+        Some(keys.iter().zip(index * keys.len() as u64..).map(move |(number, value_index)| {
+            let mut key = Vec::new();
+            self.write_key(*number, &mut key);
+            (key, self.value(value_index))
+        }))
+    }
+
+    fn key_set(&self, index: u64) -> Option<&[u64]> {
+        self.key_sets.as_ref().map(|sets| sets[(index % self.keys) as usize].as_slice())
     }
 
     /// Replaces the contents of the reusable `buffer` with the key's bytes.
@@ -206,6 +246,18 @@ mod tests {
             assert_eq!(one.operation(index), two.operation(index));
             assert_eq!(one.value(index), two.value(index));
         }
+    }
+
+    #[test]
+    fn key_sets_are_used_in_turn_and_several_keys_make_a_transaction() {
+        let plan = plan(Distribution::Uniform, 1000, 0.0);
+        let plan = plan.with_key_sets([vec![7, 3], vec![5]].into());
+        assert_eq!([0, 1, 2].map(|index| plan.operation(index).key), [7, 5, 7]);
+        assert_eq!((plan.keys(), plan.preload_operation(1).key), (2, 5));
+        let (keys, values): (Vec<_>, Vec<_>) = plan.transaction(2).expect("two keys").unzip();
+        assert_eq!(keys, [b"b/0000000007", b"b/0000000003"]);
+        assert_ne!(values[0], values[1]);
+        assert!(plan.transaction(1).is_none());
     }
 
     #[test]

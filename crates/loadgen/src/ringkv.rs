@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Uri, header};
+use kvapi::batch::{BatchOp, OpKind};
 use kvapi::headers::IDEMPOTENCY_KEY;
+use kvapi::paths::encode_key64;
+use kvapi::txn::{TXN_PATH, TxnRequest};
 use kvapi::{Outcome, Problem, RouteTable, Security};
 use placement::PartitionId;
 use tokio::time::Instant;
@@ -227,6 +230,9 @@ impl RingkvClient {
         operation: Operation,
     ) -> Result<HttpRequest, ConnectionError> {
         let Self { target, plan, .. } = self;
+        if let Some(entries) = plan.transaction(index) {
+            return Ok(transaction_request(operation.kind, entries));
+        }
         let path = plan.path(operation.key);
         let with_query = |query: &str| Bytes::from([path.as_ref(), query.as_bytes()].concat());
         let (method, path, header) = match (operation.kind, self.write) {
@@ -270,6 +276,26 @@ impl Client for RingkvClient {
     async fn perform(&mut self, index: u64, operation: Operation) -> (Completion, u64) {
         let (response, redirects) = self.request(index, operation).await;
         (classify(operation.kind, &response), redirects)
+    }
+}
+
+/// Builds a transaction that reads all of the keys, or writes all of them.
+fn transaction_request(kind: Kind, entries: impl Iterator<Item = (Vec<u8>, Bytes)>) -> HttpRequest {
+    let op = |(key, value): (Vec<u8>, Bytes)| {
+        let key = Some(String::from_utf8_lossy(&key).into_owned());
+        match kind {
+            Kind::Get => BatchOp { key, ..BatchOp::new(OpKind::Get) },
+            Kind::Put => {
+                BatchOp { key, value_b64: Some(encode_key64(&value)), ..BatchOp::new(OpKind::Put) }
+            }
+        }
+    };
+    let request = TxnRequest::new(entries.map(op).collect());
+    HttpRequest {
+        method: Method::POST,
+        uri: Uri::from_static(TXN_PATH),
+        header: Some((header::CONTENT_TYPE, HeaderValue::from_static("application/json"))),
+        body: serde_json::to_vec(&request).expect("a request is serializable").into(),
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::plan::{Kind, Operation, Plan};
+use super::plan::{Operation, Plan};
 use super::stats::{Completion, Stats};
 
 /// Pause after a failed request, to avoid a retry storm during an outage.
@@ -102,7 +102,7 @@ impl<C: Client> Worker<C> {
         while let Some((index, started)) = load.next().await {
             let is_preload = matches!(load.pace, Pace::Preload);
             let operation = match is_preload {
-                true => Operation { kind: Kind::Put, key: index },
+                true => load.plan.preload_operation(index),
                 false => load.plan.operation(index),
             };
             self.stats().begin();

@@ -25,6 +25,14 @@ pub fn cpu(results: &Results) -> Option<Study> {
     section(results, Part::Cpu, ("cpu", "CPU time", &remark))
 }
 
+pub fn transactions(results: &Results) -> Option<Study> {
+    let remark = format!(
+        "CPU times and counts are those of {} rounds together; other figures are medians.",
+        results.effort.rounds
+    );
+    section(results, Part::Transactions, ("transactions", "Transactions", &remark))
+}
+
 fn section(
     results: &Results,
     part: Part,

@@ -259,3 +259,21 @@ async fn failures_are_counted_by_kind() {
         assert_eq!(sent, report.errors[kind], "{kind}: nothing is sent twice");
     }
 }
+
+#[test]
+fn a_transaction_has_a_valid_operation_for_each_key() {
+    let value = Bytes::from_static(b"\xff\xfe\x00\x01");
+    for (kind, op, sent) in [(Kind::Get, OpKind::Get, None), (Kind::Put, OpKind::Put, Some(&value))]
+    {
+        let entries = [b"a", b"b"].map(|key| (key.to_vec(), value.clone()));
+        let request = transaction_request(kind, entries.into_iter());
+        let ops = serde_json::from_slice::<TxnRequest>(&request.body).expect("a transaction").ops;
+        let keys: Vec<_> = ops.iter().filter_map(BatchOp::key_bytes).collect();
+        assert_eq!(keys, [b"a", b"b"]);
+        for it in ops {
+            assert_eq!((it.op, it.check()), (op, Ok(())));
+            let decoded = it.value_b64.as_deref().and_then(kvapi::batch::decode_base64);
+            assert_eq!(decoded, sent.map(|value| value.to_vec()));
+        }
+    }
+}
