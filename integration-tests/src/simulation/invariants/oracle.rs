@@ -429,6 +429,11 @@ impl Oracle {
             // A recovery made this replica the sole voter, between two entries.
             return Ok(false);
         }
+        let is_recovered = first.voters.len() == 1 && first.conf_change_index.get() == applied;
+        if is_recovered && first.revision > sorted.revision {
+            // The recovered replica was seen at this index before the others were.
+            return Ok(false);
+        }
         Err(Violation::new(
             "I5",
             format!(

@@ -126,7 +126,11 @@ impl Task {
         let envelope =
             Envelope { from, partition, call, timeout, response: Some(response.clone()) };
         let to = self.with(move |world| world.send_call(envelope)).await;
-        let to = to.ok_or(Rejection::ShuttingDown)?;
+        let Some(to) = to else {
+            // The presumed leader may be gone for good.
+            self.update(move |world| world.local(from).leaders.retain(|it, _| *it != partition));
+            return Err(Rejection::ShuttingDown);
+        };
         let response = self.receive(response, self.now() + timeout).await;
         let response = response.unwrap_or(Err(Rejection::OutcomeUnknown));
         if matches!(response, Ok(_) | Err(Rejection::Locked { .. })) {
