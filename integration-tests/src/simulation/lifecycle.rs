@@ -101,6 +101,7 @@ impl World {
             eviction: Default::default(),
             gates: BTreeMap::new(),
             sync_ends: self.now,
+            syncs: Default::default(),
             incoming_snapshots: BTreeMap::new(),
             epoch: 0,
             observed: BTreeMap::new(),

@@ -8,7 +8,7 @@ use kvcore::group::Role;
 use kvcore::identity::Incarnation;
 use kvcore::read_gate::ReadGate;
 use kvcore::snapshot::SnapshotManifest;
-use kvcore::{ClusterClock, Generation, GroupId, LogIndex, ReplicaId, Term, Time};
+use kvcore::{ClusterClock, Generation, GroupId, LogIndex, ReplicaId, SyncId, Term, Time};
 use placement::NodeId;
 
 use super::cores::Cores;
@@ -88,6 +88,8 @@ pub struct Process {
     pub gates: BTreeMap<GroupId, Arc<ReadGate>>,
     /// The time at which the last requested sync completes.
     pub sync_ends: u64,
+    /// The syncs that have not completed, oldest first.
+    pub syncs: VecDeque<SyncId>,
     pub incoming_snapshots: BTreeMap<(GroupId, Generation), IncomingSnapshot>,
     /// The epoch of the view at the last audit.
     pub epoch: u64,

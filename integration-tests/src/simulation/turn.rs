@@ -1,40 +1,26 @@
 //! Runs the turns of a core and executes their effects, as `kvnode` does.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use kvcore::cluster::ClusterState;
 use kvcore::event::Alarm;
-use kvcore::message::{PeerMessage, TransferFailure};
-use kvcore::partition::RecordMap;
-use kvcore::snapshot::BuiltSnapshot;
-use kvcore::snapshot::SnapshotManifest;
+use kvcore::message::PeerMessage;
 use kvcore::storage::Prefetch;
-use kvcore::{Effect, Event, Generation, GroupId, Reply, ShardId, Shards, SnapshotId, SyncId};
+use kvcore::{Effect, Event, GroupId, Reply, ShardId, Shards, SyncId};
 use placement::{NodeId, PartitionBits, PartitionId};
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::clients::Response;
 use super::fixtures::allocated_replicas;
 use super::network::Envelope;
-use super::node::IncomingSnapshot;
 use super::profile::{MICROS, MILLIS};
 use super::report::Violation;
 use super::world::{PendingRequest, Requester, SimEvent, TURN_DELAY, World};
 
 /// The maximum number of expired rows per scan. It is small so that scans are often incomplete.
 const EXPIRED_ROWS_MAX: usize = 4;
-/// The number of records per snapshot chunk. It is small so that snapshots have several chunks.
-const CHUNK_RECORDS: usize = 1;
-/// The time per chunk after the faults are healed.
-const QUICK_CHUNK: Range<u64> = MILLIS..5 * MILLIS;
-/// The minimum number of chunks in a snapshot. Padding chunks are empty, but still take time.
-const CHUNKS_MIN: usize = 8;
 /// How long one shard may lag behind the others.
 const LONG_TURN: Range<u64> = MILLIS..300 * MILLIS;
-/// The number of failed chunk fetches after which a transfer is aborted.
-const CHUNK_FAILURES_MAX: u32 = 5;
 
 impl World {
     /// Queues an event for the core's next turn.
@@ -380,6 +366,7 @@ impl World {
         let begins = self.now.max(node.stalled_until);
         let Some(process) = &mut node.process else { return };
         process.sync_ends = process.sync_ends.max(begins + takes);
+        process.syncs.push_back(sync);
         let at = process.sync_ends;
         self.at(at, SimEvent::Synced { node: number, incarnation, sync, through });
     }
@@ -391,8 +378,24 @@ impl World {
             self.at(stalled_until, SimEvent::Synced { node: number, incarnation, sync, through });
             return;
         }
-        self.nodes[number].disk.synced(through);
-        self.deliver(number, Event::Synced { sync });
+        for sync in self.complete_syncs(number, sync, through) {
+            self.deliver(number, Event::Synced { sync });
+        }
+    }
+
+    /// Completes a sync and all earlier ones, and returns them in order. A real node reports its
+    /// syncs in order, but the event of a stalled sync can be overtaken.
+    pub(super) fn complete_syncs(
+        &mut self,
+        number: usize,
+        sync: SyncId,
+        through: u64,
+    ) -> Vec<SyncId> {
+        let node = &mut self.nodes[number];
+        node.disk.synced(through);
+        let Some(process) = &mut node.process else { return Vec::new() };
+        let count = process.syncs.iter().position(|it| *it == sync).map_or(0, |index| index + 1);
+        process.syncs.drain(..count).collect()
     }
 
     /// Stalls a node's syncs for `length`.
@@ -402,150 +405,6 @@ impl World {
         let node = &mut self.nodes[number];
         node.stalled_until = node.stalled_until.max(until);
     }
-
-    fn build_snapshot(&mut self, number: usize, group: GroupId) {
-        self.snapshots += 1;
-        let id = SnapshotId(self.snapshots);
-        let source = self.nodes[number].id;
-        let tables = self.nodes[number].disk.visible();
-        let is_damaged = group.partition().is_some_and(|it| self.nodes[number].disk.is_damaged(it));
-        let found = group.partition().and_then(|partition| tables.current(partition));
-        let found = found.filter(|_| !is_damaged);
-        let table = tables.replicas.get(&group);
-        let snapshot = table.zip(found).map(|(table, (_, rows))| {
-            let mut content = Vec::new();
-            for (key, row) in rows.records.iter().chain(&rows.system) {
-                content.extend_from_slice(key);
-                content.extend_from_slice(row);
-            }
-            let chunks = rows.len().div_ceil(CHUNK_RECORDS).max(CHUNKS_MIN);
-            let manifest = SnapshotManifest {
-                id,
-                source,
-                configuration: table.record.configuration.clone(),
-                state: table.progress.state,
-                chunks: u32::try_from(chunks).expect("few records"),
-                bytes: content.len() as u64,
-                checksum: xxh3_128(&content),
-                system_chunks: 0,
-                term_ranges: table.record.term_ranges.clone(),
-                is_streamed: false,
-            };
-            (BuiltSnapshot { position: table.progress.applied, manifest }, rows)
-        });
-        if is_damaged {
-            let reason = "checksum mismatch".to_owned();
-            self.deliver(number, Event::DataUnreadable { group, reason });
-        }
-        let built = snapshot.map(|(built, rows)| {
-            self.nodes[number].disk.snapshot_files.insert(id, rows);
-            built
-        });
-        let delay = self.rng.within(&(MILLIS..20 * MILLIS));
-        let incarnation = self.nodes[number].incarnation;
-        let event = Event::SnapshotBuilt { group, snapshot: built.map(Box::new) };
-        self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
-    }
-
-    fn start_transfer(
-        &mut self,
-        number: usize,
-        group: GroupId,
-        manifest: SnapshotManifest,
-        generation: Generation,
-    ) {
-        let node = &mut self.nodes[number];
-        let (of, chunks) =
-            node.disk.partial.entry((group, generation)).or_insert_with(|| (manifest.clone(), 0));
-        assert_eq!(*of, manifest, "a generation is filled from one snapshot");
-        let chunks = *chunks;
-        self.counters.snapshots_resumed += u64::from(chunks > 0);
-        let source = manifest.source;
-        if let Some(process) = &mut node.process {
-            process.incoming_snapshots.retain(|(of, _), _| *of != group);
-            let incoming = IncomingSnapshot { manifest, chunks, failures: 0 };
-            process.incoming_snapshots.insert((group, generation), incoming);
-        }
-        self.on_transfer_started(number, source);
-        self.next_chunk(number, group, generation);
-    }
-
-    fn next_chunk(&mut self, number: usize, group: GroupId, generation: Generation) {
-        // Slow transfers are a fault too, and are healed with the others so that large partitions
-        // transfer in time.
-        let pace = if self.is_healing { QUICK_CHUNK } else { self.setup.profile.chunk.clone() };
-        let delay = self.rng.within(&pace);
-        let incarnation = self.nodes[number].incarnation;
-        self.after(delay, SimEvent::Chunk { node: number, incarnation, group, generation });
-    }
-
-    /// Fetches the next chunk of a snapshot, if its source is reachable.
-    pub(super) fn chunk(&mut self, number: usize, group: GroupId, generation: Generation) {
-        let Some(process) = &mut self.nodes[number].process else { return };
-        let Some(mut incoming) = process.incoming_snapshots.remove(&(group, generation)) else {
-            return;
-        };
-        let partition = group.partition().expect("group 0 carries its state in the message");
-        let source = self.address_of(number, incoming.manifest.source);
-        let reachable = source.filter(|source| {
-            self.nodes[*source].is_running()
-                && !self.network.is_cut(number, *source, self.now)
-                && !self.network.is_cut(*source, number, self.now)
-        });
-        let file = reachable.and_then(|source| {
-            self.nodes[source].disk.snapshot_files.get(&incoming.manifest.id).cloned()
-        });
-        let event = match (reachable, file) {
-            (Some(source), Some(file)) => {
-                let bytes = bytes_until(&incoming, incoming.chunks + 1);
-                let to = self.nodes[number].id;
-                self.deliver(source, Event::SnapshotChunkSent { group, to });
-                self.deliver(number, Event::SnapshotChunkReceived { group, generation, bytes });
-                let skip = incoming.chunks as usize * CHUNK_RECORDS;
-                let RecordMap { records, system } = file;
-                let system_skip = skip.saturating_sub(records.len());
-                let records: BTreeMap<_, _> =
-                    records.into_iter().skip(skip).take(CHUNK_RECORDS).collect();
-                let system =
-                    system.into_iter().skip(system_skip).take(CHUNK_RECORDS - records.len());
-                let rows = RecordMap { system: system.collect(), records };
-                self.nodes[number].disk.ingest(partition, generation, &rows);
-                incoming.chunks += 1;
-                let partial = &mut self.nodes[number].disk.partial;
-                if let Some((_, chunks)) = partial.get_mut(&(group, generation)) {
-                    *chunks = incoming.chunks;
-                }
-                (incoming.chunks >= incoming.manifest.chunks).then_some(Ok(()))
-            }
-            (Some(_), None) => Some(Err(TransferFailure::SnapshotMissing)),
-            (None, _) => {
-                incoming.failures += 1;
-                (incoming.failures == CHUNK_FAILURES_MAX).then_some(Err(TransferFailure::Stalled))
-            }
-        };
-        match event {
-            Some(outcome) => {
-                self.counters.snapshots_broken_off += u64::from(outcome.is_err());
-                if outcome.is_ok() {
-                    // The generation is complete, but no replica record refers to it yet.
-                    self.nodes[number].disk.partial.remove(&(group, generation));
-                }
-                self.deliver(number, Event::SnapshotReceived { group, generation, outcome });
-            }
-            None => {
-                if let Some(process) = &mut self.nodes[number].process {
-                    process.incoming_snapshots.insert((group, generation), incoming);
-                }
-                self.next_chunk(number, group, generation);
-            }
-        }
-    }
-}
-
-/// Returns the size of a snapshot's first `chunks` chunks, assuming that all chunks have the same
-/// size.
-fn bytes_until(incoming: &IncomingSnapshot, chunks: u32) -> u64 {
-    incoming.manifest.bytes * u64::from(chunks) / u64::from(incoming.manifest.chunks.max(1))
 }
 
 /// Returns the groups that may install a snapshot in the next turn.

@@ -422,14 +422,18 @@ impl World {
             | SimEvent::FollowerRead { node, .. } => *node,
             SimEvent::Synced { node, incarnation, sync, through } => {
                 // The kernel completes a sync even while the process is paused.
-                if let Some(backlog) = &mut self.nodes[*node].backlog {
-                    let (incarnation, sync) = (*incarnation, *sync);
-                    let event = Event::Synced { sync };
-                    backlog.push_back(SimEvent::Deliver { node: *node, incarnation, event });
-                    self.nodes[*node].disk.synced(*through);
+                let (node, incarnation) = (*node, *incarnation);
+                if self.nodes[node].backlog.is_some() && self.process(node, incarnation).is_some() {
+                    let deliver = |sync| SimEvent::Deliver {
+                        node,
+                        incarnation,
+                        event: Event::Synced { sync },
+                    };
+                    let completed = self.complete_syncs(node, *sync, *through);
+                    self.nodes[node].backlog.as_mut()?.extend(completed.into_iter().map(deliver));
                     return None;
                 }
-                *node
+                node
             }
             SimEvent::Arrival(_)
             | SimEvent::ClientStartsRequest { .. }
