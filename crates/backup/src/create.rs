@@ -23,7 +23,7 @@ use super::target::Target;
 use crate::{Error, Observer};
 
 use cut::CutKeeper;
-use pass::Pass;
+use pass::{Pass, UNAVAILABLE_HINT};
 use writer::Writer;
 
 /// How often a backup starts over with a new cut. A rolling restart costs at most one cut for each
@@ -82,6 +82,12 @@ pub async fn create<E: From<Error>>(
         // The marker keys are unavailable, but a stale backup should save the surviving data
         // anyway.
         Err(error) if source.options.stale && error.kind == ErrorKind::Unavailable => {}
+        Err(error) if error.kind == ErrorKind::Unavailable => {
+            return Err(error.with_hint(UNAVAILABLE_HINT).into());
+        }
+        Err(error) if error.kind == ErrorKind::Denied => {
+            return Err(error.with_hint("a backup needs a token that can read all keys").into());
+        }
         checked => checked?,
     }
     let lock = Lock::acquire(target, LockKind::Create, observer).await?;

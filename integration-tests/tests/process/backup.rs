@@ -313,6 +313,7 @@ async fn a_leaderless_partition_fails_a_backup_unless_stale_reads_are_allowed() 
         "{}",
         output_text(&result)
     );
+    ensure!(output_text(&result).contains("--stale"), "{}", output_text(&result));
     let listed = kvctl(&cluster, &["backup", "ls", &dir.path]).await?;
     ensure!(output_text(&listed).contains("no backups found"), "{}", output_text(&listed));
     let result = kvctl_json(&cluster, &[&create[..], &["--stale"]].concat()).await?;

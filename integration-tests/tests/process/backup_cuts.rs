@@ -67,6 +67,13 @@ async fn check_whole(output: &Output, target: &TempDir) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Restarts a node with a reserve that is larger than any disk.
+fn fill_disk(cluster: &mut Cluster, node: usize) -> anyhow::Result<()> {
+    cluster.node(node).kill()?;
+    cluster.set_own_arguments(node, &["--disk-reserve-bytes", "1000000GiB"]);
+    cluster.node(node).start()
+}
+
 /// Takes backups under transfers until one restores to a wrong total. Returns its output, and the
 /// list of backups.
 async fn find_split(cluster: &Cluster, flags: &[&str]) -> anyhow::Result<(Output, String)> {
@@ -253,11 +260,11 @@ async fn a_read_token_allows_a_cut_but_not_an_instant_one() -> anyhow::Result<()
         &token_file,
         kvctl_ok(&cluster, &["token", "create", "reader", "--read", ""]).await?,
     )?;
-    wait_for("the token to be accepted", READY_DEADLINE, async || {
+    let read_account = async || {
         let read = kvctl_ok(&cluster, &["get", "account/00", "--token-file", &token_file]).await;
         read.map_err(|error| error.to_string())
-    })
-    .await?;
+    };
+    wait_for("the token to be accepted", READY_DEADLINE, read_account).await?;
 
     let summary = summary_of(&create(&cluster, &target, &["--token-file", &token_file]).await?)?;
     ensure!(summary["cut"] == "atomic", "{summary}");
@@ -265,6 +272,29 @@ async fn a_read_token_allows_a_cut_but_not_an_instant_one() -> anyhow::Result<()
     ensure!(denied.status.code() == Some(6) && stderr(&denied).contains("admin"), "{denied:?}");
     let summary = summary_of(&create(&cluster, &target, &["--instant"]).await?)?;
     ensure!(summary["cut"] == "instant", "{summary}");
+
+    let token = kvctl_ok(&cluster, &["token", "create", "teller", "--read", "account/"]).await?;
+    fs::write(&token_file, token)?;
+    wait_for("the token to be accepted", READY_DEADLINE, read_account).await?;
+    let denied = create(&cluster, &target, &["--token-file", &token_file]).await?;
+    ensure!(stderr(&denied).contains("can read all keys"), "{denied:?}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_disks_fail_a_cut_with_advice_that_works() -> anyhow::Result<()> {
+    let (mut cluster, target) = (start(3, 2).await?, tempdir()?);
+    open_accounts(&cluster).await?;
+    // A replica must not lag when its disk fills, or it could not serve the last backup.
+    kvctl_ok(&cluster, &["scrub"]).await?;
+    fill_disk(&mut cluster, 1)?;
+    check_whole(&create(&cluster, &target, &[]).await?, &target).await?;
+    fill_disk(&mut cluster, 2)?;
+    let failed = create(&cluster, &target, &["--read-timeout", "30s"]).await?;
+    let error = stderr(&failed);
+    ensure!(error.contains("disk-full") && error.contains("--per-partition"), "{failed:?}");
+    summary_of(&create(&cluster, &target, &["--per-partition"]).await?)?;
+    ensure!(restored_total(&target).await? == TOTAL);
     cluster.finish()
 }
 

@@ -105,7 +105,10 @@ impl Router {
             self.retain_cut(id, CutRetention::Release).await;
             let pause = hold * PAUSE_FACTOR + JITTER_MAX.mul_f64(rand::random());
             (attempts, timeout) = (attempts + 1, 2 * timeout);
-            if attempts == ATTEMPTS_MAX || Instant::now() + pause + hold >= deadline {
+            if attempts == ATTEMPTS_MAX
+                || matches!(error, RequestError::DiskFull)
+                || Instant::now() + pause + hold >= deadline
+            {
                 return Err(error);
             }
             sleep(pause).await;
@@ -162,7 +165,9 @@ impl Router {
                     }),
                     CutAction::Finish(result) => {
                         finished = result.map_err(|partition| match first_error.take() {
-                            Some(error @ RequestError::NoLeader { .. }) => error,
+                            Some(
+                                error @ (RequestError::NoLeader { .. } | RequestError::DiskFull),
+                            ) => error,
                             Some(_) | None => RequestError::CutFailed { partition },
                         });
                         continue;

@@ -101,8 +101,9 @@ impl CutKeeper {
                 Err(error) if request.if_needed && may_be_older_node(&error) => return Ok(None),
                 Err(error) => error,
             };
-            let is_transient = matches!(error, ClientError::Unexpected { .. })
-                || matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown);
+            let is_transient = code_of(&error) != Some(ProblemCode::DiskFull)
+                && (matches!(error, ClientError::Unexpected { .. })
+                    || matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown));
             if !is_transient || started.elapsed() + RETRY_PAUSE >= self.timeout {
                 return Err(cut_error(error, request, is_transient));
             }
@@ -131,13 +132,18 @@ fn code_of(error: &ClientError) -> Option<ProblemCode> {
 }
 
 fn cut_error(cause: ClientError, request: CutRequest, is_transient: bool) -> Error {
-    let is_forbidden = code_of(&cause) == Some(ProblemCode::Forbidden);
+    let code = code_of(&cause);
     let message = format!("cannot take a cut: {cause}");
     let error = Error { message, ..Error::from(cause) };
     if is_transient {
         // A cut changes no data, so an unknown outcome is only a failure.
         Error { kind: ErrorKind::Unavailable, ..error }.with_hint(UNAVAILABLE_HINT)
-    } else if is_forbidden && request.instant {
+    } else if code == Some(ProblemCode::DiskFull) {
+        error.with_hint(
+            "free disk space on the nodes, or pass --per-partition, which needs none but can split \
+             transactions",
+        )
+    } else if code == Some(ProblemCode::Forbidden) && request.instant {
         error.with_hint("--instant holds all writes for a moment, so it needs an admin token")
     } else {
         error

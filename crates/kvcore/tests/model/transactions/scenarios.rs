@@ -292,10 +292,16 @@ pub fn large() -> Vec<Scenario> {
         larger("single reads with a duplicate", Budget { duplicates: 1, ..NONE }, single_reads()),
         larger("expiry with recovery", Budget { recoveries: 1, ..late }, expiry()),
         larger("cut with lost messages", Budget { timeouts: 1, kills: 1, ..late }, default_cut()),
+        larger("instant cut with lost messages", Budget { timeouts: 1, ..late }, instant_cut()),
         larger(
             "instant cut with two transactions",
-            late,
-            Scenario { transactions: vec![increments("ac"), increments("bc")], ..instant_cut() },
+            NONE,
+            Scenario {
+                transactions: vec![increments("ac"), increments("bc")],
+                writer: increments("d"),
+                goals: vec![Goal::BlockedByHold, Goal::DrainRecovers, Goal::CutWithTransaction],
+                ..instant_cut()
+            },
         ),
     ]
 }
