@@ -14,11 +14,13 @@ pub struct Listing {
     page: std::vec::IntoIter<ListedKey>,
     /// The skipped partitions, or `None` if skipping is not allowed.
     missing: Option<Vec<PartitionId>>,
+    /// Whether a partial listing has met a lock that cannot be recovered.
+    ignores_locks: bool,
 }
 
 impl Listing {
-    /// With `partial`, partitions without a leader are left out, and [`Listing::warn_of_missing`]
-    /// names them.
+    /// With `partial`, partitions without a leader are left out, and stuck locks are ignored.
+    /// [`Listing::warn_of_missing`] reports both.
     pub async fn begin(client: Client, scan: Scan, partial: bool) -> Self {
         let mut missing = None;
         if partial {
@@ -26,7 +28,7 @@ impl Listing {
             let status = client.status().await;
             missing = Some(status.map(|it| it.availability.without_majority).unwrap_or_default());
         }
-        Self { client, scan, page: Vec::new().into_iter(), missing }
+        Self { client, scan, page: Vec::new().into_iter(), missing, ignores_locks: false }
     }
 
     pub async fn next(&mut self) -> Result<Option<ListedKey>, Failure> {
@@ -39,26 +41,38 @@ impl Listing {
         }
     }
 
-    /// Prints which partitions were left out, if any.
+    /// Prints which partitions were left out, and whether locks were ignored.
     pub fn warn_of_missing(&self) {
         let numbers: Vec<u32> = self.missing.iter().flatten().map(|it| it.get()).collect();
         warn_of_missing(&numbers);
+        if self.ignores_locks {
+            output::note(
+                "warning: some keys are locked by undecided transactions, so their values may be old",
+            );
+        }
     }
 
     async fn fetch(&mut self) -> Result<Option<Vec<ListedKey>>, Failure> {
         loop {
             let skipped = self.missing.as_deref().unwrap_or_default();
-            self.scan = std::mem::take(&mut self.scan).skip_partitions(skipped);
+            let scan = std::mem::take(&mut self.scan).skip_partitions(skipped);
+            self.scan = scan.ignore_stuck_locks(self.ignores_locks);
             let error = match self.client.next_page(&mut self.scan).await {
                 Ok(page) => return Ok(page),
                 Err(error) => error,
             };
-            let problem = error.problem().filter(|it| it.code == ProblemCode::NoLeader);
-            match (problem.and_then(|it| it.partition), &mut self.missing) {
-                (Some(partition), Some(missing)) if !missing.contains(&partition) => {
+            // An overloaded scan names a partition only if it has waited for a lock there.
+            let cause = error.problem().and_then(|it| Some((it.code, it.partition?)));
+            match (cause, &mut self.missing) {
+                (Some((ProblemCode::NoLeader, partition)), Some(missing))
+                    if !missing.contains(&partition) =>
+                {
                     missing.push(partition)
                 }
-                (Some(_), None) => {
+                (Some((ProblemCode::Overloaded, _)), Some(_)) if !self.ignores_locks => {
+                    self.ignores_locks = true;
+                }
+                (Some((ProblemCode::NoLeader | ProblemCode::Overloaded, _)), None) => {
                     let hint =
                         "check `kvctl status`, or pass --partial to skip unavailable partitions";
                     return Err(Failure::from(error).with_hint(hint));

@@ -38,10 +38,7 @@ pub(super) fn holders_on_page(
     for part in locked {
         let visit = |key: &[u8], lock: Lock| {
             let holder = (part.partition, lock.holder);
-            // A skipped home may be healthy. Give up on it only once the lock should have been
-            // recovered.
-            let is_ignored = range.skipped_homes.binary_search(&lock.home).is_ok()
-                && is_abandoned(&lock, part.clock_ms);
+            let is_ignored = range.ignore_stuck_locks && is_abandoned(&lock, part.clock_ms);
             if !is_beyond(key)
                 && !is_ignored
                 && !holders.contains_key(&holder)

@@ -92,11 +92,8 @@ impl Router {
             let view = self.view().ok_or(RequestError::NotInitialised)?;
             let local = self.node.id();
             let to = if direct { Some(local) } else { self.choose(&view, group, hint, &tried) };
-            // During a leader change, skip unhealthy nodes unless they are reported as the leader.
             let should_skip = |to: &NodeId| {
-                leader_change_deadline.is_some_and(|until| Instant::now() < until)
-                    && !self.is_healthy(&view, *to)
-                    && ![hint, self.known_leader(group)].contains(&Some(*to))
+                hint != Some(*to) && self.should_skip(&view, group, *to, leader_change_deadline)
             };
             let Some(to) = to.filter(|to| !should_skip(to)) else {
                 // Every candidate has been tried: an election is in progress, or no node is
@@ -148,10 +145,7 @@ impl Router {
                 Err(CallError::NotSent(_)) => {}
             }
             if let Ok(Err(Rejection::NotLeader { .. })) = response {
-                let (now, timeout) =
-                    (Instant::now(), self.node.view().scaled(LEADER_CHANGE_TIMEOUT));
-                let remaining = deadline.saturating_duration_since(now);
-                leader_change_deadline.get_or_insert(now + timeout.min(remaining / 2));
+                leader_change_deadline.get_or_insert_with(|| self.leader_change_deadline(deadline));
             }
             let next = match response {
                 // A node that cannot read its store is about to hand over leadership, so try
@@ -216,6 +210,25 @@ impl Router {
         let first = candidates.next()?;
         let is_healthy = |node: &NodeId| self.is_healthy(view, *node);
         if is_healthy(&first) { Some(first) } else { candidates.find(is_healthy).or(Some(first)) }
+    }
+
+    /// Returns until when a request avoids unhealthy nodes, if it has just missed the leader.
+    pub(super) fn leader_change_deadline(&self, deadline: Instant) -> Instant {
+        let (now, timeout) = (Instant::now(), self.node.view().scaled(LEADER_CHANGE_TIMEOUT));
+        now + timeout.min(deadline.saturating_duration_since(now) / 2)
+    }
+
+    /// During a leader change, an unhealthy node is skipped unless it is reported as the leader.
+    pub(super) fn should_skip(
+        &self,
+        view: &View,
+        group: GroupId,
+        node: NodeId,
+        leader_change_deadline: Option<Instant>,
+    ) -> bool {
+        leader_change_deadline.is_some_and(|until| Instant::now() < until)
+            && !self.is_healthy(view, node)
+            && self.known_leader(group) != Some(node)
     }
 
     fn is_healthy(&self, view: &View, node: NodeId) -> bool {

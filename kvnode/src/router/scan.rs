@@ -89,10 +89,10 @@ impl Router {
     ///
     /// # Errors
     /// An unavailable partition fails the scan, unless it is in `skipped`. So does a lock whose home
-    /// is unavailable.
+    /// is unavailable, unless the range ignores stuck locks.
     pub async fn scan(
         &self,
-        mut range: KeyRange,
+        range: KeyRange,
         order: ScanOrder,
         skipped: &BTreeSet<PartitionId>,
         deadline: Instant,
@@ -102,8 +102,6 @@ impl Router {
             match self.scan_with_permit(&range, order, skipped, deadline).await {
                 // Wait without a permit, because the lock may stay for a long time.
                 Err(RequestError::Locked { partition, is_overdue }) => {
-                    // Only now is it certain that all nodes can decode the field.
-                    range.skipped_homes = skipped.iter().copied().collect();
                     self.wait_for_lock(&mut wait, (partition, is_overdue), 0, deadline).await?;
                 }
                 page => return page,
@@ -269,7 +267,7 @@ impl Router {
     ) -> Result<Vec<NodeResult>, RequestError> {
         // The permit is needed to keep waiting for an unavailable partition.
         let (deadline, mut permit) = (scan.deadline, None);
-        let mut results = Vec::new();
+        let (mut results, mut leader_change_deadline) = (Vec::new(), None);
         let mut attempts: BTreeMap<PartitionId, Vec<NodeId>> = BTreeMap::new();
         let (mut backoff, mut attempt_timeout) =
             (BACKOFF_MIN, self.node.view().scaled(ATTEMPT_TIMEOUT));
@@ -297,11 +295,11 @@ impl Router {
                     chosen.push(partition);
                     continue;
                 }
-                let choose = |attempts: &[NodeId]| {
-                    self.choose(&view, GroupId::of_partition(partition), None, attempts)
-                };
-                let node =
-                    choose(attempts.get(&partition).map_or(&[], Vec::as_slice)).or_else(|| {
+                let group = GroupId::of_partition(partition);
+                let choose = |attempts: &[NodeId]| self.choose(&view, group, None, attempts);
+                let node = choose(attempts.get(&partition).map_or(&[], Vec::as_slice))
+                    .filter(|node| !self.should_skip(&view, group, *node, leader_change_deadline))
+                    .or_else(|| {
                         // Every candidate has been tried: an election is in progress, or no node is
                         // reachable.
                         needs_backoff = true;
@@ -318,8 +316,8 @@ impl Router {
             // Sort the partitions, so that each node can match them to its cursor from the previous
             // page.
             by_node.values_mut().for_each(|partitions| partitions.sort_unstable());
-            let attempt_deadline = deadline.min(Instant::now() + attempt_timeout);
-            attempt_timeout = (attempt_timeout * 2).min(RESPONSE_TIMEOUT_MAX);
+            let began = Instant::now();
+            let attempt_deadline = deadline.min(began + attempt_timeout);
             let calls = by_node.into_iter().map(async |(node, partitions)| {
                 let result = self.fetch_from(node, &partitions, &share, attempt_deadline).await;
                 (node, partitions, result.and_then(|result| scan.admit(result)))
@@ -339,6 +337,11 @@ impl Router {
                 }
             }
             self.note_failures(&partitions);
+            leader_change_deadline.get_or_insert_with(|| self.leader_change_deadline(deadline));
+            // Quick rejections do not raise the timeout, or one hung node could use up the deadline.
+            if began.elapsed() >= attempt_timeout / 2 {
+                attempt_timeout = (attempt_timeout * 2).min(RESPONSE_TIMEOUT_MAX);
+            }
         }
         Ok(results)
     }

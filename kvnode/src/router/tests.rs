@@ -1,5 +1,7 @@
 //! Tests of the router against a scripted core and scripted peers.
 
+mod scans;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -27,7 +29,7 @@ use crate::replica::store::LocalStore;
 use crate::replica::transactions::TransactionQueues;
 use crate::rpc::error::{Outcome, RequestError};
 use crate::rpc::messages::{PeerRequest, PeerResponse};
-use crate::rpc::scan::KeyRange;
+use crate::rpc::scan::{KeyRange, ScanResult};
 use crate::runtime::memory::Pool;
 use crate::transport::tests::support::{CLUSTER, member, registration, socket, state};
 use crate::transport::{Listener, PeerService, Peers, Responder};
@@ -84,6 +86,9 @@ impl PeerService for Peer {
         match self.script.next() {
             Reaction::Apply if matches!(request, PeerRequest::Read { .. }) => {
                 responder.respond(PeerResponse::Value { record: None, staleness_ms: None });
+            }
+            Reaction::Apply if matches!(request, PeerRequest::Scan { .. }) => {
+                responder.respond(PeerResponse::Scanned(ScanResult::default()));
             }
             Reaction::Apply => {
                 responder.respond(PeerResponse::Written(WriteOutcome::Put(Version(7))));

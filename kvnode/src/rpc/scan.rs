@@ -22,10 +22,10 @@ pub struct KeyRange {
     pub bytes_max: u32,
     /// Whether values are omitted.
     pub keys_only: bool,
-    /// The page does not wait for abandoned locks whose home is one of these partitions. In
-    /// ascending order.
+    /// Whether the page returns the old records of keys whose locks should have been recovered by
+    /// now, instead of waiting for them.
     #[serde(with = "Since::<15>")]
-    pub skipped_homes: Vec<PartitionId>,
+    pub ignore_stuck_locks: bool,
 }
 
 /// An ascending [`KeyRange`] without an upper bound, as nodes below feature level 14 encode it.
@@ -60,17 +60,23 @@ impl KeyRange {
     /// Converts the range to the encoding that all nodes support, if that encoding can express it.
     #[must_use]
     pub fn to_forward(&self) -> Option<ForwardRange> {
-        let Self { prefix, after, before, reverse, keys_max, bytes_max, keys_only, skipped_homes } =
-            self.clone();
+        let Self {
+            prefix,
+            after,
+            before,
+            reverse,
+            keys_max,
+            bytes_max,
+            keys_only,
+            ignore_stuck_locks,
+        } = self.clone();
         let forward = ForwardRange { prefix, after, keys_max, bytes_max, keys_only };
-        (before.is_none() && !reverse && skipped_homes.is_empty()).then_some(forward)
+        (before.is_none() && !reverse && !ignore_stuck_locks).then_some(forward)
     }
 
-    /// Returns the size of the prefix, the bounds and the skipped homes in bytes.
+    /// Returns the size of the prefix and the bounds in bytes.
     pub(super) fn size(&self) -> usize {
-        4 * self.skipped_homes.len()
-            + self.prefix.len()
-            + self.after.iter().chain(&self.before).map(Bytes::len).sum::<usize>()
+        self.prefix.len() + self.after.iter().chain(&self.before).map(Bytes::len).sum::<usize>()
     }
 }
 

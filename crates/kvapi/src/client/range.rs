@@ -26,6 +26,7 @@ pub struct Scan {
     before: Option<Bytes>,
     reverse: bool,
     skipped: Vec<PartitionId>,
+    ignore_stuck_locks: bool,
     /// How many more keys may be returned.
     limit: Option<u64>,
     is_finished: bool,
@@ -93,6 +94,14 @@ impl Scan {
         self
     }
 
+    /// Returns the old values of keys whose transactions cannot be decided, instead of failing with
+    /// [`ProblemCode::Overloaded`]. The scan can then miss committed writes to those keys. Needs
+    /// feature level 15.
+    pub fn ignore_stuck_locks(mut self, ignore: bool) -> Self {
+        self.ignore_stuck_locks = ignore;
+        self
+    }
+
     /// Returns the path and query of the next page. Parameters with default values are omitted, so
     /// that older nodes accept every scan that they support.
     pub(super) fn path(&self) -> String {
@@ -117,6 +126,9 @@ impl Scan {
         if !self.skipped.is_empty() {
             let numbers: Vec<String> = self.skipped.iter().map(ToString::to_string).collect();
             path.push_str(&format!("&skip_partitions={}", numbers.join(",")));
+        }
+        if self.ignore_stuck_locks {
+            path.push_str("&ignore_stuck_locks=true");
         }
         path
     }

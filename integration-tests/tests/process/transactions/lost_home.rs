@@ -4,14 +4,17 @@ use anyhow::{Context, bail, ensure};
 use futures_util::StreamExt;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::list_append::wait_no_intents;
+use integration_tests::plans::kvctl_through;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::Request;
 use kvapi::paths::kv_path;
+use kvapi::scan::ScanPage;
 use kvapi::{Client, Outcome, ProblemCode, WatchOptions, WatchStatus};
 use tokio::task::JoinSet;
 
 use super::options;
 use super::session::{PARTITIONS, Session, increments, key, numbers, txn};
+use crate::histories::stderr;
 
 /// A lock is older than this by the time that it raises the alarm.
 const STUCK_MS: u64 = 5000;
@@ -47,6 +50,7 @@ async fn a_home_without_a_majority_blocks_only_the_keys_in_flight_and_raises_an_
     })
     .await?;
     check_staleness(&mut session, &keys[0], &key(roles.participant, "unlocked")).await?;
+    check_scans(&cluster, &roles, (&keys[0], before)).await?;
     wait_behind(&locked_watch, &[roles.participant]).await?;
     wait_behind(&healthy_watch, &[]).await?;
 
@@ -164,6 +168,29 @@ async fn check_others_continue(session: &mut Session, roles: &Roles) -> anyhow::
     .await?;
     session.increment(&rejected[0]).await?;
     ensure!(session.get(&rejected[0]).await?.body == b"1", "a rejected transaction was applied");
+    Ok(())
+}
+
+/// Checks that a scan returns the old value of a stuck key only on request.
+async fn check_scans(
+    cluster: &Cluster,
+    roles: &Roles,
+    (locked, before): (&str, u64),
+) -> anyhow::Result<()> {
+    let mut session = Session::new(cluster, roles.survivor);
+    let prefix = locked.replace('{', "%7B").replace('}', "%7D");
+    let path = format!("/v1/kv?prefix={prefix}&skip_partitions={}", roles.home);
+    let reply = session.send(&Request::get(&path).header("kv-timeout-ms", "500")).await?;
+    ensure!(reply.status == 503, "a scan has passed a lock: {reply}");
+    let reply = session.call(&Request::get(format!("{path}&ignore_stuck_locks=true"))).await?;
+    let page: ScanPage = serde_json::from_slice(&reply.body).context(reply.to_string())?;
+    let values: Vec<_> = page.items.into_iter().map(|item| item.value).collect();
+    ensure!(values == [Some(before.to_string())], "{reply}");
+
+    let arguments = ["scan", locked, "--partial", "--timeout", "2s"];
+    let output = kvctl_through(&[cluster.node(roles.survivor)], &arguments).await?;
+    let is_listed = String::from_utf8_lossy(&output.stdout).contains(locked);
+    ensure!(is_listed && stderr(&output).contains("values may be old"), "{output:?}");
     Ok(())
 }
 

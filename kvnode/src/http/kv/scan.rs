@@ -73,13 +73,17 @@ pub struct ScanParams {
     /// unavailable.
     #[param(pattern = "^[0-9]{1,5}(,[0-9]{1,5})*$")]
     skip_partitions: Option<String>,
+    /// Return the old values of keys whose transactions cannot be decided, instead of failing. The
+    /// scan can then miss committed writes to those keys.
+    #[serde(default)]
+    ignore_stuck_locks: bool,
 }
 
 /// List keys and their values, one page at a time.
 ///
 /// Each partition's part of a page is read linearizably. Keys that are not modified during the scan appear exactly
 /// once. If the prefix contains a complete tag, such as `{user7}`, only one partition is read. `reverse` and `before`
-/// need feature level 14.
+/// need feature level 14, and `ignore_stuck_locks` needs level 15.
 #[utoipa::path(
     get,
     path = SCAN_PATH,
@@ -107,11 +111,14 @@ pub async fn scan(
         keys_max,
         bytes_max: PAGE_BYTES_MAX,
         keys_only: params.keys_only,
-        ..KeyRange::default()
+        ignore_stuck_locks: params.ignore_stuck_locks,
     };
     caller.require(Permission::Read(&range.prefix))?;
     if range.reverse || range.before.is_some() {
         app.require_level(Level::RANGE_SCANS, "a scan with `reverse` or `before`")?;
+    }
+    if range.ignore_stuck_locks {
+        app.require_level(Level::TRANSACTIONS, "a scan with `ignore_stuck_locks`")?;
     }
     let skipped = params.skip_partitions.as_deref().map(parse_partitions).transpose()?;
     let skipped = skipped.unwrap_or_default();
