@@ -59,31 +59,17 @@ fn start(run: &Run, config: &ClusterConfig, name: &str) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Measures a closed loop of `load`.
+/// Measures a closed loop of `load` on a warm cluster, until the servers are idle again.
 fn measure(run: &Run, cluster: &Cluster, load: &Load) -> Result<Measurement> {
-    let schedule = run.session.results.effort.schedule();
-    let (report, cpu_micros) = with_cpu_time(run, cluster, || {
-        let report = run_load(run, cluster, load, schedule)?;
-        if cluster.ringkv_target().is_some() && load.key_sets.is_some() && load.read_share < 1.0 {
-            run.sleep(DECISIONS_REMOVED_AFTER)?;
-        }
-        Ok(report)
-    })?;
-    Ok(Measurement { report, cpu_micros })
-}
-
-/// Runs `work` on a warm cluster. Also returns the servers' CPU time in microseconds, until they
-/// are idle again.
-fn with_cpu_time<T>(
-    run: &Run,
-    cluster: &Cluster,
-    work: impl FnOnce() -> Result<T>,
-) -> Result<(T, f64)> {
     warm_up(run, cluster)?;
     let before = cluster.usage().cpu_time;
-    let output = work()?;
+    let report = run_load(run, cluster, load, run.session.results.effort.schedule())?;
+    if cluster.ringkv_target().is_some() && load.key_sets.is_some() && load.read_share < 1.0 {
+        run.sleep(DECISIONS_REMOVED_AFTER)?;
+    }
     run.session.settle(cluster)?;
-    Ok((output, cluster.usage().cpu_time.saturating_sub(before).as_secs_f64() * 1e6))
+    let cpu_time = cluster.usage().cpu_time.saturating_sub(before);
+    Ok(Measurement { report, cpu_micros: cpu_time.as_secs_f64() * 1e6 })
 }
 
 /// Wakes the partitions, which fall asleep while a case waits or another cluster has its turn.

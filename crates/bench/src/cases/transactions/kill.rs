@@ -23,7 +23,7 @@ use crate::session::{Load, SentTo};
 
 /// The index of the node that is killed.
 const COORDINATOR: usize = 2;
-/// More than the clients, to avoid conflicts, but few enough to write all keys at once.
+/// More than the clients, to avoid conflicts, but few enough to write all keys in parallel.
 const KEY_SETS: usize = 2 * CLIENTS;
 /// Targets.
 const SECONDS_MAX: f64 = 2.0;
@@ -84,7 +84,7 @@ fn led_partitions(address: &str) -> Result<BTreeSet<u32>> {
     Ok(replicas.filter(|it| it.role == ReplicaRole::Leader).map(|it| it.partition.get()).collect())
 }
 
-/// Writes all keys at once with plain puts, and retries each put until it succeeds.
+/// Writes all keys in parallel with plain puts, and retries each put until it succeeds.
 fn write_each_key(run: &Run, cluster: &Cluster, sets: &[&Vec<Key>]) -> Result<()> {
     let keys: KeySets = sets.iter().copied().flatten().map(|key| vec![key.number]).collect();
     let clients = keys.len();
