@@ -5,7 +5,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
+use futures_util::future::try_join_all;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary, ports};
+use integration_tests::metrics::total;
 use integration_tests::plans::kvctl_ok;
 use integration_tests::wait::wait_for;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -40,22 +42,20 @@ async fn a_node_serves_and_stops_although_its_log_is_not_read() -> anyhow::Resul
     let directory = tempfile::tempdir()?;
     let prelude = "mkfifo unread; exec 2<>unread";
     let cluster = start_after(prelude, directory.path(), &["--log-level=debug"]).await?;
-    wait_for("lines to be dropped", READY_DEADLINE, async || {
-        let round = async {
-            // Each malformed request is logged.
-            for _ in 0..1000 {
-                let mut stream = TcpStream::connect(cluster.node(0).client_address()).await?;
-                stream.write_all(b"GET / nonsense\r\n\r\n").await?;
-                stream.read_to_end(&mut Vec::new()).await?;
-            }
-            metrics(&cluster).await
-        };
-        let text = round.await.map_err(|error| format!("{error:#}"))?;
-        let dropped =
-            text.lines().find_map(|it| it.strip_prefix("ringkv_log_lines_dropped_total "));
-        dropped.is_some_and(|it| it != "0").then_some(()).ok_or(format!("{dropped:?}"))
-    })
-    .await?;
+    // Each malformed request is logged.
+    let send_malformed = async || {
+        let mut stream = TcpStream::connect(cluster.node(0).client_address()).await?;
+        stream.write_all(b"GET / nonsense\r\n\r\n").await?;
+        stream.read_to_end(&mut Vec::new()).await
+    };
+    let mut sent = 0;
+    while total(&cluster, "ringkv_log_lines_dropped_total").await? == 0.0 {
+        ensure!(sent < 20_000, "no log line was dropped after {sent} malformed requests");
+        for _ in 0..20 {
+            let requests = try_join_all((0..50).map(|_| send_malformed()));
+            sent += timeout(READY_DEADLINE, requests).await??.len();
+        }
+    }
     fill(&cluster, "after").await?;
     ensure!(count(&cluster, "after").await? == KEYS);
     let (_, status) = cluster.node(0).terminate(STOP_DEADLINE).await?;

@@ -240,12 +240,25 @@ async fn a_node_stays_live_while_watchers_resume_and_no_replica_is_reachable() -
     let mut watchers = JoinSet::new();
     for _ in 0..4 * std::thread::available_parallelism()?.get() {
         let (address, from) = (address.clone(), from.clone());
-        watchers.spawn(async move { watch_until(&address, &from, "", "{t}/1").await });
+        watchers.spawn(async move {
+            // If the outage lasts, the node ends the stream, and then rejects new watches.
+            let is_cut_off = |received: String| {
+                received.starts_with("HTTP/1.1 200") || received.starts_with("HTTP/1.1 503")
+            };
+            loop {
+                match watch_until(&address, &from, "Connection: close\r\n", "{t}/1").await {
+                    Err(error) if is_cut_off(error.to_string()) => {
+                        hold(Duration::from_millis(100)).await;
+                    }
+                    received => return received,
+                }
+            }
+        });
     }
     hold(Duration::from_secs(1)).await;
     cluster.http_get(spare, "/livez").await?;
     cluster.nodes()[..spare].iter().try_for_each(|node| node.start())?;
-    for received in watchers.join_all().await {
+    for received in timeout(CATCH_UP_DEADLINE, watchers.join_all()).await? {
         received?;
     }
     cluster.finish()
