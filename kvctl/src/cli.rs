@@ -14,7 +14,7 @@ use self::guesses::Correction;
 use crate::commands::{
     backup, batch, bench, check, compact, completion, credentials, del, dev, drain, export, get,
     hot, import, init, join, limit, migrate, mirror, node, plan, put, read_only, recover, remove,
-    replace, restore, reweight, rezone, ring, scan, scrub, settings, simulate, status, token,
+    replace, restore, reweight, rezone, ring, scan, scrub, settings, simulate, status, token, txn,
     upgrade, watch,
 };
 use crate::exit::{Exit, Failure};
@@ -100,6 +100,8 @@ pub enum Command {
     Watch(watch::Args),
     /// Run a batch of operations from a file.
     Batch(batch::Args),
+    /// Run the operations in a file as one transaction.
+    Txn(txn::Args),
     /// Create, list, verify and prune backups.
     Backup(backup::Args),
     /// Restore a backup into an empty cluster.
@@ -180,6 +182,7 @@ impl Cli {
             Command::Limit(args) => block_on(limit::run(globals, args)),
             Command::Watch(args) => block_on(watch::run(globals, args)),
             Command::Batch(args) => block_on(batch::run(globals, args)),
+            Command::Txn(args) => block_on(txn::run(globals, args)),
             Command::Backup(args) => block_on_all_cores(backup::run(globals, args)),
             Command::Restore(args) => block_on_all_cores(restore::run(globals, args)),
             Command::Mirror(args) => block_on_all_cores(mirror::run(globals, args)),

@@ -37,5 +37,6 @@ pub mod settings;
 pub mod simulate;
 pub mod status;
 pub mod token;
+pub mod txn;
 pub mod upgrade;
 pub mod watch;

@@ -21,6 +21,7 @@ from ringkv import (
     OutcomeUnknownError,
     Value,
 )
+from ringkv._core.conflicts import ConflictRetries
 from ringkv._core.updates import Update
 
 
@@ -108,7 +109,7 @@ def test_a_lost_response_does_not_run_the_function_again(client: Client, cluster
 
 def test_an_unknown_outcome_ends_the_update() -> None:
     network = Network([value(b"1", 1), SILENT])
-    update = Update(network.nodes(), "key", "keep", None, 5.0, None)
+    update = Update(ConflictRetries(network.nodes(), 5.0, None), "key", "keep", None)
     with pytest.raises(OutcomeUnknownError) as caught:
         network.run(update.write(add_one(network.run(update.read()))))
     assert caught.value.idempotency_key is None
@@ -119,7 +120,7 @@ def test_an_unknown_outcome_ends_the_update() -> None:
 @pytest.mark.parametrize(("timeout", "seconds"), [(None, 30.0), (2.0, 2.0)])
 def test_conflicts_back_off_until_the_timeout(timeout: float | None, seconds: float) -> None:
     network = Network([lambda request: value(b"1", 1) if request.method == "GET" else TAKEN])
-    update = Update(network.nodes(), "key", "keep", None, 5.0, timeout)
+    update = Update(ConflictRetries(network.nodes(), 5.0, timeout), "key", "keep", None)
 
     def run() -> None:
         while not network.run(update.write(add_one(network.run(update.read())))):

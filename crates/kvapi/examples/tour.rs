@@ -9,8 +9,8 @@ use futures_util::TryStreamExt;
 use kvapi::batch::{BatchOp, BatchRequest, OpKind};
 use kvapi::{
     Client, ClientCredentials, ClientError, ClientOptions, Endpoint, GetOptions, IdempotencyKey,
-    IncrementOptions, Precondition, ProblemCode, PutOptions, Scan, ScanOptions, Security, Ttl,
-    Update, Updated, Value, WatchOptions, Watched,
+    IncrementOptions, Precondition, ProblemCode, PutOptions, Scan, ScanOptions, Security,
+    Transaction, Ttl, Update, Updated, Value, WatchOptions, Watched,
 };
 
 // ANCHOR: connect
@@ -85,6 +85,30 @@ async fn order(client: &Client) -> Result<(), ClientError> {
     Ok(())
 }
 // ANCHOR_END: batch
+
+// ANCHOR: txn
+async fn open_accounts(client: &Client) -> Result<(), ClientError> {
+    client.txn(vec![BatchOp::put("checking/bo", "100"), BatchOp::put("savings/bo", "0")]).await?;
+    Ok(())
+}
+// ANCHOR_END: txn
+
+// ANCHOR: transact
+async fn save(client: &Client, amount: u64) -> Result<u64, Box<dyn Error>> {
+    let balance = |value: Option<&[u8]>| -> Result<u64, Box<dyn Error>> {
+        Ok(str::from_utf8(value.ok_or("no such account")?)?.parse()?)
+    };
+    let transfer = |txn: Transaction| async move {
+        let values = txn.get_many(["checking/bo", "savings/bo"]).await?;
+        let (checking, savings) = (balance(values[0].as_deref())?, balance(values[1].as_deref())?);
+        let left = checking.checked_sub(amount).ok_or("insufficient funds")?;
+        txn.put("checking/bo", left.to_string());
+        txn.put("savings/bo", (savings + amount).to_string());
+        Ok(left)
+    };
+    client.transact(transfer).await
+}
+// ANCHOR_END: transact
 
 // ANCHOR: scan
 async fn list(client: &Client) -> Result<(), ClientError> {
@@ -163,6 +187,9 @@ pub async fn run(nodes: &str) -> Result<(), Box<dyn Error>> {
     count(&client).await?;
     client.delete(b"{bakery}/order/1", Precondition::None).await?;
     order(&client).await?;
+    open_accounts(&client).await?;
+    assert_eq!(save(&client, 30).await?, 70);
+    assert!(save(&client, 80).await.is_err());
     list(&client).await?;
     for key in ["{ada}/order/1", "{ada}/order/2", "{ada}/order/3", "{ada}/order/4"] {
         client.put(key.as_bytes(), "a cake".into(), &PutOptions::default()).await?;

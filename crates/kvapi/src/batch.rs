@@ -9,6 +9,7 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
+use crate::paths::encode_key64;
 use crate::problem::{Outcome, Problem};
 use crate::schemas::{Base64, TimeToLive, VersionTag};
 
@@ -100,6 +101,14 @@ pub enum OpKind {
     Check,
 }
 
+impl OpKind {
+    /// Whether the operation can change its key.
+    #[must_use]
+    pub fn is_write(self) -> bool {
+        !matches!(self, Self::Get | Self::Check)
+    }
+}
+
 /// Whether this status is not final: the operation may still be applied, now or when the batch is
 /// retried.
 #[must_use]
@@ -168,6 +177,36 @@ impl BatchOp {
             if_none_match: None,
             if_expires_at_ms: None,
         }
+    }
+
+    /// Creates an operation on this key, with no other optional fields set.
+    #[must_use]
+    pub fn on(op: OpKind, key: impl AsRef<[u8]>) -> Self {
+        Self { key_b64: Some(encode_key64(key.as_ref())), ..Self::new(op) }
+    }
+
+    /// Creates a `get`.
+    #[must_use]
+    pub fn get(key: impl AsRef<[u8]>) -> Self {
+        Self::on(OpKind::Get, key)
+    }
+
+    /// Creates a `put`.
+    #[must_use]
+    pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        Self { value_b64: Some(encode_key64(value.as_ref())), ..Self::on(OpKind::Put, key) }
+    }
+
+    /// Creates a `delete`.
+    #[must_use]
+    pub fn delete(key: impl AsRef<[u8]>) -> Self {
+        Self::on(OpKind::Delete, key)
+    }
+
+    /// Creates an `incr`.
+    #[must_use]
+    pub fn incr(key: impl AsRef<[u8]>, by: i64) -> Self {
+        Self { by: Some(by), ..Self::on(OpKind::Incr, key) }
     }
 
     /// Checks which fields are set, and the form of the fields that do not depend on the cluster.

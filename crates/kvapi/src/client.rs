@@ -9,8 +9,9 @@
 //! - Every request carries its timeout (`KV-Timeout-Ms`), so that a node that finds no leader can
 //!   respond in time. The last error from a node takes precedence over timeouts from other nodes.
 //! - A write with an idempotency key is retried, because it is applied only once. Conditional
-//!   writes, increments, appends and batches always have an idempotency key, and other writes have
-//!   one on request. Such a write returns [`ClientError::Unknown`] only after the deadline.
+//!   writes, increments, appends, batches and transactions always have an idempotency key, and
+//!   other writes have one on request. Such a write returns [`ClientError::Unknown`] only after
+//!   the deadline.
 //! - Any other write is not retried after a broken connection, a timeout or an unknown outcome. It
 //!   returns [`ClientError::Unknown`] immediately.
 //!
@@ -20,6 +21,7 @@ pub mod endpoint;
 pub mod routes;
 
 mod call;
+mod conflicts;
 mod contents;
 mod cuts;
 mod error;
@@ -33,6 +35,7 @@ mod pool;
 mod range;
 mod scan;
 mod security;
+mod transaction;
 mod update;
 mod watch;
 mod watch_status;
@@ -63,6 +66,7 @@ pub use range::Scan;
 pub use routes::RouteTable;
 pub use scan::{ListedKey, ScanOptions};
 pub use security::{ClientCredentials, Security, SecurityError};
+pub use transaction::Transaction;
 pub use update::{Update, Updated};
 pub use watch::{Watch, WatchOptions, Watched};
 pub use watch_status::WatchStatus;
@@ -308,7 +312,7 @@ impl Client {
     }
 
     /// Returns a handle that sends this idempotency key with its puts, deletes, increments,
-    /// appends, touches and batches.
+    /// appends, touches, batches and [`Client::txn`].
     ///
     /// After [`ClientError::Unknown`] or a crash, repeat the same write with the same idempotency
     /// key, from any client and within the key's window. The write is applied once, and the repeat

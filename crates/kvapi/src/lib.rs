@@ -50,8 +50,8 @@ pub use client::{
     AnswerMeta, AppendOptions, Client, ClientCredentials, ClientError, ClientOptions, Endpoint,
     EndpointError, ErrorKind, GetAnswer, GetOptions, IdempotencyKey, IncrementOptions, KeyInfo,
     ListedKey, NearCacheOptions, PutOptions, RouteTable, Routing, Scan, ScanOptions, Scheme,
-    Security, SecurityError, Update, Updated, Value, Watch, WatchOptions, WatchStatus, Watched,
-    WriteAnswer,
+    Security, SecurityError, Transaction, Update, Updated, Value, Watch, WatchOptions, WatchStatus,
+    Watched, WriteAnswer,
 };
 pub use headers::{
     ConditionError, Consistency, KnownVersions, Precondition, ReadCondition, RouteMode,

@@ -3,6 +3,7 @@
 //! A transaction's highest partition is its home, and the others are its participants.
 
 mod access;
+mod clients;
 mod contention;
 mod idempotency;
 mod limits;

@@ -70,10 +70,7 @@ const COMMAND_HINTS: &[(&[&str], &str)] = &[
     (&["lease"], "keys expire individually: use `kvctl put KEY VALUE --ttl DURATION`"),
     (&["setnx"], "`kvctl put KEY VALUE --if-absent` writes a key that does not exist yet"),
     (&["mget", "mset"], "`kvctl batch FILE` reads and writes several keys"),
-    (
-        &["txn", "multi"],
-        "`kvctl batch FILE --atomic` applies all operations or none; across tags, use POST /v1/txn",
-    ),
+    (&["multi", "transaction"], "`kvctl txn FILE` applies all operations or none"),
     (&["flushall", "flushdb"], "`kvctl del --all` deletes all keys"),
     (&["monitor", "subscribe"], "`kvctl watch [PREFIX]` streams changes to keys"),
     (&["incr", "incrby", "decr", "append"], "`kvctl batch FILE` runs increments and appends"),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use kvapi::batch::{BatchRequest, OpKind, OpResult};
 use kvapi::{Outcome, ProblemCode};
 
-use self::file::Operations;
+pub(super) use self::file::Operations;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format};
@@ -18,9 +18,9 @@ pub struct Args {
     /// File with JSON operations such as {"op":"put","key":"k","value":"v"}: one per line, in an
     /// array, or as the body of POST /v1/batch. Use - for standard input.
     file: PathBuf,
-    /// Apply all operations in one step, or none. All keys must have the same {tag}. Without this
-    /// flag, nothing is promised across keys: operations on different keys run in any order, some
-    /// can fail while others are applied, and reads are not a snapshot.
+    /// Apply all operations in one step, or none. All keys must have the same {tag}; `kvctl txn`
+    /// takes any keys. Without this flag, nothing is promised across keys: operations on different
+    /// keys run in any order, some can fail while others are applied, and reads are not a snapshot.
     #[arg(long)]
     atomic: bool,
 }
@@ -52,19 +52,19 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
 }
 
 /// Prints results as they arrive. If that fails, the operations are still executed.
-struct Printer {
+pub(super) struct Printer {
     format: Format,
     is_first: bool,
     printed: Result<(), Failure>,
 }
 
 impl Printer {
-    fn new(format: Format) -> Self {
+    pub fn new(format: Format) -> Self {
         let start = if format == Format::Json { "{\n  \"results\": [" } else { "" };
         Self { format, is_first: true, printed: output::text(start) }
     }
 
-    fn print(&mut self, results: &[OpResult]) {
+    pub fn print(&mut self, results: &[OpResult]) {
         let render = |result| match self.format {
             Format::Table => line(result),
             Format::Json => {
@@ -78,7 +78,7 @@ impl Printer {
         self.printed = self.printed.clone().and_then(|()| output::text(&text));
     }
 
-    fn finish(self) -> Result<(), Failure> {
+    pub fn finish(self) -> Result<(), Failure> {
         self.printed?;
         output::text(if self.format == Format::Json { "\n  ]\n}\n" } else { "" })
     }

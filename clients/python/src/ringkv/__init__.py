@@ -4,7 +4,7 @@ from ._core.updates import Change
 from .aio import AsyncClient
 from .batch import Append, Check, Delete, Get, Incr, Operation, Put, Result, Touch
 from .client import Client
-from .conditions import ABSENT, EXISTS, UNCONDITIONAL, Condition
+from .conditions import ABSENT, EXISTS, UNCONDITIONAL, UNKNOWN_VERSION, Condition
 from .errors import (
     AccessError,
     BatchError,
@@ -17,6 +17,7 @@ from .errors import (
     UnavailableError,
     UnconditionalWriteWarning,
 )
+from .transaction import AsyncTransaction, Transaction
 from .values import Event, Metadata, Value
 
 __version__ = "0.3.0"
@@ -25,9 +26,11 @@ __all__ = [
     "ABSENT",
     "EXISTS",
     "UNCONDITIONAL",
+    "UNKNOWN_VERSION",
     "AccessError",
     "Append",
     "AsyncClient",
+    "AsyncTransaction",
     "BatchError",
     "Change",
     "Check",
@@ -48,6 +51,7 @@ __all__ = [
     "Result",
     "RingkvError",
     "Touch",
+    "Transaction",
     "UnavailableError",
     "UnconditionalWriteWarning",
     "Value",

@@ -8,15 +8,18 @@ import inspect
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from types import TracebackType
-from typing import Literal, Self
+from typing import Literal, Self, TypeVar
 
 from ._core.batches import batch
 from ._core.call import Nodes, call
 from ._core.cluster import cluster_id
+from ._core.conflicts import ConflictRetries
+from ._core.effects import Steps
 from ._core.idempotency import Idempotency
 from ._core.keys import get, head, read_request, write
 from ._core.leases import Lease
 from ._core.requests import IfVersion, Listed, Listing
+from ._core.transactions import Transact, txn
 from ._core.updates import Change, Update
 from ._core.watching import Watcher
 from ._core.wire import Answer
@@ -26,7 +29,10 @@ from ._transport import AsyncTransport, now
 from .batch import Append, Data, Delete, Incr, Key, Operation, Put, Result, Touch, Ttl
 from .client import owner_name
 from .errors import LockLostError, RingkvError
+from .transaction import AsyncTransaction
 from .values import Consistency, Event, Metadata, Value
+
+T = TypeVar("T")
 
 
 class AsyncClient:
@@ -166,7 +172,9 @@ class AsyncClient:
         timeout: float | None = None,
     ) -> Value | None:
         """Reads a key, calls `function`, and stores its result; see `Client.update`. `function` may be `async`."""
-        update = Update(self._nodes, key, ttl, content_type, self._timeout, timeout)
+        update = Update(
+            ConflictRetries(self._nodes, self._timeout, timeout), key, ttl, content_type
+        )
         run = self._transport.run
         while True:
             # The function runs without a slot, because it may call the client.
@@ -195,6 +203,39 @@ class AsyncClient:
         return await self._transport.run(
             batch(self._nodes, operations, atomic, timeout, idempotency)
         )
+
+    async def txn(
+        self,
+        operations: Sequence[Operation],
+        *,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
+        timeout: float | None = None,
+    ) -> list[Result]:
+        """Executes up to 1000 operations on any keys, in order. Either all take effect or none."""
+        timeout = self._timeout if timeout is None else timeout
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        return await self._run(txn(self._nodes, operations, timeout, idempotency))
+
+    async def transact(
+        self, function: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: float | None = None
+    ) -> T:
+        """Runs an `async` function as a transaction, and returns its result; see `Client.transact`."""
+        loop = Transact(ConflictRetries(self._nodes, self._timeout, timeout))
+        while True:
+            attempt = await self._run(loop.begin())
+            try:
+                running = function(AsyncTransaction(self._transport, attempt))
+                if not inspect.isawaitable(running):
+                    raise TypeError("AsyncClient.transact needs an async function")
+                result = await running
+            except Exception:
+                if await self._run(loop.commit(attempt, with_writes=False)):
+                    raise
+            else:
+                if await self._run(loop.commit(attempt)):
+                    return result
+            await self._transport.run(loop.back_off())
 
     async def scan(
         self,
@@ -283,6 +324,10 @@ class AsyncClient:
     def __repr__(self) -> str:
         return f"{type(self).__name__}({', '.join(self._nodes.addresses)})"
 
+    async def _run(self, steps: Steps[T]) -> T:
+        async with self._transport.places:
+            return await self._transport.run(steps)
+
     async def _write(
         self,
         operation: Operation,
@@ -291,10 +336,7 @@ class AsyncClient:
         timeout: float | None,
     ) -> Answer:
         timeout = self._timeout if timeout is None else timeout
-        async with self._transport.places:
-            return await self._transport.run(
-                write(self._nodes, operation, if_version, idempotency, timeout)
-            )
+        return await self._run(write(self._nodes, operation, if_version, idempotency, timeout))
 
     async def _list(self, listing: Listing | None, timeout: float | None) -> AsyncIterator[Listed]:
         timeout = self._timeout if timeout is None else timeout

@@ -99,7 +99,7 @@ class Touch(Operation):
 @warn_on_none_field
 @dataclass(frozen=True)
 class Check(Operation):
-    """Makes an atomic batch depend on a key that it does not write. Set `if_version` or `if_absent`."""
+    """Makes a transaction or atomic batch depend on a key that it does not write. Set `if_version` or `if_absent`."""
 
     _: KW_ONLY
     if_version: int | None = None
@@ -112,7 +112,7 @@ class Result:
     """The result of one operation."""
 
     version: int | None = None
-    """The key's version after the operation."""
+    """The key's version after the operation. A transaction's write can have `UNKNOWN_VERSION`."""
     value: Value | None = None
     """For `Get`: the value that was read."""
     number: int | None = None

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import socket
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
-from typing import Literal, Self
+from typing import Literal, Self, TypeVar
 from uuid import uuid4
 
 from ._core.batches import batch
 from ._core.call import Nodes, call
 from ._core.cluster import cluster_id
+from ._core.conflicts import ConflictRetries
 from ._core.idempotency import Idempotency
 from ._core.keys import get, head, read_request, write
 from ._core.leases import Lease
 from ._core.requests import IfVersion, Listed, Listing
+from ._core.transactions import Transact, txn
 from ._core.updates import Change, Update
 from ._core.watching import Watcher
 from ._core.wire import Answer
@@ -25,7 +28,10 @@ from ._settings import Settings
 from ._transport import Transport, now
 from .batch import Append, Data, Delete, Incr, Key, Operation, Put, Result, Touch, Ttl
 from .errors import LockLostError
+from .transaction import Transaction
 from .values import Consistency, Event, Metadata, Value
+
+T = TypeVar("T")
 
 
 class Client:
@@ -258,7 +264,9 @@ class Client:
             ConditionFailedError: If other writers came first until the timeout. Nothing was written.
             OutcomeUnknownError: If the last result may have been stored. Calling again could apply the change twice.
         """
-        update = Update(self._nodes, key, ttl, content_type, self._timeout, timeout)
+        update = Update(
+            ConflictRetries(self._nodes, self._timeout, timeout), key, ttl, content_type
+        )
         run = self._transport.run
         while not run(update.write(function(run(update.read())))):
             run(update.back_off())
@@ -291,6 +299,60 @@ class Client:
         timeout = self._timeout if timeout is None else timeout
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         return self._transport.run(batch(self._nodes, operations, atomic, timeout, idempotency))
+
+    def txn(
+        self,
+        operations: Sequence[Operation],
+        *,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
+        timeout: float | None = None,
+    ) -> list[Result]:
+        """Executes up to 1000 operations on any keys, in order. Either all take effect or none.
+
+        The arguments are those of an atomic `batch`. A transaction of `Get` operations reads a snapshot. After a retry
+        or a failover, a write can have `UNKNOWN_VERSION`, and a `replayed` read has a later value.
+
+        Raises:
+            ConditionFailedError: If a condition is not met. Nothing was written.
+            RefusedError: If another operation fails, or below feature level 15. Nothing was written.
+            BatchError: If the transaction is committed, but the value of a `Get` is not available.
+        """
+        timeout = self._timeout if timeout is None else timeout
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        return self._transport.run(txn(self._nodes, operations, timeout, idempotency))
+
+    def transact(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+        """Runs `function` as a strictly serializable transaction over up to 1000 keys, and returns its result.
+
+        The writes take effect together, and only if no key that `function` has read has changed. Otherwise `function`
+        runs again, so avoid side effects. An attempt can see keys from different times, but its result or exception is
+        then discarded. Any other exception is passed on, and nothing is written.
+
+        Args:
+            function: Reads and writes through its argument.
+            timeout: As in `update`.
+
+        Raises:
+            ConditionFailedError: If conflicts lasted until the timeout. Nothing was written.
+            OutcomeUnknownError: If the last attempt may have been committed. Calling again could apply it twice.
+        """
+        loop = Transact(ConflictRetries(self._nodes, self._timeout, timeout))
+        run = self._transport.run
+        while True:
+            attempt = run(loop.begin())
+            try:
+                result = function(Transaction(self._transport, attempt))
+            except Exception:
+                if run(loop.commit(attempt, with_writes=False)):
+                    raise
+            else:
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise TypeError("an async function needs AsyncClient.transact")
+                if run(loop.commit(attempt)):
+                    return result
+            run(loop.back_off())
 
     def scan(
         self,

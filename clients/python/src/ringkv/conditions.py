@@ -20,3 +20,14 @@ class Condition(IntEnum):
 ABSENT: Final = Condition.ABSENT
 EXISTS: Final = Condition.EXISTS
 UNCONDITIONAL: Final = Condition.UNCONDITIONAL
+
+
+class UnknownVersion(int):
+    """The type of `UNKNOWN_VERSION`."""
+
+    def __repr__(self) -> str:
+        return "UNKNOWN_VERSION"
+
+
+UNKNOWN_VERSION: Final = UnknownVersion(0)
+"""The version of a transaction's write, if the client does not know it. As `if_version`, it raises `ValueError`."""

@@ -32,7 +32,7 @@ class ConditionFailedError(RingkvError):
         self.version = version
         """The key's current version; `None` if the key does not exist."""
         self.operation = operation
-        """In an atomic batch: the zero-based index of the failed operation."""
+        """In a transaction or an atomic batch: the zero-based index of the failed operation."""
 
 
 class OutcomeUnknownError(RingkvError):
@@ -49,7 +49,7 @@ class OutcomeUnknownError(RingkvError):
         self.idempotency_key = idempotency_key
         """The write's idempotency key. If the client generated it, it expires 60 seconds after the first attempt.
 
-        It is `None` for `update` and locks, which take no idempotency key.
+        It is `None` for `update`, `transact` and locks, which take no idempotency key.
         """
 
 
@@ -76,7 +76,10 @@ class RefusedError(RingkvError):
 
 
 class BatchError(RingkvError):
-    """Some operations of a batch failed; the others were applied."""
+    """Some operations of a batch failed; the others were applied.
+
+    From `txn`, it means that the transaction is committed, but the value of a `Get` is not available.
+    """
 
     def __init__(self, message: str, results: Sequence[Result | RingkvError]) -> None:
         super().__init__(message)

@@ -62,7 +62,7 @@ impl IdempotencyKey {
     }
 
     /// Creates a random key for the retries of one call.
-    pub(super) fn for_one_call() -> Self {
+    pub(crate) fn for_one_call() -> Self {
         let half = || RandomState::new().hash_one(0u8);
         Self { text: format!("{:016x}{:016x}", half(), half()), window: WINDOW_OF_CALL }
     }

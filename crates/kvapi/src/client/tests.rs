@@ -2,6 +2,7 @@ mod cuts;
 mod idempotency;
 mod mock;
 mod range;
+mod transact;
 mod update;
 
 use std::time::{Duration, Instant};

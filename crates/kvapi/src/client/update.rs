@@ -4,12 +4,10 @@
 //! condition proves that none of the write's retries was applied, or ever will be.
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep_until};
 
-use super::call::jittered;
+use super::conflicts::ConflictRetries;
 use super::{Client, ClientError, GetOptions, PutOptions, Value};
 use crate::headers::Precondition;
-use crate::problem::ProblemCode;
 use crate::ttl::Ttl;
 
 /// The change that the function passed to [`Client::update`] makes to the key.
@@ -61,6 +59,8 @@ impl Client {
     ///   apply it twice.
     /// - [`ClientError::Argument`] on a handle with an idempotency key or with versions, because
     ///   each attempt is a different write with its own condition.
+    ///
+    /// [`ProblemCode::PreconditionFailed`]: crate::ProblemCode::PreconditionFailed
     pub async fn update(
         &self,
         key: &[u8],
@@ -76,31 +76,15 @@ impl Client {
         key: &[u8],
         mut function: impl FnMut(Option<&Value>) -> Result<Update, E>,
     ) -> Result<Updated, E> {
-        if self.idempotency_key.is_some() || self.versions.is_some() {
-            let reason = "`update` sets its own idempotency keys and conditions: call it without \
-                `with_idempotency_key` and `if_version_in`";
-            return Err(ClientError::Argument { reason: reason.to_owned() }.into());
-        }
-        let options = &self.shared.options;
-        let (deadline, mut backoff) = (Instant::now() + self.deadline, options.backoff_min);
-        let timeout_min = self.deadline.min(options.read_attempt_timeout);
-        let client = || {
-            self.with_deadline(deadline.saturating_duration_since(Instant::now()).max(timeout_min))
-        };
+        let mut retries = ConflictRetries::start(self, "update")?;
+        let deadline = retries.deadline();
         loop {
-            let current = client().get(key, GetOptions::default()).await?.into_value();
+            let current = self.until(deadline).get(key, GetOptions::default()).await?.into_value();
             let update = function(current.as_ref())?;
-            let error = match client().apply(key, current, update).await {
+            match self.until(deadline).apply(key, current, update).await {
                 Ok(updated) => return Ok(updated),
-                Err(error) => error,
-            };
-            let code = error.problem().map(|problem| problem.code);
-            let retry_at = Instant::now() + jittered(backoff);
-            if code != Some(ProblemCode::PreconditionFailed) || retry_at >= deadline {
-                return Err(error.into());
+                Err(error) => retries.back_off(error).await?,
             }
-            sleep_until(retry_at).await;
-            backoff = (backoff * 2).min(options.backoff_max);
         }
     }
 

@@ -1,13 +1,14 @@
 //! Writes and their retries.
 //!
-//! Conditional writes, increments, appends and batches carry an idempotency key. If their outcome
-//! is unknown they are retried, and applied once. A plain write does this only on request, because
-//! its outcome often does not matter.
+//! Conditional writes, increments, appends, batches and transactions carry an idempotency key. If
+//! their outcome is unknown they are retried, and applied once. A plain write does this only on
+//! request, because its outcome often does not matter.
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Response, header};
+use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::call::{Call, EarlierUnknown, Effect, Target, problem_of};
@@ -20,9 +21,9 @@ use crate::batch::{
     BATCH_PATH, BatchAnswer, BatchOp, BatchRequest, OpKind, OpResult, VersionField, is_for_now,
 };
 use crate::headers::{KV_IDEMPOTENT_REPLAY, Precondition};
-use crate::paths::encode_key64;
 use crate::problem::{Outcome, Problem, ProblemCode};
 use crate::ttl::Ttl;
+use crate::txn::{TXN_PATH, TxnRequest};
 
 impl Client {
     /// Writes a key. After [`ClientError::Unknown`], the write may or may not have been applied.
@@ -119,7 +120,7 @@ impl Client {
     /// tag. Operations on different keys run in any order, some can fail while others are applied,
     /// other clients can see a part of the writes, and the reads are not a snapshot.
     pub async fn batch(&self, request: &BatchRequest) -> Result<BatchAnswer, ClientError> {
-        let call = self.batch_call(request, Effect::Write)?;
+        let call = self.operations_call(BATCH_PATH, request, Effect::Write)?;
         let (idempotency_key, started) = (self.next_idempotency_key(), Instant::now());
         let mut earlier_results: Option<Vec<OpResult>> = None;
         let mut was_lost = false;
@@ -139,7 +140,7 @@ impl Client {
             let (results, is_last) = match (response, &earlier_results) {
                 (Ok(response), _) => {
                     was_lost |= response.extensions().get::<EarlierUnknown>().is_some();
-                    (results_of(request, &response)?, false)
+                    (results_of(&request.ops, &response)?, false)
                 }
                 (Err(error), None) => return Err(error),
                 (Err(error), Some(earlier_results)) => {
@@ -162,6 +163,34 @@ impl Client {
         }
     }
 
+    /// Executes up to 1000 operations on any keys, in order. Either all take effect or none. Needs
+    /// feature level 15. To write what you compute from reads, use [`Client::transact`].
+    ///
+    /// `Ok` means that the transaction is committed. After a retry or a failover, the result of a
+    /// write can lack its [version](OpResult::version), and the result of a `get` can have a later
+    /// value, if it is [replayed](OpResult::replayed), or status 503 instead of a value.
+    ///
+    /// # Errors
+    /// If an operation fails, [`Problem::operation`] has its index, and nothing was written.
+    pub async fn txn(&self, ops: Vec<BatchOp>) -> Result<BatchAnswer, ClientError> {
+        if ops.is_empty() {
+            return Ok(BatchAnswer::default());
+        }
+        let request = TxnRequest::new(ops);
+        let mut call = self.operations_call(TXN_PATH, &request, Effect::Read)?;
+        let writes = || request.ops.iter().filter(|op| op.op.is_write());
+        if writes().next().is_some() {
+            call.effect = Effect::IdempotentWrite;
+            self.next_idempotency_key().add_to(&mut call.headers, self.deadline);
+        }
+        let response = self.call(&call).await;
+        if let Some(near) = &self.shared.near {
+            let keys = writes().filter_map(BatchOp::key_bytes);
+            keys.for_each(|key| near.invalidate(&key, Instant::now()));
+        }
+        Ok(BatchAnswer { results: results_of(&request.ops, &response?)? })
+    }
+
     /// Deletes up to 1000 listed keys in one batch, each only if it still has the listed version.
     /// Returns one result for each key.
     ///
@@ -171,16 +200,16 @@ impl Client {
     /// earlier attempt, returns 412 without a version.
     pub async fn delete_listed(&self, keys: &[ListedKey]) -> Result<Vec<OpResult>, ClientError> {
         let deletion = |listed: &ListedKey| BatchOp {
-            key_b64: Some(encode_key64(&listed.key)),
             if_match: Some(VersionField::Number(listed.version)),
-            ..BatchOp::new(OpKind::Delete)
+            ..BatchOp::delete(&listed.key)
         };
         let request = BatchRequest { ops: keys.iter().map(deletion).collect(), atomic: false };
-        let response = self.call(&self.batch_call(&request, Effect::IdempotentWrite)?).await;
+        let call = self.operations_call(BATCH_PATH, &request, Effect::IdempotentWrite)?;
+        let response = self.call(&call).await;
         for listed in keys {
             self.shared.near.iter().for_each(|near| near.invalidate(&listed.key, Instant::now()));
         }
-        results_of(&request, &response?)
+        results_of(&request.ops, &response?)
     }
 
     /// Sends a single-key write. An idempotent write is retried until its outcome is known.
@@ -226,7 +255,7 @@ impl Client {
         call.effect = Effect::IdempotentWrite;
         idempotency_key.add_to(&mut call.headers, self.deadline);
         match self.call(&call).await {
-            Err(error) if is_optional && is_idempotency_unsupported(&error) => {
+            Err(error) if is_optional && error.is_idempotency_unsupported() => {
                 is_supported.store(false, Ordering::Relaxed);
                 self.call(&plain).await
             }
@@ -234,10 +263,16 @@ impl Client {
         }
     }
 
-    fn batch_call(&self, request: &BatchRequest, effect: Effect) -> Result<Call, ClientError> {
+    /// Builds the call of a batch or a transaction.
+    fn operations_call(
+        &self,
+        path: &str,
+        request: &impl Serialize,
+        effect: Effect,
+    ) -> Result<Call, ClientError> {
         if self.versions.is_some() {
-            let reason =
-                "`if_version_in` does not apply to batches: set `if_match` on each operation";
+            let reason = "`if_version_in` does not apply to batches and transactions: set \
+                `if_match` on each operation";
             return Err(ClientError::Argument { reason: reason.to_owned() });
         }
         let json = serde_json::to_vec(request);
@@ -246,7 +281,7 @@ impl Client {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         Ok(Call {
             method: Method::POST,
-            uri: uri(BATCH_PATH)?,
+            uri: uri(path)?,
             headers,
             body: body.into(),
             effect,
@@ -257,17 +292,14 @@ impl Client {
     }
 }
 
-/// Parses the response to a batch, which must have one result per operation.
-fn results_of(
-    request: &BatchRequest,
-    response: &Response<Bytes>,
-) -> Result<Vec<OpResult>, ClientError> {
+/// Parses the response to a batch or a transaction, which must have one result per operation.
+fn results_of(ops: &[BatchOp], response: &Response<Bytes>) -> Result<Vec<OpResult>, ClientError> {
     if let Some(problem) = problem_of(response) {
         return Err(ClientError::Problem(Box::new(problem)));
     }
     let results = parse::<BatchAnswer>(response)?.results;
-    if results.len() != request.ops.len() {
-        return Err(unexpected(response, "the batch response lacks results for some operations"));
+    if results.len() != ops.len() {
+        return Err(unexpected(response, "the response lacks results for some operations"));
     }
     Ok(results)
 }
@@ -299,13 +331,6 @@ fn merge_results(
         }
     });
     merged.collect()
-}
-
-/// Returns whether the error means that the cluster does not support idempotency keys yet.
-fn is_idempotency_unsupported(error: &ClientError) -> bool {
-    error.problem().is_some_and(|problem| {
-        problem.code == ProblemCode::NotImplemented && problem.detail.contains("Idempotency-Key")
-    })
 }
 
 fn set_content_type(headers: &mut HeaderMap, text: Option<&str>) -> Result<(), ClientError> {

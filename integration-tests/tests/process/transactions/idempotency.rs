@@ -62,7 +62,7 @@ pub async fn check_failed_replay(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sends each transaction to all nodes at once.
+/// Sends each transaction to all nodes concurrently.
 pub async fn check_concurrent_duplicates(cluster: &Cluster) -> anyhow::Result<()> {
     let mut sessions: Vec<_> =
         cluster.running().into_iter().map(|node| Session::new(cluster, node)).collect();

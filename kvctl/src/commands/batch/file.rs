@@ -1,5 +1,6 @@
-//! Reads the operations of `kvctl batch`. The file is checked completely before any of it is
-//! executed, and the checked operations wait in a temporary file if they do not fit in one batch.
+//! Reads the operations of `kvctl batch` and `kvctl txn`. The file is checked completely before any
+//! of it is executed, and the checked operations wait in a temporary file if they do not fit in one
+//! batch.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Lines, Seek, Write};
@@ -50,8 +51,9 @@ impl Operations {
             count += 1;
         }
         if is_atomic && count > BATCH_OPS_MAX {
-            let message =
-                format!("an atomic batch has at most {BATCH_OPS_MAX} operations, not {count}");
+            let message = format!(
+                "a transaction or an atomic batch has at most {BATCH_OPS_MAX} operations, not {count}"
+            );
             return Err(Failure::usage(message));
         }
         let (first, rest) = batches.finish().map_err(spool_failure)?;

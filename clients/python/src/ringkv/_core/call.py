@@ -39,6 +39,7 @@ RESPONSE_SECONDS = 0.25
 ALIKE_ELSEWHERE = {"rate-limited", "overloaded"}
 # Refusals that are decided where a write is executed: they also speak for earlier attempts under the same name.
 DECIDED = {"precondition-failed", "not-a-number", "overflow", "value-too-large"}
+WRITE_ADVICE = "the write may have been applied, so read the key before you write it again"
 
 
 class Nodes:
@@ -98,7 +99,7 @@ class Attempts:
 
 def unknown(problem: Problem, idempotency: Idempotency) -> OutcomeUnknownError:
     """The error for a write that may have taken effect."""
-    advice = "the write may have been applied, so read the key before you write it again"
+    advice = WRITE_ADVICE
     key = idempotency.key if idempotency.is_public else None
     if key:
         advice += f", or retry with idempotency_key={key!r}"

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 from urllib.parse import urlencode
 
 from ..batch import Append, Check, Delete, IfExpiresAt, Key, Operation, Put, Touch, Ttl
-from ..conditions import ABSENT, EXISTS, UNCONDITIONAL, Condition
+from ..conditions import ABSENT, EXISTS, UNCONDITIONAL, Condition, UnknownVersion
 from ..values import Value
 from .idempotency import Idempotency
 from .wire import Answer, Request, as_bytes, as_key, bytes_in, key_target, to_base64
@@ -31,6 +31,7 @@ IfVersion: TypeAlias = int | Sequence[int] | None
 def conditions(operation: Operation, if_version: IfVersion) -> dict[str, Any]:
     """An operation's conditions as API fields. `if_version` overrides the operation's field."""
     version = getattr(operation, "if_version", None) if if_version is None else if_version
+    reject_unknown(version)
     if version is UNCONDITIONAL:
         version = None
     if getattr(operation, "if_absent", False):
@@ -52,6 +53,12 @@ def conditions(operation: Operation, if_version: IfVersion) -> dict[str, Any]:
     return fields
 
 
+def reject_unknown(*versions: object) -> None:
+    """Fails if a condition names a version that a transaction did not report."""
+    if any(isinstance(version, UnknownVersion) for version in versions):
+        raise ValueError("the transaction did not report this version: read the key to get it")
+
+
 def entity_tags(versions: int | str | Sequence[int]) -> str:
     """The `If-Match` header for one version, a list of versions, or `*`."""
     if versions == "*":
@@ -61,6 +68,7 @@ def entity_tags(versions: int | str | Sequence[int]) -> str:
     )
     if not listed or any(it is None or isinstance(it, Condition) for it in listed):
         raise ValueError(f"invalid if_version {versions!r}: expected one or more version numbers")
+    reject_unknown(*listed)
     return ", ".join(f'"{version}"' for version in listed)
 
 

@@ -6,7 +6,6 @@ proves that none of its attempts was applied. An unknown outcome ends the loop.
 
 from __future__ import annotations
 
-import random
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Literal, TypeAlias
@@ -15,52 +14,33 @@ from ..batch import Data, Delete, Get, Key, Put, Ttl
 from ..conditions import ABSENT, Condition
 from ..errors import ConditionFailedError
 from ..values import Value
-from .call import ATTEMPT_SECONDS, Nodes, call
-from .effects import Sleep, Steps
+from .call import call
+from .conflicts import ConflictRetries
+from .effects import Steps
 from .requests import key_request, moment, unix_ms, value_in_answer
-from .wire import as_bytes
+from .wire import Answer, Request, as_bytes
 
 Change: TypeAlias = Data | Value | Literal[Condition.ABSENT] | None
 """What the function of `update` returns: new data, `ABSENT` to delete, or its own argument for no change."""
-
-# An update of a busy key takes many requests, so its default timeout is this many times the client's.
-TIMEOUT_FACTOR = 6
-# The random pause after a conflict has a limit, which starts at the duration of a round and doubles.
-BACKOFF_SECONDS_MIN = 0.01
-# The limit stops at this share of the timeout, which leaves time for about 40 rounds.
-BACKOFF_SHARE_MAX = 1 / 20
 
 
 @dataclass
 class Update:
     """One `update` call. The client calls `read`, the function, `write` and `back_off` until `write` succeeds."""
 
-    nodes: Nodes
+    retries: ConflictRetries
     key: Key
     ttl: Ttl | Literal["keep"] | None
     content_type: str | None
-    client_timeout: float
-    call_timeout: float | None
     value: Value | None = None
     """The value that was last read or written."""
-    _deadline: float | None = None
     _conflicts: int = 0
-    _backoff: float = BACKOFF_SECONDS_MIN
-    _round_started_at: float = 0.0
     _rival_version: int | None = None
-
-    @property
-    def timeout(self) -> float:
-        """Seconds after which a conflict is no longer retried."""
-        if self.call_timeout is None:
-            return TIMEOUT_FACTOR * self.client_timeout
-        return self.call_timeout
 
     def read(self) -> Steps[Value | None]:
         """Reads the key."""
-        self._round_started_at = self.nodes.clock()
-        answer = yield from call(self.nodes, key_request(Get(self.key)), self._request_timeout())
-        self.value = value_in_answer(answer)
+        self.retries.start_round()
+        self.value = value_in_answer((yield from self._call(key_request(Get(self.key)))))
         return self.value
 
     def write(self, change: object) -> Steps[bool]:
@@ -71,7 +51,7 @@ class Update:
         operation = Delete(self.key) if change is ABSENT else self._put(change)
         request = key_request(operation, old.version if old else ABSENT)
         try:
-            answer = yield from call(self.nodes, request, self._request_timeout())
+            answer = yield from self._call(request)
         except ConditionFailedError as conflict:
             self._conflicts, self._rival_version = self._conflicts + 1, conflict.version
             return False
@@ -80,28 +60,15 @@ class Update:
 
     def back_off(self) -> Steps[None]:
         """Pauses after a conflict, or gives up if the timeout has expired."""
-        left = self._seconds_left()
-        if left <= 0:
+        if not (yield from self.retries.back_off()):
             message = (
                 f"the key changed during all {self._conflicts} attempts to update it in "
-                f"{self.timeout:g} s, so nothing was written: retry, or raise `timeout`"
+                f"{self.retries.timeout:g} s, so nothing was written: retry, or raise `timeout`"
             )
             raise ConditionFailedError(message, version=self._rival_version)
-        round_seconds = self.nodes.clock() - self._round_started_at
-        limit = min(max(self._backoff, round_seconds), self.timeout * BACKOFF_SHARE_MAX)
-        self._backoff = 2 * limit
-        yield Sleep(min(random.uniform(0, limit), left))
 
-    def _seconds_left(self) -> float:
-        # Starts with the first request, because an asyncio call may first wait for its turn.
-        if self._deadline is None:
-            self._deadline = self.nodes.clock() + self.timeout
-        return self._deadline - self.nodes.clock()
-
-    def _request_timeout(self) -> float:
-        longest = self.client_timeout if self.call_timeout is None else self.call_timeout
-        # A write with only milliseconds left would turn mere contention into an unknown outcome.
-        return min(longest, max(self._seconds_left(), ATTEMPT_SECONDS))
+    def _call(self, request: Request) -> Steps[Answer]:
+        return call(self.retries.nodes, request, self.retries.request_timeout())
 
     def _put(self, data: object) -> Put:
         if not isinstance(data, str | bytes | bytearray | memoryview):

@@ -9,7 +9,7 @@ use crate::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW, KV_TIMEOUT_MS};
 
 /// Starts a cluster in which the key exists. `script` receives the number of each write and returns
 /// its reply.
-async fn cluster_with(script: fn(usize) -> Reply) -> MockCluster {
+pub async fn cluster_with(script: fn(usize) -> Reply) -> MockCluster {
     let (cluster, writes) = (MockCluster::start().await, Arc::new(AtomicUsize::new(0)));
     for node in &cluster.nodes {
         let (name, writes) = (node.name, Arc::clone(&writes));
@@ -21,12 +21,12 @@ async fn cluster_with(script: fn(usize) -> Reply) -> MockCluster {
     cluster
 }
 
-fn writes(cluster: &MockCluster) -> Vec<ReceivedRequest> {
+pub fn writes(cluster: &MockCluster) -> Vec<ReceivedRequest> {
     let seen = cluster.nodes.iter().flat_map(MockNode::requests);
     seen.filter(|seen| seen.method != Method::GET).collect()
 }
 
-fn idempotency_keys(cluster: &MockCluster) -> usize {
+pub fn idempotency_keys(cluster: &MockCluster) -> usize {
     let keys = writes(cluster).into_iter().map(|seen| seen.headers[IDEMPOTENCY_KEY].clone());
     keys.collect::<HashSet<_>>().len()
 }

@@ -1,0 +1,217 @@
+"""Transactions: `txn` sends one, and `transact` builds one from the reads and writes of a function.
+
+Only a failed condition runs the function again. `call` retries a commit with one idempotency key, so a failed condition
+proves that none of its attempts was applied. An unknown outcome ends the loop.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from ..batch import Append, Check, Delete, Get, Incr, Key, Operation, Put, Result, Touch
+from ..conditions import ABSENT, UNKNOWN_VERSION
+from ..errors import (
+    BatchError,
+    ConditionFailedError,
+    OutcomeUnknownError,
+    RefusedError,
+    RingkvError,
+)
+from ..values import Value
+from .batches import read_result
+from .call import WRITE_ADVICE, Nodes, call, refusal
+from .conflicts import ConflictRetries
+from .effects import Steps
+from .idempotency import Idempotency
+from .requests import document_of, key_request, parameters, value_in_answer
+from .wire import Problem, Request, as_bytes, as_key
+
+OPERATIONS_MAX = 1000
+TRANSACTION_ADVICE = (
+    "the transaction may have been applied, wholly or not at all, so read its keys first"
+)
+
+
+def txn(
+    nodes: Nodes, operations: Sequence[Operation], timeout: float, idempotency: Idempotency
+) -> Steps[list[Result]]:
+    """Executes operations on any keys atomically."""
+    if not operations:
+        return []
+    if len(operations) > OPERATIONS_MAX:
+        message = (
+            f"a transaction has at most {OPERATIONS_MAX} operations or keys, not {len(operations)}"
+        )
+        raise RefusedError(f"{message}; nothing was written", code="malformed-request")
+    body = json.dumps({"ops": [document_of(it, atomic=True) for it in operations]}).encode()
+    is_read = all(isinstance(it, Get | Check) for it in operations)
+    headers = {"Content-Type": "application/json"}
+    request = Request(
+        "POST", "/v1/txn", headers, body, None if is_read else idempotency, is_wide=True
+    )
+    document = yield from send(nodes, request, timeout)
+    results = [result_of(*it) for it in zip(operations, document["results"], strict=True)]
+    for index, result in enumerate(results):
+        if isinstance(result, RingkvError):
+            if is_read:
+                raise result
+            message = (
+                f"the transaction is committed, but the value that operation {index} read is not "
+                "available: read the key again, and do not repeat the transaction"
+            )
+            raise BatchError(message, results)
+    return [result for result in results if isinstance(result, Result)]
+
+
+def send(nodes: Nodes, request: Request, timeout: float) -> Steps[Any]:
+    """Sends a transaction, and returns the document of its response."""
+    try:
+        answer = yield from call(nodes, request, timeout)
+        document = json.loads(answer.body)
+        if answer.status == 404:
+            raise refusal(Problem.of(document))
+    except OutcomeUnknownError as error:
+        error.args = (str(error).replace(WRITE_ADVICE, TRANSACTION_ADVICE),)
+        raise
+    except RefusedError as error:
+        if error.code == "no-such-route":
+            error.args = (
+                "the node is too old for transactions: upgrade the cluster, then run "
+                "`kvctl upgrade finish` (no-such-route)",
+            )
+        raise
+    return document
+
+
+def result_of(operation: Operation, document: Mapping[str, Any]) -> Result | RingkvError:
+    """The result of one operation of a committed transaction."""
+    result = read_result(operation, dict(document))
+    if isinstance(result, Problem):
+        return refusal(result)
+    if result.version is None and isinstance(operation, Put | Incr | Append | Touch):
+        return replace(result, version=UNKNOWN_VERSION)
+    return replace(result, replayed=document.get("replayed", False))
+
+
+@dataclass
+class Attempt:
+    """The reads and the buffered writes of one run of the function."""
+
+    retries: ConflictRetries
+    reads: dict[bytes, Value | None] = field(default_factory=dict)
+    """The values that the function has read."""
+    _writes: dict[bytes, Put | Delete] = field(default_factory=dict)
+    _fetched: dict[bytes, tuple[Value | None, int]] = field(default_factory=dict)
+    """What the cluster has returned, with the number of its request. The keys of one request are a snapshot."""
+    _requests: int = 0
+    _has_ended: bool = False
+
+    def fetch(self, keys: Sequence[bytes]) -> Steps[None]:
+        """Requests keys as one snapshot, without making the commit depend on them."""
+        if not keys:
+            return
+        nodes, timeout = self.retries.nodes, self.retries.request_timeout()
+        if len(keys) == 1:
+            values = [value_in_answer((yield from call(nodes, key_request(Get(keys[0])), timeout)))]
+        else:
+            results = yield from txn(nodes, [Get(key) for key in keys], timeout, Idempotency())
+            values = [result.value for result in results]
+        self._requests += 1
+        for key, value in zip(keys, values, strict=True):
+            self._fetched.setdefault(key, (value, self._requests))
+
+    def get_many(self, keys: Iterable[Key]) -> Steps[list[Value | None]]:
+        """Reads keys as the function sees them."""
+        self._require_running()
+        if isinstance(keys, str | bytes):
+            raise TypeError("get_many() takes a list of keys: use get() for one key")
+        encoded = [as_key(key) for key in keys]
+        missing = (key for key in encoded if key not in self._fetched and key not in self._writes)
+        yield from self.fetch(list(dict.fromkeys(missing)))
+        return [self._read(key) for key in encoded]
+
+    def write(self, operation: Put | Delete) -> None:
+        """Buffers a write, which replaces an earlier write of the key."""
+        self._require_running()
+        key = as_key(operation.key)
+        if isinstance(operation, Put):
+            # Invalid arguments raise here, in the function, and not at the commit.
+            parameters(operation)
+            operation = replace(operation, value=as_bytes(operation.value))
+            if operation.ttl == "keep" and key in self._writes:
+                operation = replace(operation, ttl=getattr(self._writes[key], "ttl", None))
+        self._writes[key] = operation
+
+    def end(self, with_writes: bool) -> list[Operation]:
+        """Returns the commit: one operation for each key that was used, or none after reading only one snapshot."""
+        self._has_ended = True
+        writes = self._writes if with_writes else {}
+        if not writes and len({self._fetched[key][1] for key in self.reads}) <= 1:
+            return []
+        operations = {key: Check(key) for key in self.reads} | writes
+        return [self._with_condition(key, operation) for key, operation in operations.items()]
+
+    def _with_condition(self, key: bytes, operation: Put | Delete | Check) -> Operation:
+        if key not in self.reads:
+            return operation
+        value = self.reads[key]
+        if value is None:
+            return replace(operation, if_version=ABSENT)
+        return replace(operation, if_version=value.version, if_expires_at=value.expires_at)
+
+    def _read(self, key: bytes) -> Value | None:
+        write = self._writes.get(key)
+        if write is None:
+            return self.reads.setdefault(key, self._fetched[key][0])
+        if isinstance(write, Delete):
+            return None
+        content_type = write.content_type or Value.content_type
+        return Value(as_bytes(write.value), UNKNOWN_VERSION, content_type)
+
+    def _require_running(self) -> None:
+        if self._has_ended:
+            raise RuntimeError("the transaction has ended: use it only inside its function")
+
+
+@dataclass
+class Transact:
+    """One `transact` call. The client calls `begin`, the function, `commit` and `back_off` until `commit` succeeds."""
+
+    retries: ConflictRetries
+    _earlier_reads: Sequence[bytes] = ()
+    _conflicts: int = 0
+
+    def begin(self) -> Steps[Attempt]:
+        """Starts an attempt with a snapshot of the keys that the previous attempt has read.
+
+        A function that reads many busy keys one by one would otherwise never see a consistent state.
+        """
+        self.retries.start_round()
+        attempt = Attempt(self.retries)
+        try:
+            yield from attempt.fetch(self._earlier_reads)
+        except RefusedError as error:
+            if error.code != "value-too-large":
+                raise
+        return attempt
+
+    def commit(self, attempt: Attempt, with_writes: bool = True) -> Steps[bool]:
+        """Commits an attempt, or only validates its reads. Returns `False` after a conflict."""
+        operations, timeout = attempt.end(with_writes), self.retries.request_timeout()
+        try:
+            yield from txn(self.retries.nodes, operations, timeout, Idempotency())
+        except ConditionFailedError:
+            self._conflicts, self._earlier_reads = self._conflicts + 1, list(attempt.reads)
+            return False
+        return True
+
+    def back_off(self) -> Steps[None]:
+        """Pauses after a conflict, or fails if the timeout has expired."""
+        if not (yield from self.retries.back_off()):
+            raise ConditionFailedError(
+                f"keys changed during all {self._conflicts} attempts of the transaction in "
+                f"{self.retries.timeout:g} s, so nothing was written: retry, or raise `timeout`"
+            )
