@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
 from cluster import Cluster, reserve_ports
 from support import HOST, Server, wait_until
 
@@ -38,9 +36,7 @@ def run_redis(directory: Path, *arguments: str) -> Iterator[Server]:
 
 @contextmanager
 def run_ringkv(directory: Path) -> Iterator[Server]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("KVNODE_REDIS_CROSS_TAG", "split")
-        cluster = Cluster(directory, "--redis")
+    cluster = Cluster(directory, "--redis")
     try:
         yield Server(tuple(int(endpoint.rpartition(":")[2]) + 2 for endpoint in cluster.endpoints))
     finally:

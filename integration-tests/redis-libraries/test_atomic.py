@@ -1,4 +1,4 @@
-"""Commands on several keys of one tag are atomic."""
+"""Commands on several keys are atomic, with and without a common tag."""
 
 import threading
 import time
@@ -12,7 +12,7 @@ from redis.retry import Retry
 
 from support import Server, in_threads
 
-KEYS = 40
+KEYS = 20
 
 Clients = list[redis.Redis]
 
@@ -26,8 +26,13 @@ def clients(server: Server) -> Iterator[Clients]:
         yield [stack.enter_context(redis.Redis.from_url(url, retry=retry)) for url in urls]
 
 
-def tagged(tag: str) -> list[str]:
-    return [f"{{{tag}}}{number}" for number in range(KEYS)]
+@pytest.fixture(params=["{{{}}}", "{}:"], ids=["one_tag", "many_tags"])
+def prefix(request: pytest.FixtureRequest, key: str) -> str:
+    return request.param.format(key)
+
+
+def numbered(prefix: str, count: int = KEYS) -> list[str]:
+    return [f"{prefix}{number}" for number in range(count)]
 
 
 def race(clients: Clients, write: Callable[[int], object], read: Callable[..., object]) -> None:
@@ -56,9 +61,9 @@ def race(clients: Clients, write: Callable[[int], object], read: Callable[..., o
 
 
 @pytest.mark.parametrize("tags", [1, 2])
-def test_mget_sees_all_of_an_mset_or_nothing(clients: Clients, key: str, tags: int) -> None:
-    groups = [tagged(f"{key}:{tag}") for tag in range(tags)]
-    # The tags alternate, and each key is named twice.
+def test_mget_sees_all_of_an_mset_or_nothing(clients: Clients, prefix: str, tags: int) -> None:
+    groups = [numbered(prefix.replace("}", f"{tag}}}") + f"{tag}:") for tag in range(tags)]
+    # The groups alternate, and each key is named twice.
     names = [name for names in zip(*groups, strict=True) for name in names] * 2
 
     def write(number: int) -> None:
@@ -74,14 +79,14 @@ def test_mget_sees_all_of_an_mset_or_nothing(clients: Clients, key: str, tags: i
 
 
 @pytest.mark.parametrize("command", ["EXISTS", "TOUCH"])
-def test_a_count_sees_all_keys_or_none(clients: Clients, key: str, command: str) -> None:
-    names = tagged(key)
+def test_a_count_sees_all_keys_or_none(clients: Clients, prefix: str, command: str) -> None:
+    names = numbered(prefix)
 
     def write(number: int) -> object:
         return clients[0].delete(*names) if number % 2 else clients[0].mset(dict.fromkeys(names, 1))
 
     def read(client: redis.Redis) -> object:
-        count = client.execute_command(command, *names, names[0], f"{key}:absent")
+        count = client.execute_command(command, *names, names[0], f"{prefix}absent")
         assert count in (0, KEYS + 1), f"torn: {count}"
         return count
 
@@ -89,19 +94,22 @@ def test_a_count_sees_all_keys_or_none(clients: Clients, key: str, command: str)
 
 
 @pytest.mark.parametrize("command", ["DEL", "UNLINK"])
-def test_a_delete_removes_all_keys_or_none(clients: Clients, key: str, command: str) -> None:
-    names = tagged(key)
+def test_a_delete_removes_all_keys_or_none(clients: Clients, prefix: str, command: str) -> None:
+    names, deletions = numbered(prefix), []
 
     def read(client: redis.Redis) -> object:
-        count = client.execute_command(command, *names, names[0], f"{key}:absent")
+        count = client.execute_command(command, *names, names[0], f"{prefix}absent")
         assert count in (0, KEYS), f"torn: {count}"
-        return count
+        # Transactions wait in line, so the same client may delete the keys every time.
+        if count:
+            deletions.append(count)
+        return len(deletions)
 
     race(clients, lambda _: clients[0].mset(dict.fromkeys(names, 1)), read)
 
 
-def test_more_keys_than_an_atomic_batch_takes_still_work(clients: Clients, key: str) -> None:
-    client, names = clients[0], [f"{{{key}}}{number}" for number in range(1200)]
+def test_more_keys_than_an_atomic_batch_takes_still_work(clients: Clients, prefix: str) -> None:
+    client, names = clients[0], numbered(prefix, 1200)
     for part in (names[:600], names[600:]):
         client.mset({name: name for name in part})
     for count in (1000, 1200):

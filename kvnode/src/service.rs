@@ -25,7 +25,7 @@ use kvcore::{Level, Version};
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
 use kvredis::script::{Script, ScriptId};
-use kvredis::transaction::{Transaction, Verdict};
+use kvredis::transaction::{Scope, Transaction, Verdict};
 use placement::{Epoch, NodeId, NodeName, PartitionId};
 use thiserror::Error;
 
@@ -138,9 +138,17 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
 
-    /// Reads keys of one tag atomically, and counts them against the rate limits. Returns one reply
-    /// for each key, or `None` if the values exceed the size limit of a reply. Needs feature
-    /// level 14.
+    /// Runs a transaction on this node instead of a leader. Needs feature level 15.
+    fn transact_here(
+        &self,
+        transaction: Transaction,
+        scope: Scope,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
+
+    /// Reads keys atomically, and counts them against the rate limits. Returns one reply for each
+    /// key, or `None` if the values exceed a size limit. Needs feature level 14, or 15 for keys with
+    /// different tags.
     fn read_keys(
         &self,
         read: KeysRead,

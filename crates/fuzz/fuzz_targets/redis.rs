@@ -55,7 +55,9 @@ fuzz_target!(|input: &[u8]| {
 });
 
 fn exec(state: &mut PartitionState, rows: &mut RecordMap, queued: Vec<Queued>) {
-    let Ok(Plan { parts, slots, .. }) = Plan::new(queued, Vec::new(), CrossTag::Split) else {
+    let Ok(Plan { parts, slots, .. }) =
+        Plan::new(queued, Vec::new(), CrossTag::Split, CONTEXT.level)
+    else {
         return;
     };
     let mut replies: Vec<_> = parts.iter().map(|part| run(state, rows, part)).collect();
@@ -77,6 +79,8 @@ fn run(state: &mut PartitionState, rows: &mut RecordMap, transaction: &Transacti
     assert!(matches!(Event::of(rows.apply(state, batch)), Some(Event::Written(_))));
     match ran.verdict {
         Verdict::Committed(replies) => replies,
-        Verdict::Aborted | Verdict::Rejected(_) | Verdict::NeedsAnchor(_) => Vec::new(),
+        Verdict::Aborted | Verdict::Rejected(_) | Verdict::NeedsAnchor(_) | Verdict::Contended => {
+            Vec::new()
+        }
     }
 }

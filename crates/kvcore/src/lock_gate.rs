@@ -15,17 +15,37 @@ pub struct LockGate {
     mask: AtomicU64,
     /// Changes whenever keys may have been locked.
     lock_epoch: AtomicU64,
-    /// The last ticket that `lock_epoch` covers.
-    last_ticket: AtomicU64,
     intents: AtomicU64,
     decisions: AtomicU64,
     needs_cut: AtomicBool,
     /// The tickets that belong to no intent anymore. It changes whenever locks are released.
     ended_tickets: AtomicU64,
-    last_removal: AtomicU64,
-    last_touch: AtomicU64,
+    last_removal: LastChanges,
+    last_touch: LastChanges,
     /// Whether a reader waits for the release of a lock.
     has_waiter: AtomicBool,
+}
+
+/// The index of the last entry that has changed a key, for each bit of a [`LockMask`]. With one index
+/// for the partition, a cache's steady deletions would fail most read-only transactions.
+#[derive(Debug)]
+struct LastChanges(Box<[AtomicU64; u64::BITS as usize]>);
+
+impl Default for LastChanges {
+    fn default() -> Self {
+        Self(Box::new(std::array::from_fn(|_| AtomicU64::new(0))))
+    }
+}
+
+impl LastChanges {
+    fn of(&self, keys: LockMask) -> LogIndex {
+        let indexes = keys.positions().map(|position| self.0[position].load(Ordering::SeqCst));
+        LogIndex(indexes.max().unwrap_or(0))
+    }
+
+    fn set(&self, keys: LockMask, index: LogIndex) {
+        keys.positions().for_each(|position| self.0[position].store(index.get(), Ordering::SeqCst));
+    }
 }
 
 /// The state of a [`LockGate`] before a snapshot of the store is taken.
@@ -76,16 +96,13 @@ impl LockGate {
         self.needs_cut.load(Ordering::Relaxed)
     }
 
-    /// Returns an index after which no entry has removed a record.
+    /// Returns an index after which no entry has removed the record of one of these keys, and an
+    /// index after which no entry has changed such a record without changing its version.
     #[must_use]
-    pub fn last_removal(&self) -> LogIndex {
-        LogIndex(self.last_removal.load(Ordering::SeqCst))
-    }
-
-    /// Returns an index after which no entry has changed a record without changing its version.
-    #[must_use]
-    pub fn last_touch(&self) -> LogIndex {
-        LogIndex(self.last_touch.load(Ordering::SeqCst))
+    pub fn last_changes<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> (LogIndex, LogIndex) {
+        let mut mask = LockMask::default();
+        keys.for_each(|key| mask.insert(key));
+        (self.last_removal.of(mask), self.last_touch.of(mask))
     }
 
     /// Requests one [`Effect::Unlocked`](crate::Effect::Unlocked) for the next release of a lock.
@@ -97,25 +114,25 @@ impl LockGate {
 
     /// Publishes the locks of an entry that is applied, but not written yet.
     pub(crate) fn note_locked(&self, state: &TransactionState) {
-        if self.last_ticket.load(Ordering::Relaxed) != state.last_ticket.get() {
-            self.add_locks(state);
-        }
+        // The mask comes first: a probe that sees the new epoch must see the new locks.
+        self.mask.fetch_or(state.locks.0, Ordering::SeqCst);
+        self.lock_epoch.fetch_add(1, Ordering::SeqCst);
     }
 
-    pub(crate) fn note_removal(&self, index: LogIndex) {
-        self.last_removal.store(index.get(), Ordering::SeqCst);
+    pub(crate) fn note_removal(&self, keys: LockMask, index: LogIndex) {
+        self.last_removal.set(keys, index);
     }
 
-    pub(crate) fn note_touch(&self, index: LogIndex) {
-        self.last_touch.store(index.get(), Ordering::SeqCst);
+    pub(crate) fn note_touch(&self, keys: LockMask, index: LogIndex) {
+        self.last_touch.set(keys, index);
     }
 
     /// Publishes a state that the replica has not reached entry by entry: at its start, or from a
     /// snapshot that is not written yet.
     pub(crate) fn note_replaced(&self, state: &TransactionState, index: LogIndex) {
-        self.add_locks(state);
-        self.note_removal(index);
-        self.note_touch(index);
+        self.note_locked(state);
+        self.note_removal(LockMask::ALL, index);
+        self.note_touch(LockMask::ALL, index);
     }
 
     /// Publishes the state that is visible in the store. Returns whether to notify waiting readers.
@@ -132,12 +149,5 @@ impl LockGate {
         change(&self.decisions, state.decisions);
         change(&self.ended_tickets, state.last_ticket.get().saturating_sub(state.intents))
             && self.has_waiter.swap(false, Ordering::SeqCst)
-    }
-
-    fn add_locks(&self, state: &TransactionState) {
-        // The mask comes first: a probe that sees the new epoch must see the new locks.
-        self.mask.fetch_or(state.locks.0, Ordering::SeqCst);
-        self.lock_epoch.fetch_add(1, Ordering::SeqCst);
-        self.last_ticket.store(state.last_ticket.get(), Ordering::Relaxed);
     }
 }

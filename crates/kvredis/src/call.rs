@@ -158,7 +158,7 @@ pub enum Session {
     Quit,
 }
 
-/// `MSET` or `MSETNX`. The write is atomic for keys that share a tag.
+/// `MSET` or `MSETNX`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MultiSet {
     /// The keys and their values. If the request repeats a key, its last value wins.

@@ -5,7 +5,7 @@
 //! - any client input takes a bounded amount of memory ([`parser`]);
 //! - a command changes a key in one log entry, which is conditional if the command has read the key
 //!   first ([`operation`]);
-//! - commands that take effect atomically are validated and written in one entry ([`transaction`]);
+//! - commands that take effect atomically are validated and written together ([`transaction`]);
 //! - error messages match those of Redis 7 wherever Redis has an equivalent error.
 //!
 //! Authorization, routing and client timeouts belong to `kvnode`.

@@ -1,46 +1,55 @@
-//! Splits the queued commands of a `MULTI` by tag when `EXEC` arrives.
+//! Turns the queued commands of a `MULTI` into transactions when `EXEC` arrives.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kvcore::Level;
 use kvcore::partition::Condition;
-use placement::key_tag;
+use placement::{key_tag, share_tag};
 
 use crate::call::{Call, Combine};
 use crate::reply::Reply;
 use crate::strings;
 use crate::table::is_valid_key;
-use crate::transaction::{Step, Transaction};
+use crate::transaction::{Scope, Step, Transaction};
 
-/// The policy for `MSET`, and for `MULTI` without `WATCH`, if the keys have different tags.
+/// The policy for commands and transactions whose keys have different tags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CrossTag {
-    /// The command fails with `CROSSSLOT`.
+    /// They are atomic. Until the cluster supports transactions, they are rejected.
     #[default]
+    Atomic,
+    /// Those that must be atomic fail with `CROSSSLOT`.
     Reject,
-    /// The part for each tag is atomic, and the parts run concurrently.
+    /// `MSET`, and `MULTI` without `WATCH`, run one atomic part for each tag, concurrently.
     Split,
 }
 
 impl CrossTag {
-    /// Returns the error for keys that must share a tag regardless of the setting.
+    /// Whether keys with different tags change atomically in a cluster at this feature level.
+    #[must_use]
+    pub fn is_atomic(self, level: Level) -> bool {
+        self == Self::Atomic && level >= Level::TRANSACTIONS
+    }
+
+    /// Returns the error for keys that cannot be split by tag.
     #[must_use]
     pub fn cross_slot_error() -> Reply {
         Reply::Error(strings::CROSS_SLOT.to_owned())
     }
 
-    /// Checks that the setting allows a split.
+    /// Checks that the setting allows a split, for keys that cannot change atomically.
     ///
     /// # Errors
-    /// `CROSSSLOT`, with the name of the setting.
+    /// `CROSSSLOT`, with advice.
     pub fn require_split(self) -> Result<(), Reply> {
-        match self {
-            Self::Split => Ok(()),
-            Self::Reject => Err(Reply::Error(format!(
-                "{}: give the keys the same {{tag}}, or start the node with --redis-cross-tag split",
-                strings::CROSS_SLOT
-            ))),
-        }
+        let advice = match self {
+            Self::Split => return Ok(()),
+            Self::Reject => "start the node with --redis-cross-tag split or atomic",
+            Self::Atomic => "run `kvctl upgrade finish`",
+        };
+        let error = strings::CROSS_SLOT;
+        Err(Reply::Error(format!("{error}: give the keys the same {{tag}}, or {advice}")))
     }
 }
 
@@ -75,18 +84,20 @@ pub enum Slot {
     Steps(Vec<(usize, usize)>, Option<Combine>),
 }
 
-/// The commands of a `MULTI`, split by tag.
+/// The commands of a `MULTI`, as transactions.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// One transaction for each tag.
+    /// One transaction for each tag, or a single transaction with [`Scope::AnyKeys`].
     pub parts: Vec<Transaction>,
+    pub scope: Scope,
     /// One slot for each queued command.
     pub slots: Vec<Slot>,
     tags: BTreeMap<Bytes, usize>,
 }
 
 impl Plan {
-    /// Splits queued commands by tag. The steps of each part keep their order.
+    /// Splits queued commands by tag, unless they can be atomic at the cluster's `level`. The steps
+    /// of each part keep their order.
     ///
     /// # Errors
     /// `CROSSSLOT`, if there are several tags and the transaction cannot be split.
@@ -94,8 +105,12 @@ impl Plan {
         queued: Vec<Queued>,
         watched: Vec<(Bytes, Condition)>,
         cross_tag: CrossTag,
+        level: Level,
     ) -> Result<Self, Reply> {
         let mut plan = Self::default();
+        if cross_tag.is_atomic(level) && !has_one_tag(&queued, &watched) {
+            plan.scope = Scope::AnyKeys;
+        }
         let mut is_indivisible = !watched.is_empty();
         for (key, condition) in watched {
             let part = plan.part_of(&key);
@@ -130,7 +145,7 @@ impl Plan {
             return Ok(Slot::Local(call));
         };
         let (words_per_key, combine) = match &call {
-            call if call.has_one_tag() => {
+            call if self.scope == Scope::AnyKeys || call.has_one_tag() => {
                 let (part, index) = self.add(Some(&first), step);
                 return Ok(Slot::Step(part, index));
             }
@@ -158,11 +173,18 @@ impl Plan {
     }
 
     fn part_of(&mut self, key: &Bytes) -> usize {
-        *self.tags.entry(tag_of(key)).or_insert_with(|| {
+        let tag = if self.scope == Scope::AnyKeys { Bytes::new() } else { tag_of(key) };
+        *self.tags.entry(tag).or_insert_with(|| {
             self.parts.push(Transaction { anchor: Some(key.clone()), ..Transaction::default() });
             self.parts.len() - 1
         })
     }
+}
+
+fn has_one_tag(queued: &[Queued], watched: &[(Bytes, Condition)]) -> bool {
+    let uses = queued.iter().filter_map(|it| it.call.as_ref().ok()).flat_map(Call::key_uses);
+    let mut keys = uses.map(|used| used.key).chain(watched.iter().map(|(key, _)| key));
+    keys.next().is_none_or(|first| keys.all(|key| share_tag(first, key)))
 }
 
 impl Slot {

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use kvcore::Level;
-use kvcore::partition::{Action, Condition, Limits, Write, WriteResult};
-use placement::key_tag;
+use kvcore::partition::{Action, Condition, Limits, Record, Write, WriteResult};
+use placement::{key_tag, share_tag};
 use serde::{Deserialize, Serialize};
 
 use crate::operation::{Lookup, Operation, OperationKind};
 use crate::reply::Reply;
 
-/// A request to read distinct keys of one tag from one snapshot.
+/// A request to read distinct keys at one instant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeysRead {
     /// The stored keys.
@@ -19,6 +19,14 @@ pub struct KeysRead {
 }
 
 impl KeysRead {
+    /// Returns the reply for one of the keys, given its live record.
+    #[must_use]
+    pub fn reply(&self, record: Option<&Record>) -> Reply {
+        let lookup = if self.with_values { Lookup::ValueIfString } else { Lookup::Exists };
+        // Neither reply depends on the time.
+        lookup.reply(record, 0)
+    }
+
     /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -61,6 +69,21 @@ impl Part {
 #[must_use]
 pub fn split(operations: &[Operation], level: Level) -> Vec<Part> {
     let keys_max = if level >= Level::MULTI_KEY_COMMANDS { Limits::BATCH_MAX } else { 1 };
+    split_by(operations, keys_max, |key| key_tag(key).unwrap_or(key))
+}
+
+/// Puts the keys of a command into one part, which needs a transaction. Returns `None` if they share
+/// a tag, or if they exceed a transaction's limit.
+#[must_use]
+pub fn across_tags(operations: &[Operation]) -> Option<Vec<Part>> {
+    if operations.windows(2).all(|pair| share_tag(&pair[0].key, &pair[1].key)) {
+        return None;
+    }
+    let parts = split_by(operations, Limits::BATCH_MAX, |_| &[]);
+    parts.iter().any(|part| !matches!(part.request, PartRequest::One(_))).then_some(parts)
+}
+
+fn split_by(operations: &[Operation], keys_max: usize, group_of: fn(&[u8]) -> &[u8]) -> Vec<Part> {
     let one = |positions: Vec<usize>| Part {
         request: PartRequest::One(operations[positions[0]].clone()),
         positions: vec![positions],
@@ -69,7 +92,7 @@ pub fn split(operations: &[Operation], level: Level) -> Vec<Part> {
     for (position, operation) in operations.iter().enumerate() {
         let key = &operation.key[..];
         match Kind::of(operation) {
-            Some(kind) => sorted.push(((kind, key_tag(key).unwrap_or(key)), key, position)),
+            Some(kind) => sorted.push(((kind, group_of(key)), key, position)),
             None => parts.push(one(vec![position])),
         }
     }
@@ -149,6 +172,18 @@ mod tests {
             positions(&OperationKind::Delete, keys, Level::NEWEST),
             [vec![vec![5], vec![2], vec![0]], vec![vec![1]]]
         );
+    }
+
+    #[test]
+    fn keys_of_several_tags_are_one_part_within_the_limit_of_a_transaction() {
+        let parts = |keys: Vec<String>| {
+            let delete = |key: String| Operation { key: key.into(), kind: OperationKind::Delete };
+            across_tags(&keys.into_iter().map(delete).collect::<Vec<_>>()).map(|parts| parts.len())
+        };
+        let keys = |count: usize| (0..count).map(|it| it.to_string()).collect::<Vec<_>>();
+        assert_eq!(parts([keys(Limits::BATCH_MAX), keys(5)].concat()), Some(1));
+        assert_eq!(parts(keys(Limits::BATCH_MAX + 1)), None);
+        assert_eq!(parts(vec!["{t}1".into(), "t".into()]), None);
     }
 
     #[test]

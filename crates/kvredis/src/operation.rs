@@ -262,6 +262,14 @@ impl Operation {
         )
     }
 
+    /// Whether the operation replaces its key without depending on it.
+    pub(crate) fn is_blind_write(&self) -> bool {
+        matches!(
+            self.kind,
+            OperationKind::Put { condition: Condition::Always, expiry, .. } if expiry != Expiry::Kept
+        )
+    }
+
     /// Advances the state machine and returns the next effect.
     pub fn next(&self, event: Event, context: &Context) -> Effect {
         match event {

@@ -1,8 +1,9 @@
-//! Optimistic transactions on the keys of one tag.
+//! Optimistic transactions.
 //!
 //! A partition's leader runs the waiting transactions of a tag as a [`Round`]: sequentially, in one
 //! private workspace that holds the keys they read. The round's writes form one atomic batch, on
-//! the condition that no key has changed since it was read.
+//! the condition that no key has changed since it was read. A transaction on several tags has a round
+//! of its own, on any node.
 //!
 //! Invariants:
 //! - no [`Verdict`] may reach a client before the round's batch has been applied, if the round has
@@ -17,16 +18,20 @@ mod drafts;
 mod edits;
 mod workspace;
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use kvcore::cluster::Scopes;
 use kvcore::partition::{Condition, Write};
 use serde::{Deserialize, Serialize};
 
+use crate::call::Call;
 use crate::database::Database;
 use crate::operation::Context;
 use crate::reply::{REPLY_BYTES_MAX, Reply};
 use crate::script::Interpreter;
-use crate::table::{Origin, parse};
+use crate::strings;
+use crate::table::{Origin, is_valid_key, parse};
 use commands::Executor;
 use workspace::Workspace;
 pub use workspace::{KEYS_MAX, Source, Unreadable};
@@ -64,9 +69,37 @@ pub enum Verdict {
     Rejected(Reply),
     /// The transaction has no anchor and uses this key. Run it again with the key as its anchor.
     NeedsAnchor(Bytes),
+    /// Transactions on other tags keep changing the keys, so nothing was changed. Run the transaction
+    /// again with locks. Since feature level 15.
+    Contended,
+}
+
+/// The keys that the transactions of a round may use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Scope {
+    /// The keys that share a tag with the transaction's anchor.
+    #[default]
+    OneTag,
+    AnyKeys,
 }
 
 impl Transaction {
+    /// Returns the keys that the transaction is expected to read. A script may read others.
+    #[must_use]
+    pub fn keys_to_read(&self, now_ms: u64) -> BTreeSet<Bytes> {
+        let mut keys: BTreeSet<_> = self.watched.iter().map(|(key, _)| key.clone()).collect();
+        for Step { database, words } in &self.steps {
+            match parse(words, Origin { now_ms, database: *database }) {
+                Ok(Call::Key(operation)) if operation.is_blind_write() => {}
+                Ok(Call::MultiSet(multi_set)) if !multi_set.only_new => {}
+                Ok(call) => keys.extend(call.key_uses().into_iter().map(|it| it.key.clone())),
+                Err(_) => {}
+            }
+        }
+        keys.retain(|key| is_valid_key(key));
+        keys
+    }
+
     /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -85,12 +118,18 @@ impl Transaction {
 }
 
 impl Verdict {
+    /// Whether the transaction was rejected because it uses a key outside [`Scope::OneTag`].
+    #[must_use]
+    pub fn has_second_tag(&self) -> bool {
+        matches!(self, Self::Rejected(Reply::Error(text)) if text.starts_with(strings::CROSS_SLOT))
+    }
+
     /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
             Self::Committed(replies) => replies.iter().map(|reply| 16 + reply.value_bytes()).sum(),
-            Self::Aborted => 0,
+            Self::Aborted | Self::Contended => 0,
             Self::Rejected(reply) => reply.value_bytes(),
             Self::NeedsAnchor(key) => key.len(),
         }
@@ -139,12 +178,19 @@ pub struct Round<'a> {
     workspace: Workspace<'a>,
     reply_bytes: usize,
     rejected: Vec<&'static str>,
+    scope: Scope,
 }
 
 impl<'a> Round<'a> {
     /// Creates an empty round. Each read of `source` must be linearizable.
     pub fn new(context: Context, source: &'a mut Source<'a>) -> Self {
-        Self { workspace: Workspace::new(context, source), reply_bytes: 0, rejected: Vec::new() }
+        let workspace = Workspace::new(context, source);
+        Self { workspace, reply_bytes: 0, rejected: Vec::new(), scope: Scope::OneTag }
+    }
+
+    #[must_use]
+    pub fn with_scope(self, scope: Scope) -> Self {
+        Self { scope, ..self }
     }
 
     /// Runs a transaction on top of the round's earlier transactions.
@@ -190,7 +236,7 @@ impl<'a> Round<'a> {
         let calls: Vec<_> =
             steps.map(|it| (parse(&it.words, origin(it.database)), it.database)).collect();
         let (workspace, rejected) = (&mut self.workspace, &mut self.rejected);
-        let mut executor = Executor { workspace, transaction, rejected, guard };
+        let mut executor = Executor { workspace, transaction, rejected, guard, scope: self.scope };
         for (key, condition) in &transaction.watched {
             executor.require_tag(key)?;
             if !executor.workspace.is_unchanged(key, *condition)? {

@@ -66,20 +66,11 @@ def keys_of(words: Command) -> Command:
     return () if name in WITHOUT_KEYS else words[1:2]
 
 
-def tags_of(keys: Command) -> set[bytes]:
-    return {key[:3] if re.match(rb"\{\w\}", key) else key for key in keys}
-
-
 def creates_invalid_key(trial: Trial) -> bool:
     keys = keys_of(trial.words)
     if trial.name in {"RENAME", "RENAMENX", "COPY"}:
         return all(map(trial.is_valid, keys[:1])) and not all(map(trial.is_valid, keys))
     return trial.name in CREATING and not all(map(trial.is_valid, keys))
-
-
-def needs_one_tag(trial: Trial) -> bool:
-    is_indivisible = trial.name in {"MSETNX", "RENAME", "RENAMENX", "COPY"} or "EVAL" in trial.name
-    return is_indivisible and len(tags_of(keys_of(trial.words))) > 1
 
 
 def increments_loose_integer(trial: Trial) -> bool:
@@ -172,11 +163,6 @@ DIFFERENCES = [
         creates_invalid_key,
     ),
     Difference(
-        "`MSETNX`, `RENAME`, `COPY`, scripts, `MULTI` with `WATCH` | `CROSSSLOT`",
-        example("MSETNX a 1 b 2"),
-        needs_one_tag,
-    ),
-    Difference(
         "`INCR` accepts `+7`, `007` and `-0`",
         example("SET a 007", "INCR a"),
         increments_loose_integer,
@@ -212,7 +198,7 @@ DIFFERENCES = [
         names_unknown_user,
     ),
     Difference(
-        "If it exceeds a limit, including the value size limit, or uses another tag, nothing changes",
+        "If it exceeds a limit, including the value size limit, nothing changes",
         example("EVAL return{redis.pcall('SETRANGE','a',2^30,'x')} 0"),
         exceeds_limit_in_script,
     ),

@@ -5,7 +5,7 @@ from random import Random
 
 from differential import commands, lua
 from differential.commands import ALONE, DATA, QUEUED, TTL_STEP, draw
-from differential.differences import DIFFERENCES, Place, Trial, keys_of, tags_of
+from differential.differences import DIFFERENCES, Place, Trial, keys_of
 from differential.replies import agree
 from differential.wire import Command, Connection, Reply, command, name_of
 
@@ -55,13 +55,13 @@ class Round:
         """`MULTI`, sometimes with a command between `WATCH` and `MULTI`, or with a script."""
         is_watching, has_script = self.random.random() < 0.4, self.random.random() < 0.2
         if is_watching:
-            watched = self.random.sample(command(*commands.KEYS[:3], *commands.HASHES), 2)
+            watched = self.random.sample(command(*commands.KEYS[:3], *commands.HASHES, "plain"), 2)
             self.remove_expired_keys()
             self.send([command("WATCH", *watched)])
             self.send(self.draw(DATA, 1, Place.AFTER_WATCH))
         count = self.random.randrange(6)
         place = Place.SCRIPT if has_script else Place.PLAIN
-        queued = self.draw(DATA * 2 + QUEUED, count, place, one_tag=is_watching or has_script)
+        queued = self.draw(DATA * 2 + QUEUED, count, place)
         if has_script:
             self.send_transaction([self.call_from_script(queued)], [queued])
             return
@@ -82,13 +82,13 @@ class Round:
             self.compare(words, *pair, calls)
 
     def script(self) -> None:
-        calls = self.draw(DATA * 2 + QUEUED, self.random.randint(1, 5), Place.SCRIPT, one_tag=True)
+        calls = self.draw(DATA * 2 + QUEUED, self.random.randint(1, 5), Place.SCRIPT)
         words = self.call_from_script(calls)
         self.compare(words, *self.exchange([words])[0], calls)
 
     def call_from_script(self, calls: list[Command]) -> Command:
         text, arguments = lua.calling_script(self.random, calls)
-        keys = self.random.choice([["{t}a"], ["{t}a", "{t}h"], []])
+        keys = self.random.choice([["{t}a"], ["{t}a", "{t}h"], ["{t}a", "plain"], []])
         name = self.random.choice(["EVAL", "EVAL", "EVAL", "EVAL_RO"])
         if name == "EVAL_RO" and not all(map(self.is_comparable_now, calls)):
             name = "EVAL"
@@ -104,16 +104,12 @@ class Round:
         if self.is_comparable(words, Place.PLAIN):
             self.send([words])
 
-    def draw(
-        self, templates: list[str], count: int, place: Place = Place.PLAIN, *, one_tag: bool = False
-    ) -> list[Command]:
+    def draw(self, templates: list[str], count: int, place: Place = Place.PLAIN) -> list[Command]:
         """Commands that meet no documented difference if they run next, in this order."""
         chosen: list[Command] = []
         self.reset_scratch()
         while len(chosen) < count:
             words = draw(self.random, templates)
-            if one_tag and not tags_of(keys_of(words)) <= {b"{t}"}:
-                continue
             if self.is_comparable(words, place):
                 chosen.append(words)
             else:

@@ -1,8 +1,11 @@
 //! Transactions, scripts, hashes and databases on the Redis port.
 
 mod counter;
+mod cross_tag;
+mod lost_coordinator;
 mod multi_key;
 mod representation;
+mod transfers;
 
 use anyhow::ensure;
 use integration_tests::cluster::ports::{self, Reservation};
@@ -11,6 +14,8 @@ use integration_tests::plans::kvctl_ok;
 use integration_tests::redis::Redis;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::Request;
+
+const REJECT: &[&str] = &["--redis-cross-tag", "reject"];
 
 /// A spare node with a Redis port. It holds no data, so it forwards every command to another node.
 struct Gateway(Reservation);
@@ -33,10 +38,42 @@ fn options() -> ClusterOptions {
     ClusterOptions { is_secure: false, ..ClusterOptions::default() }
 }
 
+/// Starts a cluster with one replica per partition, so that a stopped node makes only some keys
+/// unavailable. Returns it with a key and the key's node, which does not have the key `a`.
+async fn start_unreplicated() -> anyhow::Result<(Cluster, String, usize)> {
+    let cluster = Cluster::start_without_bootstrap(options()).await?;
+    let nodes: Vec<_> = cluster.nodes().iter().map(|node| node.peer_address()).collect();
+    kvctl_ok(
+        &cluster,
+        &[
+            "init",
+            "--initial-nodes",
+            &nodes.join(","),
+            "--partitions",
+            "16",
+            "--replication-factor",
+            "1",
+            "--yes",
+        ],
+    )
+    .await?;
+    cluster.wait_ready().await?;
+    let owner = async |key: &str| {
+        cluster.index_of(cluster.locate(0, key.as_bytes()).await?.owners[0].name.as_str())
+    };
+    let mut number = 0;
+    while owner(&format!("b{number}")).await? == owner("a").await? {
+        number += 1;
+    }
+    let b = format!("b{number}");
+    let owner = owner(&b).await?;
+    Ok((cluster, b, owner))
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queued_commands_take_effect_together_or_not_at_all() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(options()).await?;
-    let gateway = Gateway::add(&mut cluster, &[]).await?;
+    let gateway = Gateway::add(&mut cluster, REJECT).await?;
     let (mut redis, mut other) = (gateway.connect().await?, gateway.connect().await?);
     redis
         .expect(
@@ -90,38 +127,13 @@ async fn queued_commands_take_effect_together_or_not_at_all() -> anyhow::Result<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_error_makes_a_client_retry_an_applied_command() -> anyhow::Result<()> {
-    // With one replica per partition, a stopped node makes only some keys unavailable.
-    let mut cluster = Cluster::start_without_bootstrap(options()).await?;
-    let nodes: Vec<_> = cluster.nodes().iter().map(|node| node.peer_address()).collect();
-    kvctl_ok(
-        &cluster,
-        &[
-            "init",
-            "--initial-nodes",
-            &nodes.join(","),
-            "--partitions",
-            "16",
-            "--replication-factor",
-            "1",
-            "--yes",
-        ],
-    )
-    .await?;
-    cluster.wait_ready().await?;
+    let (mut cluster, b, owner) = start_unreplicated().await?;
     let settings = ["--redis-cross-tag", "split", "--request-timeout", "1s"];
     let gateway = Gateway::add(&mut cluster, &settings).await?;
-    let owner = async |key: &str| {
-        cluster.index_of(cluster.locate(0, key.as_bytes()).await?.owners[0].name.as_str())
-    };
-    let mut number = 0;
-    while owner(&format!("b{number}")).await? == owner("a").await? {
-        number += 1;
-    }
-    let b = format!("b{number}");
     let mut redis = gateway.connect().await?;
     let replies = redis.pipeline(&["MULTI", &format!("MSET a 9 {b} 1"), "INCR a", "EXEC"]).await?;
     ensure!(replies[3] == "[+OK, :10]", "{replies:?}");
-    cluster.node(owner(&b).await?).kill()?;
+    cluster.node(owner).kill()?;
 
     let get = format!("GET {b}");
     gateway.connect().await?.expect(&format!("{get} -> -LOADING...")).await?;
@@ -183,7 +195,8 @@ async fn a_parallel_pipeline_keeps_the_order_of_replies_and_of_each_tag() -> any
 async fn a_script_runs_through_any_node_and_changes_nothing_beyond_its_limits() -> anyhow::Result<()>
 {
     let mut cluster = Cluster::start(options()).await?;
-    let gateways = [Gateway::add(&mut cluster, &[]).await?, Gateway::add(&mut cluster, &[]).await?];
+    let gateways =
+        [Gateway::add(&mut cluster, REJECT).await?, Gateway::add(&mut cluster, REJECT).await?];
     let (mut one, mut other) = (gateways[0].connect().await?, gateways[1].connect().await?);
     let id = one.call(&["SCRIPT", "LOAD", "return redis.call('incr', KEYS[1])"]).await?;
     other
@@ -265,6 +278,9 @@ async fn a_script_is_restricted_to_the_prefixes_of_its_token() -> anyhow::Result
         ("1", "eval return(redis.call('incr',KEYS[1])) 1 app{t}", "1"),
         ("1", "eval return(redis.call('incr','other{t}')) 1 app{t}", "NOPERM"),
         ("1", "eval return(redis.call('get','other')) 0", "NOPERM"),
+        ("1", "eval return(redis.call('incr','other')) 2 app1 app2", "NOPERM"),
+        ("1", "mset app1 1 other 1", "NOPERM"),
+        ("1", "mset app1 1 app2 1", "OK"),
         ("1", "rename app{t} other{t}", "NOPERM"),
         ("1", "flushdb", "NOPERM"),
         ("1", "script flush", "NOPERM"),

@@ -148,9 +148,9 @@ settings! {
     peer_addr: SocketAddr = loopback(7401);
     /// Listen address for the Redis protocol, which is disabled unless this is set.
     redis_addr: Option<SocketAddr> = None;
-    /// What MSET, and MULTI without WATCH, do with keys that have different tags: `reject` returns CROSSSLOT, and
-    /// `split` applies each tag's part atomically.
-    redis_cross_tag: CrossTag = CrossTag::Reject;
+    /// How Redis commands treat keys with different tags: `atomic` runs them as one transaction, `reject` returns
+    /// CROSSSLOT, and `split` applies each tag's part of MSET, or of MULTI without WATCH, separately.
+    redis_cross_tag: CrossTag = CrossTag::Atomic;
     /// How pipelined Redis commands run: `ordered` one after another, or `parallel` if their tags differ.
     redis_pipeline: Pipeline = Pipeline::Ordered;
     /// Allow FLUSHALL, and FLUSHDB in database 0. Both delete the keys of HTTP clients too.

@@ -171,24 +171,22 @@ impl Setting for Origin {
     }
 }
 
-/// Implements `Setting` for enums with two variants.
+/// Implements `Setting` for enums whose variants have no data.
 macro_rules! choices {
-    ($($kind:ty: $one:literal => $first:ident, $other:literal => $second:ident;)+) => {$(
+    ($($kind:ty, $expected:literal: $($name:literal => $variant:ident),+;)+) => {$(
         impl Setting for $kind {
-            const EXPECTED: &'static str = concat!("`", $one, "` or `", $other, "`");
+            const EXPECTED: &'static str = $expected;
 
             fn from_text(text: &str) -> Option<Self> {
                 match text.trim().to_ascii_lowercase().as_str() {
-                    $one => Some(Self::$first),
-                    $other => Some(Self::$second),
+                    $($name => Some(Self::$variant),)+
                     _ => None,
                 }
             }
 
             fn to_toml(&self) -> Option<toml::Value> {
                 let name = match self {
-                    Self::$first => $one,
-                    Self::$second => $other,
+                    $(Self::$variant => $name,)+
                 };
                 Some(toml::Value::String(name.to_owned()))
             }
@@ -197,9 +195,9 @@ macro_rules! choices {
 }
 
 choices! {
-    LogFormat: "text" => Text, "json" => Json;
-    CrossTag: "reject" => Reject, "split" => Split;
-    Pipeline: "ordered" => Ordered, "parallel" => Parallel;
+    LogFormat, "`text` or `json`": "text" => Text, "json" => Json;
+    CrossTag, "`atomic`, `reject` or `split`": "atomic" => Atomic, "reject" => Reject, "split" => Split;
+    Pipeline, "`ordered` or `parallel`": "ordered" => Ordered, "parallel" => Parallel;
 }
 
 impl Setting for bool {

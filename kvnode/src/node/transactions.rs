@@ -1,10 +1,12 @@
 //! Implements `TransactionService`, which runs transactions and scripts, for a node.
 
+use std::time::Instant;
+
 use futures_util::future::BoxFuture;
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
 use kvredis::script::{Script, ScriptId};
-use kvredis::transaction::{Transaction, Verdict};
+use kvredis::transaction::{Scope, Transaction, Verdict};
 
 use super::Node;
 use crate::rate_limits::Access;
@@ -23,6 +25,15 @@ impl TransactionService for Node {
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
         Box::pin(self.router().transact(transaction, options))
+    }
+
+    fn transact_here(
+        &self,
+        transaction: Transaction,
+        scope: Scope,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
+        Box::pin(self.router().transact_here(transaction, scope, deadline))
     }
 
     fn read_keys(

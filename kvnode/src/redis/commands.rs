@@ -31,6 +31,12 @@ impl RedisServer {
     pub(super) fn parse(&self, words: &[Bytes], database: Database) -> Result<Call, Reply> {
         kvredis::parse(words, Origin { now_ms: self.frontend.service().clock_ms(), database })
     }
+
+    /// Whether commands and transactions on keys with different tags are atomic.
+    pub(super) fn is_atomic_across_tags(&self) -> bool {
+        let level = self.frontend.service().views().with(|view| view.map(|view| view.state.level));
+        self.options.cross_tag.is_atomic(level.unwrap_or_default())
+    }
 }
 
 impl Transactions<'_> {

@@ -9,10 +9,12 @@ use futures_util::{StreamExt, stream};
 use kvapi::batch::ATOMIC_BYTES_MAX;
 use kvcore::Level;
 use kvcore::partition::{Command, Limits, Record, Write, WriteOutcome};
+use kvcore::transaction::Transaction;
 use kvredis::call::MultiSet;
 use kvredis::multi::{CrossTag, tag_of};
 use kvredis::operation::command_of;
 use kvredis::{Context, Effect, Event, Operation, Reply};
+use placement::share_tag;
 
 use super::errors::{
     api_error_reply, is_overloaded, merge_parts, no_reply_memory, request_error_reply,
@@ -136,6 +138,18 @@ impl<'a> Keys<'a> {
         Ok(served.map_err(|error| request_error_reply(self.frontend, error))?.value)
     }
 
+    /// Applies writes atomically, without checking the caller's access. Keys with different tags need
+    /// feature level 15.
+    pub async fn write_atomically(&self, writes: Vec<Write>) -> Result<WriteOutcome, Reply> {
+        if writes.windows(2).all(|pair| share_tag(&pair[0].key, &pair[1].key)) {
+            return self.write(Command::Batch(writes)).await;
+        }
+        let transaction = Transaction { writes, idempotency_key: None };
+        let served =
+            self.frontend.service().execute_transaction(transaction, self.options.deadline);
+        Ok(served.await.map_err(|error| request_error_reply(self.frontend, error))?.value)
+    }
+
     /// Executes several single-write operations on the same key in one log entry.
     pub async fn write_series(&self, mut operations: Vec<Operation>) -> Vec<Reply> {
         if operations.len() == 1 {
@@ -172,13 +186,18 @@ impl<'a> Keys<'a> {
         replies
     }
 
-    /// Executes `MSET` or `MSETNX`. The writes of each tag are atomic.
+    /// Executes `MSET` or `MSETNX`. If the command is split, the writes of each tag are atomic.
     pub async fn multi_set(
         &self,
         multi_set: MultiSet,
         cross_tag: CrossTag,
     ) -> Result<Reply, Reply> {
         self.require(multi_set.pairs.iter().map(|(key, _)| Permission::Write(key)))?;
+        if cross_tag.is_atomic(self.context().level) {
+            let checked = multi_set.pairs.iter().try_for_each(|(key, _)| check_key(key));
+            checked.map_err(|error| request_error_reply(self.frontend, error))?;
+            return self.batch(multi_set).await;
+        }
         let MultiSet { pairs, only_new } = multi_set;
         let mut parts = BTreeMap::<Bytes, Vec<_>>::new();
         for (key, value) in pairs {
@@ -210,7 +229,7 @@ impl<'a> Keys<'a> {
             );
             return Err(Reply::error(text));
         }
-        let outcome = self.write(Command::Batch(writes)).await?;
+        let outcome = self.write_atomically(writes).await?;
         Ok(MultiSet::reply(only_new, outcome))
     }
 }

@@ -217,10 +217,10 @@ impl Commands<'_> {
             }
         }
         transactions.admit(commands.iter().filter_map(|queued| queued.call.as_ref().ok()))?;
-        let cross_tag = self.server.options.cross_tag;
-        let Plan { parts, slots, .. } =
-            Plan::new(commands, watched.into_iter().collect(), cross_tag)?;
-        let Some(mut replies) = transactions.run_all(parts).await? else {
+        let (cross_tag, level) = (self.server.options.cross_tag, self.keys().context().level);
+        let Plan { parts, scope, slots, .. } =
+            Plan::new(commands, watched.into_iter().collect(), cross_tag, level)?;
+        let Some(mut replies) = transactions.run_all(parts, scope).await? else {
             return Ok(Reply::NullArray);
         };
         let mut results = Vec::with_capacity(slots.len());

@@ -3,8 +3,7 @@
 
 use futures_util::{StreamExt, stream};
 use kvapi::batch::BATCH_BYTES_MAX;
-use kvcore::partition::Command;
-use kvredis::multi_key::{Part, PartRequest, deleted, split};
+use kvredis::multi_key::{Part, PartRequest, across_tags, deleted, split};
 use kvredis::{Combine, Event, Operation, Reply};
 
 use super::errors::{is_retryable, request_error_reply, unexpected_result};
@@ -32,10 +31,28 @@ impl MultiKey<'_> {
         reserved: &mut Option<Share>,
     ) -> Result<Reply, Reply> {
         operations.iter().try_for_each(|operation| self.keys.require_operation(operation))?;
-        let is_write = operations.iter().any(Operation::writes);
+        if self.server.is_atomic_across_tags()
+            && let Some(parts) = across_tags(&operations)
+        {
+            match self.run_parts((&operations, combine), parts, quotas, reserved).await {
+                // A transaction's limit also counts hashes and metadata, so the reply may still fit.
+                Err(error) if error == Reply::too_large() => {}
+                reply => return reply,
+            }
+        }
         let parts = split(&operations, self.keys.context().level);
+        self.run_parts((&operations, combine), parts, quotas, reserved).await
+    }
+
+    async fn run_parts(
+        &self,
+        (operations, combine): (&[Operation], Combine),
+        parts: Vec<Part>,
+        quotas: &Quotas,
+        reserved: &mut Option<Share>,
+    ) -> Result<Reply, Reply> {
+        let is_write = operations.iter().any(Operation::writes);
         let mut items = vec![Reply::Number(0); operations.len()];
-        drop(operations);
         let (limits, deadline) = (self.keys.frontend.limits(), self.keys.options.deadline);
         let memory = ResponseMemory::new(&quotas.responses, limits, parts.len(), deadline);
         let results = parts.into_iter().map(|part| self.part(part, is_write, &memory));
@@ -108,7 +125,7 @@ impl MultiKey<'_> {
                 replies.ok_or_else(Reply::too_large)
             }
             PartRequest::Delete(writes) => {
-                match Event::of(self.keys.write(Command::Batch(writes.clone())).await?) {
+                match Event::of(self.keys.write_atomically(writes.clone()).await?) {
                     Some(Event::Written(results)) => Ok(results.iter().map(deleted).collect()),
                     _ => Err(unexpected_result()),
                 }

@@ -47,7 +47,7 @@ const LAST_REPLIES_TIMEOUT: Duration = Duration::from_millis(500);
 /// The settings of the Redis frontend.
 #[derive(Clone, Debug, Default)]
 pub struct RedisOptions {
-    /// The policy for multi-key writes whose keys have different tags.
+    /// The policy for commands and transactions whose keys have different tags.
     pub cross_tag: CrossTag,
     pub pipeline: Pipeline,
     /// Whether database 0 can be flushed.

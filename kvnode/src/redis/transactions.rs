@@ -1,4 +1,4 @@
-//! Sends commands to partition leaders as transactions, and manages scripts.
+//! Runs commands as transactions, and manages scripts.
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -6,7 +6,7 @@ use kvcore::Level;
 use kvredis::call::ScriptCall;
 use kvredis::multi::CrossTag;
 use kvredis::script::no_script;
-use kvredis::transaction::{Step, Transaction, Verdict};
+use kvredis::transaction::{Scope, Step, Transaction, Verdict};
 use kvredis::{Call, Reply, strings};
 
 use super::errors::{api_error_reply, merge_parts, request_error_reply, unexpected_result};
@@ -86,14 +86,15 @@ impl Transactions<'_> {
     pub async fn run_one(self, call: Call, mut step: Step) -> Result<Reply, Reply> {
         self.require_level()?;
         self.check(&call)?;
-        if !call.has_one_tag() {
+        let scope = if call.has_one_tag() { Scope::OneTag } else { Scope::AnyKeys };
+        if scope == Scope::AnyKeys && !self.server.is_atomic_across_tags() {
             return Err(CrossTag::cross_slot_error());
         }
         self.resolve(&call, &mut step).await?;
         self.admit([&call].into_iter())?;
         let anchor = call.key_uses().first().map(|used| used.key.clone());
         let transaction = Transaction { anchor, steps: vec![step], ..Transaction::default() };
-        self.run(transaction)
+        self.run(transaction, scope)
             .await?
             .and_then(|mut replies| replies.pop())
             .ok_or_else(unexpected_result)
@@ -101,36 +102,58 @@ impl Transactions<'_> {
 
     /// Runs the parts of a `MULTI` concurrently. Returns the replies of each part, or `None` if a
     /// watched key has changed.
-    pub async fn run_all(self, parts: Vec<Transaction>) -> Result<Option<Vec<Vec<Reply>>>, Reply> {
-        let results = stream::iter(parts.into_iter().map(|part| self.run(part)));
+    pub async fn run_all(
+        self,
+        parts: Vec<Transaction>,
+        scope: Scope,
+    ) -> Result<Option<Vec<Vec<Reply>>>, Reply> {
+        let results = stream::iter(parts.into_iter().map(|part| self.run(part, scope)));
         Ok(merge_parts(results.buffered(CONCURRENT_PARTS_MAX).collect().await)?
             .into_iter()
             .collect())
     }
 
-    async fn run(self, mut transaction: Transaction) -> Result<Option<Vec<Reply>>, Reply> {
+    /// Runs a transaction on one tag on its leader, and any other transaction on this node.
+    async fn run(
+        self,
+        mut transaction: Transaction,
+        scope: Scope,
+    ) -> Result<Option<Vec<Reply>>, Reply> {
         let (frontend, service) = (&self.server.frontend, &self.server.transactions);
         // Reject a revoked token here: it has no scopes, and a transaction without scopes is
         // unrestricted.
         self.caller.require(Permission::AnyToken).map_err(api_error_reply)?;
         transaction.scopes = self.caller.token().map(|(_, token)| token.scopes.clone());
         let options = Keys::new(frontend, self.caller).options;
+        let failed = |error| request_error_reply(frontend, error);
+        let mut verdict = match scope {
+            Scope::OneTag => service.transact(transaction.clone(), options).await,
+            Scope::AnyKeys => {
+                service.transact_here(transaction.clone(), scope, options.deadline).await
+            }
+        };
         loop {
-            let unanchored = transaction.anchor.is_none().then(|| transaction.clone());
-            let verdict = service.transact(transaction, options).await;
-            match verdict.map_err(|error| request_error_reply(frontend, error))? {
+            let may_span_tags = || self.server.is_atomic_across_tags();
+            let scope = match verdict.map_err(failed)? {
+                verdict if verdict.has_second_tag() && may_span_tags() => Scope::AnyKeys,
+                Verdict::Contended if may_span_tags() => Scope::AnyKeys,
+                Verdict::Contended => Scope::OneTag,
                 Verdict::Committed(replies) => return Ok(Some(replies)),
                 Verdict::Aborted => return Ok(None),
                 Verdict::Rejected(error) => return Err(error),
-                Verdict::NeedsAnchor(key) => {
-                    let admitted = service.admit(&[(&key, Access::Read), (&key, Access::Write)]);
-                    admitted.map_err(|error| request_error_reply(frontend, error))?;
-                    transaction = Transaction {
-                        anchor: Some(key),
-                        ..unanchored.ok_or_else(unexpected_result)?
-                    };
+                Verdict::NeedsAnchor(_) if transaction.anchor.is_some() => {
+                    return Err(unexpected_result());
                 }
-            }
+                Verdict::NeedsAnchor(key) => {
+                    service
+                        .admit(&[(&key, Access::Read), (&key, Access::Write)])
+                        .map_err(failed)?;
+                    transaction.anchor = Some(key);
+                    verdict = service.transact(transaction.clone(), options).await;
+                    continue;
+                }
+            };
+            verdict = service.transact_here(transaction.clone(), scope, options.deadline).await;
         }
     }
 

@@ -90,7 +90,9 @@ pub(crate) fn is_valid_step(
 ) -> bool {
     let is_valid = match step {
         TransactionCommand::Prepare(prepare) => {
-            prepare.home > partition && prepare.home.as_usize() < count
+            let is_reservation = prepare.home == partition
+                && !prepare.writes.iter().any(|it| it.action.changes_key());
+            (prepare.home > partition || is_reservation) && prepare.home.as_usize() < count
         }
         TransactionCommand::Commit(commit) => {
             commit.positions.len() == commit.writes.len()

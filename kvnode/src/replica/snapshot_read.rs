@@ -114,7 +114,8 @@ impl LocalStore {
             } else {
                 self.count_reads(&replica, &read.0.keys, &keys);
                 let (locks, offset) = (replica.gate.locks(), replica.gate.offset());
-                let (last_removal, last_touch) = (locks.last_removal(), locks.last_touch());
+                let (last_removal, last_touch) =
+                    locks.last_changes(read.0.keys.iter().map(|it| &it.key[..]));
                 let read = SnapshotRead { keys, applied, last_removal, last_touch, offset };
                 return Ok(SnapshotResponse::Read(read));
             }

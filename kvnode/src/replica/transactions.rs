@@ -7,13 +7,15 @@
 //!    failed.
 //!
 //! Plain writes are held back only so that they cannot starve transactions. Safety depends on the
-//! batch's conditions.
+//! batch's conditions. Transactions on several tags cannot be held back, so a transaction that keeps
+//! losing to them returns to its node, which runs it with locks.
 
+mod evaluation;
 mod queues;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -32,7 +34,8 @@ use super::scripts::PooledInterpreter;
 use super::store::{LocalStore, WriteResponse};
 use crate::core_handle::ReplyTo;
 use crate::observability::rejections;
-use crate::runtime::clock::{self, cutoff};
+use crate::runtime::clock;
+pub(crate) use evaluation::{Evaluation, RemoteSource};
 use queues::QueuedTransaction;
 pub(crate) use queues::TransactionQueues;
 
@@ -43,6 +46,9 @@ const ROUND_TIME_MAX: Duration = Duration::from_millis(20);
 /// The longest that a round's thread waits for a majority to confirm a read. Scaled with the
 /// election timeout.
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// A transaction is [contended](Verdict::Contended) after this many conflicts.
+const CONFLICTS_MAX: u32 = 3;
 
 /// A round that has run, but is not committed yet.
 #[derive(Default)]
@@ -77,41 +83,6 @@ impl LocalStore {
         }
         let verdict = timeout_at(deadline.into(), verdict).await;
         verdict.ok().and_then(Result::ok).unwrap_or(Err(Rejection::OutcomeUnknown))
-    }
-
-    /// Runs a script that declares no keys. The verdict is [`Verdict::NeedsAnchor`] if the script
-    /// accesses a key.
-    pub async fn transact_without_keys(
-        &self,
-        transaction: Transaction,
-        deadline: Instant,
-    ) -> Option<Verdict> {
-        let (transaction, cutoff) = (Arc::new(transaction), cutoff(deadline));
-        let _script_permit =
-            timeout_at(deadline.into(), self.scripts.partition_permit(None)).await.ok()?;
-        for is_large in [false, true] {
-            let allowance = self.transactions.allowance(is_large);
-            let allowance = timeout_at(deadline.into(), allowance).await.ok()?;
-            let mut interpreter =
-                timeout_at(deadline.into(), self.scripts.interpreter(true)).await.ok()?;
-            interpreter.limit_memory(allowance.script_bytes);
-            interpreter.limit_time(cutoff);
-            let (context, transaction) = (self.context(), Arc::clone(&transaction));
-            let run = move || {
-                let mut source = |_: &Bytes| Err(Unreadable);
-                let mut round = Round::new(context, &mut source);
-                let ran = round.run(&transaction, &mut interpreter, &|_| Instant::now() < cutoff);
-                rejections::note_in_scripts(round.rejected());
-                if interpreter.has_timed_out() || ran == Err(NotRun::Interrupted) {
-                    return Some(Ok(timed_out()));
-                }
-                (!interpreter.needs_more_memory()).then(|| ran.map(|ran| ran.verdict))
-            };
-            if let Some(verdict) = tokio::task::spawn_blocking(run).await.ok()? {
-                return verdict.ok();
-            }
-        }
-        None
     }
 
     /// Submits an admitted write to the core. If its tag has a transaction round in progress, the
@@ -164,8 +135,14 @@ impl LocalStore {
         let committed = self.commit(partition, tag, batch, deadline).await;
         let has_writer = ran.iter().any(|(_, ran)| ran.has_written);
         let mut retries = VecDeque::new();
-        for (waiting, RunResult { verdict, has_written }) in ran {
+        let has_locks =
+            self.view.with(|it| it.is_some_and(|it| it.state.level >= Level::TRANSACTIONS));
+        for (mut waiting, RunResult { verdict, has_written }) in ran {
+            waiting.conflicts += u32::from(committed == Ok(false));
             match &committed {
+                Ok(false) if has_locks && waiting.conflicts >= CONFLICTS_MAX => {
+                    waiting.respond(Ok(Verdict::Contended));
+                }
                 Ok(true) => waiting.respond(Ok(verdict)),
                 Err(rejection) if has_written => waiting.respond(Err(rejection.clone())),
                 // This transaction wrote nothing, so it is safe to retry whatever the batch's

@@ -24,6 +24,7 @@ use tokio::time::{sleep, sleep_until};
 use super::lock_recovery::ForgetQueue;
 use super::lock_wait::LockWait;
 use super::request::Write;
+use super::reservation::ReservationGuard;
 use super::route::{ATTEMPT_TIMEOUT, no_leader};
 use super::{RequestOptions, Router, Served};
 use crate::replica::sizes::check_write;
@@ -35,6 +36,9 @@ use crate::runtime::clock;
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The least time between two attempts of a step that a leader has not queued behind a lock.
 const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(20);
+
+/// A coordinator's outcome, with the reservation that it has acquired.
+type Response = Result<(Outcome, Option<ReservationGuard>), RequestError>;
 
 /// What the transactions of a node share.
 #[derive(Debug)]
@@ -89,6 +93,28 @@ impl Router {
         served
     }
 
+    /// Executes a transaction without an idempotency key, in place of a reservation if there is one.
+    pub(super) async fn execute_reserved(
+        self: &Arc<Self>,
+        transaction: Transaction,
+        reservation: Option<ReservationGuard>,
+        deadline: Instant,
+    ) -> Result<Outcome, RequestError> {
+        let is_read_only = transaction.is_read_only();
+        let outcome = match reservation {
+            None if is_read_only => self.read_transaction(transaction.writes, deadline).await,
+            reservation => self.coordinate(transaction, reservation, deadline).await,
+        };
+        match outcome {
+            Ok(Outcome::Committed(_)) => self.coordination.committed.increment(1),
+            Ok(Outcome::Failed(_)) => {}
+            Ok(Outcome::Unknown) if is_read_only => return Err(RequestError::Overloaded),
+            Ok(Outcome::Unknown) => transactions_total("unknown").increment(1),
+            Ok(_) | Err(_) => transactions_total("rejected").increment(1),
+        }
+        outcome
+    }
+
     async fn execute_checked(
         self: &Arc<Self>,
         transaction: Transaction,
@@ -98,7 +124,7 @@ impl Router {
         writes.iter().try_for_each(|write| check_write(write, self.store.value_bytes_max))?;
         let outcome = match transaction.is_read_only() {
             true => self.read_transaction(transaction.writes, deadline).await?,
-            false => self.coordinate(transaction, deadline).await?,
+            false => self.coordinate(transaction, None, deadline).await?,
         };
         let completed =
             |stored_result, is_replay| WriteOutcome::Completed { stored_result, is_replay };
@@ -155,15 +181,28 @@ impl Router {
     pub(super) async fn coordinate(
         self: &Arc<Self>,
         transaction: Transaction,
+        reservation: Option<ReservationGuard>,
         deadline: Instant,
     ) -> Result<Outcome, RequestError> {
         let view = self.view().ok_or(RequestError::NotInitialised)?;
         let bytes = transaction.writes.iter().map(partition::Write::size).sum();
-        let ttl_ms =
-            u64::try_from(self.node.view().scaled(LOCK_TTL).as_millis()).unwrap_or(u64::MAX);
         let partition_of = |key: &[u8]| view.ring.partition_of(key);
-        let coordinator = Coordinator::new(transaction, partition_of, ttl_ms, self.store.faults);
-        let (router, (client, outcome)) = (Arc::clone(self), oneshot::channel());
+        let mut coordinator =
+            Coordinator::new(transaction, partition_of, self.lock_ttl_ms(), self.store.faults);
+        if let Some(reservation) = reservation {
+            coordinator = reservation.pass_to(coordinator);
+        }
+        Ok(self.drive(coordinator, bytes, deadline).await?.0)
+    }
+
+    /// Drives a coordinator whose operations have `bytes` bytes, and waits for its response.
+    pub(super) async fn drive(
+        self: &Arc<Self>,
+        coordinator: Coordinator,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Response {
+        let (router, (client, response)) = (Arc::clone(self), oneshot::channel());
         tokio::spawn(async move {
             let run = Run {
                 router: &router,
@@ -178,7 +217,11 @@ impl Router {
             };
             run.drive().await;
         });
-        outcome.await.unwrap_or(Err(RequestError::OutcomeUnknown))
+        response.await.unwrap_or(Err(RequestError::OutcomeUnknown))
+    }
+
+    pub(super) fn lock_ttl_ms(&self) -> u64 {
+        u64::try_from(self.node.view().scaled(LOCK_TTL).as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Executes a command on a partition's leader.
@@ -200,9 +243,9 @@ impl Router {
 
 /// One transaction in progress.
 struct Run<'a> {
-    router: &'a Router,
+    router: &'a Arc<Router>,
     coordinator: Coordinator,
-    client: Option<oneshot::Sender<Result<Outcome, RequestError>>>,
+    client: Option<oneshot::Sender<Response>>,
     deadline: Instant,
     bytes: usize,
     /// Timeout for a prepare or commit. It is short, because the transaction's other keys stay
@@ -373,7 +416,10 @@ impl Run<'_> {
                     None => RequestError::TimedOut,
                 })
             }
-            outcome => Ok(outcome),
+            outcome => {
+                let guard = |it| ReservationGuard::new(Arc::clone(self.router), it);
+                Ok((outcome, self.coordinator.take_reservation().map(guard)))
+            }
         };
         // The client may have disconnected.
         let _ = self.client.take().map(|client| client.send(response));

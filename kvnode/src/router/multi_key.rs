@@ -1,12 +1,17 @@
-//! Sends an atomic read of several keys to the leader of their partition.
+//! Reads several keys atomically for a Redis command.
 
+use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
+use kvcore::partition::{Action, Condition, Record, Write, WriteResult};
+use kvcore::transaction::Outcome;
 use kvcore::{GroupId, Rejection};
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
-use placement::PartitionId;
+use placement::{PartitionId, share_tag};
 
+use super::read_transaction::Values;
 use super::request::Request;
 use super::{RequestOptions, Router};
 use crate::replica::store::LocalStore;
@@ -49,16 +54,47 @@ impl Request for ReadKeys {
 }
 
 impl Router {
-    /// Reads keys with the same tag atomically. Returns `None` if the values exceed the reply size
-    /// limit.
+    /// Reads keys atomically. Returns `None` if the values exceed the size limit of a reply, or of a
+    /// transaction if the keys have different tags.
     pub(crate) async fn read_keys(
-        &self,
+        self: &Arc<Self>,
         read: KeysRead,
         options: RequestOptions,
     ) -> Result<Option<Vec<Reply>>, RequestError> {
         let key = read.keys.first().ok_or(RequestError::KeyLength { bytes: 0 })?;
+        if !read.keys.iter().all(|other| share_tag(key, other)) {
+            return Box::pin(self.read_across_tags(&read, options.deadline)).await;
+        }
         let partition = self.partition_of(key)?;
         let request = ReadKeys { partition, read };
         Ok(self.route(GroupId::of_partition(partition), request, options).await?.0)
+    }
+
+    async fn read_across_tags(
+        self: &Arc<Self>,
+        read: &KeysRead,
+        deadline: Instant,
+    ) -> Result<Option<Vec<Reply>>, RequestError> {
+        let (action, condition) = (Action::Read, Condition::Always);
+        let get = |key: &Bytes| Write {
+            key: key.clone(),
+            action: action.clone(),
+            condition,
+            idempotency_key: None,
+        };
+        let values = if read.with_values { Values::Needed } else { Values::Optional };
+        let reads = read.keys.iter().map(get).collect();
+        let results = match self.read_atomically(reads, values, deadline).await? {
+            Outcome::Committed(results) => results,
+            Outcome::ReadLimit => return Ok(None),
+            _ => return Err(RequestError::Overloaded),
+        };
+        let reply = |result| {
+            let WriteResult::Read(row) = result else { return Err(RequestError::Overloaded) };
+            let record = row.map(Record::decode).transpose();
+            let record = record.map_err(|it| RequestError::Storage { reason: it.to_string() })?;
+            Ok(read.reply(record.as_ref()))
+        };
+        results.into_iter().map(reply).collect::<Result<_, _>>().map(Some)
     }
 }

@@ -70,7 +70,7 @@ impl Request for Write {
         self.command.is_idempotent()
     }
 
-    /// A transaction's coordinator decides by itself whether to wait.
+    /// A transaction's coordinator decides whether to wait.
     fn waits_for_locks(&self) -> bool {
         !matches!(self.command, Command::Transaction(_))
     }

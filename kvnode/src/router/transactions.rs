@@ -1,12 +1,13 @@
 //! Sends transactions to their leaders, and finds scripts in the caches of other nodes.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvcore::cluster::Health;
 use kvcore::{GroupId, Rejection};
 use kvredis::script::{Script, ScriptId};
-use kvredis::transaction::{Transaction, Verdict};
+use kvredis::transaction::{Scope, Transaction, Verdict};
 use placement::PartitionId;
 
 use super::request::Request;
@@ -14,6 +15,7 @@ use super::route::ATTEMPT_TIMEOUT;
 use super::{RequestOptions, Router};
 use crate::replica::sizes::check_key;
 use crate::replica::store::LocalStore;
+use crate::replica::transactions::RemoteSource;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 
@@ -55,8 +57,9 @@ impl Router {
         options: RequestOptions,
     ) -> Result<Verdict, RequestError> {
         let Some(anchor) = &transaction.anchor else {
-            let verdict = self.store.transact_without_keys(transaction, options.deadline).await;
-            return verdict.ok_or(RequestError::Overloaded);
+            let (transaction, source) = (Arc::new(transaction), RemoteSource::empty());
+            let ran = self.store.evaluate(transaction, Scope::OneTag, source, options.deadline);
+            return ran.await.map(|ran| ran.verdict).map_err(|_| RequestError::Overloaded);
         };
         check_key(anchor)?;
         let partition = self.partition_of(anchor)?;

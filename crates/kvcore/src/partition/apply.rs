@@ -27,11 +27,13 @@ pub fn apply<R: Records>(
     records: &mut R,
     command: Command,
 ) -> Result<WriteOutcome, R::Error> {
-    // This precedes the other checks, because a step that was already applied must not be rejected.
-    if let Command::Transaction(step) = &command
-        && let Some(outcome) = transaction::repeat(state, records, step)?
-    {
-        return Ok(WriteOutcome::Transaction(outcome));
+    if let Command::Transaction(step) = &command {
+        transaction::release_reservation(state, records, step)?;
+        // This precedes the other checks, because a step that was already applied must not be
+        // rejected.
+        if let Some(outcome) = transaction::repeat(state, records, step)? {
+            return Ok(WriteOutcome::Transaction(outcome));
+        }
     }
     if let Some(until_ms) = state.read_only_until(state.clock_ms)
         && command.changes_keys()

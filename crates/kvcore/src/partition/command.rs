@@ -354,6 +354,7 @@ impl Command {
             Self::Batch(writes) | Self::Series(writes) => {
                 writes.iter().map(Write::space_need).max()
             }
+            Self::Transaction(TransactionCommand::Hold { .. }) => Some(SpaceNeed::ToFreeSpace),
             Self::Transaction(step) => step.writes().iter().map(Write::space_need).max(),
             Self::Expire { .. } => Some(SpaceNeed::ToFreeSpace),
             Self::Restore { .. } => Some(SpaceNeed::ForValues),

@@ -5,6 +5,7 @@
 //! that partitions enforce are in [`crate::partition::transaction`].
 //!
 //! - [`Coordinator`]: two-phase commit for one transaction.
+//! - [`Reservation`]: locks for a transaction that is computed from hot keys.
 //! - [`reads`]: when a read waits for a lock, and read-only transactions that take no locks.
 //! - [`recovery`]: locks and decisions that a coordinator has left behind.
 //! - [`cut`]: the hold and the cut of a backup.
@@ -16,7 +17,7 @@ mod part;
 pub mod reads;
 pub mod recovery;
 
-pub use coordinator::{Action, Coordinator, Outcome, Setback, Step, StepError};
+pub use coordinator::{Action, Coordinator, Outcome, Reservation, Setback, Step, StepError};
 pub use ids::IdSource;
 
 use crate::partition::{IdempotencyKey, Write};

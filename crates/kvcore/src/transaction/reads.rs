@@ -64,7 +64,7 @@ pub struct SnapshotRead {
     pub keys: Vec<KeyRead>,
     /// An applied index from before the snapshot was taken.
     pub applied: LogIndex,
-    /// The values of the [`LockGate`](crate::lock_gate::LockGate) after the snapshot was taken.
+    /// The keys' [last changes](crate::lock_gate::LockGate::last_changes), after the snapshot was taken.
     pub last_removal: LogIndex,
     pub last_touch: LogIndex,
     pub offset: ClockOffset,
@@ -128,7 +128,7 @@ impl ReadOnlyTransaction {
         &self.parts
     }
 
-    /// Returns the outcome, given the first pass over each part. A failed condition holds by itself,
+    /// Returns the outcome, given the first pass over each part. A failed condition is final,
     /// but a success needs the second pass.
     #[must_use]
     pub fn evaluate(&self, reads: &[SnapshotRead]) -> Outcome {

@@ -1,4 +1,5 @@
 mod atomic_batch;
+mod reservation;
 
 use std::collections::VecDeque;
 
@@ -87,7 +88,10 @@ impl Cluster {
 
     /// Runs a transaction to its end, and loses a half of the step with the given number.
     fn run(&mut self, transaction: Transaction, loss: Option<(usize, Loss)>) -> Outcome {
-        let mut coordinator = Coordinator::new(transaction, partition_of, 1000, Faults::NONE);
+        self.drive(&mut Coordinator::new(transaction, partition_of, 1000, Faults::NONE), loss)
+    }
+
+    fn drive(&mut self, coordinator: &mut Coordinator, loss: Option<(usize, Loss)>) -> Outcome {
         (self.steps, self.setbacks) = (0, Vec::new());
         let (mut actions, mut outcome) = (VecDeque::from(coordinator.begin(self.next_id())), None);
         while let Some(action) = actions.pop_front() {

@@ -14,7 +14,7 @@ fn plan(
         Queued { call: parse(&step.words, Origin { now_ms: 0, database: step.database }), step }
     });
     let watched = watched.iter().map(|key| (Bytes::from(*key), Condition::Absent));
-    Plan::new(queued.collect(), watched.collect(), cross_tag)
+    Plan::new(queued.collect(), watched.collect(), cross_tag, Level::NEWEST)
 }
 
 #[test]
@@ -39,6 +39,22 @@ fn a_split_keeps_the_order_of_each_tag_and_of_the_replies() {
         replies,
         [Reply::OK, Reply::status("PONG"), number(3), list(&["3", "1"]), number(2)]
     );
+}
+
+#[test]
+fn an_atomic_plan_has_one_part_and_leaves_one_tag_to_its_leader() {
+    let cases: [(&[_], &[_], _); 5] = [
+        (&["set {a}1 1", "eval x 0", "rename a {a}2"], &["a"], Scope::OneTag),
+        (&["set a 1"], &["b"], Scope::AnyKeys),
+        (&["msetnx a 1 b 1", "mget b a"], &[], Scope::AnyKeys),
+        (&["eval x 2 a b"], &[], Scope::AnyKeys),
+        (&["eval x 0", "set a 1", "set b 1"], &[], Scope::AnyKeys),
+    ];
+    for (lines, watched, expected) in cases {
+        let Plan { parts, scope, .. } = plan(lines, watched, CrossTag::Atomic).unwrap();
+        let sizes: Vec<_> = parts.iter().map(|it| (it.steps.len(), it.watched.len())).collect();
+        assert_eq!((sizes, scope), (vec![(lines.len(), watched.len())], expected), "{lines:?}");
+    }
 }
 
 #[test]

@@ -32,7 +32,7 @@ pub enum Lookup {
 }
 
 impl Lookup {
-    pub(super) fn reply(self, record: Option<&Record>, now_ms: u64) -> Reply {
+    pub(crate) fn reply(self, record: Option<&Record>, now_ms: u64) -> Reply {
         let Some(record) = record else {
             return match self {
                 Self::Value | Self::ValueIfString | Self::Null => Reply::Null,

@@ -6,7 +6,7 @@ use placement::share_tag;
 
 use super::edits::edit;
 use super::workspace::Workspace;
-use super::{Guard, Stop, Transaction};
+use super::{Guard, Scope, Stop, Transaction};
 use crate::call::{Call, Combine, CopyOrRename, Eval};
 use crate::database::Database;
 use crate::hash::is_hash;
@@ -21,6 +21,7 @@ pub(super) struct Executor<'e, 'a> {
     pub transaction: &'e Transaction,
     pub rejected: &'e mut Vec<&'static str>,
     pub guard: &'e Guard<'e>,
+    pub scope: Scope,
 }
 
 impl Executor<'_, '_> {
@@ -39,6 +40,7 @@ impl Executor<'_, '_> {
 
     pub fn require_tag(&self, key: &Bytes) -> Result<(), Stop> {
         match &self.transaction.anchor {
+            _ if self.scope == Scope::AnyKeys => Ok(()),
             None => Err(Stop::NeedsAnchor(key.clone())),
             Some(anchor) if share_tag(anchor, key) => Ok(()),
             Some(_) => Err(Stop::Rejected(Reply::Error(format!(

@@ -374,7 +374,7 @@ impl Replica {
             needs_tick |= is_live && head.is_some_and(|head| !head.is_live(clock_ms));
             keys.push(KeyRead { head, is_live, record: row.filter(|_| is_live && *with_value) });
         }
-        let (last_removal, last_touch) = (locks.last_removal(), locks.last_touch());
+        let (last_removal, last_touch) = locks.last_changes(requests.iter().map(|it| &it.key[..]));
         let offset = self.gate.offset();
         let read = SnapshotRead { keys, applied, last_removal, last_touch, offset };
         Found { read, holders, needs_tick }

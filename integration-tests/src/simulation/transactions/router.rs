@@ -185,7 +185,7 @@ impl World {
             return None;
         }
         let (profile, rng) = (&self.setup.profile, &mut self.transactions.rng);
-        // A duplicate stands for an earlier attempt that the router has given up.
+        // A duplicate stands for an earlier attempt that the router has abandoned.
         let may_repeat = matches!(&envelope.call,
             Call::Write(command @ Command::Transaction(_)) if command.is_idempotent());
         [

@@ -147,5 +147,7 @@ async fn the_commands_work_with_leaders_of_the_previous_release() -> anyhow::Res
     cluster.restart(spare).await?;
     let mut redis = Redis::connect(&port.address()).await?;
     redis.expect(&[WRITES, READS, DELETES].concat()).await?;
+    let error = redis.call_line("MSET a 1 b 2").await?;
+    ensure!(error.starts_with("-CROSSSLOT") && error.contains("kvctl upgrade finish"), "{error}");
     cluster.finish()
 }

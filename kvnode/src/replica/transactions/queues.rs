@@ -75,6 +75,8 @@ pub(super) struct QueuedTransaction {
     pub cutoff: Instant,
     /// Whether the transaction has exceeded the allowance of an ordinary round.
     pub is_large: bool,
+    /// The number of its rounds whose conditions have failed.
+    pub conflicts: u32,
     reply: VerdictSender,
     _memory: MemoryPermits,
 }
@@ -101,6 +103,11 @@ impl TransactionQueues {
             large_rounds: Semaphore::new(1 + pool.limit() / LARGE_ROUND_BYTES),
             pool,
         }))
+    }
+
+    /// Returns the memory pool of all transactions.
+    pub fn pool(&self) -> &Pool {
+        &self.0.pool
     }
 
     /// Reserves memory for a transaction. Waits for at most half of the remaining time.
@@ -161,6 +168,7 @@ impl TransactionQueues {
             deadline,
             cutoff,
             is_large: false,
+            conflicts: 0,
             reply,
             _memory: memory,
         };
@@ -173,7 +181,7 @@ impl TransactionQueues {
     pub(super) fn hold(&self, command: Command, reply: ReplyTo) -> Option<(Command, ReplyTo)> {
         // A round may be waiting for a lock, so nothing that leads to its release may be held.
         if self.0.count.load(Ordering::Relaxed) > 0
-            && !matches!(&command, Command::Transaction(step) if step.spans_partitions())
+            && !matches!(&command, Command::Transaction(step) if step.spans_partitions() || step.replaces().is_some())
             && let Some(tag) = command.key().map(tag_of)
             && let Some(queue) = self.lock().get_mut(&tag)
         {

@@ -147,7 +147,7 @@ impl StateMachine {
                     raft.group.partition().expect("only partitions have a partition state machine");
                 let record_bytes = turn.record_bytes;
                 let mut state = raft.raw.store().progress.state;
-                let version = state.version;
+                let (version, last_ticket) = (state.version, state.transactions.last_ticket);
                 let mut records =
                     TurnRecords { partition, generation, version, store, overlay, turn };
                 state.apply_entry_time(payload.entry_time());
@@ -164,13 +164,11 @@ impl StateMachine {
                 }
                 let changes = overlay.end_entry();
                 let (locks, index) = (raft.gate.locks(), LogIndex(entry.index));
-                locks.note_locked(&state.transactions);
-                if changes.has_removed {
-                    locks.note_removal(index);
+                if state.transactions.last_ticket != last_ticket {
+                    locks.note_locked(&state.transactions);
                 }
-                if changes.has_touched {
-                    locks.note_touch(index);
-                }
+                locks.note_removal(changes.removed, index);
+                locks.note_touch(changes.touched, index);
                 raft.raw.mut_store().progress.state = state;
                 if outcomes.contains(&WriteOutcome::Expired) {
                     expiry.note_removed(state.clock_ms);

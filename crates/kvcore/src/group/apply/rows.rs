@@ -13,6 +13,7 @@ use crate::faults::Faults;
 use crate::group::turn::Turn;
 use crate::ids::{Generation, Version};
 use crate::partition::system::Expiration;
+use crate::partition::transaction::LockMask;
 use crate::partition::{Need, Record, RecordHead, Records, RowKind, RowRead};
 use crate::storage::{ReadError, Store, Unreadable, WriteOp};
 
@@ -43,10 +44,10 @@ pub(crate) struct WriteOverlay {
 pub(crate) struct EntryChanges {
     /// The earliest expiry time that the entry has written, in Unix milliseconds.
     pub first_expiry_ms: Option<u64>,
-    /// Whether it has deleted a record.
-    pub has_removed: bool,
-    /// Whether it has changed a record without giving it a new version.
-    pub has_touched: bool,
+    /// The keys whose records it has deleted.
+    pub removed: LockMask,
+    /// The keys whose records it has changed without giving them a new version.
+    pub touched: LockMask,
 }
 
 type Rows = HashMap<Bytes, Row>;
@@ -210,12 +211,14 @@ impl<R, S: Store> Records for TurnRecords<'_, '_, R, S> {
     }
 
     fn put(&mut self, key: Bytes, record: Record) {
-        self.overlay.changes.has_touched |= record.version <= self.version;
+        if record.version <= self.version {
+            self.overlay.changes.touched.insert(&key);
+        }
         self.change(RowKind::Record, key, Some(record.encode()));
     }
 
     fn delete(&mut self, key: Bytes) {
-        self.overlay.changes.has_removed = true;
+        self.overlay.changes.removed.insert(&key);
         self.change(RowKind::Record, key, None);
     }
 

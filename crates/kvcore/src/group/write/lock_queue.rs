@@ -9,6 +9,7 @@
 //!   released, and the others wait for it.
 //! - A command on several keys could meet another lock each time. Once it has been blocked twice,
 //!   later prepares on any of its keys wait behind it.
+//! - A step that replaces a reservation goes ahead of the commands that wait for the reservation.
 
 use std::collections::HashMap;
 
@@ -71,6 +72,9 @@ impl<R> LockQueue<R> {
             released.extend(self.release(|blocker| is_held_by(blocker, id)));
             return released;
         }
+        if matches!(&command, Command::Transaction(step) if step.replaces().is_some()) {
+            return vec![(command, waiter)];
+        }
         let (keys, id) = (hashes(&command), prepare_of(&command).map(|it| it.id));
         let blocks = |entry: &&Entry<R>| {
             let has = |hash: &u64| keys.binary_search(hash).is_ok();
@@ -112,6 +116,12 @@ impl<R> LockQueue<R> {
     /// Returns the commands that an applied command has unblocked.
     pub fn note_applied(&mut self, command: &Command, outcome: &WriteOutcome) -> Released<R> {
         let Command::Transaction(step) = command else { return Vec::new() };
+        if let Some(reservation) = step.replaces() {
+            let failed = prepare_of(command).filter(|_| !is_prepared(outcome)).map(|it| it.id);
+            let has_ended =
+                |it| is_held_by(it, reservation) || failed.is_some_and(|id| is_held_by(it, id));
+            return self.release(has_ended);
+        }
         match step {
             TransactionCommand::Resolve { id, .. } => self.release(|it| is_held_by(it, *id)),
             TransactionCommand::Prepare(prepare) if !is_prepared(outcome) => {

@@ -102,7 +102,9 @@ impl<R> Proposer<R> {
         } else if !raft.may_serve(turn) {
             Some(turn.not_leader(None))
         } else if command.bypasses_admission() {
-            None
+            // Full followers store no entries, so a hold could only time out.
+            let has_followers = raft.configuration().voters.len() > 1;
+            reject_if_disk_full(raft, &command, turn).filter(|_| has_followers)
         } else if let Some(rejection) = reject_if_read_only(raft, &command, turn) {
             Some(rejection)
         } else if let Some(rejection) = reject_if_disk_full(raft, &command, turn) {

@@ -136,6 +136,7 @@ fn prepare_with(number: u64, keys: &[&str], change: impl FnOnce(&mut Prepare)) -
         read_bytes_max: u32::MAX,
         ttl_ms: 60_000,
         may_wait: true,
+        replaces: None,
     };
     change(&mut prepare);
     Command::Transaction(TransactionCommand::Prepare(Box::new(prepare)))
@@ -186,6 +187,19 @@ fn plain_writes_go_first_and_then_prepares_by_their_timestamps() {
     assert_eq!((cluster.number(older), cluster.trio.reply(younger)), (101, None));
     cluster.submit(resolve(20, Some(cluster.ticket(older))));
     assert_eq!(cluster.number(younger), 102);
+}
+
+#[test]
+fn a_prepare_that_replaces_a_reservation_goes_ahead_of_all_waiting_commands() {
+    let mut cluster = Cluster::new();
+    cluster.submit(prepare_with(1, &[], |it| it.writes = vec![on("n", Action::Read)]));
+    let (write, waiting) = (cluster.submit(put("n", "100")), cluster.submit(prepare(2, &["n"])));
+    let successor = cluster.submit(prepare_with(3, &["n"], |it| it.replaces = Some(id(1))));
+    cluster.trio.run_for(SECOND / 10);
+    assert_eq!(cluster.number(successor), 1);
+    assert_eq!([write, waiting].map(|it| cluster.trio.reply(it)), [None, None]);
+    cluster.submit(resolve(3, Some(cluster.ticket(successor))));
+    assert_eq!((cluster.trio.reply(write), cluster.number(waiting)), (Some(stored(2)), 101));
 }
 
 #[test]
@@ -371,7 +385,7 @@ fn the_gate_publishes_the_last_removal_and_the_last_touch() {
     let mut cluster = Cluster::new();
     let published = |cluster: &Cluster| {
         let gate = cluster.gate(cluster.leader);
-        (gate.last_removal(), gate.last_touch())
+        gate.last_changes([&b"k"[..]].into_iter())
     };
     let (removal, touch) = published(&cluster);
     cluster.submit(put("k", "v"));
@@ -384,7 +398,11 @@ fn the_gate_publishes_the_last_removal_and_the_last_touch() {
     let touch = cluster.last_index();
     assert_eq!(published(&cluster), (removal, touch));
     cluster.submit(Command::Write(on("k", Action::Delete)));
-    assert_eq!(published(&cluster), (cluster.last_index(), touch));
+    let removal = cluster.last_index();
+    assert_eq!(published(&cluster), (removal, touch));
+    cluster.submit(put("other", "v"));
+    cluster.submit(Command::Write(on("other", Action::Delete)));
+    assert_eq!(published(&cluster), (removal, touch));
 }
 
 #[test]

@@ -63,6 +63,7 @@ fn any_step() -> impl Strategy<Value = TransactionCommand> {
         read_bytes_max,
         ttl_ms: 50,
         may_wait: true,
+        replaces: None,
     });
     let commit = (operations(), proptest::option::of(any_ticket()), any::<bool>()).prop_map(
         move |((id, writes, read_bytes_max), ticket, has_failed)| {
@@ -72,6 +73,7 @@ fn any_step() -> impl Strategy<Value = TransactionCommand> {
                 id,
                 writes,
                 positions: vec![0, 2],
+                replaces: None,
                 read_bytes_max,
                 tickets: ticket.map(|ticket| (partition, ticket)).into_iter().collect(),
                 failure: has_failed.then_some(Failure { position: 1, result: WriteResult::Absent }),

@@ -52,6 +52,8 @@ pub struct Prepare {
     /// Whether the leader may queue the command behind a lock. That could deadlock unless the
     /// transaction has locks only in lower partitions.
     pub may_wait: bool,
+    /// A [reservation](crate::transaction::Reservation) whose locks are released first.
+    pub replaces: Option<TransactionId>,
 }
 
 /// The home's operations, with what the participants have returned.
@@ -69,6 +71,8 @@ pub struct Commit {
     /// looks for an earlier failure in `writes`, and handles the idempotency key.
     pub failure: Option<Failure>,
     pub idempotency: Option<CommitIdempotency>,
+    /// A [reservation](crate::transaction::Reservation) whose locks are released first.
+    pub replaces: Option<TransactionId>,
 }
 
 /// What a home needs to deduplicate a transaction.
@@ -155,6 +159,21 @@ impl TransactionCommand {
             | Self::Hold { .. }
             | Self::Cut { .. }
             | Self::Release { .. } => &[],
+        }
+    }
+
+    /// Returns the reservation that a prepare or commit releases, whatever its outcome.
+    #[must_use]
+    pub fn replaces(&self) -> Option<TransactionId> {
+        match self {
+            Self::Prepare(prepare) => prepare.replaces,
+            Self::Commit(commit) => commit.replaces,
+            Self::Resolve { .. }
+            | Self::Abort { .. }
+            | Self::Forget { .. }
+            | Self::Hold { .. }
+            | Self::Cut { .. }
+            | Self::Release { .. } => None,
         }
     }
 

@@ -45,8 +45,15 @@ impl LockMask {
         !self.is_empty() && self.0 & Self::bit(key) != 0
     }
 
-    pub(in crate::partition) fn insert(&mut self, key: &[u8]) {
+    pub(crate) fn insert(&mut self, key: &[u8]) {
         self.0 |= Self::bit(key);
+    }
+
+    /// Returns the positions of the bits that are set.
+    pub(crate) fn positions(self) -> impl Iterator<Item = usize> {
+        let next = |bits: &u64| Some(bits & bits.wrapping_sub(1));
+        let rest = std::iter::successors(Some(self.0), next).take_while(|bits| *bits != 0);
+        rest.map(|bits| bits.trailing_zeros() as usize)
     }
 
     fn bit(key: &[u8]) -> u64 {

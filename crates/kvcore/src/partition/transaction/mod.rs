@@ -29,6 +29,15 @@ pub use state::TransactionState;
 use super::execute::execute_batch_write;
 use super::{PartitionState, Records, Write, WriteResult};
 
+/// Releases the locks of the reservation that a step replaces, if any.
+pub(super) fn release_reservation<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    step: &TransactionCommand,
+) -> Result<(), R::Error> {
+    step.replaces().map_or(Ok(()), |id| participant::resolve(state, records, id, None).map(drop))
+}
+
 /// Returns the outcome of a step that must not be executed, because it or its transaction's
 /// decision was applied before.
 pub(super) fn repeat<R: Records>(

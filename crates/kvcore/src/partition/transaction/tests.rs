@@ -125,7 +125,15 @@ fn id(number: u64) -> TransactionId {
 
 fn prepare(number: u64, writes: Vec<Write>) -> Prepare {
     let (id, read_bytes_max) = (id(number), u32::MAX);
-    Prepare { id, home: HOME, writes, read_bytes_max, ttl_ms: LOCK_TTL_MS, may_wait: true }
+    Prepare {
+        id,
+        home: HOME,
+        writes,
+        read_bytes_max,
+        ttl_ms: LOCK_TTL_MS,
+        may_wait: true,
+        replaces: None,
+    }
 }
 
 /// Returns the commit of a transaction whose even positions belong to one participant.
@@ -138,6 +146,7 @@ fn commit(number: u64, writes: Vec<Write>) -> Commit {
         tickets: vec![(PARTICIPANT, Ticket(5))],
         failure: None,
         idempotency: None,
+        replaces: None,
     }
 }
 

@@ -39,6 +39,7 @@ fn golden_command_bytes() {
     let (scope, results) = ("s".into(), vec![(0, WriteResult::Checked)]);
     let commit = Commit {
         read_bytes_max: 64,
+        replaces: Some(id(1)),
         failure: Some(Failure { position: 2, result: WriteResult::Absent }),
         idempotency: Some(CommitIdempotency { key, scope, fingerprint: 6, results }),
         ..commit(1, delete())
@@ -48,12 +49,13 @@ fn golden_command_bytes() {
     let cases: [(Input, String); 8] = [
         (
             Prepare { read_bytes_max: 64, ..prepare(1, delete()) }.into(),
-            format!("4:0 {ID} 4:7  8:1 {DELETE}  4:64 8:500 1:1"),
+            format!("4:0 {ID} 4:7  8:1 {DELETE}  4:64 8:500 1:1  1:0"),
         ),
         (
             commit.into(),
             format!(
-                "4:1 {ID} 8:1 {DELETE}  8:1 4:1  4:64  8:1 4:3 8:5  1:1 4:2 4:7  1:1 {idempotency}"
+                "4:1 {ID} 8:1 {DELETE}  8:1 4:1  4:64  8:1 4:3 8:5  1:1 4:2 4:7  1:1 {idempotency}  \
+                 1:1 {ID}"
             ),
         ),
         (

@@ -1,0 +1,191 @@
+//! The second phase: gets the home's decision, and resolves the participants.
+
+use super::{Action, Coordinator, Outcome, Participant, Phase, Progress, Setback, StepError};
+use crate::partition::transaction::{
+    Commit, Failure, TransactionCommand, TransactionOutcome, Verdict,
+};
+use crate::partition::{StoredResult, WriteResult};
+use crate::transaction::part::with_final_versions;
+
+impl Coordinator {
+    pub(super) fn commit(&mut self, actions: &mut Vec<Action>) {
+        if let Some(failure) = &self.failure {
+            // With an idempotency key, the failure may be due to an earlier request's success.
+            if self.idempotency.is_none() && !self.home.matters(Some(failure)) {
+                return self.finish(Outcome::Failed(failure.clone()), actions);
+            }
+            self.release(actions);
+        }
+        let (mut tickets, mut idempotency) = (Vec::new(), self.idempotency.clone());
+        for Participant { part, progress } in &self.participants {
+            let Progress::Prepared { ticket, results } = progress else { continue };
+            tickets.push((part.partition, *ticket));
+            if let Some(idempotency) = &mut idempotency {
+                let without_value = |result: &WriteResult| match result {
+                    WriteResult::Read(_) => WriteResult::Read(None),
+                    _ => result.clone(),
+                };
+                let results =
+                    with_final_versions(results.iter().map(without_value).collect(), None);
+                idempotency.results.extend(part.positions.iter().copied().zip(results));
+            }
+        }
+        let count = self.home.count_before(self.failure.as_ref());
+        let commit = Commit {
+            id: self.id,
+            writes: self.home.writes[..count].to_vec(),
+            positions: self.home.positions[..count].to_vec(),
+            read_bytes_max: u32::try_from(self.read_bytes_left()).unwrap_or(u32::MAX),
+            tickets,
+            failure: self.failure.clone(),
+            idempotency,
+            replaces: self.replaced_in(self.home.partition),
+        };
+        self.phase = Phase::Committing;
+        actions.push(self.send(self.home.partition, TransactionCommand::Commit(Box::new(commit))));
+    }
+
+    pub(super) fn on_committed(
+        &mut self,
+        response: Result<TransactionOutcome, StepError>,
+        actions: &mut Vec<Action>,
+    ) {
+        let home = self.home.partition;
+        let outcome = match response {
+            Ok(TransactionOutcome::Committed(results)) => return self.resolve(results, actions),
+            Ok(TransactionOutcome::Decided(verdict)) => return self.follow(verdict, actions),
+            Ok(TransactionOutcome::BelowFloor { floor_ms }) => {
+                return self.retry(home, Setback::BelowFloor { floor_ms }, actions);
+            }
+            Ok(
+                TransactionOutcome::ReadLimit
+                | TransactionOutcome::Failed(Failure { result: WriteResult::ReadSkipped, .. })
+                | TransactionOutcome::Replayed(StoredResult::BatchAborted {
+                    result: WriteResult::ReadSkipped,
+                    ..
+                }),
+            ) => Outcome::ReadLimit,
+            Ok(TransactionOutcome::Failed(failure)) => Outcome::Failed(failure),
+            Ok(TransactionOutcome::Rejected(error)) => Outcome::Rejected(error),
+            Ok(TransactionOutcome::Replayed(stored_result)) => Outcome::Replayed(stored_result),
+            Err(StepError::Locked { is_overdue: false }) if !self.has_timed_out => {
+                return self.commit(actions);
+            }
+            Ok(_) | Err(StepError::Unknown) => return self.on_commit_lost(actions),
+            Err(error) => return self.stop(home, error, actions),
+        };
+        if self.has_tickets() {
+            actions.push(Action::Forget { home, id: self.id });
+        }
+        self.finish(outcome, actions);
+    }
+
+    fn on_commit_lost(&mut self, actions: &mut Vec<Action>) {
+        if self.has_tickets() {
+            self.phase = Phase::Aborting;
+            actions.push(self.send(self.home.partition, TransactionCommand::Abort { id: self.id }));
+            if self.has_timed_out {
+                self.respond(Outcome::Unknown, actions);
+            }
+        } else if self.survives_lost_commit() {
+            self.is_in_doubt |= self.failure.is_none() && self.home.changes_keys();
+            self.retry(self.home.partition, Setback::Unavailable, actions);
+        } else {
+            self.finish(Outcome::Unknown, actions);
+        }
+    }
+
+    pub(super) fn on_aborted(
+        &mut self,
+        response: Result<TransactionOutcome, StepError>,
+        actions: &mut Vec<Action>,
+    ) {
+        match response {
+            Ok(TransactionOutcome::Decided(verdict)) => self.follow(verdict, actions),
+            // The transaction may have been committed, recovered and forgotten.
+            Ok(TransactionOutcome::BelowFloor { .. }) => self.finish(Outcome::Unknown, actions),
+            Err(StepError::Unknown | StepError::Unavailable) if !self.has_timed_out => {
+                self.on_commit_lost(actions);
+            }
+            // The locks must stay until a recovery learns the decision.
+            Ok(_) | Err(_) => {
+                self.phase = Phase::Done;
+                self.respond(Outcome::Unknown, actions);
+            }
+        }
+    }
+
+    /// Continues by a decision that the home had stored before.
+    fn follow(&mut self, verdict: Verdict, actions: &mut Vec<Action>) {
+        match verdict {
+            Verdict::Committed { results, tickets: _ } => self.resolve(results, actions),
+            Verdict::Aborted => {
+                actions.push(Action::Forget { home: self.home.partition, id: self.id });
+                self.retry(self.home.partition, Setback::Aborted, actions);
+            }
+        }
+    }
+
+    fn resolve(&mut self, home_results: Vec<WriteResult>, actions: &mut Vec<Action>) {
+        self.phase = Phase::Resolving(home_results);
+        for index in 0..self.participants.len() {
+            let Participant { part, progress } = &mut self.participants[index];
+            let Progress::Prepared { ticket, results } = progress else { continue };
+            let step = TransactionCommand::Resolve { id: self.id, ticket: Some(*ticket) };
+            *progress = Progress::Resolving { results: std::mem::take(results) };
+            let partition = part.partition;
+            actions.push(self.send(partition, step));
+        }
+        if self.has_timed_out || self.participants.is_empty() {
+            self.respond(Outcome::Committed(self.results()), actions);
+        }
+        if self.participants.is_empty() {
+            self.phase = Phase::Done;
+        }
+    }
+
+    pub(super) fn on_resolved(
+        &mut self,
+        index: usize,
+        response: Result<TransactionOutcome, StepError>,
+        actions: &mut Vec<Action>,
+    ) {
+        let progress = &mut self.participants[index].progress;
+        let Progress::Resolving { results } = progress else { return };
+        let (resolved, is_confirmed) = match response {
+            Ok(TransactionOutcome::Resolved(resolved)) => (resolved, true),
+            Ok(_) | Err(_) => (None, false),
+        };
+        let results = with_final_versions(std::mem::take(results), resolved);
+        *progress = Progress::Resolved { results, is_confirmed };
+        let all = || self.participants.iter().map(|it| &it.progress);
+        if all().any(|it| matches!(it, Progress::Resolving { .. })) {
+            return;
+        }
+        // A committed decision must outlive every intent that it names.
+        if all().all(|it| matches!(it, Progress::Resolved { is_confirmed: true, .. })) {
+            actions.push(Action::Forget { home: self.home.partition, id: self.id });
+        }
+        self.respond(Outcome::Committed(self.results()), actions);
+        self.phase = Phase::Done;
+    }
+
+    /// Returns the results of a committed transaction, in the order of its operations.
+    pub(super) fn results(&self) -> Vec<WriteResult> {
+        let mut all: Vec<(u32, WriteResult)> = Vec::new();
+        if let Phase::Resolving(results) = &self.phase {
+            all.extend(self.home.positions.iter().copied().zip(results.iter().cloned()));
+        }
+        for Participant { part, progress } in &self.participants {
+            if let Progress::Prepared { results, .. }
+            | Progress::Resolving { results }
+            | Progress::Resolved { results, .. } = progress
+            {
+                let results = with_final_versions(results.clone(), None);
+                all.extend(part.positions.iter().copied().zip(results));
+            }
+        }
+        all.sort_by_key(|(position, _)| *position);
+        all.into_iter().map(|(_, result)| result).collect()
+    }
+}

@@ -1,0 +1,286 @@
+//! Runs Redis transactions and scripts on keys of any tags, on the node that has received them.
+//!
+//! An attempt reads keys, runs the commands on them, and commits the writes as a
+//! [transaction](super::coordinator), on the condition that no key has changed since it was read. The
+//! first attempt takes no locks while it reads. After a conflict, the next attempts
+//! [reserve](super::reservation) their keys, so that other writers cannot starve them.
+//!
+//! An interpreter waits only briefly for a key. Otherwise the attempt stops, and starts again once
+//! the key has arrived, so that an unavailable partition does not block the node's other scripts.
+
+mod read_set;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use kvcore::partition::transaction::Failure;
+use kvcore::partition::{Action, Condition, Record, Write, WriteResult};
+use kvcore::transaction::{self, Outcome};
+use kvredis::transaction::{KEYS_MAX, Scope, Transaction, Unreadable, Verdict};
+use metrics::counter;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use self::read_set::{OutOfMemory, ReadSet};
+use super::reservation::ReservationGuard;
+use super::route::BACKOFF_MIN;
+use super::{Consistency, RequestOptions, Router};
+use crate::replica::transactions::{Evaluation, RemoteSource};
+use crate::rpc::error::RequestError;
+use crate::runtime::clock;
+
+/// The longest that an interpreter waits for one key.
+const READ_WAIT_MAX: Duration = Duration::from_millis(50);
+/// The longest that one run waits for keys in total. Waiting counts toward a script's time limit.
+const RUN_WAIT_MAX: Duration = Duration::from_millis(250);
+const PREFETCH_CONCURRENCY: usize = 16;
+/// Beyond this size, keys are read only when a command needs them.
+const PREFETCH_BYTES_MAX: usize = 4 << 20;
+
+/// Why an attempt has no verdict.
+enum Setback {
+    /// The attempt needs this key, whose read was slow.
+    SlowRead(Bytes),
+    OutOfMemory,
+    /// A key has changed since it was read.
+    Conflict,
+    Failed(RequestError),
+}
+
+impl From<RequestError> for Setback {
+    fn from(error: RequestError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl From<OutOfMemory> for Setback {
+    fn from(OutOfMemory: OutOfMemory) -> Self {
+        Self::OutOfMemory
+    }
+}
+
+/// One Redis transaction in progress.
+struct Run<'a> {
+    router: &'a Arc<Router>,
+    transaction: Arc<Transaction>,
+    scope: Scope,
+    deadline: Instant,
+    reads: ReadSet,
+    /// The keys that the next attempt is expected to read.
+    to_read: BTreeSet<Bytes>,
+    /// The keys in the batch of the last attempt.
+    to_lock: BTreeSet<Bytes>,
+    reservation: Option<ReservationGuard>,
+}
+
+impl Router {
+    /// Runs a Redis transaction on this node.
+    ///
+    /// # Errors
+    /// [`RequestError::outcome`] shows whether the transaction may have been applied.
+    pub(crate) async fn transact_here(
+        self: &Arc<Self>,
+        transaction: Transaction,
+        scope: Scope,
+        deadline: Instant,
+    ) -> Result<Verdict, RequestError> {
+        let mut run = Run {
+            router: self,
+            to_read: transaction.keys_to_read(self.clock_ms()),
+            to_lock: BTreeSet::new(),
+            transaction: Arc::new(transaction),
+            scope,
+            deadline,
+            reads: ReadSet::new(self.store.transactions.pool()),
+            reservation: None,
+        };
+        let (cutoff, mut conflicts, mut wants_locks) = (clock::cutoff(deadline), 0, false);
+        while Instant::now() < cutoff {
+            let setback = match run.attempt(wants_locks).await {
+                Ok(verdict) => return Ok(verdict),
+                Err(setback) => setback,
+            };
+            run.reservation = None;
+            wants_locks = matches!(setback, Setback::Conflict);
+            match setback {
+                Setback::SlowRead(key) => {
+                    run.to_read = BTreeSet::from([key]);
+                }
+                Setback::OutOfMemory => run.reads.wait_for_memory(cutoff).await?,
+                Setback::Conflict => {
+                    counter!("ringkv_transaction_retries_total", "cause" => "changed").increment(1);
+                    run.to_read = run.reads.clear();
+                    // A conflict despite a reservation, as when a key expires, may recur.
+                    if conflicts > 0 {
+                        sleep((BACKOFF_MIN * conflicts).mul_f64(rand::random())).await;
+                    }
+                    conflicts += 1;
+                }
+                Setback::Failed(error) => return Err(error),
+            }
+        }
+        Err(RequestError::Overloaded)
+    }
+}
+
+impl Run<'_> {
+    async fn attempt(&mut self, wants_locks: bool) -> Result<Verdict, Setback> {
+        self.wait_for_leaders().await?;
+        if !(wants_locks && self.reserve().await?) {
+            self.prefetch().await?;
+        }
+        let Evaluation { verdict, batch, memory: _memory } = self.evaluate().await?;
+        let batch = match verdict {
+            // A limit may have been exceeded only because the reads are inconsistent.
+            Verdict::Rejected(_) => self.reads.checks(),
+            Verdict::Committed(_) => batch,
+            Verdict::Aborted | Verdict::NeedsAnchor(_) | Verdict::Contended => Vec::new(),
+        };
+        if batch.is_empty() {
+            return Ok(verdict);
+        }
+        let keys: Vec<Bytes> = batch.iter().map(|write| write.key.clone()).collect();
+        match self.commit(batch).await? {
+            None => Ok(verdict),
+            Some(position) if keys.get(position).is_some_and(|key| self.is_watched(key)) => {
+                Ok(Verdict::Aborted)
+            }
+            Some(_) => {
+                self.to_lock = keys.into_iter().collect();
+                Err(Setback::Conflict)
+            }
+        }
+    }
+
+    fn is_watched(&self, key: &Bytes) -> bool {
+        self.transaction.watched.iter().any(|(watched, _)| watched == key)
+    }
+
+    /// Waits for a partition that is known to be failing, before any values are read.
+    async fn wait_for_leaders(&self) -> Result<(), RequestError> {
+        let partitions = self.to_read.iter().map(|key| self.router.partition_of(key));
+        let partitions: Vec<_> = partitions.collect::<Result<_, _>>()?;
+        if let Some(partition) = self.router.first_failing(&partitions) {
+            let request = (self.transaction.size(), self.deadline);
+            self.router.transaction_status(partition, false, request).await?;
+        }
+        Ok(())
+    }
+
+    /// Locks the keys of the last attempt, and reads them again. Returns `false` if their values are
+    /// too large for that, or if there is no disk space for the locks.
+    async fn reserve(&mut self) -> Result<bool, Setback> {
+        let operation = |key: &Bytes| Write {
+            key: key.clone(),
+            action: if self.to_read.contains(key) { Action::Read } else { Action::Check },
+            condition: Condition::Always,
+            idempotency_key: None,
+        };
+        let operations = self.to_lock.iter().map(operation).collect();
+        let (results, reservation) = match self.router.reserve(operations, self.deadline).await {
+            Ok((Outcome::Committed(results), reservation)) => (results, reservation),
+            Ok(_) | Err(RequestError::DiskFull) => return Ok(false),
+            Err(error) => return Err(error.into()),
+        };
+        self.reservation = reservation;
+        for (key, result) in self.to_lock.iter().zip(results) {
+            if let WriteResult::Read(row) = result {
+                let record = row.map(Record::decode).transpose();
+                let record =
+                    record.map_err(|it| RequestError::Storage { reason: it.to_string() })?;
+                self.reads.insert(key.clone(), record)?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Reads the expected keys concurrently.
+    async fn prefetch(&mut self) -> Result<(), Setback> {
+        let (router, deadline) = (self.router, self.deadline);
+        let missing = self.to_read.iter().filter(|key| self.reads.get(key).is_none());
+        let missing: Vec<Bytes> = missing.take(KEYS_MAX).cloned().collect();
+        let read_key = |key: Bytes| async move { (read(router, &key, deadline).await, key) };
+        let mut records =
+            stream::iter(missing).map(read_key).buffer_unordered(PREFETCH_CONCURRENCY);
+        while let Some((record, key)) = records.next().await {
+            self.reads.insert(key, record?)?;
+            if self.reads.bytes() > PREFETCH_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the commands, and serves their reads of keys that were not expected.
+    async fn evaluate(&mut self) -> Result<Evaluation, Setback> {
+        let (router, (requests, mut requested)) = (self.router, mpsc::unbounded_channel());
+        let source = RemoteSource { known: Arc::new(self.reads.records().clone()), requests };
+        let transaction = Arc::clone(&self.transaction);
+        let evaluation = router.store.evaluate(transaction, self.scope, source, self.deadline);
+        let (mut evaluation, mut setback) = (std::pin::pin!(evaluation), None);
+        let mut waited = Duration::ZERO;
+        loop {
+            let (key, reply) = tokio::select! {
+                biased;
+                evaluation = &mut evaluation => {
+                    let overloaded = Setback::Failed(RequestError::Overloaded);
+                    return evaluation.map_err(|Unreadable| setback.unwrap_or(overloaded));
+                }
+                Some(request) = requested.recv() => request,
+            };
+            let began = Instant::now();
+            match self.read_briefly(key, waited < RUN_WAIT_MAX).await {
+                Ok(record) => drop(reply.send(record)),
+                Err(cause) => setback = Some(cause),
+            }
+            waited += began.elapsed();
+        }
+    }
+
+    async fn read_briefly(
+        &mut self,
+        key: Bytes,
+        may_wait: bool,
+    ) -> Result<Option<Record>, Setback> {
+        if let Some(record) = self.reads.get(&key) {
+            return Ok(record.clone());
+        }
+        let is_failing = self.router.first_failing(&[self.router.partition_of(&key)?]).is_some();
+        let wait = if may_wait && !is_failing { READ_WAIT_MAX } else { Duration::ZERO };
+        let Ok(record) = timeout(wait, read(self.router, &key, self.deadline)).await else {
+            return Err(Setback::SlowRead(key));
+        };
+        let record = record?;
+        self.reads.insert(key, record.clone())?;
+        Ok(record)
+    }
+
+    /// Commits a batch. Returns the position of a condition that has failed, if any.
+    async fn commit(&mut self, writes: Vec<Write>) -> Result<Option<usize>, RequestError> {
+        let transaction = transaction::Transaction { writes, idempotency_key: None };
+        let reservation = self.reservation.take();
+        match self.router.execute_reserved(transaction, reservation, self.deadline).await? {
+            Outcome::Committed(_) => Ok(None),
+            Outcome::Failed(Failure { position, result: WriteResult::ConditionFailed(_) }) => {
+                Ok(Some(position as usize))
+            }
+            Outcome::Failed(_) | Outcome::ReadLimit => Err(RequestError::BatchTooLarge),
+            Outcome::NotApplied(_) => Err(RequestError::Overloaded),
+            Outcome::Replayed(_) | Outcome::Rejected(_) | Outcome::Unknown => {
+                Err(RequestError::OutcomeUnknown)
+            }
+        }
+    }
+}
+
+async fn read(
+    router: &Router,
+    key: &Bytes,
+    deadline: Instant,
+) -> Result<Option<Record>, RequestError> {
+    let options = RequestOptions { direct: false, deadline };
+    Ok(router.read(key.clone(), Consistency::Linearizable, options).await?.value)
+}
