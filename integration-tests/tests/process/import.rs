@@ -4,10 +4,12 @@ mod servers;
 mod sources;
 
 use std::process::{Output, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, find_binary};
 use integration_tests::plans::{kvctl, kvctl_ok};
+use integration_tests::wait::hold;
 use kvapi::moment::now_ms;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
@@ -97,6 +99,22 @@ async fn every_format_gives_the_same_keys() -> anyhow::Result<()> {
     let empty = run(&cluster, &["import"], b"").await?;
     ensure!(empty.status.success() && stderr(&empty) == "0 keys imported\n");
     ensure!(take_keys(&cluster).await?.is_empty());
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_continues_after_a_stall_longer_than_its_timeout() -> anyhow::Result<()> {
+    let options = ClusterOptions { nodes: 1, partitions: 4, ..ClusterOptions::default() };
+    let cluster = Cluster::start(options).await?;
+    cluster.node(0).pause()?;
+    let stall = async {
+        hold(Duration::from_secs(4)).await;
+        cluster.node(0).resume()
+    };
+    let import = run(&cluster, &["import", "--timeout", "2s"], LINES.as_bytes());
+    let (output, ()) = tokio::try_join!(import, stall)?;
+    ensure!(stderr(&output) == "2 keys imported\n", "{output:?}");
+    ensure!(take_keys(&cluster).await?.len() == 2);
     cluster.finish()
 }
 

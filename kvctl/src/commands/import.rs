@@ -195,14 +195,14 @@ impl Written {
 
 async fn write(client: &Client, chunk: Chunk, done: &Written) -> Result<(), Failure> {
     let Chunk { ops, lines, .. } = chunk;
-    match bulk::execute(client, ops.clone()).await {
+    match bulk::execute_with_retries(client, ops.clone()).await {
         Err(error) if is_key_error(&error) => {}
         written => return Ok(written.map(|()| done.record(&lines))?),
     }
     // The error does not identify the key, so retry the keys one at a time.
     for (op, line) in ops.into_iter().zip(lines) {
         let key = quoted(&op.key_bytes().unwrap_or_default());
-        let Err(error) = bulk::execute(client, vec![op]).await else {
+        let Err(error) = bulk::execute_with_retries(client, vec![op]).await else {
             done.record(&[line]);
             continue;
         };

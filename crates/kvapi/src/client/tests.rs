@@ -1,3 +1,4 @@
+mod bulk;
 mod cuts;
 mod idempotency;
 mod mock;
