@@ -83,7 +83,11 @@ def test_a_count_sees_all_keys_or_none(clients: Clients, prefix: str, command: s
     names = numbered(prefix)
 
     def write(number: int) -> object:
-        return clients[0].delete(*names) if number % 2 else clients[0].mset(dict.fromkeys(names, 1))
+        # The pattern has no period. Transactions wait in line, so a reader may see only every
+        # second write, and would miss all changes if the writes alternated.
+        if number.bit_count() % 2:
+            return clients[0].delete(*names)
+        return clients[0].mset(dict.fromkeys(names, 1))
 
     def read(client: redis.Redis) -> object:
         count = client.execute_command(command, *names, names[0], f"{prefix}absent")
