@@ -338,6 +338,9 @@ fn log_sizing(config: &Config, machine: &Machine) {
 }
 
 fn log_started(node: &Node, client_address: SocketAddr, redis_address: Option<SocketAddr>) {
+    if let Some(cause) = storage::slow_checksum_cause() {
+        tracing::warn!("checksums may be slow: {cause}");
+    }
     let epoch = node.view().load().map(|view| view.epoch().get());
     let replicas = replicas(node);
     let peer_address = node.peer_address();

@@ -14,6 +14,7 @@
 mod blobs;
 mod boot;
 mod census;
+mod checksum;
 pub mod codec;
 mod compaction;
 mod damage;
@@ -49,6 +50,7 @@ mod wal;
 mod warm;
 
 pub use census::{CountedReplica, ReplicaSize};
+pub use checksum::slow_checksum_cause;
 pub use compaction::{CompactionProgress, Compactor, LogCompactor};
 pub use data::CacheLookup;
 pub use database::Database;
