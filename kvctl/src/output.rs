@@ -5,7 +5,7 @@ mod table;
 use std::io::{self, IsTerminal, Write};
 
 pub use kvapi::moment::utc;
-pub use kvapi::words::{count, printable, shortened, span};
+pub use kvapi::words::{bytes, count, printable, shortened, span};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -114,16 +114,6 @@ pub fn red(text: &str) -> String {
         true => format!("\x1b[31m{text}\x1b[39m"),
         false => text.to_owned(),
     }
-}
-
-/// Formats a byte count with a binary unit.
-pub fn bytes(count: u64) -> String {
-    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let Some(unit) = (count.max(1).ilog2() / 10).checked_sub(1) else {
-        return format!("{count} B");
-    };
-    let amount = count as f64 / 1024_f64.powi(unit as i32 + 1);
-    format!("{amount:.2} {}", UNITS[unit as usize])
 }
 
 /// Formats progress in bytes, such as `1.50 of 3.00 MiB`.

@@ -107,6 +107,9 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>>;
 
+    /// Gives the rate limits back what a read of this key has consumed.
+    fn refund_read(&self, key: &[u8]);
+
     /// Returns a page of keys with their records, omitting the `skipped` partitions. Waits at most
     /// until the deadline.
     fn list(

@@ -15,6 +15,8 @@
 //! - Any other write is not retried after a broken connection, a timeout or an unknown outcome. It
 //!   returns [`ClientError::Unknown`] immediately.
 //!
+//! Concurrent single-key calls to a node share one request: see [`Client::with_multiplexing`].
+//!
 //! Reading order: [`endpoint`], [`routes`], then the private modules `pool`, `exchange` and `call`.
 
 pub mod endpoint;
@@ -29,6 +31,8 @@ mod error_kind;
 mod exchange;
 mod head;
 mod idempotency;
+mod multiplexed_stream;
+mod multiplexer;
 mod near;
 mod operations;
 mod pool;
@@ -240,6 +244,7 @@ pub struct Client {
     claim: Option<Claim>,
     pinned: Option<History>,
     deadline: Duration,
+    multiplexes: bool,
     idempotency_key: Option<Arc<IdempotencyKey>>,
     versions: Option<Arc<[u64]>>,
 }
@@ -294,6 +299,7 @@ impl Client {
             claim: None,
             pinned: None,
             deadline,
+            multiplexes: true,
             idempotency_key: None,
             versions: None,
         }
@@ -309,6 +315,16 @@ impl Client {
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Self {
         Self { deadline, ..self.clone() }
+    }
+
+    /// Returns a handle with multiplexing enabled, which is the default, or disabled.
+    ///
+    /// With multiplexing, concurrent single-key calls to a node share one streaming request. Each
+    /// call keeps its own result, deadline and retries. The client falls back to one request per
+    /// call for large values, older nodes and proxies that buffer.
+    #[must_use]
+    pub fn with_multiplexing(&self, is_enabled: bool) -> Self {
+        Self { multiplexes: is_enabled, ..self.clone() }
     }
 
     /// Returns a handle that sends this idempotency key with its puts, deletes, increments,

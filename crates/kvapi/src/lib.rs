@@ -24,6 +24,7 @@ pub mod history;
 pub mod hot_keys;
 pub mod kv;
 pub mod moment;
+pub mod multiplex;
 pub mod paths;
 pub mod plans;
 pub mod problem;

@@ -159,6 +159,17 @@ pub fn count(number: impl Into<u64>, thing: &str) -> String {
     }
 }
 
+/// Formats a byte count with a binary unit.
+#[must_use]
+pub fn bytes(count: u64) -> String {
+    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    let Some(unit) = (count.max(1).ilog2() / 10).checked_sub(1) else {
+        return format!("{count} B");
+    };
+    let amount = count as f64 / 1024_f64.powi(unit as i32 + 1);
+    format!("{amount:.2} {}", UNITS[unit as usize])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

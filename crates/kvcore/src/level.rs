@@ -151,6 +151,8 @@ impl Level {
 
     /// Transactions over any keys, and the cuts that keep them whole in backups.
     pub const TRANSACTIONS: Self = Self(15);
+    /// Clients can send many key requests in one stream.
+    pub const MULTIPLEXING: Self = Self(15);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::TRANSACTIONS;

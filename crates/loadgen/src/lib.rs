@@ -9,6 +9,7 @@
 //! Start at [`run()`], which executes a [`Plan`] through any [`Client`].
 
 mod connection;
+mod library;
 mod plan;
 mod resolve;
 mod ringkv;
@@ -19,6 +20,7 @@ mod timeline;
 mod worker;
 
 pub use connection::{ConnectionError, HttpResponse, Watchdog};
+pub use library::run_library;
 pub use plan::{Distribution, KeySets, Kind, Operation, Plan, PlanOptions};
 pub use ringkv::{RingkvClient, Route, Target, Write, classify};
 pub use routing::{Routes, Routing};

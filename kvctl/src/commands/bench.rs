@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use comfy_table::Cell;
-use kvapi::{Consistency, VALUE_BYTES_MAX_CAP};
+use kvapi::{ClientOptions, Consistency, VALUE_BYTES_MAX_CAP};
 use loadgen::{
     Distribution, Plan, PlanOptions, Report, RingkvClient, Route, Routing, RunOptions, Schedule,
     Target,
@@ -52,6 +52,10 @@ pub struct Args {
     /// Send requests directly to the leader (ring), or to the endpoints (any).
     #[arg(long, value_enum, hide_possible_values = true, default_value_t = RouteArg::Ring)]
     route: RouteArg,
+    /// How requests are sent: raw (a minimal HTTP client), single (the Rust client, with one
+    /// request for each call) or multiplexed (the Rust client's default).
+    #[arg(long, value_enum, hide_possible_values = true, default_value_t = ClientArg::Raw)]
+    client: ClientArg,
     /// Read consistency: linearizable or stale.
     #[arg(long, default_value = "linearizable", value_parser = parse_consistency)]
     consistency: Consistency,
@@ -83,6 +87,17 @@ enum RouteArg {
     Ring,
     /// To any endpoint.
     Any,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+enum ClientArg {
+    /// The load generator's own client, without retries.
+    Raw,
+    /// The Rust client, with one request for each call.
+    Single,
+    /// The Rust client, with concurrent calls sharing a request.
+    Multiplexed,
 }
 
 pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
@@ -119,7 +134,13 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Some(rate) => Schedule::Open(rate, args.duration),
     };
     let progress = Progress::lasting(args.duration, "s measured");
-    let report = loadgen::run_ringkv(&plan, schedule, &options, &client);
+    let report = match args.client {
+        ClientArg::Raw => loadgen::run_ringkv(&plan, schedule, &options, &client),
+        ClientArg::Single | ClientArg::Multiplexed => {
+            let new_client = || library_client(globals, &args, &routing.route);
+            loadgen::run_library(&plan, schedule, &options, args.consistency, &new_client)
+        }
+    };
     progress.end();
     let report = report?;
     drop(routing);
@@ -177,6 +198,21 @@ fn target_of(globals: &Globals, args: &Args, route: Route) -> Target {
     }
 }
 
+fn library_client(globals: &Globals, args: &Args, route: &Route) -> kvapi::Client {
+    let options = ClientOptions {
+        routing: match route {
+            Route::Ring(_) => kvapi::Routing::Ring,
+            Route::Any(_) => kvapi::Routing::Any,
+        },
+        deadline: globals.timeout,
+        connections_idle_max: usize::from(args.connections),
+        security: globals.security.clone(),
+        ..ClientOptions::default()
+    };
+    let client = kvapi::Client::new(globals.client().endpoints(), options);
+    client.with_multiplexing(args.client == ClientArg::Multiplexed)
+}
+
 fn run_options(args: &Args, should_stop: Arc<AtomicBool>) -> RunOptions {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     RunOptions {
@@ -207,6 +243,7 @@ fn print(
                     DistributionArg::Zipf => "zipf",
                 },
                 "route": match args.route { RouteArg::Ring => "ring", RouteArg::Any => "any" },
+                "client": args.client,
                 "consistency": args.consistency.as_str(),
                 "seed": args.seed,
             },

@@ -109,6 +109,10 @@ impl KeyService for NodeService {
         })
     }
 
+    fn refund_read(&self, key: &[u8]) {
+        self.node.limiter().refund_read(key);
+    }
+
     fn list(
         &self,
         range: KeyRange,

@@ -130,6 +130,13 @@ impl Limiter {
         Ok(())
     }
 
+    /// Undoes the admission of one read.
+    pub fn refund_read(&self, key: &[u8]) {
+        if let Some(table) = self.table.load().as_deref() {
+            table.buckets_for(key).for_each(|(_, it)| it[Access::Read as usize].refund());
+        }
+    }
+
     /// Like [`Limiter::admit`], for the keys of a command.
     pub fn admit_command(&self, command: &Command) -> Result<(), LimitExceeded> {
         if self.table.load().is_none() {
@@ -306,6 +313,12 @@ impl Bucket {
         }
     }
 
+    fn refund(&self) {
+        let mut state = lock(&self.state);
+        state.tokens += 1.0;
+        state.requests = state.requests.saturating_sub(1);
+    }
+
     /// Returns the recent demand in thousandths of a request per second, and starts a new
     /// measurement.
     fn demand(&self, now: Instant) -> u64 {
@@ -353,6 +366,14 @@ mod tests {
         }
         assert!(admit(&limiter, "a/b1", Access::Write));
         assert!(!admit(&limiter, "a/b2", Access::Write));
+    }
+
+    #[test]
+    fn a_refunded_read_can_be_repeated() {
+        let limiter = limiter(&[("a/", Some(1), None)]);
+        assert!(admit(&limiter, "a/x", Access::Read));
+        limiter.refund_read(b"a/x");
+        assert!(admit(&limiter, "a/x", Access::Read) && !admit(&limiter, "a/x", Access::Read));
     }
 
     #[test]

@@ -11,10 +11,13 @@ use placement::{Epoch, PartitionId};
 use tokio::time::Instant;
 
 use super::exchange::{Exchange, exchange};
+use super::multiplexer::exchange_multiplexed;
 use super::{Client, ClientError, RouteTable, Routing};
 use crate::claim::KV_CLAIM;
+use crate::contents::CONTENTS_PATH;
 use crate::headers::{CONTENT_TYPE_PROBLEM, KV_RING_EPOCH, KV_ROUTE, KV_SERVED_BY, KV_TIMEOUT_MS};
 use crate::kv::Health;
+use crate::paths::{KeyCall, KeyPath};
 use crate::problem::{Outcome, Problem, ProblemCode, Retry};
 
 /// Number of consecutive redirects that are followed without backoff. The limit is needed because
@@ -128,6 +131,8 @@ impl Client {
             transport_error: None,
             is_unknown: false,
         };
+        let may_multiplex = self.multiplexes
+            && KeyPath::split(call.uri.path()).is_some_and(|path| path.call == KeyCall::Kv);
         loop {
             let routes = self.routes();
             let Some(choice) = self.choose(call, routes.as_deref(), &state.avoided) else {
@@ -149,7 +154,12 @@ impl Client {
                 }
                 Effect::Write => state.deadline,
             };
-            match exchange(&pool, &request, options.connect_timeout, deadline).await {
+            let exchanged = if may_multiplex {
+                exchange_multiplexed(&pool, request, options.connect_timeout, deadline).await
+            } else {
+                exchange(&pool, &request, options.connect_timeout, deadline).await
+            };
+            match exchanged {
                 Exchange::Responded(response) => {
                     self.check_epoch(&response, &choice.authority);
                     match classify(call, &choice.authority, response) {
@@ -188,6 +198,8 @@ impl Client {
                         self.forget_leader(call, &choice.authority);
                         state.avoided.push(choice.authority);
                         state.transport_error = Some(reason);
+                        // If the node hangs, a newer directory makes later calls try it last.
+                        self.refresh_in_background(None);
                         self.back_off(&mut state, Duration::ZERO).await?;
                     }
                 },
@@ -218,12 +230,15 @@ impl Client {
     }
 
     /// Returns the timeout for one attempt of a read or an idempotent write. Requests without a key
-    /// get more time, because the node queries other nodes and waits for unresponsive ones.
+    /// get more time, because the node queries other nodes and waits for unresponsive ones. So do
+    /// restores, which are large.
     fn attempt_timeout(&self, call: &Call) -> Duration {
         let options = &self.shared.options;
         match call.target {
-            Target::Key(_) => options.read_attempt_timeout,
-            Target::Any | Target::Node(_) => options.read_attempt_timeout.max(self.deadline / 2),
+            Target::Key(_) if call.uri.path() != CONTENTS_PATH => options.read_attempt_timeout,
+            Target::Key(_) | Target::Any | Target::Node(_) => {
+                options.read_attempt_timeout.max(self.deadline / 2)
+            }
         }
     }
 

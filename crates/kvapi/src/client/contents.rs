@@ -152,13 +152,36 @@ impl Client {
     /// # Errors
     /// Fails like any other call.
     pub async fn restore(&self, above: u64, records: Bytes) -> Result<(), ClientError> {
+        self.restore_at(Target::Any, above, records).await
+    }
+
+    /// Like [`Client::restore`], but sends the records to the leader for `key`. Records of that
+    /// key's partition then need no forwarding.
+    ///
+    /// # Errors
+    /// Fails like any other call.
+    pub async fn restore_near(
+        &self,
+        key: &[u8],
+        above: u64,
+        records: Bytes,
+    ) -> Result<(), ClientError> {
+        self.restore_at(Target::Key(placement::key_hash(key)), above, records).await
+    }
+
+    async fn restore_at(
+        &self,
+        target: Target,
+        above: u64,
+        records: Bytes,
+    ) -> Result<(), ClientError> {
         let call = Call {
             method: Method::PUT,
             uri: uri(&format!("{CONTENTS_PATH}?above={above}"))?,
             headers: HeaderMap::new(),
             body: records,
             effect: Effect::IdempotentWrite,
-            target: Target::Any,
+            target,
             learns_leader: false,
             avoided: Vec::new(),
         };

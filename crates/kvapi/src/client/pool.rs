@@ -12,6 +12,7 @@ use http_body_util::Full;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 
+use super::multiplexer::Multiplexer;
 use super::security::Security;
 use crate::stream::Stream;
 
@@ -26,6 +27,7 @@ pub(super) struct NodePool {
     idle: Mutex<Vec<Connection>>,
     idle_max: usize,
     security: Option<Security>,
+    multiplexer: Multiplexer,
 }
 
 impl NodePool {
@@ -37,12 +39,23 @@ impl NodePool {
     ) -> Option<Self> {
         let host = HeaderValue::from_str(authority).ok()?;
         let (authority, idle) = (Arc::clone(authority), Mutex::default());
-        Some(Self { authority, host, idle, idle_max, security })
+        Some(Self {
+            authority,
+            host,
+            idle,
+            idle_max,
+            security,
+            multiplexer: Multiplexer::default(),
+        })
     }
 
     /// `host:port` of the node.
     pub(super) fn authority(&self) -> &str {
         &self.authority
+    }
+
+    pub(super) fn multiplexer(&self) -> &Multiplexer {
+        &self.multiplexer
     }
 
     /// Adds the `Host` and `Authorization` headers.
@@ -71,8 +84,8 @@ impl NodePool {
         }
     }
 
-    /// Opens a new connection. The error is a one-line message.
-    pub(super) async fn dial(&self, timeout: Duration) -> Result<Connection, String> {
+    /// Opens a socket, with TLS if the cluster is secure. The error is a one-line message.
+    pub(super) async fn connect(&self, timeout: Duration) -> Result<Stream, String> {
         let opening = async {
             let stream = crate::dial::connect(&self.authority).await?;
             stream.set_nodelay(true)?;
@@ -81,11 +94,16 @@ impl NodePool {
                 None => Ok(Stream::Plain(stream)),
             }
         };
-        let stream = match tokio::time::timeout(timeout, opening).await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return Err(format!("{}: {error}", self.authority)),
-            Err(_) => return Err(format!("{}: connection timed out", self.authority)),
-        };
+        match tokio::time::timeout(timeout, opening).await {
+            Ok(Ok(stream)) => Ok(stream),
+            Ok(Err(error)) => Err(format!("{}: {error}", self.authority)),
+            Err(_) => Err(format!("{}: connection timed out", self.authority)),
+        }
+    }
+
+    /// Opens a new connection. The error is a one-line message.
+    pub(super) async fn dial(&self, timeout: Duration) -> Result<Connection, String> {
+        let stream = self.connect(timeout).await?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| format!("{}: {error}", self.authority))?;

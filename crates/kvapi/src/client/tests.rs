@@ -2,6 +2,7 @@ mod bulk;
 mod cuts;
 mod idempotency;
 mod mock;
+mod multiplex;
 mod range;
 mod transact;
 mod update;

@@ -6,6 +6,7 @@ pub(crate) mod claims;
 mod conditions;
 pub(crate) mod key_params;
 pub(crate) mod keys;
+pub(crate) mod multiplex;
 mod operations;
 mod read_permits;
 pub(crate) mod ring;

@@ -37,6 +37,8 @@ pub struct BufferedBody {
 #[derive(Debug)]
 pub struct RequestBody {
     incoming: Option<Incoming>,
+    /// The unread body of a multiplexed request, which has no `incoming`.
+    buffered: Bytes,
     /// The client sent `Expect` and has not received `100 Continue`, so there is nothing to drain.
     awaits_continue: bool,
 }
@@ -47,7 +49,14 @@ impl RequestBody {
         Self {
             awaits_continue: !incoming.is_end_stream() && head.headers.contains_key(header::EXPECT),
             incoming: Some(incoming),
+            buffered: Bytes::new(),
         }
+    }
+
+    /// Creates a body that has already been received.
+    #[must_use]
+    pub fn buffered(bytes: Bytes) -> Self {
+        Self { incoming: None, buffered: bytes, awaits_continue: false }
     }
 }
 
@@ -62,16 +71,20 @@ impl Body for RequestBody {
         self.awaits_continue = false;
         match &mut self.incoming {
             Some(incoming) => Pin::new(incoming).poll_frame(context),
-            None => Poll::Ready(None),
+            None => {
+                let bytes = std::mem::take(&mut self.buffered);
+                Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(bytes))))
+            }
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.incoming.as_ref().is_none_or(Incoming::is_end_stream)
+        self.incoming.as_ref().map_or(self.buffered.is_empty(), Incoming::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.incoming.as_ref().map(Incoming::size_hint).unwrap_or_default()
+        let buffered = || SizeHint::with_exact(self.buffered.len() as u64);
+        self.incoming.as_ref().map_or_else(buffered, Incoming::size_hint)
     }
 }
 

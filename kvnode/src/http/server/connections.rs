@@ -17,6 +17,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use kvapi::ProblemCode;
+use kvapi::multiplex::MULTIPLEX_PATH;
 use kvapi::watch::WATCH_PATH;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
@@ -211,8 +212,8 @@ async fn connection(
         let open_request = activity.begin(is_multiplexed);
         let (server, connection_info) = (Arc::clone(server), Arc::clone(&connection_info));
         let is_last = *stop.borrow() && !is_multiplexed;
-        if request.uri().path() == WATCH_PATH {
-            // A watch's response outlives its handler, so the stream gets its own guard.
+        if matches!(request.uri().path(), WATCH_PATH | MULTIPLEX_PATH) {
+            // These responses outlive their handlers, so the stream gets its own guard.
             let open_request = Arc::new(activity.begin(is_multiplexed));
             request.extensions_mut().insert(open_request);
         }

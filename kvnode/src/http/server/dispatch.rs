@@ -2,7 +2,7 @@
 //!
 //! Key requests are recognized by their raw path, before anything can rewrite it, and handled
 //! directly. All other requests go through the [`super::routes`]. An unauthorized request
-//! is rejected before its body is read. Every response leaves through [`HttpServer::handle`], the
+//! is rejected before its body is read. Every response leaves through [`finish`], the
 //! only place that renders problems, adds the common headers and records request metrics.
 
 use std::net::SocketAddr;
@@ -17,6 +17,7 @@ use http::{Method, Request, StatusCode, Version};
 use hyper::body::{Body as _, Incoming};
 use kvapi::headers::KV_RING_EPOCH;
 use kvapi::history::KV_CLUSTER;
+use kvapi::multiplex::MULTIPLEX_PATH;
 use kvapi::{KeyCall, KeyPath, ProblemCode};
 use tower_service::Service as _;
 
@@ -32,6 +33,7 @@ use crate::frontend::quotas::{ConnectionQuotas, Share};
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::{ApiError, body_rejection, reject};
 use crate::http::admin::ui;
+use crate::http::kv::multiplex::StreamOrigin;
 use crate::http::kv::{keys, ring};
 use crate::observability::metrics::Operation;
 use crate::tls::ConnectionSecurity;
@@ -80,7 +82,7 @@ impl HttpServer {
         let (mut head, incoming) = request.into_parts();
         let mut body = RequestBody::new(&head, incoming);
         if let Some(response) = cors::preflight(&app.security.allowed_origins, &head) {
-            return self.finish(response, &head.method, Operation::Other, started);
+            return finish(app, response, &head.method, Operation::Other, started);
         }
         let caller = match cross_site::check(app, &head) {
             Ok(()) => Caller::authenticate(app, connection.entrance, &head).await,
@@ -97,12 +99,16 @@ impl HttpServer {
             Err(rejection) => {
                 let operation = operation_of(&head);
                 let response = rejection.into_response();
-                return self.finish(response, &head.method, operation, started);
+                return finish(app, response, &head.method, operation, started);
             }
         };
         let Some(key) = KeyPath::split(head.uri.path()) else {
             let (method, operation) = (head.method.clone(), operation_of(&head));
             let page = ui::is_ui_path(head.uri.path()).then(|| head.uri.path().to_owned());
+            if head.uri.path() == MULTIPLEX_PATH {
+                let quotas = app.quotas_of_client(&connection.quotas, token);
+                head.extensions.insert(StreamOrigin { security: connection.entrance, quotas });
+            }
             // Boxed to keep the future of key requests small.
             let response =
                 Box::pin(self.handle_other(head, body, caller, connection.address)).await;
@@ -111,39 +117,9 @@ impl HttpServer {
                 Some(path) => ui::render_rejection(response, &path),
                 None => response,
             };
-            return self.finish(response, &method, operation, started);
+            return finish(app, response, &method, operation, started);
         };
-        let operation = match key.call {
-            KeyCall::Locate => Operation::Ring,
-            KeyCall::Kv => Operation::on_key(&head.method, head.uri.query()),
-        };
-        let check = |caller: Caller| {
-            if head.headers.contains_key(KV_CLUSTER) {
-                caller.require(Permission::AnyToken)?;
-                history::require(app, &head.headers)?;
-            }
-            Ok(caller)
-        };
-        let caller = match caller.and_then(check) {
-            Ok(caller) => caller,
-            Err(rejection) => {
-                return self.finish(rejection.into_response(), &head.method, operation, started);
-            }
-        };
-        if key.call == KeyCall::Locate {
-            let located =
-                caller.require(Permission::AnyToken).and_then(|()| ring::locate(app, &head, key));
-            return self.finish(located.into_response(), &head.method, operation, started);
-        }
-        let (response, received_at) = keys::handle(app, &head, &mut body, key, &caller).await;
-        // The time that a client takes to send its value does not count as latency.
-        let started = received_at.unwrap_or(started);
-        let took = started.elapsed();
-        let response = self.finish(response, &head.method, operation, started);
-        if took >= app.limits().slow_request {
-            app.slow_log.log(&head, &response, took);
-        }
-        response
+        KeyResponse::execute(app, &head, &mut body, key, caller, started).await.finish(app, &head)
     }
 
     /// Handles any request except a single-key request: authorizes it, audits it and passes it to
@@ -211,29 +187,81 @@ impl HttpServer {
         }
         Ok(response)
     }
+}
 
-    /// Renders a rejection, adds the headers that all responses have, and records the request in
-    /// the metrics.
-    fn finish(
-        &self,
-        mut response: Response,
-        method: &Method,
-        operation: Operation,
+/// The response to a single-key request, before it is rendered and counted.
+pub(crate) struct KeyResponse {
+    pub response: Response,
+    operation: Operation,
+    /// The start of the request's latency.
+    started: Instant,
+}
+
+impl KeyResponse {
+    /// Authorizes and executes a single-key request.
+    pub async fn execute(
+        app: &App,
+        head: &Parts,
+        body: &mut RequestBody,
+        key: KeyPath<'_>,
+        caller: Result<Caller, ApiError>,
         started: Instant,
-    ) -> Response {
-        if let Some(rejection) = response.extensions_mut().remove::<ApiError>() {
-            self.app.write_problem(rejection, &mut response);
+    ) -> Self {
+        let operation = match key.call {
+            KeyCall::Locate => Operation::Ring,
+            KeyCall::Kv => Operation::on_key(&head.method, head.uri.query()),
+        };
+        let check = |caller: Caller| {
+            if head.headers.contains_key(KV_CLUSTER) {
+                caller.require(Permission::AnyToken)?;
+                history::require(app, &head.headers)?;
+            }
+            Ok(caller)
+        };
+        let (response, received_at) = match (caller.and_then(check), key.call) {
+            (Err(rejection), _) => (rejection.into_response(), None),
+            (Ok(caller), KeyCall::Locate) => {
+                let allowed = caller.require(Permission::AnyToken);
+                (allowed.and_then(|()| ring::locate(app, head, key)).into_response(), None)
+            }
+            (Ok(caller), KeyCall::Kv) => keys::handle(app, head, body, key, &caller).await,
+        };
+        // The time that a client takes to send its value does not count as latency.
+        Self { response, operation, started: received_at.unwrap_or(started) }
+    }
+
+    /// Like [`finish`], and logs a slow request.
+    pub fn finish(self, app: &App, head: &Parts) -> Response {
+        let took = self.started.elapsed();
+        let response = finish(app, self.response, &head.method, self.operation, self.started);
+        if took >= app.limits().slow_request {
+            app.slow_log.log(head, &response, took);
         }
-        if !response.headers().contains_key(KV_RING_EPOCH) {
-            let epoch = decimal(self.app.service().epoch().get());
-            response.headers_mut().insert(KV_RING_EPOCH, epoch);
-        }
-        if method == Method::HEAD {
-            strip_body(&mut response);
-        }
-        self.app.metrics().http.note(operation, response.status(), started.elapsed());
         response
     }
+}
+
+/// Renders a rejection, adds the headers that all responses have, and records the request in the
+/// metrics.
+pub(crate) fn finish(
+    app: &App,
+    mut response: Response,
+    method: &Method,
+    operation: Operation,
+    started: Instant,
+) -> Response {
+    if let Some(rejection) = response.extensions_mut().remove::<ApiError>() {
+        app.write_problem(rejection, &mut response);
+    }
+    if !response.headers().contains_key(KV_RING_EPOCH) {
+        let epoch = decimal(app.service().epoch().get());
+        response.headers_mut().insert(KV_RING_EPOCH, epoch);
+    }
+    if method == Method::HEAD {
+        strip_body(&mut response);
+    }
+    app.metrics().http.note(operation, response.status(), started.elapsed());
+    response
 }
 
 /// Limits the number of headers. Over HTTP/2, where one client can have hundreds of requests in

@@ -83,7 +83,7 @@ fn json_response(json: Bytes) -> Response {
 }
 
 /// Attaches a share to bytes, so that dropping the bytes releases the share.
-fn with_share(bytes: Bytes, share: Share) -> Bytes {
+pub fn with_share(bytes: Bytes, share: Share) -> Bytes {
     struct WithShare {
         bytes: Bytes,
         _share: Share,

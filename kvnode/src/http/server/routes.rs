@@ -31,7 +31,7 @@ use crate::http::admin::{
     backup, cluster, compaction, cuts, hot_keys, maintenance, plans, probes, rate_limits, recovery,
     scrub, tokens, ui,
 };
-use crate::http::kv::{batch, keys, ring, scan, txn, watch};
+use crate::http::kv::{batch, keys, multiplex, ring, scan, txn, watch};
 
 /// The paths that end in a key, each paired with its base64url variant.
 const KEY_PATHS: [(&str, &str); 2] =
@@ -78,6 +78,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(scan::scan))
         .routes(routes!(batch::batch))
         .routes(routes!(txn::txn))
+        .routes(routes!(multiplex::multiplex))
         .routes(routes!(watch::watch, watch::watch_from))
         .routes(routes!(probes::live))
         .routes(routes!(probes::ready))

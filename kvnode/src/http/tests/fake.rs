@@ -65,6 +65,8 @@ pub struct FakeNode {
     pub unseen: Mutex<Option<ClusterCommand>>,
     /// Number of remaining commands that are applied but whose response is lost.
     pub lost_responses: AtomicUsize,
+    /// The arguments of each `refund_read` call.
+    pub refunded: Mutex<Vec<Vec<u8>>>,
 }
 
 #[derive(Debug, Default)]
@@ -88,6 +90,7 @@ impl FakeNode {
             at_seeds: BTreeSet::new(),
             confirm_failures: AtomicUsize::new(0),
             unseen: Mutex::default(),
+            refunded: Mutex::default(),
             lost_responses: AtomicUsize::new(0),
         }
     }
@@ -227,6 +230,10 @@ impl KeyService for FakeNode {
             served.staleness_ms = (consistency == Consistency::Stale).then_some(40);
             Ok(served)
         })
+    }
+
+    fn refund_read(&self, key: &[u8]) {
+        self.refunded.lock().unwrap().push(key.to_vec());
     }
 
     fn list(

@@ -10,6 +10,7 @@ mod golden;
 mod keys;
 mod maintenance;
 mod methods;
+mod multiplex;
 mod page;
 mod plans;
 mod problems;

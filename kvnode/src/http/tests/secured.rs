@@ -21,6 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use super::TestServer;
 use super::fake::{FakeNode, first_view};
+use super::multiplex::TestStream;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::limits::ClientLimits;
 use crate::http::AuditLog;
@@ -182,7 +183,7 @@ async fn each_endpoint_accepts_exactly_the_tokens_with_its_scope() {
             let allowed: &[&str] = match (path.as_str(), method.as_str()) {
                 ("/livez" | "/readyz", _) => continue,
                 ("/metrics", _) => &["metrics", "admin"],
-                ("/version" | "/v1/ring", _) => &all,
+                ("/version" | "/v1/ring" | "/v1/multiplex", _) => &all,
                 ("/v1/admin/contents", _) => &["admin"],
                 (path, "get") if path.starts_with("/v1/admin/") => &["view", "admin"],
                 (path, _) if path.starts_with("/v1/admin/") => &["admin"],
@@ -245,6 +246,19 @@ async fn basic_auth_only_allows_reading_the_web_ui() {
         assert_eq!(status, expected, "{request} with {token}: {response}");
     }
     assert_eq!(secured.request(Some("view"), "GET /ui/", "").await.0, 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_multiplexed_request_is_authorized_with_the_current_token() {
+    let secured = Secured::start().await;
+    let token = format!("Bearer {}", secured.tokens[0].1.reveal());
+    let mut stream =
+        TestStream::open_on(secured.connect().await, &[("authorization", &token)]).await;
+    assert_eq!(stream.call("PUT", "/v1/kv/a/w/1", "v").await.status(), 204);
+    assert_eq!(stream.call("PUT", "/v1/kv/a/1", "v").await.status(), 403);
+    assert_eq!(stream.call("GET", "/v1/kv/b/1", "").await.status(), 403);
+    secured.change_tokens(|tokens| drop(tokens.by_id.remove(&AccessTokenId(1))));
+    assert_eq!(stream.call("GET", "/v1/kv/a/w/1", "").await.status(), 401);
 }
 
 async fn check(

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response};
+use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -17,11 +18,14 @@ use placement::{
 };
 use serde::Serialize;
 use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use super::multiplex::MockStream;
 use crate::client::{Client, ClientOptions, Endpoint};
 use crate::headers::{KV_PARTITION, KV_RING_EPOCH, KV_ROUTE, KV_SERVED_BY, etag_value};
 use crate::kv::{Directory, DirectoryNode, Health, RingDocument};
+use crate::multiplex::MULTIPLEX_PATH;
 use crate::problem::{Problem, ProblemCode};
 
 /// A request that a mock node received.
@@ -67,6 +71,7 @@ pub struct MockNode {
     connections: Arc<AtomicUsize>,
     script: Arc<Mutex<Script>>,
     document: Arc<Mutex<Option<Bytes>>>,
+    streams: Arc<Mutex<Option<mpsc::UnboundedSender<MockStream>>>>,
     task: JoinHandle<()>,
 }
 
@@ -82,21 +87,30 @@ impl MockNode {
             connections: Arc::default(),
             script: Arc::new(Mutex::new(script)),
             document: Arc::default(),
+            streams: Arc::default(),
             task: tokio::spawn(async {}),
         };
         let seen = Arc::clone(&node.requests);
         let connections = Arc::clone(&node.connections);
         let script = Arc::clone(&node.script);
         let document = Arc::clone(&node.document);
+        let streams = Arc::clone(&node.streams);
         node.task = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 connections.fetch_add(1, Ordering::SeqCst);
                 let seen = Arc::clone(&seen);
                 let script = Arc::clone(&script);
                 let document = Arc::clone(&document);
+                let streams = Arc::clone(&streams);
                 tokio::spawn(async move {
-                    let service = service_fn(|request| {
-                        handle_request(request, Arc::clone(&seen), Arc::clone(&script), &document)
+                    let service = service_fn(|request: Request<Incoming>| async {
+                        if request.uri().path() == MULTIPLEX_PATH {
+                            let accepted = streams.lock().unwrap().take();
+                            return Ok(open_stream(request, accepted));
+                        }
+                        let (seen, script) = (Arc::clone(&seen), Arc::clone(&script));
+                        let response = handle_request(request, seen, script, &document).await;
+                        response.map(|response| response.map(BodyExt::boxed))
                     });
                     let _ = hyper::server::conn::http1::Builder::new()
                         .serve_connection(TokioIo::new(stream), service)
@@ -122,6 +136,17 @@ impl MockNode {
         self.requests.lock().unwrap().clone()
     }
 
+    pub fn clear_requests(&self) {
+        self.requests.lock().unwrap().clear();
+    }
+
+    /// Accepts the next multiplexed stream. Otherwise the node is too old to know the route.
+    pub fn accept_stream(&self) -> mpsc::UnboundedReceiver<MockStream> {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        *self.streams.lock().unwrap() = Some(sender);
+        receiver
+    }
+
     pub fn connections(&self) -> usize {
         self.connections.load(Ordering::SeqCst)
     }
@@ -131,6 +156,18 @@ impl MockNode {
         self.task.abort();
         let _ = (&mut self.task).await;
     }
+}
+
+fn open_stream(
+    request: Request<Incoming>,
+    accepted: Option<mpsc::UnboundedSender<MockStream>>,
+) -> Response<BoxBody<Bytes, Infallible>> {
+    let Some(accepted) = accepted else {
+        return problem(ProblemCode::NoSuchRoute).map(|body| Full::new(body).boxed());
+    };
+    let (stream, response) = MockStream::new(request.into_body());
+    let _ = accepted.send(stream);
+    response
 }
 
 async fn handle_request(

@@ -1,0 +1,216 @@
+//! Tests of `POST /v1/multiplex`, frame by frame.
+
+use std::convert::Infallible;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::stream;
+use http::{Request, Response};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use kvapi::multiplex::{
+    CALLS_MAX, Frame, Kind, MULTIPLEX_PATH, PART_BYTES_MAX, encode_control, encode_request,
+};
+use kvapi::stream::Stream;
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::TestServer;
+use super::fake::FakeNode;
+use super::raw::wait_for;
+use crate::frontend::limits::ClientLimits;
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The client's end of a stream.
+pub(super) struct TestStream {
+    outgoing: mpsc::UnboundedSender<Bytes>,
+    incoming: Incoming,
+    input: BytesMut,
+    last_id: u64,
+}
+
+impl TestStream {
+    async fn open(server: &TestServer) -> Self {
+        Self::open_on(Stream::Plain(TcpStream::connect(server.address).await.unwrap()), &[]).await
+    }
+
+    pub(super) async fn open_on(socket: Stream, headers: &[(&str, &str)]) -> Self {
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.unwrap();
+        tokio::spawn(connection);
+        let (outgoing, mut receiver) = mpsc::unbounded_channel::<Bytes>();
+        let body = stream::poll_fn(move |context| {
+            receiver
+                .poll_recv(context)
+                .map(|it| Some(Ok::<_, Infallible>(hyper::body::Frame::data(it?))))
+        });
+        let request = Request::post(MULTIPLEX_PATH).header("host", "127.0.0.1");
+        let request = headers.iter().fold(request, |it, (name, value)| it.header(*name, *value));
+        let response = sender.send_request(request.body(StreamBody::new(body)).unwrap());
+        let response = response.await.unwrap();
+        assert_eq!(response.status(), 200);
+        Self { outgoing, incoming: response.into_body(), input: BytesMut::new(), last_id: 0 }
+    }
+
+    /// Sends a request, and returns its ID.
+    fn send(&mut self, request: http::request::Builder, body: impl Into<Bytes>) -> u64 {
+        let mut frame = BytesMut::new();
+        self.last_id += 1;
+        encode_request(&mut frame, self.last_id, &request.body(body.into()).unwrap());
+        self.outgoing.send(frame.freeze()).unwrap();
+        self.last_id
+    }
+
+    pub(super) async fn call(&mut self, method: &str, uri: &str, body: &str) -> Response<Bytes> {
+        let id = self.send(Request::builder().method(method).uri(uri), body.to_owned());
+        self.expect(Kind::Response, id).await.into_response().unwrap()
+    }
+
+    async fn expect(&mut self, kind: Kind, id: u64) -> Frame {
+        let frame = self.next().await.expect("the stream continues");
+        assert_eq!((frame.kind, frame.id), (kind, id), "{frame:?}");
+        frame
+    }
+
+    /// Returns `None` at the end of the response.
+    async fn next(&mut self) -> Option<Frame> {
+        loop {
+            if let Some(frame) = Frame::take(&mut self.input, usize::MAX).unwrap() {
+                return Some(frame);
+            }
+            let chunk = timeout(TIMEOUT, self.incoming.frame()).await.expect("a frame in time")?;
+            self.input.extend_from_slice(chunk.unwrap().data_ref().unwrap());
+        }
+    }
+}
+
+fn writes(server: &TestServer) -> usize {
+    server.backend().writes.load(Ordering::SeqCst)
+}
+
+#[tokio::test]
+async fn a_multiplexed_request_gets_the_response_of_a_single_request() {
+    let (single, multiplexed) =
+        (TestServer::bootstrapped().await, TestServer::bootstrapped().await);
+    let (mut client, mut stream) = (single.connect().await, TestStream::open(&multiplexed).await);
+    for (method, uri, body) in [
+        ("GET", "/v1/kv/a", ""),
+        ("PUT", "/v1/kv/a?ttl=100", "41"),
+        ("POST", "/v1/kv/a?op=incr", ""),
+        ("GET", "/v1/kv64/YQ?consistency=stale", ""),
+        ("HEAD", "/v1/kv/a", ""),
+        ("PUT", "/v1/kv/empty", ""),
+        ("GET", "/v1/kv/empty", ""),
+        ("GET", "/v1/kv/a?unknown=1", ""),
+        ("PATCH", "/v1/kv/a", ""),
+        ("DELETE", "/v1/kv/a", ""),
+    ] {
+        let expected = client.request(&format!("{method} {uri}"), "", body.as_bytes()).await;
+        let actual = stream.call(method, uri, body).await;
+        assert_eq!(
+            (actual.status().as_u16(), &actual.body()[..]),
+            (expected.status, &expected.body[..])
+        );
+        let omitted = ["date", "content-security-policy", "x-content-type-options"];
+        for (name, value) in expected.headers.iter().filter(|it| !omitted.contains(&&*it.0)) {
+            if name != "content-length" || method == "HEAD" {
+                assert_eq!(actual.headers()[name], value, "{name} of {method} {uri}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_slow_request_delays_no_other_and_has_its_own_timeout() {
+    let server = TestServer::bootstrapped().await;
+    let mut stream = TestStream::open(&server).await;
+    server.backend().blocked.send_replace(true);
+    let blocked = stream.send(Request::put("/v1/kv/a"), "v");
+    let electing = Request::get("/v1/kv/%7B!electing%7D").header("kv-timeout-ms", 50);
+    let electing = stream.send(electing, "");
+    assert_eq!(
+        stream.expect(Kind::Response, electing).await.into_response().unwrap().status(),
+        503
+    );
+    assert_eq!(stream.call("GET", "/v1/kv/b", "").await.status(), 404);
+    server.backend().blocked.send_replace(false);
+    stream.expect(Kind::Response, blocked).await;
+}
+
+#[tokio::test]
+async fn a_large_value_is_left_to_a_single_request_and_its_read_is_refunded() {
+    let server = TestServer::bootstrapped().await;
+    let mut stream = TestStream::open(&server).await;
+    stream.call("PUT", "/v1/kv/a", &"v".repeat(PART_BYTES_MAX)).await;
+    assert_eq!(stream.call("GET", "/v1/kv/a", "").await.body().len(), PART_BYTES_MAX);
+    stream.call("POST", "/v1/kv/a?op=append", "v").await;
+    let id = stream.send(Request::get("/v1/kv/a"), "");
+    stream.expect(Kind::TooLarge, id).await;
+    assert_eq!(*server.backend().refunded.lock().unwrap(), [b"a"]);
+    assert_eq!(stream.call("HEAD", "/v1/kv/a", "").await.status(), 200);
+}
+
+#[tokio::test]
+async fn an_invalid_request_fails_alone_and_an_invalid_frame_ends_the_stream() {
+    let server = TestServer::bootstrapped().await;
+    let mut repeated_id = BytesMut::new();
+    encode_control(&mut repeated_id, Kind::Request, 2, "PUT\n/v1/kv/a");
+    for invalid in [Bytes::from(r#"{"ops": [{"op": "get"}]}"#), repeated_id.freeze()] {
+        let mut stream = TestStream::open(&server).await;
+        assert_eq!(stream.call("GET", "/v1/admin/status", "").await.status(), 400);
+        assert_eq!(stream.call("GET", "/v1/kv/a", "").await.status(), 404);
+        stream.outgoing.send(invalid).unwrap();
+        assert!(!stream.expect(Kind::GoAway, 2).await.head.is_empty());
+        assert_eq!((stream.next().await, writes(&server)), (None, 0));
+    }
+}
+
+#[tokio::test]
+async fn a_stopping_node_completes_the_requests_that_it_has_read_and_executes_no_others() {
+    let server = TestServer::bootstrapped().await;
+    let mut stream = TestStream::open(&server).await;
+    server.backend().blocked.send_replace(true);
+    for _ in 0..CALLS_MAX + 10 {
+        stream.send(Request::put("/v1/kv/a"), "v");
+    }
+    wait_for("a full stream", || writes(&server) >= CALLS_MAX).await;
+    server.stop.send_replace(true);
+    stream.expect(Kind::GoAway, CALLS_MAX as u64).await;
+    server.backend().blocked.send_replace(false);
+    for _ in 0..CALLS_MAX {
+        assert_eq!(stream.next().await.unwrap().into_response().unwrap().status(), 204);
+    }
+    assert_eq!((stream.next().await, writes(&server)), (None, CALLS_MAX));
+}
+
+#[tokio::test]
+async fn an_idle_stream_ends() {
+    let limits = ClientLimits { idle_timeout: Duration::from_millis(50), ..Default::default() };
+    let server = TestServer::start(FakeNode::bootstrapped(), limits).await;
+    let mut stream = TestStream::open(&server).await;
+    stream.expect(Kind::GoAway, 0).await;
+    assert_eq!(stream.next().await, None);
+}
+
+#[tokio::test]
+async fn a_client_that_does_not_read_is_disconnected_and_its_memory_is_released() {
+    let limits = ClientLimits { body_pause_max: Duration::from_millis(200), ..Default::default() };
+    let server = TestServer::start(FakeNode::bootstrapped(), limits).await;
+    let mut stream = TestStream::open(&server).await;
+    stream.call("PUT", "/v1/kv/a", &"v".repeat(PART_BYTES_MAX)).await;
+    // The responses would take 160 MiB.
+    for _ in 0..10_000 {
+        stream.send(Request::get("/v1/kv/a"), "");
+    }
+    let used = || server.app.quotas().responses.used();
+    wait_for("a backlog", || used() > 0).await;
+    wait_for("the end of the stream", || {
+        assert!(used() <= 2 * CALLS_MAX * PART_BYTES_MAX, "{} bytes", used());
+        used() == 0 && server.app.quotas().bodies.used() == 0
+    })
+    .await;
+}
