@@ -36,7 +36,11 @@ T = TypeVar("T")
 
 
 class AsyncClient:
-    """Like `Client`, for one asyncio event loop. Calls can run concurrently."""
+    """Like `Client`, for one asyncio event loop. Calls can run concurrently.
+
+    Concurrent single-key calls share one streaming request, and each keeps its own result, timeout and cancellation.
+    With `multiplex=False`, each call is a request of its own.
+    """
 
     def __init__(
         self,
@@ -47,9 +51,10 @@ class AsyncClient:
         token: str | None = None,
         timeout: float = 5.0,
         cluster_id: str | None = None,
+        multiplex: bool = True,
     ) -> None:
         settings = Settings.of(endpoints, credentials, ca, token, cluster_id)
-        self._transport = AsyncTransport(settings)
+        self._transport = AsyncTransport(settings, multiplex=multiplex)
         self._nodes = Nodes(settings.endpoints, now)
         self._timeout = timeout
 
@@ -65,18 +70,14 @@ class AsyncClient:
         """Returns a key's latest acknowledged value, or `None` if the key does not exist."""
         timeout = self._timeout if timeout is None else timeout
         request = read_request(key, consistency)
-        async with self._transport.places:
-            return await self._transport.run(get(self._nodes, request, if_version, cached, timeout))
+        return await self._run(get(self._nodes, request, if_version, cached, timeout))
 
     async def head(
         self, key: Key, *, consistency: Consistency = "linearizable", timeout: float | None = None
     ) -> Metadata | None:
         """Returns a key's metadata without transferring its value, or `None` if the key does not exist."""
         timeout = self._timeout if timeout is None else timeout
-        async with self._transport.places:
-            return await self._transport.run(
-                head(self._nodes, read_request(key, consistency), timeout)
-            )
+        return await self._run(head(self._nodes, read_request(key, consistency), timeout))
 
     @warn_on_none
     async def put(
@@ -175,18 +176,15 @@ class AsyncClient:
         update = Update(
             ConflictRetries(self._nodes, self._timeout, timeout), key, ttl, content_type
         )
-        run = self._transport.run
         while True:
             # The function runs without a slot, because it may call the client.
-            async with self._transport.places:
-                current = await run(update.read())
+            current = await self._run(update.read())
             change = function(current)
             if inspect.isawaitable(change):
                 change = await change
-            async with self._transport.places:
-                if await run(update.write(change)):
-                    return update.value
-            await run(update.back_off())
+            if await self._run(update.write(change)):
+                return update.value
+            await self._transport.run(update.back_off())
 
     async def batch(
         self,
@@ -324,19 +322,18 @@ class AsyncClient:
     def __repr__(self) -> str:
         return f"{type(self).__name__}({', '.join(self._nodes.addresses)})"
 
-    async def _run(self, steps: Steps[T]) -> T:
-        async with self._transport.places:
-            return await self._transport.run(steps)
+    def _run(self, steps: Steps[T]) -> Awaitable[T]:
+        return self._transport.run(steps, is_limited=True)
 
-    async def _write(
+    def _write(
         self,
         operation: Operation,
         if_version: IfVersion,
         idempotency: Idempotency,
         timeout: float | None,
-    ) -> Answer:
+    ) -> Awaitable[Answer]:
         timeout = self._timeout if timeout is None else timeout
-        return await self._run(write(self._nodes, operation, if_version, idempotency, timeout))
+        return self._run(write(self._nodes, operation, if_version, idempotency, timeout))
 
     async def _list(self, listing: Listing | None, timeout: float | None) -> AsyncIterator[Listed]:
         timeout = self._timeout if timeout is None else timeout

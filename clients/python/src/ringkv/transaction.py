@@ -64,5 +64,4 @@ class AsyncTransaction(_Writes):
 
     async def get_many(self, keys: Iterable[Key]) -> list[Value | None]:
         """Reads several keys in one request, and returns their values in the same order."""
-        async with self._transport.places:
-            return await self._transport.run(self._attempt.get_many(keys))
+        return await self._transport.run(self._attempt.get_many(keys), is_limited=True)

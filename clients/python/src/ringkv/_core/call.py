@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from ..errors import (
     AccessError,
@@ -20,7 +20,7 @@ from ..errors import (
     RingkvError,
     UnavailableError,
 )
-from .effects import Send, Sleep, Steps
+from .effects import Queued, Send, Sleep, Steps
 from .idempotency import Idempotency
 from .wire import Answer, Failure, Problem, Request
 
@@ -55,6 +55,8 @@ class Nodes:
 
     def choose(self, failed: set[str]) -> str:
         """The node in use, or the next one that has not failed."""
+        if not failed:
+            return self.addresses[self._first]
         in_turn = self.addresses[self._first :] + self.addresses[: self._first]
         return next(node for node in in_turn if node not in failed)
 
@@ -68,7 +70,7 @@ class Nodes:
             self._first = (self._first + 1) % len(self)
 
 
-@dataclass
+@dataclass(slots=True)
 class Attempts:
     """What is known of a call that has not succeeded yet."""
 
@@ -134,18 +136,28 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
     attempt_seconds = ATTEMPT_SECONDS + len(request.body) * SECONDS_PER_BYTE
     if request.is_wide:
         attempt_seconds = max(attempt_seconds, timeout / 2)
-    attempts, failed, pause = Attempts(request.idempotency), set[str](), PAUSE_SECONDS
+    attempts, pause = Attempts(request.idempotency), PAUSE_SECONDS
+    failed: set[str] = set()
     while True:
         node = nodes.choose(failed)
         left = max(ends_at - nodes.clock(), 0.001)
         # The last attempt gets all that is left.
         seconds = attempt_seconds if left > 1.5 * attempt_seconds else left
-        reply: Answer | Failure = yield Send(node, bound(request, seconds, timeout), seconds)
+        send = Send(node, bound(request, seconds, timeout), seconds)
+        reply: Answer | Failure | Queued = yield send
+        if isinstance(reply, Queued):
+            # After an attempt, the idempotency window is running, so the deadline must not move.
+            if attempts.last is None:
+                ends_at += reply.seconds
+            elif nodes.clock() + min(LAST_SECONDS, timeout / 5) > ends_at:
+                raise attempts.error()
+            continue
         problem = Problem.in_reply(reply)
         if problem is None:
             assert isinstance(reply, Answer), "silence is a problem"
             nodes.use(node)
-            return replace(reply, after_silence=attempts.may_have_taken_effect)
+            reply.after_silence = attempts.may_have_taken_effect
+            return reply
         attempts.note(problem)
         if not problem.is_open:
             raise attempts.error()
@@ -171,4 +183,6 @@ def bound(request: Request, seconds: float, timeout: float) -> Request:
     headers = {**request.headers, "KV-Timeout-Ms": str(max(1, int(node_seconds * 1000)))}
     if request.idempotency:
         headers |= request.idempotency.headers(timeout)
-    return replace(request, headers=headers)
+    return Request(
+        request.method, request.target, headers, request.body, request.idempotency, request.is_wide
+    )

@@ -11,12 +11,19 @@ from .wire import Request
 T = TypeVar("T")
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Send:
-    """Send a request, and wait for the answer for so many seconds: `Answer` or `Failure`."""
+    """Send a request, and wait for the answer for so many seconds: `Answer`, `Failure` or `Queued`."""
 
     node: str
     request: Request
+    seconds: float
+
+
+@dataclass(frozen=True)
+class Queued:
+    """The request was not sent, because it had to wait this long for a connection. One is free now."""
+
     seconds: float
 
 

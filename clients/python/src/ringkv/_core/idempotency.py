@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
+import os
 import re
 from dataclasses import dataclass, field
-from uuid import uuid4
 
 # A generated key only has to outlast its call, and each partition keeps a limited number of keys.
 GENERATED_WINDOW_SECONDS = 60
@@ -15,11 +15,16 @@ WINDOW_SECONDS_MAX = 86_400
 KEY_PATTERN = re.compile(r'[!-~]{1,64}|"[!-~]{1,64}"')
 
 
-@dataclass(frozen=True)
+def random_key() -> str:
+    """Generates an idempotency key."""
+    return os.urandom(16).hex()
+
+
+@dataclass(slots=True)
 class Idempotency:
     """A write's idempotency key, and the seconds for which the cluster keeps it."""
 
-    key: str = field(default_factory=lambda: uuid4().hex)
+    key: str = field(default_factory=random_key)
     window: int = GENERATED_WINDOW_SECONDS
     is_public: bool = False
     """Whether the caller can repeat the write. That excludes the writes of locks and of `update`."""
@@ -37,7 +42,7 @@ class Idempotency:
         if not 1 <= window <= WINDOW_SECONDS_MAX:
             expected = f"1 to {WINDOW_SECONDS_MAX} seconds"
             raise ValueError(f"invalid idempotency_window {window}: expected {expected}")
-        return cls(key or uuid4().hex, math.ceil(window), is_public=True)
+        return cls(key or random_key(), math.ceil(window), is_public=True)
 
     def headers(self, timeout: float) -> dict[str, str]:
         """The request headers. The window always covers the retries of a call with this timeout."""

@@ -15,12 +15,14 @@ from .idempotency import Idempotency
 from .requests import IfVersion, entity_tags, key_request, value_in_answer
 from .wire import Answer, Request, as_key, key_target
 
+CONSISTENCIES = get_args(Consistency)
+
 
 def get(
     nodes: Nodes, request: Request, if_version: IfVersion, cached: Value | None, timeout: float
 ) -> Steps[Value | None]:
     """Reads a value with a `read_request`."""
-    headers = {}
+    headers: dict[str, str] = {}
     if if_version is not None and if_version is not UNCONDITIONAL:
         if isinstance(if_version, Condition):
             raise ValueError(
@@ -29,7 +31,9 @@ def get(
         headers["If-Match"] = entity_tags(if_version)
     if cached:
         headers["If-None-Match"] = entity_tags(cached.version)
-    answer = yield from call(nodes, replace(request, headers=headers), timeout)
+    if headers:
+        request = replace(request, headers=headers)
+    answer = yield from call(nodes, request, timeout)
     if cached and answer.status == 304:
         return replace(cached, staleness=answer.staleness)
     return value_in_answer(answer)
@@ -47,7 +51,7 @@ def head(nodes: Nodes, request: Request, timeout: float) -> Steps[Metadata | Non
 
 def read_request(key: Key, consistency: Consistency) -> Request:
     """The request for a read."""
-    if consistency not in get_args(Consistency):
+    if consistency not in CONSISTENCIES:
         raise ValueError(f"invalid consistency {consistency!r}: expected 'linearizable' or 'stale'")
     query = "?consistency=stale" if consistency == "stale" else ""
     return Request("GET", key_target(as_key(key)) + query)

@@ -112,10 +112,20 @@ def name_of(operation: Operation) -> str:
     return type(operation).__name__.lower()
 
 
+def is_plain(put: Put) -> bool:
+    """Whether a put has only a key and a value, as most puts do."""
+    has_condition = put.if_version is not None or put.if_absent
+    has_options = put.ttl is not None or put.content_type is not None
+    return not (has_condition or has_options) and put.if_expires_at is UNCONDITIONAL
+
+
 def key_request(
     operation: Operation, if_version: IfVersion = None, idempotency: Idempotency | None = None
 ) -> Request:
     """The request for one operation."""
+    if type(operation) is Put and if_version is None and is_plain(operation):
+        target = key_target(as_key(operation.key))
+        return Request("PUT", target, {}, value_of(operation), idempotency or Idempotency())
     name, given = name_of(operation), parameters(operation, if_version)
     method = {"put": "PUT", "get": "GET", "delete": "DELETE"}.get(name, "POST")
     query = {"op": name} if method == "POST" else {}
@@ -150,14 +160,10 @@ def value_in_answer(answer: Answer) -> Value | None:
     """The value that was read; `None` if the key is absent."""
     if answer.status == 404:
         return None
-    expires_at = answer.headers.get("kv-expires-at")
-    return Value(
-        data=answer.body,
-        version=answer.version,
-        content_type=answer.headers["content-type"],
-        expires_at=moment(int(expires_at)) if expires_at else None,
-        staleness=answer.staleness,
-    )
+    headers = answer.headers
+    expires_at = moment(int(headers["kv-expires-at"])) if "kv-expires-at" in headers else None
+    staleness = answer.staleness if "kv-staleness-ms" in headers else 0.0
+    return Value(answer.body, answer.version, headers["content-type"], expires_at, staleness)
 
 
 def value_in_document(document: Mapping[str, Any]) -> Value | None:

@@ -17,6 +17,8 @@ KEY_BYTES_MAX = 4096
 PATH_KEY_MAX = 4096
 # URL libraries on the way remove dot segments, however they are written, and some refuse NUL.
 FRAGILE = re.compile(rb"(^|/)\.\.?(/|$)|\x00")
+# Most keys need none of these checks.
+PLAIN = re.compile(rb"[\w/:-]{1,1024}")
 # A response to `HEAD` has no problem document, so its status has to stand for the code.
 CODES_BY_STATUS = {
     400: "malformed-request",
@@ -28,7 +30,8 @@ CODES_BY_STATUS = {
 }
 
 
-@dataclass(frozen=True)
+# The types that every call creates are not frozen, which would triple their cost.
+@dataclass(slots=True)
 class Request:
     """A request before it is bound to a node. A write has an idempotency key, so that it can be retried."""
 
@@ -42,7 +45,7 @@ class Request:
     """Whether many nodes take part in the answer, which then takes longer."""
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Answer:
     """What a node answered; the names of headers are in lower case."""
 
@@ -170,6 +173,8 @@ def as_key(key: str | bytes) -> bytes:
 
 def key_target(key: bytes) -> str:
     """The path of the calls on a key."""
+    if PLAIN.fullmatch(key):
+        return "/v1/kv/" + key.decode().replace("/", "%2F").replace(":", "%3A")
     escaped = quote(key, safe="")
     if len(escaped) > PATH_KEY_MAX or FRAGILE.search(key):
         return f"/v1/kv64/{to_base64(key)}"

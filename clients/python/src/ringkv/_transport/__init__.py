@@ -1,0 +1,7 @@
+"""Performs the core's effects: with blocking sockets for `Client`, and with asyncio for `AsyncClient`."""
+
+from .asynchronous import AsyncTransport
+from .blocking import Transport
+from .common import now
+
+__all__ = ["AsyncTransport", "Transport", "now"]
