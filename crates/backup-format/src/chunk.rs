@@ -14,8 +14,9 @@ use thiserror::Error;
 use crate::item::{Item, StreamElement};
 
 const MAGIC: &[u8] = b"ringkv chunk 1\n";
-/// The zstd level. Twice as fast as the next level, with nearly the same ratio.
-const COMPRESSION: i32 = 3;
+/// The zstd level. Compression dominates a backup's CPU time, and level 3 takes up to twice as long
+/// for about 1% less JSON.
+const COMPRESSION: i32 = 2;
 /// Caps decompression, since untrusted input can expand to any size. Larger than any range with its
 /// patches.
 const UNPACKED_BYTES_MAX: u64 = 128 << 20;
@@ -65,8 +66,10 @@ impl ChunkFile {
         if found != id {
             return Err(ChunkError::Checksum { found });
         }
-        let mut plain = Vec::new();
-        let packed = zstd::stream::read::Decoder::new(file).map_err(|_| ChunkError::Format)?;
+        let declared = zstd::zstd_safe::get_frame_content_size(file).ok().flatten();
+        let mut plain = Vec::with_capacity(declared.unwrap_or(0).min(UNPACKED_BYTES_MAX) as usize);
+        let packed =
+            zstd::stream::read::Decoder::with_buffer(file).map_err(|_| ChunkError::Format)?;
         packed.take(UNPACKED_BYTES_MAX).read_to_end(&mut plain).map_err(|_| ChunkError::Format)?;
         let mut plain = Bytes::from(plain);
         if !plain.starts_with(MAGIC) {

@@ -28,7 +28,13 @@ impl Cutter {
     /// Creates a cutter for ranges of at most `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, open: vec![Range::ALL], items: Vec::new(), bytes: 0 }
+        Self::within(Range::ALL, bytes_max)
+    }
+
+    /// Creates a cutter for the records of one range.
+    #[must_use]
+    pub fn within(range: Range, bytes_max: usize) -> Self {
+        Self { bytes_max, open: vec![range], items: Vec::new(), bytes: 0 }
     }
 
     /// Adds the next record, and returns the ranges that it completes.
@@ -60,10 +66,26 @@ impl Cutter {
         complete
     }
 
+    /// Leaves out a range that follows all records so far, because another cutter has its records.
+    /// Returns the ranges that this completes.
+    pub fn skip(&mut self, skipped: Range) -> Vec<RangeContent> {
+        let mut complete = Vec::new();
+        while let Some(range) = self.open.pop().filter(|range| *range != skipped) {
+            match range.halves().filter(|_| range.covers(skipped)) {
+                Some((lower, upper)) => self.open.extend([upper, lower]),
+                None => {
+                    let count = self.items.partition_point(|item| range.contains(item.position()));
+                    complete.extend(self.take(range, count));
+                }
+            }
+        }
+        complete
+    }
+
     /// Returns the last range, if it has any records.
     #[must_use]
     pub fn finish(mut self) -> Option<RangeContent> {
-        let last = self.current();
+        let last = self.open.pop()?;
         self.take(last, self.items.len())
     }
 

@@ -114,6 +114,13 @@ impl Item {
         (self.position, self.key())
     }
 
+    /// Compares by [`Item::sort_key`]. Reads the keys, which are seldom in the CPU's cache, only if
+    /// the positions are equal.
+    #[must_use]
+    pub fn order(&self, other: &Self) -> std::cmp::Ordering {
+        self.position.cmp(&other.position).then_with(|| self.key().cmp(other.key()))
+    }
+
     /// Returns the encoded item.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {

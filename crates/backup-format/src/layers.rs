@@ -107,7 +107,7 @@ fn join<'a>(
             (None, None) => return,
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
-            (Some(left), Some(right)) => left.sort_key().cmp(&right.sort_key()),
+            (Some(left), Some(right)) => left.order(right),
         };
         match order {
             Ordering::Less => visit(left.next(), None),

@@ -142,6 +142,21 @@ impl Manifest {
         }
     }
 
+    /// Adds the manifest of further partitions, which were read at the same cut and follow the
+    /// partitions so far.
+    pub fn append(&mut self, later: Self) {
+        if self.cluster.is_empty() {
+            self.cluster = later.cluster;
+        }
+        self.ended_ms = self.ended_ms.max(later.ended_ms);
+        self.content.merge(&later.content);
+        self.version = self.version.max(later.version);
+        self.partitions.extend(later.partitions);
+        self.missing_partitions.extend(later.missing_partitions);
+        self.may_split_transactions |= later.may_split_transactions;
+        self.ranges.extend(later.ranges);
+    }
+
     /// Returns the checksum that the file name must end with, and the file contents.
     #[must_use]
     pub fn encode(&self) -> (String, Vec<u8>) {

@@ -47,6 +47,17 @@ impl Range {
     /// All positions.
     pub const ALL: Self = Self { first: 0, bits: 0 };
 
+    /// Returns the range with this index among `count` equal ranges, such as that of a partition.
+    ///
+    /// # Panics
+    /// If `count` is not a power of two, or `index` is not less than `count`.
+    #[must_use]
+    pub fn part(index: usize, count: usize) -> Self {
+        assert!(count.is_power_of_two() && index < count, "no range {index} of {count}");
+        let bits = count.ilog2() as u8;
+        Self { first: (index as u128).unbounded_shl(u32::from(BITS_MAX - bits)), bits }
+    }
+
     #[must_use]
     pub fn contains(self, position: Position) -> bool {
         position.0 & self.mask() == self.first

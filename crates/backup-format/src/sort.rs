@@ -3,7 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+use std::io::{self, BufWriter, Write};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use bytes::Bytes;
@@ -12,23 +14,34 @@ use crate::item::{Item, StreamElement};
 
 /// The memory overhead of an item beyond its encoded bytes.
 const OVERHEAD_BYTES: usize = 64;
+/// How much of a run is read at a time.
+const READ_BYTES: usize = 64 << 10;
 
-/// Accepts records in any order. Records beyond the memory limit spill to unnamed temporary files,
-/// which disappear with the process.
+/// Accepts records in any order. Records beyond the memory limit spill to an unnamed temporary
+/// file, which disappears with the process.
 #[derive(Debug)]
 pub struct Sorter {
     memory_bytes_max: usize,
     directory: PathBuf,
     items: Vec<Item>,
     bytes: usize,
-    runs: Vec<File>,
+    file: Option<File>,
+    runs: Vec<Run>,
+}
+
+/// A sorted part of the temporary file.
+#[derive(Debug)]
+struct Run {
+    buffered: Bytes,
+    unread: Range<u64>,
 }
 
 /// An iterator over the sorted records.
 #[derive(Debug)]
 pub struct Sorted {
     in_memory: std::vec::IntoIter<Item>,
-    runs: Vec<BufReader<File>>,
+    file: Option<File>,
+    runs: Vec<Run>,
     /// The next item of each run. The in-memory items count as the last run.
     next: BinaryHeap<Reverse<Next>>,
 }
@@ -41,7 +54,7 @@ struct Next {
 
 impl Ord for Next {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.item.sort_key(), self.run).cmp(&(other.item.sort_key(), other.run))
+        self.item.order(&other.item).then(self.run.cmp(&other.run))
     }
 }
 
@@ -55,7 +68,14 @@ impl Sorter {
     /// Creates a sorter that uses up to `memory_bytes_max` of memory, and spills to `directory`.
     #[must_use]
     pub fn new(memory_bytes_max: usize, directory: PathBuf) -> Self {
-        Self { memory_bytes_max, directory, items: Vec::new(), bytes: 0, runs: Vec::new() }
+        Self {
+            memory_bytes_max,
+            directory,
+            items: Vec::new(),
+            bytes: 0,
+            file: None,
+            runs: Vec::new(),
+        }
     }
 
     /// Adds a record.
@@ -71,20 +91,21 @@ impl Sorter {
         Ok(())
     }
 
+    /// Returns the size of the temporary file.
+    #[must_use]
+    pub fn spilled_bytes(&self) -> u64 {
+        self.runs.last().map_or(0, |run| run.unread.end)
+    }
+
     /// Returns an iterator over the records in sorted order.
     ///
     /// # Errors
     /// When a temporary file cannot be read.
     pub fn finish(mut self) -> io::Result<Sorted> {
         self.sort();
-        let mut runs = Vec::with_capacity(self.runs.len());
-        for mut run in self.runs {
-            run.rewind()?;
-            runs.push(BufReader::with_capacity(1 << 17, run));
-        }
-        let count = runs.len();
+        let (count, file, runs) = (self.runs.len(), self.file, self.runs);
         let in_memory = self.items.into_iter();
-        let mut sorted = Sorted { in_memory, runs, next: BinaryHeap::new() };
+        let mut sorted = Sorted { in_memory, file, runs, next: BinaryHeap::new() };
         for run in 0..=count {
             sorted.advance(run)?;
         }
@@ -92,19 +113,24 @@ impl Sorter {
     }
 
     fn sort(&mut self) {
-        self.items.sort_unstable_by(|left, right| left.sort_key().cmp(&right.sort_key()));
+        self.items.sort_unstable_by(|left, right| left.order(right));
     }
 
     fn write_run(&mut self) -> io::Result<()> {
         self.sort();
-        let mut run = BufWriter::with_capacity(1 << 20, tempfile::tempfile_in(&self.directory)?);
+        let mut unread = self.spilled_bytes()..self.spilled_bytes();
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => none.insert(tempfile::tempfile_in(&self.directory)?),
+        };
+        let mut writer = BufWriter::with_capacity(1 << 20, file);
         for item in self.items.drain(..) {
-            let length = u32::try_from(item.as_bytes().len()).expect("far below 4 GiB");
-            run.write_all(&length.to_le_bytes())?;
-            run.write_all(item.as_bytes())?;
+            writer.write_all(item.as_bytes())?;
+            unread.end += item.as_bytes().len() as u64;
         }
+        writer.flush()?;
         self.bytes = 0;
-        self.runs.push(run.into_inner().map_err(io::IntoInnerError::into_error)?);
+        self.runs.push(Run { buffered: Bytes::new(), unread });
         Ok(())
     }
 }
@@ -112,8 +138,8 @@ impl Sorter {
 impl Sorted {
     /// Pushes the next item of a run onto the merge heap.
     fn advance(&mut self, run: usize) -> io::Result<()> {
-        let item = match self.runs.get_mut(run) {
-            Some(file) => read_item(file)?,
+        let item = match self.runs.get_mut(run).zip(self.file.as_ref()) {
+            Some((run, file)) => run.next(file)?,
             None => self.in_memory.next(),
         };
         self.next.extend(item.map(|item| Reverse(Next { item, run })));
@@ -130,20 +156,28 @@ impl Iterator for Sorted {
     }
 }
 
-fn read_item(file: &mut BufReader<File>) -> io::Result<Option<Item>> {
-    let mut length = [0; 4];
-    match file.read_exact(&mut length) {
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-        Err(error) => return Err(error),
-    }
-    let mut item = vec![0; u32::from_le_bytes(length) as usize];
-    file.read_exact(&mut item)?;
-    match StreamElement::take(&mut Bytes::from(item)) {
-        Ok(Some(StreamElement::Item(item))) => Ok(Some(item)),
-        Ok(Some(StreamElement::End(_)) | None) | Err(_) => Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "a temporary file was modified or is corrupt",
-        )),
+impl Run {
+    fn next(&mut self, file: &File) -> io::Result<Option<Item>> {
+        let corrupt = || {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                "a temporary file was modified or is corrupt",
+            )
+        };
+        loop {
+            match StreamElement::take(&mut self.buffered) {
+                Ok(Some(StreamElement::Item(item))) => return Ok(Some(item)),
+                Ok(None) if !self.unread.is_empty() => {}
+                Ok(None) if self.buffered.is_empty() => return Ok(None),
+                Ok(Some(StreamElement::End(_)) | None) | Err(_) => return Err(corrupt()),
+            }
+            // Doubling keeps a large item from being copied many times.
+            let (kept, left) = (self.buffered.len(), self.unread.end - self.unread.start);
+            let count = left.min(READ_BYTES.max(kept) as u64);
+            let mut bytes = vec![0; kept + count as usize];
+            bytes[..kept].copy_from_slice(&self.buffered);
+            file.read_exact_at(&mut bytes[kept..], self.unread.start)?;
+            (self.buffered, self.unread.start) = (bytes.into(), self.unread.start + count);
+        }
     }
 }

@@ -49,6 +49,25 @@ fn size(items: &[Item]) -> usize {
 
 proptest! {
     #[test]
+    fn cutting_large_partitions_separately_gives_the_same_ranges(all in records(80), bits in 0..5_u32, bytes_max in 1..1500_usize) {
+        let (items, count) = (sorted(&all), 1 << bits);
+        let (mut cutter, mut ranges) = (Cutter::new(bytes_max), Vec::new());
+        for range in (0..count).map(|index| Range::part(index, count)) {
+            let own: Vec<_> = items.iter().filter(|it| range.contains(it.position())).cloned().collect();
+            if size(&own) > bytes_max && own.len() > 1 {
+                ranges.extend(cutter.skip(range));
+                let mut within = Cutter::within(range, bytes_max);
+                ranges.extend(own.into_iter().flat_map(|it| within.push(it)));
+                ranges.extend(within.finish());
+            } else {
+                ranges.extend(own.into_iter().flat_map(|it| cutter.push(it)));
+            }
+        }
+        ranges.extend(cutter.finish());
+        prop_assert_eq!(ranges, cut(&items, bytes_max));
+    }
+
+    #[test]
     fn a_stream_round_trips_however_it_is_split(all in records(20), step in 1..50_usize) {
         let mut written = BytesMut::new();
         let mut digest = ContentDigest::default();

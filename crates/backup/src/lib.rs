@@ -16,6 +16,7 @@ mod target;
 
 mod catalog;
 mod lock;
+mod part;
 mod ranges;
 
 mod create;
@@ -25,10 +26,11 @@ mod restore;
 mod verify;
 
 pub use catalog::{Entry, find, list, load, names};
-pub use create::{Consistency, CreateOptions, Created, create};
+pub use create::{Consistency, CreateOptions, Created, Finished, Job, create};
 pub use error::Error;
 pub use lock::{LockInfo, LockKind, unfinished};
 pub use mirror::{CutOver, Mirror, Side, Snapshots};
+pub use part::Part;
 pub use prune::{Pruned, prune};
 pub use ranges::Damage;
 pub use restore::{RestoreOptions, Restored, restore};

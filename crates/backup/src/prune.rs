@@ -65,6 +65,7 @@ async fn sweep(
 ) -> Result<Pruned, Error> {
     if lock.is_some() {
         target.delete_unfinished().await?;
+        crate::create::job::files::delete_old(target).await?;
     }
     let stored = Chunks::of(target).await?;
     let mut by_cluster: BTreeMap<String, Vec<Candidate>> = BTreeMap::new();

@@ -1,46 +1,49 @@
 //! Restores a backup into an empty cluster.
 //!
-//! A marker key in the cluster records the progress of an unfinished restore, so that it can be
-//! resumed from any machine.
+//! A [marker](marker) key in the cluster records the progress of an unfinished restore, so that
+//! several machines can share it, and any machine can resume it. The process that completes the last
+//! part compares the cluster with the backup, and deletes the marker.
 
+mod expected;
+mod marker;
+
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backup_format::{Content, ContentDigest, Item, Manifest};
+use backup_format::{Content, ContentDigest, Item, Manifest, RangeEntry};
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use kvapi::claim::{Claim, RESTORE_KEY as MARKER};
 use kvapi::moment::now_ms;
-use kvapi::{Client, GetOptions, Precondition, ProblemCode, PutOptions, ScanOptions, words};
-use serde::{Deserialize, Serialize};
+use kvapi::{Client, Precondition, ScanOptions, words};
+use placement::PartitionId;
+use tokio::task::JoinSet;
 
-use super::ranges::{self, Damage};
+use super::ranges::{self, Damage, run_blocking};
 use super::source::Source;
 use super::target::Target;
-use crate::{Error, Observer};
+use crate::{Error, Observer, Part};
+
+use expected::{Expected, Horizons};
+use marker::{Ownership, Stored};
 
 /// How many more versions a partition may issue while it is mirrored.
 pub const VERSION_HEADROOM: u64 = 1 << 32;
 /// Maximum size of the records in one request. A larger record is sent alone.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
-/// Number of ranges that are restored concurrently.
-const CONCURRENT_RANGES: usize = 4;
-/// How often the progress is saved in the marker.
-const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
-/// Number of partitions that are compared concurrently.
-const CONCURRENT_COMPARISONS: usize = 4;
+/// The time until the progress is first saved in the marker, and the limit to which that interval
+/// grows. Checkpoints must be rare: a table file that has the marker beside restored records spans
+/// all partitions in between, so its compaction rewrites them.
+const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(120);
+/// Number of partitions that each node hashes at a time for the comparison.
+const COMPARISONS_PER_NODE: usize = 2;
 /// How far the nodes' clocks may be ahead of this machine's clock.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
-
-/// The value of the marker key: the progress of a restore.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Marker {
-    /// Name of the backup.
-    backup: String,
-    /// Number of ranges restored so far, in manifest order.
-    ranges: usize,
-    /// A random ID that distinguishes this process from earlier attempts.
-    run: u64,
-}
+/// A restore warns if it may use more than this share of a node's free disk space. The rest is for
+/// the node's reserve, its logs and compactions.
+const DISK_SHARE_MAX: f64 = 0.7;
 
 /// What to restore, and how.
 #[derive(Clone, Copy, Debug)]
@@ -52,28 +55,43 @@ pub struct RestoreOptions<'a> {
     pub manifest: &'a Manifest,
     /// Skip damaged ranges instead of failing.
     pub skip_damaged: bool,
+    /// The share of the backup that this process restores.
+    pub part: Part,
+    /// Number of ranges that are restored at a time. By default it follows the nodes and the cores.
+    pub concurrency: Option<usize>,
 }
 
-/// A completed restore.
+/// What a process has restored.
 #[derive(Debug)]
-pub struct Restored {
-    /// The digest of the unexpired records, which is the same in the backup and the cluster.
-    pub content: ContentDigest,
-    /// The damaged chunks whose ranges were skipped.
-    pub damages: Vec<Damage>,
-    /// Number of records in the skipped ranges.
-    pub records_lost: u64,
-    /// Whether an earlier attempt was resumed.
-    pub is_resumed: bool,
+pub enum Restored {
+    /// The restore is complete, and the cluster matches the backup.
+    Backup {
+        /// The digest of the records that do not expire soon.
+        content: ContentDigest,
+        /// Number of records in the damaged ranges that were skipped.
+        records_lost: u64,
+        /// Whether an earlier attempt was resumed.
+        is_resumed: bool,
+    },
+    /// This process's part is stored, but the parts with these numbers are not.
+    Part { remaining: Vec<usize> },
+}
+
+/// Stores ranges in the cluster.
+struct Loader {
+    /// Fenced by the marker.
+    client: Client,
+    target: Target,
+    above: u64,
+    horizons: Horizons,
 }
 
 /// Fails if a restore into the cluster is unfinished, because the cluster's data is then
 /// incomplete.
 pub async fn reject_unfinished_restore(client: &Client) -> Result<(), Error> {
-    let Some((Marker { backup, .. }, _)) = read_marker(client).await? else { return Ok(()) };
-    let message = format!("the restore of {backup} into this cluster is not finished");
+    let Some(stored) = marker::read(client).await? else { return Ok(()) };
     let hint = format!("finish it with `kvctl restore`, or abandon it with `kvctl del {MARKER}`");
-    Err(Error::conflict(message).with_hint(hint))
+    Err(marker::unfinished(&stored.marker).with_hint(hint))
 }
 
 /// Restores a backup into an empty cluster, or resumes an interrupted restore.
@@ -82,42 +100,159 @@ pub async fn restore(
     options: RestoreOptions<'_>,
     observer: &dyn Observer,
 ) -> Result<Restored, Error> {
-    let RestoreOptions { target, name, manifest, skip_damaged } = options;
+    let RestoreOptions { target, name, manifest, part, .. } = options;
     let source = &source.clone().pin().await?;
     let partitions = source.partitions().await?;
-    let (mut marker, is_resumed) = begin(&source.client, name).await?;
-    let client = &source.client.with_claim(Claim { key: MARKER, run: marker.run });
-    let above = version_floor(manifest, now_ms());
-    client.restore(above, encode_records(&[])).await?;
-
-    let progress = observer.start(manifest.ranges.len(), "ranges restored");
-    progress(marker.ranges);
-    let mut checkpointed = Instant::now();
-    let remaining = manifest.ranges.get(marker.ranges..).unwrap_or_default();
-    let stored = remaining.iter().map(async |range| match ranges::records(target, range).await? {
-        Ok(records) => store(client, above, records).await.map(|()| None),
-        Err(damage) if skip_damaged => Ok(Some(damage)),
-        Err(damage) => Err(damaged(&damage, range.content.records)),
+    if marker::read(&source.client).await?.is_none() {
+        warn_if_too_large(&source.client, manifest, partitions.len(), observer).await;
+    }
+    // Consecutive ranges belong to the same partition, and so to the same few nodes. If all nodes
+    // have every partition, that order is best, because it needs the fewest compactions.
+    let nodes = source.nodes();
+    let lanes = if nodes <= source.replicas() { 1 } else { part.concurrency(nodes) };
+    let (mut stored, ownership, is_resumed) =
+        marker::begin(&source.client, name, part, lanes).await?;
+    let loader = Arc::new(Loader {
+        client: source.client.with_claim(Claim { key: MARKER, run: stored.marker.run }),
+        target: target.clone(),
+        above: version_floor(manifest, now_ms()),
+        horizons: Horizons::after(stored.marker.progress.began_ms),
     });
-    let mut stored = std::pin::pin!(stream::iter(stored).buffered(CONCURRENT_RANGES));
-    while let Some(damage) = stored.next().await {
-        if let Some(damage) = damage? {
-            observer.note(&format!("skipped: {damage}"));
+    if !stored.marker.progress.parts[part.index].is_complete {
+        stored = store_part(source, options, (&stored, &ownership), &loader, observer).await?;
+    }
+    let progress = &stored.marker.progress;
+    let incomplete = (1..).zip(&progress.parts).filter(|(_, part)| !part.is_complete);
+    let remaining: Vec<usize> = incomplete.map(|(number, _)| number).collect();
+    if !remaining.is_empty() {
+        return Ok(Restored::Part { remaining });
+    }
+    let content = compare(source, &partitions, &stored, &loader.horizons, observer).await?;
+    loader.client.delete(MARKER.as_bytes(), Precondition::None).await?;
+    Ok(Restored::Backup { content, records_lost: progress.expected.records_lost, is_resumed })
+}
+
+/// Stores the remaining ranges of a part. Returns the marker after the last checkpoint.
+async fn store_part(
+    source: &Source,
+    options: RestoreOptions<'_>,
+    (stored, ownership): (&Stored, &Ownership),
+    loader: &Arc<Loader>,
+    observer: &dyn Observer,
+) -> Result<Stored, Error> {
+    let RestoreOptions { manifest, part, skip_damaged, .. } = options;
+    loader.client.restore(loader.above, encode_records(&[])).await?;
+    let own = part.of(manifest.ranges.len());
+    let mut done = stored.marker.progress.parts[part.index].ranges;
+    let progress = observer.start(own.len(), "ranges restored");
+    progress(done);
+    let remaining = interleave(own, stored.marker.progress.lanes).skip(done);
+    let loads = remaining.map(async |index| {
+        let range = &manifest.ranges[index];
+        // A task of its own keeps running during a checkpoint. It is aborted on drop.
+        let mut task = JoinSet::new();
+        task.spawn(Arc::clone(loader).load(range.clone()));
+        let joined = task.join_next().await.expect("the set has one task");
+        match joined.map_err(|interrupted| Error::other(interrupted.to_string()))?? {
+            Ok(expected) => Ok(expected),
+            Err(damage) if skip_damaged => {
+                observer.note(&format!("skipped: {damage}"));
+                Ok(Expected::lost(range.content.records))
+            }
+            Err(damage) => Err(damaged(&damage, range.content.records)),
         }
-        marker.ranges += 1;
-        progress(marker.ranges);
-        if checkpointed.elapsed() >= CHECKPOINT_INTERVAL {
-            checkpoint(client, &marker).await?;
-            checkpointed = Instant::now();
+    });
+    let concurrency = options.concurrency.unwrap_or_else(|| part.concurrency(source.nodes()));
+    let mut loads = std::pin::pin!(stream::iter(loads).buffered(concurrency));
+    let mut interval = CHECKPOINT_INTERVAL_MIN;
+    let (mut unsaved, mut expected, mut saved_at) = (0, Expected::default(), Instant::now());
+    while let Some(loaded) = loads.next().await {
+        expected.merge(&loaded?);
+        (done, unsaved) = (done + 1, unsaved + 1);
+        progress(done);
+        if saved_at.elapsed() >= interval {
+            ownership.checkpoint(&source.client, (unsaved, &expected), false).await?;
+            (unsaved, expected, saved_at) = (0, Expected::default(), Instant::now());
+            interval = (4 * interval).min(CHECKPOINT_INTERVAL_MAX);
         }
     }
-    drop(progress);
-    let marker_record = checkpoint(client, &marker).await?;
+    ownership.checkpoint(&source.client, (unsaved, &expected), true).await
+}
 
-    let (content, damages, records_lost) =
-        compare(source, options, &partitions, &marker_record, observer).await?;
-    client.delete(MARKER.as_bytes(), Precondition::None).await?;
-    Ok(Restored { content, damages, records_lost, is_resumed })
+/// Splits indexes into consecutive lanes, and takes one index from each lane in turn.
+fn interleave(indexes: Range<usize>, lanes: usize) -> impl Iterator<Item = usize> {
+    let length = indexes.len().div_ceil(lanes.max(1));
+    (0..length).flat_map(move |step| (indexes.start + step..indexes.end).step_by(length))
+}
+
+impl Loader {
+    /// Reads a range from the target, and stores its unexpired records.
+    async fn load(self: Arc<Self>, range: RangeEntry) -> Result<Result<Expected, Damage>, Error> {
+        let mut records = match ranges::records(&self.target, &range).await? {
+            Ok(records) => records,
+            Err(damage) => return Ok(Err(damage)),
+        };
+        let loader = Arc::clone(&self);
+        let (expected, requests) = run_blocking(move || {
+            let (expected, now) = (Expected::of(&records, &loader.horizons), now_ms());
+            records.retain(|record| record.expires_at_ms().is_none_or(|at_ms| at_ms > now));
+            (expected, requests(&records))
+        })
+        .await?;
+        for (first_key, body) in requests {
+            self.client.restore_near(&first_key, self.above, body).await.map_err(|error| {
+                let is_too_large = error.problem().is_some_and(|it| it.status == 413);
+                match (Error::from(error), is_too_large) {
+                    (error, true) => error.with_hint(
+                        "start the nodes with the --value-bytes-max of the cluster that was backed up",
+                    ),
+                    (error, false) => error,
+                }
+            })?;
+        }
+        Ok(Ok(expected))
+    }
+}
+
+/// Splits records into requests. Returns the first key and the body of each.
+fn requests(mut records: &[Item]) -> Vec<(Vec<u8>, Bytes)> {
+    let mut requests = Vec::new();
+    while let Some(first) = records.first() {
+        let mut bytes = 0;
+        let count = records.iter().take_while(|record| {
+            let is_first = bytes == 0;
+            bytes += record.as_bytes().len();
+            is_first || bytes <= REQUEST_BYTES_MAX
+        });
+        let (taken, later) = records.split_at(count.count());
+        requests.push((first.key().to_vec(), encode_records(taken)));
+        records = later;
+    }
+    requests
+}
+
+/// Warns if a node's share of the backup, before compression, may exceed its free disk space.
+async fn warn_if_too_large(
+    client: &Client,
+    manifest: &Manifest,
+    partitions: usize,
+    observer: &dyn Observer,
+) {
+    // A cluster without a status fails the restore, with a better message.
+    let Ok(status) = client.status().await else { return };
+    let too_small = status.nodes.iter().filter_map(|node| {
+        let free = node.info.as_ref().filter(|info| info.disk_total > 0)?.disk_available;
+        let needed = manifest.content.bytes / partitions as u64 * u64::from(node.replicas);
+        (needed as f64 > free as f64 * DISK_SHARE_MAX).then_some((&node.name, needed, free))
+    });
+    if let Some((node, needed, free)) = too_small.min_by_key(|(_, _, free)| *free) {
+        observer.note(&format!(
+            "warning: the backup may not fit: node {node} gets about {} before compression, and \
+             has {} of free disk space; add nodes or disk space if the data does not compress",
+            words::bytes(needed),
+            words::bytes(free)
+        ));
+    }
 }
 
 /// Returns a version above all versions that the backed-up cluster and earlier restores of it have
@@ -134,39 +269,6 @@ fn version_floor(manifest: &Manifest, now_ms: u64) -> u64 {
     }
 }
 
-/// Writes the marker. The cluster must be empty, or have an unfinished restore of the same backup.
-/// Returns the marker, and whether an earlier attempt is resumed.
-async fn begin(client: &Client, name: &str) -> Result<(Marker, bool), Error> {
-    let (ranges, precondition) = match read_marker(client).await? {
-        Some((marker, version)) if marker.backup == name => {
-            (marker.ranges, Precondition::Version(version))
-        }
-        Some((Marker { backup, .. }, _)) => {
-            let message = format!("the restore of {backup} into this cluster is not finished");
-            let hint = "finish that restore, or restore into a new cluster";
-            return Err(Error::conflict(message).with_hint(hint));
-        }
-        None => {
-            let hint =
-                "restore into a new cluster, or use `kvctl import` to add keys to this cluster";
-            require_empty(client, hint).await?;
-            (0, Precondition::Absent)
-        }
-    };
-    let marker = Marker { backup: name.to_owned(), ranges, run: rand::random() };
-    let options = PutOptions { precondition, ..PutOptions::default() };
-    match client.put(MARKER.as_bytes(), json(&marker), &options).await {
-        Ok(_) => Ok((marker, precondition != Precondition::Absent)),
-        Err(error)
-            if error.problem().is_some_and(|it| it.code == ProblemCode::PreconditionFailed) =>
-        {
-            let error = Error::conflict("another `kvctl restore` is running");
-            Err(error.with_hint("wait for it to finish; if it has crashed, run this command again"))
-        }
-        Err(error) => Err(error.into()),
-    }
-}
-
 /// Fails if the cluster has any key.
 pub async fn require_empty(client: &Client, hint: &str) -> Result<(), Error> {
     let options = ScanOptions { keys_only: true, page_keys: 1, ..ScanOptions::default() };
@@ -175,58 +277,6 @@ pub async fn require_empty(client: &Client, hint: &str) -> Result<(), Error> {
     let key = words::shortened(&words::printable(&found.key), 40);
     let message = format!("the cluster is not empty: it contains the key {key}");
     Err(Error::conflict(message).with_hint(hint))
-}
-
-/// Reads the marker and its version.
-async fn read_marker(client: &Client) -> Result<Option<(Marker, u64)>, Error> {
-    let found = client.get(MARKER.as_bytes(), GetOptions::default()).await?;
-    let Some(value) = found.into_value() else { return Ok(None) };
-    match serde_json::from_slice(&value.bytes) {
-        Ok(marker) => Ok(Some((marker, value.version))),
-        Err(_) => {
-            let message = format!("the key {MARKER} does not contain a valid restore marker");
-            Err(Error::conflict(message))
-        }
-    }
-}
-
-/// Saves the progress. Returns the marker as a record, for the final comparison.
-async fn checkpoint(client: &Client, marker: &Marker) -> Result<Item, Error> {
-    let value = json(marker);
-    let options = PutOptions { once: true, ..PutOptions::default() };
-    client.put(MARKER.as_bytes(), value.clone(), &options).await?;
-    let content = Content { value: &value, content_type: None, expires_at_ms: None };
-    Ok(Item::new(MARKER.as_bytes(), Some(content)))
-}
-
-fn json(marker: &Marker) -> Bytes {
-    serde_json::to_vec(marker).expect("a marker has only strings and numbers").into()
-}
-
-async fn store(client: &Client, above: u64, mut records: Vec<Item>) -> Result<(), Error> {
-    let now = now_ms();
-    records.retain(|record| record.expires_at_ms().is_none_or(|at_ms| at_ms > now));
-    let mut rest = &records[..];
-    while !rest.is_empty() {
-        let mut bytes = 0;
-        let count = rest.iter().take_while(|record| {
-            let is_first = bytes == 0;
-            bytes += record.as_bytes().len();
-            is_first || bytes <= REQUEST_BYTES_MAX
-        });
-        let (first, later) = rest.split_at(count.count());
-        client.restore(above, encode_records(first)).await.map_err(|error| {
-            let is_too_large = error.problem().is_some_and(|it| it.status == 413);
-            match (Error::from(error), is_too_large) {
-                (error, true) => error.with_hint(
-                    "start the nodes with the --value-bytes-max of the cluster that was backed up",
-                ),
-                (error, false) => error,
-            }
-        })?;
-        rest = later;
-    }
-    Ok(())
 }
 
 /// Encodes records as the body of `PUT /v1/admin/contents`.
@@ -246,26 +296,26 @@ fn damaged(damage: &Damage, records: u64) -> Error {
     )
 }
 
-/// Compares the cluster's contents with the backup. Records that expire during the comparison or
-/// soon after it are excluded.
+/// Compares the cluster's contents with the restored ranges. Records that expire during the
+/// comparison or soon after it are excluded.
 async fn compare(
     source: &Source,
-    options: RestoreOptions<'_>,
-    partitions: &[placement::PartitionId],
-    marker_record: &Item,
+    partitions: &[PartitionId],
+    marker: &Stored,
+    horizons: &Horizons,
     observer: &dyn Observer,
-) -> Result<(ContentDigest, Vec<Damage>, u64), Error> {
-    let RestoreOptions { target, manifest, .. } = options;
-    let began_ms = now_ms();
+) -> Result<ContentDigest, Error> {
+    let (began_ms, concurrency) = (now_ms(), COMPARISONS_PER_NODE * source.nodes());
     let (actual, alive_at_ms) = loop {
         // Each attempt allows for twice the time spent so far. Otherwise a large cluster would
         // never finish.
-        let alive_at_ms = now_ms() + CLOCK_SKEW_MS_MAX + 2 * now_ms().saturating_sub(began_ms);
+        let ends_by_ms = now_ms() + CLOCK_SKEW_MS_MAX + 2 * now_ms().saturating_sub(began_ms);
+        let alive_at_ms = horizons.not_before(ends_by_ms);
         let mut actual = ContentDigest::default();
         let mut clock_ms = 0;
         let progress = observer.start(partitions.len(), "partitions compared");
         let read = partitions.iter().map(|it| source.clone().digest(*it, alive_at_ms));
-        let mut read = std::pin::pin!(stream::iter(read).buffered(CONCURRENT_COMPARISONS));
+        let mut read = std::pin::pin!(stream::iter(read).buffer_unordered(concurrency));
         let mut done = 0;
         while let Some(digest) = read.next().await {
             let (head, digest) = digest?;
@@ -282,29 +332,13 @@ async fn compare(
         }
         observer.note("verification took longer than expected; starting it again");
     };
-    let (mut want, mut damages, mut records_lost) = (ContentDigest::default(), Vec::new(), 0);
-    let progress = observer.start(manifest.ranges.len(), "ranges compared");
-    let read =
-        manifest.ranges.iter().map(async |range| (range, ranges::records(target, range).await));
-    let mut read = std::pin::pin!(stream::iter(read).buffered(CONCURRENT_RANGES));
-    let mut done = 0;
-    while let Some((range, records)) = read.next().await {
-        match records? {
-            Ok(mut records) => {
-                records.retain(|it| it.expires_at_ms().is_none_or(|at_ms| at_ms > alive_at_ms));
-                want.merge(&ranges::digest(&records));
-            }
-            Err(damage) => {
-                records_lost += range.content.records;
-                damages.push(damage);
-            }
-        }
-        done += 1;
-        progress(done);
+    let content = marker.marker.progress.expected.alive_at(alive_at_ms);
+    let mut want = content;
+    let value = Content { value: &marker.value, content_type: None, expires_at_ms: None };
+    want.add(Item::new(MARKER.as_bytes(), Some(value)).as_bytes());
+    if actual != want && marker::read(&source.client).await?.is_none() {
+        return Err(Error::conflict("another `kvctl restore` has finished this restore"));
     }
-    drop(progress);
-    let content = want;
-    want.add(marker_record.as_bytes());
     if actual != want {
         let message = format!(
             "the cluster has {} records with digest {}, but the backup has {} records with \
@@ -316,12 +350,20 @@ async fn compare(
              cluster",
         ));
     }
-    Ok((content, damages, records_lost))
+    Ok(content)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lanes_take_turns_and_cover_each_range_once() {
+        assert_eq!(Vec::from_iter(interleave(10..18, 3)), [10, 13, 16, 11, 14, 17, 12, 15]);
+        assert_eq!(Vec::from_iter(interleave(10..13, 1)), [10, 11, 12]);
+        assert_eq!(Vec::from_iter(interleave(10..12, 5)), [10, 11]);
+        assert_eq!(interleave(10..10, 5).count(), 0);
+    }
 
     #[test]
     fn each_restore_starts_above_the_versions_of_the_previous_restore() {

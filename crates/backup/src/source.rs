@@ -1,6 +1,7 @@
 //! Reads partitions from a cluster, each from any node that can serve it.
 
 mod failures;
+mod temp_space;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -19,12 +20,14 @@ use tokio::time::sleep;
 
 use crate::Error;
 
+pub(crate) use temp_space::{TempShare, TempSpace};
+
 use failures::{
     CutSearch, is_other_history, is_permanent, more_informative, partition_error, read_failure,
 };
 
 /// Memory limit for sorting the records of one partition. The excess spills to temporary files.
-const SORTED_BYTES_MAX: usize = 48 << 20;
+const SORTED_BYTES_MAX: usize = 32 << 20;
 /// Number of snapshot requests that are sent concurrently.
 const CONCURRENT_SNAPSHOTS: usize = 64;
 /// Delay before a retry, after all nodes have failed to serve a partition.
@@ -44,6 +47,8 @@ pub struct Source {
     /// When each address was last unreachable. From outside a container network, all advertised
     /// addresses are unreachable.
     unreachable: Arc<Mutex<HashMap<Arc<str>, Instant>>>,
+    /// The number of reads in progress at each address.
+    reads: Arc<Mutex<HashMap<Arc<str>, usize>>>,
     /// The directory for temporary files.
     temp_dir: PathBuf,
 }
@@ -69,6 +74,32 @@ pub(crate) enum ReadAt {
     Cut(Arc<str>),
 }
 
+impl ReadAt {
+    /// Returns the ID of the cut, if any.
+    pub(crate) fn cut(&self) -> Option<&str> {
+        match self {
+            Self::Cut(id) => Some(id),
+            Self::Now | Self::NowUnlessCutNeeded => None,
+        }
+    }
+}
+
+/// Counts a read in [`Source::reads`] until it is dropped.
+struct ReadGuard<'a>(&'a Source, Arc<str>);
+
+impl<'a> ReadGuard<'a> {
+    fn new(source: &'a Source, address: &Arc<str>) -> Self {
+        *source.reads().entry(Arc::clone(address)).or_default() += 1;
+        Self(source, Arc::clone(address))
+    }
+}
+
+impl Drop for ReadGuard<'_> {
+    fn drop(&mut self) {
+        self.0.reads().entry(Arc::clone(&self.1)).and_modify(|count| *count -= 1);
+    }
+}
+
 /// The contents of a partition.
 #[derive(Debug)]
 pub struct Fetched {
@@ -78,6 +109,8 @@ pub struct Fetched {
     pub may_be_old: bool,
     /// Whether the partition was read without a cut, although transactions have written to it.
     pub needs_cut: bool,
+    /// The count and digest of the records.
+    pub content: ContentDigest,
     /// The records, sorted by position.
     pub records: Sorted,
 }
@@ -136,6 +169,7 @@ impl Source {
             read_at: ReadAt::Now,
             without_majority: Arc::default(),
             unreachable: Arc::default(),
+            reads: Arc::default(),
             temp_dir: std::env::temp_dir(),
         }
     }
@@ -157,14 +191,45 @@ impl Source {
         Ok(routes.ring().partition_bits().partitions().collect())
     }
 
+    /// Returns the number of nodes in the last fetched ring.
+    pub(crate) fn nodes(&self) -> usize {
+        self.client.routes().map_or(1, |routes| routes.ring().nodes().len())
+    }
+
+    /// Returns the number of replicas of each partition in the last fetched ring.
+    pub(crate) fn replicas(&self) -> usize {
+        self.client.routes().map_or(1, |routes| routes.ring().owners(PartitionId::new(0)).len())
+    }
+
+    /// Returns a new limit on the temporary files of concurrent reads.
+    pub(crate) fn temp_space(&self) -> Arc<TempSpace> {
+        TempSpace::in_directory(&self.temp_dir)
+    }
+
     /// Reads all records of a partition.
     pub(crate) async fn fetch(self, partition: PartitionId) -> Result<Fetched, ReadError> {
+        self.fetch_within(partition, None).await
+    }
+
+    /// Like [`Source::fetch`], but fails if `space` cannot grow to the size of the temporary file.
+    pub(crate) async fn fetch_within(
+        &self,
+        partition: PartitionId,
+        space: Option<&TempShare>,
+    ) -> Result<Fetched, ReadError> {
+        let take = |sorter: &mut Sorter, item| {
+            sorter.push(item)?;
+            match space.is_none_or(|space| space.resize(sorter.spilled_bytes())) {
+                true => Ok(()),
+                false => Err(std::io::ErrorKind::QuotaExceeded.into()),
+            }
+        };
         let params = self.params(partition);
         let sorter = || Sorter::new(SORTED_BYTES_MAX, self.temp_dir.clone());
-        let Received { head, taken, may_be_old, needs_cut, digest: _ } =
+        let Received { head, taken, may_be_old, needs_cut, digest } =
             self.read(params, sorter, take).await?;
         let records = taken.finish().map_err(|error| self.temp_file_error(&error))?;
-        Ok(Fetched { head, may_be_old, needs_cut, records })
+        Ok(Fetched { head, may_be_old, needs_cut, content: digest, records })
     }
 
     /// Returns the count and digest of a partition's records that do not expire before
@@ -218,18 +283,15 @@ impl Source {
         address: &Arc<str>,
         params: &ContentsParams,
     ) -> Result<Contents, ClientError> {
-        let opened = self.client.contents_at(address, params, self.cut()).await;
+        let opened = self.client.contents_at(address, params, self.read_at.cut()).await;
         if let Err(ClientError::Unreachable { .. }) = opened {
             self.unreachable().insert(Arc::clone(address), Instant::now());
         }
         opened
     }
 
-    fn cut(&self) -> Option<&str> {
-        match &self.read_at {
-            ReadAt::Cut(id) => Some(id),
-            ReadAt::Now | ReadAt::NowUnlessCutNeeded => None,
-        }
+    fn reads(&self) -> MutexGuard<'_, HashMap<Arc<str>, usize>> {
+        self.reads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn unreachable(&self) -> MutexGuard<'_, HashMap<Arc<str>, Instant>> {
@@ -260,6 +322,7 @@ impl Source {
         loop {
             let (mut last, mut search) = (None, CutSearch::default());
             for address in self.addresses(params.partition) {
+                let _guard = ReadGuard::new(self, &address);
                 let read = match self.open(&address, &params).await {
                     Ok(it) if it.needs_cut() && self.read_at == ReadAt::NowUnlessCutNeeded => {
                         return Err(ReadError::NoCut(NoCut::Needed(params.partition)));
@@ -277,7 +340,7 @@ impl Source {
                 }
             }
             let has_timed_out = Instant::now() >= deadline;
-            if self.cut().is_some() && search.is_lost(has_timed_out) {
+            if self.read_at.cut().is_some() && search.is_lost(has_timed_out) {
                 return Err(ReadError::NoCut(NoCut::Lost(params.partition)));
             }
             if let Some(error) = last.take_if(|error| is_other_history(error)) {
@@ -379,8 +442,8 @@ impl Source {
         }
     }
 
-    /// Returns the addresses to try, in order. Followers come first, rotated by partition, because
-    /// leaders are busier. The endpoints come last; they may be the only addresses that are
+    /// Returns the addresses to try, in order. The replica with the fewest reads comes first, and
+    /// among equals a follower. The endpoints come last; they may be the only addresses that are
     /// reachable from this machine.
     fn addresses(&self, partition: PartitionId) -> Vec<Arc<str>> {
         let mut addresses: Vec<Arc<str>> = Vec::new();
@@ -394,7 +457,11 @@ impl Source {
             }
             // Try unhealthy nodes last, because a hung node would cost a timeout for each
             // partition.
-            indexes.sort_by_key(|index| routes.nodes()[*index].health != Health::Up);
+            let reads = self.reads();
+            indexes.sort_by_key(|index| {
+                let node = &routes.nodes()[*index];
+                (node.health != Health::Up, reads.get(&*node.client_address).copied().unwrap_or(0))
+            });
             let address = |index: usize| routes.nodes()[index].client_address.as_str().into();
             addresses.extend(indexes.into_iter().map(address));
         }
@@ -414,8 +481,4 @@ impl Source {
             format!("cannot write a temporary file in {}: {error}", self.temp_dir.display());
         Error::other(message).with_hint("set TMPDIR to a directory with more free space")
     }
-}
-
-fn take(sorter: &mut Sorter, item: Item) -> std::io::Result<()> {
-    sorter.push(item)
 }

@@ -79,6 +79,16 @@ impl Target {
         }
     }
 
+    /// Like [`Target::write`], but returns false if the file exists. Some file systems and services
+    /// cannot check that atomically, so two concurrent calls may both succeed.
+    pub(crate) async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
+        match self {
+            Self::Directory(directory) => directory.create(name, bytes).await,
+            #[cfg(feature = "s3")]
+            Self::Bucket(bucket) => bucket.create(name, bytes).await,
+        }
+    }
+
     /// Lists the files in a directory, recursively.
     pub(crate) async fn list(&self, name: &str) -> Result<Vec<TargetFile>, Error> {
         match self {

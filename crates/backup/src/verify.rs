@@ -9,8 +9,8 @@ use super::ranges::{self, Damage};
 use super::target::Target;
 use crate::{Error, Observer};
 
-/// Number of ranges that are read concurrently.
-const CONCURRENT_READS: usize = 4;
+/// Number of ranges that are read concurrently for each local core.
+const READS_PER_CORE: usize = 2;
 
 /// The result of verifying a backup.
 #[derive(Debug, Default)]
@@ -39,7 +39,8 @@ pub async fn verify(
     let unknown: Vec<_> =
         manifest.ranges.iter().filter(|it| !known.contains_key(&key(it))).collect();
     let read = unknown.iter().map(async |range| (*range, ranges::records(target, range).await));
-    let mut read = std::pin::pin!(stream::iter(read).buffered(CONCURRENT_READS));
+    let cores = std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 32);
+    let mut read = std::pin::pin!(stream::iter(read).buffered(READS_PER_CORE * cores));
     let mut done = manifest.ranges.len() - unknown.len();
     progress(done);
     while let Some((range, records)) = read.next().await {

@@ -19,9 +19,9 @@ use super::warm::{WarmRead, WarmRows};
 /// later log read until it has been compacted to the bottommost level.
 const SINGLE_DELETES_MAX: u64 = 16;
 
-/// Capacity reserved per operation: enough for a small value, so that most batches are allocated
-/// once.
-const OP_BYTES_EXPECTED: usize = 384;
+/// Capacity reserved per operation or log entry, in addition to its payload, so that most batches
+/// are allocated once.
+const OP_BYTES_EXPECTED: usize = 128;
 
 /// The core's handle to the store. Each turn writes one RocksDB batch, without waiting for an
 /// fsync.
@@ -158,6 +158,17 @@ impl StoreHandle {
     }
 }
 
+/// Estimates an operation's size in a RocksDB batch. Growing a large batch would copy it repeatedly.
+fn expected_bytes(op: &WriteOp) -> usize {
+    if let WriteOp::Append { entries, .. } = op {
+        entries.iter().map(|entry| OP_BYTES_EXPECTED + entry.get_data().len()).sum()
+    } else if let WriteOp::PutRecord { key, record, .. } = op {
+        OP_BYTES_EXPECTED + key.len() + record.len()
+    } else {
+        2 * OP_BYTES_EXPECTED
+    }
+}
+
 impl Store for StoreHandle {
     fn row(
         &self,
@@ -195,8 +206,8 @@ impl Store for StoreHandle {
             if let Some(level) = level {
                 self.database.raise_level(level)?;
             }
-            let mut raw =
-                rocksdb::WriteBatch::with_capacity_bytes(batch.ops.len() * OP_BYTES_EXPECTED);
+            let bytes = batch.ops.iter().map(expected_bytes).sum();
+            let mut raw = rocksdb::WriteBatch::with_capacity_bytes(bytes);
             let families = Families::of(&database);
             for op in &batch.ops {
                 self.add(&mut raw, op, families);

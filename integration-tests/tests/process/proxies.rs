@@ -6,11 +6,13 @@ use std::process::Stdio;
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary, ports};
 use integration_tests::wait::wait_for;
+use kvapi::{Client, ClientOptions, Precondition, Routing};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::histories::start;
+use crate::multiplexing::check_concurrent_calls;
 
 const NGINX: &str = include_str!("../../../deploy/nginx.conf");
 const HAPROXY: &str = include_str!("../../../deploy/haproxy.cfg");
@@ -52,7 +54,8 @@ fn kvctl(cluster: &Cluster, proxy: &str, arguments: &[&str]) -> anyhow::Result<C
     Ok(command)
 }
 
-/// Puts an empty value and watches a change with `kvctl`, and increments and watches with `curl`.
+/// Puts an empty value and watches a change with `kvctl`, increments and watches with `curl`, and
+/// makes concurrent calls with the Rust client.
 async fn check_through(cluster: &Cluster, proxy: &str) -> anyhow::Result<()> {
     wait_for("the proxy", READY_DEADLINE, async || {
         let put =
@@ -61,6 +64,16 @@ async fn check_through(cluster: &Cluster, proxy: &str) -> anyhow::Result<()> {
         output.status.success().then_some(()).ok_or(format!("{output:?}"))
     })
     .await?;
+    let security = cluster.credentials().map(|it| it.security.clone());
+    let options = ClientOptions {
+        routing: Routing::Any,
+        deadline: READY_DEADLINE,
+        security,
+        ..Default::default()
+    };
+    let client = Client::new(&[proxy.parse()?], options);
+    client.delete(b"calls", Precondition::None).await?;
+    check_concurrent_calls(&client, "calls").await?;
     let curl = |arguments: &[&str], path: &str| {
         let mut command = Command::new("curl");
         command.args(["-sSfN", "--noproxy", "*"]).args(arguments).kill_on_drop(true);

@@ -5,17 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backup::{
-    Consistency, CreateOptions, Entry, KnownRanges, LockInfo, Observer, Pruned, ReadOptions,
-    Source, Target,
+    Consistency, CreateOptions, Entry, Finished, Job, KnownRanges, LockInfo, Observer, Part,
+    Pruned, ReadOptions, Source, Target,
 };
 use backup_format::retention::Retention;
 use backup_format::{ContentDigest, CutKind, Manifest};
 use comfy_table::Cell;
 use serde::Serialize;
+use serde_json::json;
 
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
-use crate::input::{parse_amount, parse_duration, whole};
+use crate::input::{parse_amount, parse_duration, whole, within};
 use crate::interrupts::{interruption, unless_interrupted};
 use crate::libraries::Stderr;
 use crate::listing::warn_of_missing;
@@ -71,13 +72,62 @@ struct CreateArgs {
     /// Skip and report partitions with no readable replica; implies --stale.
     #[arg(long)]
     partial: bool,
+    #[command(flatten)]
+    workers: WorkerArgs,
+    /// With --part: a name that all parts share, and that is new for each backup.
+    #[arg(long, value_name = "NAME", requires = "part", value_parser = parse_job)]
+    job: Option<String>,
+}
+
+/// Options for dividing a backup or restore.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct WorkerArgs {
+    /// Do only this part of the work, such as 3/16; run the other parts on other machines. Parts
+    /// are numbered from 0 or from 1.
+    #[arg(long, value_name = "NUMBER/COUNT")]
+    pub part: Option<Part>,
+    /// Number of concurrent transfers, each with up to 64MiB of memory [default: 2 per node, at
+    /// most 8 per local core].
+    #[arg(long, value_name = "NUMBER", value_parser = within(1_u16, 1024))]
+    concurrency: Option<u16>,
+}
+
+impl WorkerArgs {
+    pub fn concurrency(self) -> Option<usize> {
+        self.concurrency.map(usize::from)
+    }
+}
+
+fn parse_job(text: &str) -> Result<String, String> {
+    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    match (1..=80).contains(&text.len()) && text.bytes().all(is_legal) {
+        true => Ok(text.to_owned()),
+        false => Err("expected 1 to 80 letters, digits, `-` or `_`".to_owned()),
+    }
+}
+
+/// Reports that a part is complete, but that other parts are not.
+pub fn print_part(
+    globals: &Globals,
+    part: Part,
+    remaining: &[usize],
+    written: Option<u64>,
+) -> Result<(), Failure> {
+    if globals.output == Format::Json {
+        let summary =
+            json!({"part": part.to_string(), "remaining_parts": remaining, "written": written});
+        return output::json(&summary);
+    }
+    let remaining: Vec<String> = remaining.iter().map(usize::to_string).collect();
+    let mut text = entry("part", &format!("{part} is complete"));
+    text.extend(written.map(|written| entry("written", &bytes(written))));
+    output::text(&(text + &entry("remaining", &remaining.join(" "))))
 }
 
 /// Options for reading from a cluster.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct ReadArgs {
-    /// Maximum bytes per second to read from each partition, at least 1MiB; four partitions are
-    /// read at a time [default: 64MiB].
+    /// Maximum bytes per second to read from each partition, at least 1MiB [default: 64MiB].
     #[arg(
         long = "bytes-per-second",
         alias = "rate",
@@ -190,13 +240,26 @@ async fn create(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
         (false, true) => Consistency::PerPartition,
         (false, false) => Consistency::Atomic,
     };
-    let options = CreateOptions { is_full: args.full, is_partial: args.partial, consistency };
+    let options = CreateOptions {
+        is_full: args.full,
+        is_partial: args.partial,
+        consistency,
+        job: args.workers.part.map(|part| Job { part, name: args.job.as_deref() }),
+        concurrency: args.workers.concurrency(),
+    };
     let cancelled = interruption(|| {
         Failure::interrupted("the backup was not created")
             .with_hint("run the same command again; it reuses the chunks already written")
     });
     let observer: Arc<dyn Observer> = Arc::new(Stderr);
-    let created = backup::create(source, &target, options, &observer, cancelled).await?;
+    let created = match backup::create(source, &target, options, &observer, cancelled).await? {
+        Finished::Backup(created) => *created,
+        Finished::Part { remaining, written } => {
+            output::note("There is no backup until the remaining parts are complete.");
+            let part = args.workers.part.unwrap_or(Part::WHOLE);
+            return print_part(globals, part, &remaining, Some(written));
+        }
+    };
     let summary = BackupSummary::new(created.name, &created.manifest, Some(created.written));
     warn_of_missing(&summary.missing_partitions);
     warn_of_split(&summary.name, &created.manifest);

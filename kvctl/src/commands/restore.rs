@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use backup::{RestoreOptions, Target};
+use backup::{Part, RestoreOptions, Restored, Target};
 use serde::Serialize;
 
-use crate::commands::backup::{ReadArgs, warn_of_split};
+use crate::commands::backup::{ReadArgs, WorkerArgs, print_part, warn_of_split};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::unless_interrupted;
@@ -29,6 +29,8 @@ pub struct Args {
     skip_damaged: bool,
     #[command(flatten)]
     reading: ReadArgs,
+    #[command(flatten)]
+    workers: WorkerArgs,
 }
 
 #[derive(Debug, Serialize)]
@@ -54,23 +56,35 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         output::utc(manifest.began_ms)
     ));
     let (target, name, manifest) = (&target, &name[..], &manifest);
-    let options = RestoreOptions { target, name, manifest, skip_damaged: args.skip_damaged };
+    let (part, concurrency) =
+        (args.workers.part.unwrap_or(Part::WHOLE), args.workers.concurrency());
+    let skip_damaged = args.skip_damaged;
+    let options = RestoreOptions { target, name, manifest, skip_damaged, part, concurrency };
     let on_interrupt = || {
         Failure::interrupted("the restore is incomplete")
             .with_hint("run the same command again to resume")
     };
     let restoring = async { Ok(backup::restore(&source, options, &Stderr).await?) };
-    let restored = unless_interrupted(restoring, on_interrupt).await?;
+    let (content, records_lost, is_resumed) =
+        match unless_interrupted(restoring, on_interrupt).await? {
+            Restored::Backup { content, records_lost, is_resumed } => {
+                (content, records_lost, is_resumed)
+            }
+            Restored::Part { remaining } => {
+                output::note("Keep clients away until the remaining parts are complete.");
+                return print_part(&globals, part, &remaining, None);
+            }
+        };
     let summary = RestoreSummary {
         backup: name,
-        records: restored.content.records,
-        bytes: restored.content.bytes,
-        digest: restored.content.sum.to_string(),
-        records_lost: restored.records_lost,
-        is_resumed: restored.is_resumed,
+        records: content.records,
+        bytes: content.bytes,
+        digest: content.sum.to_string(),
+        records_lost,
+        is_resumed,
         missing_partitions: &manifest.missing_partitions,
     };
-    let compared = match restored.damages.is_empty() {
+    let compared = match records_lost == 0 {
         true => "the cluster matches the backup",
         false => "the cluster matches the intact part of the backup",
     };
@@ -90,7 +104,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     );
     warn_of_missing(&manifest.missing_partitions);
     warn_of_split(name, manifest);
-    if restored.damages.is_empty() {
+    if records_lost == 0 {
         return Ok(());
     }
     let message = format!(

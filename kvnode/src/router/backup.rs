@@ -39,6 +39,8 @@ pub(super) const READERS_MAX: usize = 4;
 pub(super) const SNAPSHOTS_MAX: usize = 1024;
 /// Target size of a chunk.
 const CHUNK_BYTES: usize = 256 << 10;
+/// A reader checks the clock after this many bytes, not after each small record.
+const STEP_BYTES: usize = 8 << 10;
 /// Maximum chunks queued for the client.
 const CHUNKS_MAX: usize = 4;
 /// A reader stops if its client accepts no chunk for this long.
@@ -318,7 +320,7 @@ impl Reader {
         let (point, generation) = (&self.point, self.generation);
         let alive_at_ms = alive_at_ms.max(self.clock_ms);
         let (started, mut read, mut sent_at) = (Instant::now(), 0, Instant::now());
-        let mut paced = 0;
+        let (mut paced, mut checked) = (0, 0);
         let (mut chunk, mut digest) = (BytesMut::new(), ContentDigest::default());
         let is_complete = point.records(partition, generation, |key, record: Record| {
             // Some clients need only the snapshot's index and version, and disconnect immediately.
@@ -335,6 +337,10 @@ impl Reader {
             if is_digest_only {
                 chunk.clear();
             }
+            if read - checked < STEP_BYTES {
+                return ControlFlow::Continue(());
+            }
+            checked = read;
             if read - paced >= CHUNK_BYTES {
                 let bytes = read - std::mem::replace(&mut paced, read);
                 self.store.core.pacer().pace_thread(bytes as u64, || !self.chunks.is_closed());

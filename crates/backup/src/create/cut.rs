@@ -66,15 +66,33 @@ impl CutKeeper {
             Consistency::Atomic => (CutRequest::new(false, if_needed), CutKind::Atomic),
             Consistency::Instant => (CutRequest::new(true, false), CutKind::Instant),
         };
-        let id: Arc<str> = match self.request(request).await? {
-            Some(id) => id.into(),
-            None if request.if_needed => return Ok((ReadAt::NowUnlessCutNeeded, CutKind::None)),
-            None => return Err(Error::other("cannot take a cut: the response has no ID")),
+        match self.request(request).await? {
+            Some(id) => Ok((self.adopt(Some(&id)), kind)),
+            None if request.if_needed => Ok((self.adopt(None), CutKind::None)),
+            None => Err(Error::other("cannot take a cut: the response has no ID")),
+        }
+    }
+
+    /// Makes the next call of [`CutKeeper::take`] take a cut.
+    pub(super) fn require(&mut self) {
+        self.is_required = true;
+    }
+
+    /// Keeps this cut, or none, instead of the current cut, which is not released. Returns the
+    /// state that a pass reads.
+    pub(super) fn adopt(&mut self, id: Option<&str>) -> ReadAt {
+        self.current = None;
+        let id: Arc<str> = match (id, self.consistency) {
+            (Some(id), _) => id.into(),
+            (None, Consistency::PerPartition) => return ReadAt::Now,
+            (None, Consistency::Atomic | Consistency::Instant) => {
+                return ReadAt::NowUnlessCutNeeded;
+            }
         };
         let mut renewing = JoinSet::new();
         renewing.spawn(renew(self.client.clone(), Arc::clone(&id), Arc::clone(&self.observer)));
         self.current = Some(KeptCut { id: Arc::clone(&id), _renewing: renewing });
-        Ok((ReadAt::Cut(id), kind))
+        ReadAt::Cut(id)
     }
 
     /// Releases the current cut, if any. If this is cancelled, the next call repeats it.

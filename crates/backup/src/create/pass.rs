@@ -1,105 +1,214 @@
-//! One pass over all partitions: reads them in order, and hands their records to the writer.
+//! One pass over the partitions of a part: reads them concurrently, and hands their records to the
+//! writer.
+//!
+//! A partition that is larger than a range is cut into ranges by its own task. Smaller partitions
+//! share ranges, so they are cut in order. Both give the same ranges as one sorted stream would.
+
+use std::sync::Arc;
 
 use backup_format::layout::RANGE_BYTES_MAX;
-use backup_format::{Cutter, Manifest, PartitionPoint};
+use backup_format::{Cutter, Item, Manifest, PartitionPoint, Range, RangeContent, Sorted};
 use futures_util::{StreamExt, stream};
-use kvapi::ErrorKind;
 use kvapi::moment::now_ms;
 use placement::PartitionId;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::writer::Writer;
-use crate::source::{Fetched, ReadError, Source};
-use crate::{Error, Observer};
+use crate::ranges::run_blocking;
+use crate::source::{Fetched, ReadError, Source, TempSpace};
+use crate::{Error, Part};
 
-/// Number of partitions that are read concurrently.
-const CONCURRENT_READS: usize = 4;
+/// How far reads may run ahead of the oldest unfinished partition, as a multiple of the
+/// concurrency.
+const WINDOW_FACTOR: usize = 2;
 
 /// The advice if a partition cannot be read or cut.
 pub(super) const UNAVAILABLE_HINT: &str = "check `kvctl status`; --stale reads from a replica \
     without a leader, and --partial skips partitions with no readable replica";
 
 /// What a pass reads.
-pub(super) struct Pass<'a> {
+#[derive(Clone)]
+pub(super) struct Pass {
     pub source: Source,
-    pub partitions: &'a [PartitionId],
+    /// The number of partitions in the cluster, which is a power of two.
+    pub partitions: usize,
+    pub part: Part,
     /// Skip partitions that have no readable replica.
     pub is_partial: bool,
+    pub concurrency: usize,
 }
 
-impl Pass<'_> {
-    /// Completes `manifest`. After an error, it has the ranges whose writes have finished.
+/// What the tasks of a pass share.
+struct Readers {
+    source: Source,
+    writer: Arc<Writer>,
+    /// Each partition in progress holds a permit.
+    permits: Semaphore,
+    temp_space: Arc<TempSpace>,
+}
+
+/// A partition that has been read.
+struct Read {
+    cluster: String,
+    point: PartitionPoint,
+    needs_cut: bool,
+    /// The records of a small partition. `None` if the partition has ranges of its own.
+    records: Option<Vec<Item>>,
+}
+
+impl Pass {
+    /// Completes `manifest`.
     pub(super) async fn run(
         &self,
         manifest: &mut Manifest,
-        writer: &mut Writer,
-        observer: &dyn Observer,
+        writer: &Arc<Writer>,
     ) -> Result<(), ReadError> {
+        let readers = Arc::new(Readers {
+            source: self.source.clone(),
+            writer: Arc::clone(writer),
+            permits: Semaphore::new(self.concurrency),
+            temp_space: self.source.temp_space(),
+        });
+        let own = self.part.of(self.partitions);
+        let range_of = |index| Range::part(index, self.partitions);
+        let progress = writer.destination().observer.start(own.len(), "partitions backed up");
+        let reads = own.clone().map(|index| Arc::clone(&readers).spawn(index, range_of(index)));
+        let reads = stream::iter(reads).buffered(WINDOW_FACTOR * self.concurrency);
+        let mut reads = std::pin::pin!(reads);
         let mut cutter = Cutter::new(RANGE_BYTES_MAX);
-        let progress = observer.start(self.partitions.len(), "partitions backed up");
-        let reads = self.partitions.iter().map(|partition| self.fetch(*partition));
-        let mut reads = std::pin::pin!(stream::iter(reads).buffered(CONCURRENT_READS));
-        let mut numbers = 0_u32..;
-        while let Some((fetched, partition)) = reads.next().await.zip(numbers.next()) {
-            let Fetched { head, may_be_old, needs_cut, records } = match fetched {
-                Ok(fetched) => fetched,
-                Err(ReadError::Partition(_)) if self.is_partial => {
-                    manifest.missing_partitions.push(partition);
-                    continue;
-                }
-                Err(ReadError::Partition(error)) => {
-                    return Err(error.with_hint(UNAVAILABLE_HINT).into());
-                }
-                Err(error) => return Err(error),
+        for index in 0..self.partitions {
+            let mut records = None;
+            if own.contains(&index) {
+                let read = reads.next().await.expect("there is a read for each partition");
+                records = self.record(index, read, manifest)?;
+                progress(index - own.start + 1);
+            }
+            let complete: Vec<_> = match records {
+                Some(records) => records.into_iter().flat_map(|it| cutter.push(it)).collect(),
+                None => cutter.skip(range_of(index)),
             };
-            if !manifest.cluster.is_empty() && manifest.cluster != head.cluster {
-                return Err(Error::invalid("the endpoints belong to different clusters").into());
+            for range in complete {
+                writer.write(range).await?;
             }
-            writer.choose_base(&head.cluster).await?;
-            manifest.cluster = head.cluster;
-            manifest.version = manifest.version.max(head.version);
-            manifest.may_split_transactions |= needs_cut;
-            manifest.partitions.push(PartitionPoint {
-                partition,
-                index: head.index,
-                version: head.version,
-                clock_ms: head.clock_ms,
-                node: head.node,
-                may_be_old,
-            });
-            for record in records {
-                let record = record.map_err(|error| {
-                    Error::other(format!("cannot read a temporary file: {error}"))
-                })?;
-                for range in cutter.push(record) {
-                    writer.write(range, manifest).await?;
-                }
-            }
-            progress(partition as usize + 1);
-        }
-        if manifest.partitions.is_empty() {
-            let error = Error::new(ErrorKind::Unavailable, "no partition can be read");
-            return Err(error.with_hint("kvctl status").into());
         }
         if let Some(range) = cutter.finish() {
-            writer.write(range, manifest).await?;
+            writer.write(range).await?;
         }
-        writer.flush(manifest).await?;
+        writer.finish(manifest).await?;
         manifest.ended_ms = now_ms();
         Ok(())
     }
 
+    /// Adds a partition to the manifest. Returns its records, unless they are already written.
+    fn record(
+        &self,
+        index: usize,
+        read: Result<Read, ReadError>,
+        manifest: &mut Manifest,
+    ) -> Result<Option<Vec<Item>>, ReadError> {
+        let Read { cluster, point, needs_cut, records } = match read {
+            Ok(read) => read,
+            Err(ReadError::Partition(_)) if self.is_partial => {
+                manifest.missing_partitions.push(partition_id(index).get());
+                return Ok(Some(Vec::new()));
+            }
+            Err(ReadError::Partition(error)) => {
+                return Err(error.with_hint(UNAVAILABLE_HINT).into());
+            }
+            Err(error) => return Err(error),
+        };
+        if !manifest.cluster.is_empty() && manifest.cluster != cluster {
+            return Err(Error::invalid("the endpoints belong to different clusters").into());
+        }
+        manifest.cluster = cluster;
+        manifest.version = manifest.version.max(point.version);
+        manifest.may_split_transactions |= needs_cut;
+        manifest.partitions.push(point);
+        Ok(records)
+    }
+}
+
+impl Readers {
     /// Reads a partition in a task of its own. Dropping the future aborts the task, so that an
     /// abandoned pass does not occupy the nodes' readers.
-    fn fetch(
-        &self,
-        partition: PartitionId,
-    ) -> impl Future<Output = Result<Fetched, ReadError>> + use<> {
+    fn spawn(
+        self: Arc<Self>,
+        index: usize,
+        range: Range,
+    ) -> impl Future<Output = Result<Read, ReadError>> + use<> {
         let mut task = JoinSet::new();
-        task.spawn(self.source.clone().fetch(partition));
+        task.spawn(async move { self.read(partition_id(index), range).await });
         async move {
             let joined = task.join_next().await.expect("the set has one task");
             joined.map_err(|interrupted| Error::other(interrupted.to_string()))?
         }
     }
+
+    async fn read(&self, partition: PartitionId, range: Range) -> Result<Read, ReadError> {
+        let (fetched, _space, _permit) = loop {
+            let permit = self.permits.acquire().await.expect("the semaphore is never closed");
+            let space = self.temp_space.share();
+            match self.source.fetch_within(partition, Some(&space)).await {
+                // Too many partitions are being sorted, so continue with one fewer.
+                Err(_) if space.was_denied() => permit.forget(),
+                fetched => break (fetched?, space, permit),
+            }
+        };
+        let Fetched { head, may_be_old, needs_cut, content, records } = fetched;
+        self.writer.destination().choose_base(&head.cluster).await?;
+        let records = if content.bytes > RANGE_BYTES_MAX as u64 && content.records > 1 {
+            self.write(range, records).await.map(|()| None)?
+        } else {
+            Some(records.collect::<Result<_, _>>().map_err(temp_file_error)?)
+        };
+        let point = PartitionPoint {
+            partition: partition.get(),
+            index: head.index,
+            version: head.version,
+            clock_ms: head.clock_ms,
+            node: head.node,
+            may_be_old,
+        };
+        Ok(Read { cluster: head.cluster, point, needs_cut, records })
+    }
+
+    /// Cuts the records of a large partition into ranges, and writes them.
+    async fn write(&self, range: Range, records: Sorted) -> Result<(), Error> {
+        let mut state = (records, Cutter::within(range, RANGE_BYTES_MAX));
+        loop {
+            let complete;
+            (complete, state) = run_blocking(move || (next_ranges(&mut state), state)).await?;
+            let complete = complete.map_err(temp_file_error)?;
+            if complete.is_empty() {
+                break;
+            }
+            for range in complete {
+                self.writer.write(range).await?;
+            }
+        }
+        match state.1.finish() {
+            Some(range) => self.writer.write(range).await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// Feeds the cutter until it completes a range. Returns no range after the last record.
+fn next_ranges((records, cutter): &mut (Sorted, Cutter)) -> std::io::Result<Vec<RangeContent>> {
+    for record in records {
+        let complete = cutter.push(record?);
+        if !complete.is_empty() {
+            return Ok(complete);
+        }
+    }
+    Ok(Vec::new())
+}
+
+fn partition_id(index: usize) -> PartitionId {
+    PartitionId::new(u32::try_from(index).expect("partitions are numbered with 32 bits"))
+}
+
+fn temp_file_error(error: std::io::Error) -> Error {
+    Error::other(format!("cannot read a temporary file: {error}"))
 }

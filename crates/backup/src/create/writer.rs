@@ -1,101 +1,142 @@
-//! Writes the ranges of a backup, as changes to the ranges that the target already has.
+//! Writes the ranges of a pass, as changes to the ranges that the target already has.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use backup_format::{Manifest, RangeContent};
-use tokio::task::JoinHandle;
+use backup_format::{Manifest, RangeContent, RangeEntry};
+use tokio::sync::{OnceCell, Semaphore};
 
 use crate::catalog::{Chunks, load, names};
-use crate::ranges::{self, WrittenRange};
+use crate::ranges;
 use crate::target::Target;
 use crate::{Error, Observer};
 
-/// Number of ranges that are packed and written concurrently.
-const CONCURRENT_WRITES: usize = 4;
-
-/// Writes ranges to the target concurrently, and adds them to a manifest in order.
-pub(super) struct Writer {
-    target: Target,
-    observer: Arc<dyn Observer>,
-    /// The ranges whose chunks can be reused, oldest first: those of an earlier backup, then those
-    /// of each abandoned pass.
-    bases: Vec<Manifest>,
-    /// Whether the earlier backup has yet to be chosen.
-    needs_base: bool,
-    in_flight: VecDeque<JoinHandle<Result<WrittenRange, Error>>>,
-    written: u64,
+/// What the passes of a backup share.
+pub(super) struct Destination {
+    pub target: Target,
+    pub observer: Arc<dyn Observer>,
+    /// The earlier backup whose chunks can be reused.
+    earlier: OnceCell<Option<Manifest>>,
+    written: AtomicU64,
 }
 
-impl Writer {
-    /// With `is_full`, the writer uses no earlier backup.
-    pub(super) fn new(target: &Target, is_full: bool, observer: &Arc<dyn Observer>) -> Self {
-        Self {
+/// Writes ranges concurrently and in any order, and collects their entries.
+pub(super) struct Writer {
+    destination: Arc<Destination>,
+    /// The ranges of abandoned passes, oldest first. They are better bases than an earlier backup.
+    abandoned: Vec<Manifest>,
+    concurrency: u32,
+    /// Each write in flight holds a permit.
+    permits: Arc<Semaphore>,
+    results: Arc<Mutex<Results>>,
+}
+
+#[derive(Default)]
+struct Results {
+    started: usize,
+    entries: Vec<RangeEntry>,
+    error: Option<Error>,
+}
+
+impl Destination {
+    /// With `is_full`, no earlier backup is used.
+    pub(super) fn new(target: &Target, is_full: bool, observer: &Arc<dyn Observer>) -> Arc<Self> {
+        Arc::new(Self {
             target: target.clone(),
             observer: Arc::clone(observer),
-            bases: Vec::new(),
-            needs_base: !is_full,
-            in_flight: VecDeque::new(),
-            written: 0,
-        }
+            earlier: OnceCell::new_with(is_full.then_some(None)),
+            written: AtomicU64::new(0),
+        })
     }
 
     /// Returns the bytes that all passes have written.
     pub(super) fn written(&self) -> u64 {
-        self.written
+        self.written.load(Ordering::Relaxed)
     }
 
     /// Chooses the earlier backup to build on. Only the first call has an effect.
-    pub(super) async fn choose_base(&mut self, cluster: &str) -> Result<(), Error> {
-        if std::mem::take(&mut self.needs_base) {
-            self.bases.extend(last_intact(&self.target, cluster, self.observer.as_ref()).await?);
+    pub(super) async fn choose_base(&self, cluster: &str) -> Result<(), Error> {
+        let choose = || last_intact(&self.target, cluster, self.observer.as_ref());
+        self.earlier.get_or_try_init(choose).await.map(drop)
+    }
+}
+
+impl Writer {
+    pub(super) fn new(
+        destination: &Arc<Destination>,
+        abandoned: Vec<Manifest>,
+        concurrency: usize,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            destination: Arc::clone(destination),
+            abandoned,
+            concurrency: u32::try_from(concurrency).expect("concurrency is limited"),
+            permits: Arc::new(Semaphore::new(concurrency)),
+            results: Arc::default(),
+        })
+    }
+
+    pub(super) fn destination(&self) -> &Destination {
+        &self.destination
+    }
+
+    /// Starts to write a range. Fails if an earlier write has failed.
+    pub(super) async fn write(&self, content: RangeContent) -> Result<(), Error> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        {
+            let mut results = lock(&self.results);
+            results.error.take().map_or(Ok(()), Err)?;
+            results.started += 1;
         }
+        let (destination, results) = (Arc::clone(&self.destination), Arc::clone(&self.results));
+        let mut bases =
+            self.abandoned.iter().rev().chain(destination.earlier.get().into_iter().flatten());
+        let before = bases.find_map(|base| base.range_covering(content.range)).cloned();
+        tokio::spawn(async move {
+            let Destination { target, observer, written, .. } = &*destination;
+            match ranges::write(target.clone(), before, content, Arc::clone(observer)).await {
+                Ok(range) => {
+                    written.fetch_add(range.bytes, Ordering::Relaxed);
+                    lock(&results).entries.push(range.entry);
+                }
+                Err(error) => lock(&results).error = Some(error),
+            }
+            drop(permit);
+        });
         Ok(())
     }
 
-    pub(super) async fn write(
-        &mut self,
-        content: RangeContent,
-        manifest: &mut Manifest,
-    ) -> Result<(), Error> {
-        if self.in_flight.len() >= CONCURRENT_WRITES {
-            self.finish_oldest(manifest).await?;
+    /// Waits for all writes in flight, and moves the written ranges into `manifest`. Fails unless
+    /// every write has succeeded.
+    pub(super) async fn finish(&self, manifest: &mut Manifest) -> Result<(), Error> {
+        let _all = self.permits.acquire_many(self.concurrency).await;
+        let Results { started, mut entries, error } = std::mem::take(&mut *lock(&self.results));
+        error.map_or(Ok(()), Err)?;
+        if entries.len() != started {
+            return Err(Error::other("a range could not be written"));
         }
-        let before = self.bases.iter().rev().find_map(|base| base.range_covering(content.range));
-        let observer = Arc::clone(&self.observer);
-        let writing = ranges::write(self.target.clone(), before.cloned(), content, observer);
-        self.in_flight.push_back(tokio::spawn(writing));
+        entries.sort_unstable_by_key(|entry| entry.range);
+        entries.iter().for_each(|entry| manifest.content.merge(&entry.content));
+        manifest.ranges = entries;
         Ok(())
     }
 
-    /// Waits for all writes in flight.
-    pub(super) async fn flush(&mut self, manifest: &mut Manifest) -> Result<(), Error> {
-        while !self.in_flight.is_empty() {
-            self.finish_oldest(manifest).await?;
+    /// Ends an abandoned pass, and returns the bases for the next pass.
+    pub(super) async fn abandon(&self) -> Result<Vec<Manifest>, Error> {
+        let mut last = Manifest::new(String::new(), 0);
+        self.finish(&mut last).await?;
+        let mut bases = self.abandoned.clone();
+        for base in &mut bases {
+            base.ranges.retain(|entry| last.range_covering(entry.range).is_none());
         }
-        Ok(())
+        bases.push(last);
+        bases.retain(|base| !base.ranges.is_empty());
+        Ok(bases)
     }
+}
 
-    /// Makes the ranges of an abandoned pass the base of the next pass.
-    pub(super) async fn start_over(&mut self, mut abandoned: Manifest) -> Result<(), Error> {
-        self.flush(&mut abandoned).await?;
-        for base in &mut self.bases {
-            base.ranges.retain(|entry| abandoned.range_covering(entry.range).is_none());
-        }
-        self.bases.push(abandoned);
-        self.bases.retain(|base| !base.ranges.is_empty());
-        Ok(())
-    }
-
-    /// Waits for the oldest write in flight, if any, and adds its range to the manifest.
-    async fn finish_oldest(&mut self, manifest: &mut Manifest) -> Result<(), Error> {
-        let Some(first) = self.in_flight.pop_front() else { return Ok(()) };
-        let range = first.await.map_err(|interrupted| Error::other(interrupted.to_string()))??;
-        self.written += range.bytes;
-        manifest.content.merge(&range.entry.content);
-        manifest.ranges.push(range.entry);
-        Ok(())
-    }
+fn lock(results: &Mutex<Results>) -> MutexGuard<'_, Results> {
+    results.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the newest backup of this cluster that has all its chunks. Falls back to a backup of

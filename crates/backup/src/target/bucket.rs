@@ -10,7 +10,7 @@ use futures_util::TryStreamExt;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 
 use super::TargetFile;
 use crate::Error;
@@ -65,6 +65,19 @@ impl Bucket {
     pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
         let written = self.store.put(&name.into(), bytes.into()).await;
         written.map(drop).map_err(|error| self.error("write", name, &error))
+    }
+
+    pub(super) async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
+        if self.read(name).await?.is_some() {
+            return Ok(false);
+        }
+        match self.store.put_opts(&name.into(), bytes.clone().into(), PutMode::Create.into()).await
+        {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            // The service may lack conditional writes. Any other cause fails this write too.
+            Err(_) => self.write(name, bytes).await.map(|()| true),
+        }
     }
 
     pub(super) async fn list(&self, directory: &str) -> Result<Vec<TargetFile>, Error> {

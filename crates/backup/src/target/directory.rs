@@ -5,7 +5,6 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use kvapi::ErrorKind;
@@ -24,13 +23,12 @@ const RESERVE_BYTES: usize = 64 << 10;
 #[derive(Clone, Debug)]
 pub struct Directory {
     directory: Arc<PathBuf>,
-    last_file: Arc<AtomicU64>,
 }
 
 impl Directory {
     /// Opens an existing directory.
     pub fn open(directory: &Path) -> Result<Self, Error> {
-        let target = Self { directory: Arc::new(directory.to_owned()), last_file: Arc::default() };
+        let target = Self { directory: Arc::new(directory.to_owned()) };
         match directory.is_dir() {
             true => Ok(target),
             false => {
@@ -62,9 +60,29 @@ impl Directory {
     }
 
     pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
-        let number = self.last_file.fetch_add(1, Ordering::Relaxed);
+        self.store(name, bytes, |from, to| fs::rename(from, to).map(|()| true)).await.map(drop)
+    }
+
+    pub(super) async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
+        self.store(name, bytes, |from, to| match fs::hard_link(from, to) {
+            Ok(()) => fs::remove_file(from).map(|()| true),
+            Err(_) if to.exists() => fs::remove_file(from).map(|()| false),
+            // The file system has no hard links.
+            Err(_) => fs::rename(from, to).map(|()| true),
+        })
+        .await
+    }
+
+    /// Writes a temporary file, and lets `install` move it into place.
+    async fn store(
+        &self,
+        name: &str,
+        bytes: Bytes,
+        install: fn(&Path, &Path) -> io::Result<bool>,
+    ) -> Result<bool, Error> {
         let unfinished = self.directory.join(UNFINISHED);
-        let temporary = unfinished.join(format!("{}-{number}", std::process::id()));
+        // Processes on different machines, or in different containers, can have the same ID.
+        let temporary = unfinished.join(format!("{:032x}", rand::random::<u128>()));
         let (path, directory) = (self.directory.join(name), Arc::clone(&self.directory));
         let written = blocking(move || {
             fs::create_dir_all(&unfinished)?;
@@ -84,8 +102,8 @@ impl Directory {
                 let above = parent.ancestors().skip(1);
                 above.take_while(|it| it.starts_with(&*directory)).try_for_each(sync_directory)?;
             }
-            fs::rename(&temporary, &path)?;
-            sync_directory(parent)
+            let is_installed = install(&temporary, &path)?;
+            sync_directory(parent).map(|()| is_installed)
         });
         written.await.map_err(|error| self.error("write", name, &error))
     }
@@ -184,6 +202,8 @@ mod tests {
         assert_eq!(target.list("a").await.unwrap(), []);
         target.write("a/b/c", Bytes::from_static(b"old")).await.unwrap();
         target.write("a/b/c", Bytes::from_static(b"news")).await.unwrap();
+        assert!(!target.create("a/b/c", Bytes::from_static(b"late")).await.unwrap());
+        assert!(target.create("d", Bytes::new()).await.unwrap());
         assert_eq!(target.read("a/b/c").await.unwrap(), Some(Bytes::from_static(b"news")));
         let listed = target.list("a").await.unwrap();
         let listed: Vec<_> = listed.iter().map(|file| (file.name.as_str(), file.bytes)).collect();

@@ -1,0 +1,194 @@
+//! The files in the target through which the workers of a job coordinate.
+//!
+//! | Name after `JOB.` | Contents |
+//! |---|---|
+//! | `attempt.NUMBER` | An [`Attempt`]. The highest number is current |
+//! | `part.ROUND.INDEX.TOKEN.CHECKSUM` | The manifest of one part, read in the attempt with that token |
+//! | `alive.INDEX` | Nothing. Rewritten while the worker runs |
+//! | `done.ROUND` | The name of the backup |
+
+use backup_format::{CutKind, Manifest};
+use bytes::Bytes;
+use kvapi::history::History;
+use kvapi::moment::now_ms;
+use serde::{Deserialize, Serialize};
+
+use crate::target::{Target, TargetFile};
+use crate::{Consistency, Error};
+
+const JOBS: &str = "jobs";
+/// A prune deletes the files of jobs after this long.
+const RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+
+/// One try to read all parts at the same cut.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Attempt {
+    pub number: u64,
+    /// A random ID of the backup, which all of its attempts share.
+    pub round: u64,
+    /// A random ID of the attempt. If a target lets two workers create the same attempt, their
+    /// parts differ in it.
+    pub token: u64,
+    pub parts: usize,
+    pub consistency: Consistency,
+    /// Whether an earlier attempt has shown that the backup needs a cut.
+    pub needs_cut: bool,
+    pub began_ms: u64,
+    /// `None` while the attempt's creator is taking the cut.
+    pub cut: Option<TakenCut>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct TakenCut {
+    /// `None` if no cut is needed.
+    pub id: Option<String>,
+    pub kind: CutKind,
+}
+
+/// The files of one job.
+pub(super) struct JobFiles {
+    target: Target,
+    prefix: String,
+}
+
+/// The files of a job at one time, sorted by their names, which lack the prefix.
+pub(super) struct Listing(Vec<TargetFile>);
+
+impl JobFiles {
+    /// A cluster that has been recovered has other jobs than before.
+    pub(super) fn new(target: &Target, history: History, name: Option<&str>) -> Self {
+        let history = history.to_string().replace('.', "-");
+        Self { target: target.clone(), prefix: format!("{history}_{}.", name.unwrap_or_default()) }
+    }
+
+    pub(super) async fn list(&self) -> Result<Listing, Error> {
+        let files = self.target.list(JOBS).await?.into_iter().filter_map(|file| {
+            Some(TargetFile { name: file.name.strip_prefix(&self.prefix)?.to_owned(), ..file })
+        });
+        let mut files: Vec<_> = files.collect();
+        files.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(Listing(files))
+    }
+
+    /// Lists the files, and reads the current attempt.
+    pub(super) async fn current(&self) -> Result<(Listing, Option<Attempt>), Error> {
+        let listing = self.list().await?;
+        let Some(file) = listing.starting_with("attempt.").last() else {
+            return Ok((listing, None));
+        };
+        let path = self.path(&file.name);
+        let Some(json) = self.target.read(&path).await? else { return Ok((listing, None)) };
+        let attempt = serde_json::from_slice(&json).map_err(|error| {
+            Error::other(format!("cannot parse {}/{path}: {error}", self.target))
+                .with_hint("run all parts again with a new --job")
+        })?;
+        Ok((listing, Some(attempt)))
+    }
+
+    /// Creates an attempt. Returns false if another worker has created it first.
+    pub(super) async fn claim(&self, attempt: &Attempt) -> Result<bool, Error> {
+        self.target.create(&self.attempt_path(attempt), json(attempt)).await
+    }
+
+    pub(super) async fn update(&self, attempt: &Attempt) -> Result<(), Error> {
+        self.target.write(&self.attempt_path(attempt), json(attempt)).await
+    }
+
+    pub(super) async fn write_part(
+        &self,
+        attempt: &Attempt,
+        index: usize,
+        manifest: &Manifest,
+    ) -> Result<(), Error> {
+        let (checksum, bytes) = manifest.encode();
+        let name = format!("{}{checksum}", attempt.current_part(index));
+        self.target.write(&self.path(&name), bytes.into()).await
+    }
+
+    /// Returns `None` if the file is missing or corrupt.
+    pub(super) async fn read_part(&self, file: &TargetFile) -> Result<Option<Manifest>, Error> {
+        let bytes = self.target.read(&self.path(&file.name)).await?;
+        Ok(bytes.and_then(|bytes| Manifest::decode(&file.name, &bytes).ok()))
+    }
+
+    pub(super) async fn write_alive(&self, index: usize) -> Result<(), Error> {
+        self.target.write(&self.path(&format!("alive.{index}")), Bytes::new()).await
+    }
+
+    pub(super) async fn write_done(&self, attempt: &Attempt, backup: &str) -> Result<(), Error> {
+        self.target.write(&self.path(&attempt.done()), backup.to_owned().into()).await
+    }
+
+    /// Returns the name of the backup, if the attempt's round has created one.
+    pub(super) async fn read_done(&self, attempt: &Attempt) -> Result<Option<String>, Error> {
+        let name = self.target.read(&self.path(&attempt.done())).await?;
+        Ok(name.map(|name| String::from_utf8_lossy(&name).into_owned()))
+    }
+
+    /// Deletes the listed files whose names start with `prefix`.
+    pub(super) async fn delete(&self, listing: &Listing, prefix: &str) -> Result<(), Error> {
+        for file in listing.starting_with(prefix) {
+            self.target.delete(&self.path(&file.name)).await?;
+        }
+        Ok(())
+    }
+
+    fn attempt_path(&self, attempt: &Attempt) -> String {
+        self.path(&format!("attempt.{:010}", attempt.number))
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{JOBS}/{}{name}", self.prefix)
+    }
+}
+
+impl Attempt {
+    /// The name prefix of all parts of the round.
+    pub(super) fn all_parts(&self) -> String {
+        format!("part.{:016x}.", self.round)
+    }
+
+    /// The name prefix of a part in any attempt of the round.
+    pub(super) fn any_part(&self, index: usize) -> String {
+        format!("{}{index}.", self.all_parts())
+    }
+
+    /// The name prefix of a part in this attempt.
+    pub(super) fn current_part(&self, index: usize) -> String {
+        format!("{}{:016x}.", self.any_part(index), self.token)
+    }
+
+    fn done(&self) -> String {
+        format!("done.{:016x}", self.round)
+    }
+}
+
+impl Listing {
+    pub(super) fn find(&self, prefix: &str) -> Option<&TargetFile> {
+        self.starting_with(prefix).first()
+    }
+
+    /// Returns the time since any file was written, in milliseconds.
+    pub(super) fn idle_ms(&self) -> u64 {
+        now_ms().saturating_sub(self.0.iter().map(|file| file.modified_ms).max().unwrap_or(0))
+    }
+
+    fn starting_with(&self, prefix: &str) -> &[TargetFile] {
+        let rest = &self.0[self.0.partition_point(|file| file.name.as_str() < prefix)..];
+        &rest[..rest.partition_point(|file| file.name.starts_with(prefix))]
+    }
+}
+
+/// Deletes the old files of all jobs. No worker may be running.
+pub(crate) async fn delete_old(target: &Target) -> Result<(), Error> {
+    for file in target.list(JOBS).await? {
+        if file.modified_ms.saturating_add(RETENTION_MS) < now_ms() {
+            target.delete(&format!("{JOBS}/{}", file.name)).await?;
+        }
+    }
+    Ok(())
+}
+
+fn json(attempt: &Attempt) -> Bytes {
+    serde_json::to_vec(attempt).expect("an attempt has only strings and numbers").into()
+}

@@ -1,0 +1,190 @@
+//! The marker key, which records the progress of an unfinished restore in the cluster itself.
+//!
+//! Every change is a compare-and-swap. A part's progress and the digest of its records change
+//! together, so each range is counted once, however often it is stored.
+
+use bytes::Bytes;
+use kvapi::claim::RESTORE_KEY;
+use kvapi::moment::now_ms;
+use kvapi::{Client, GetOptions, Precondition, ProblemCode, PutOptions};
+use serde::{Deserialize, Serialize};
+
+use super::expected::Expected;
+use super::require_empty;
+use crate::{Error, Part};
+
+/// The value of the marker key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Marker {
+    /// Name of the backup.
+    pub backup: String,
+    /// Number of ranges restored so far, in manifest order. Only earlier releases resume from it.
+    ranges: usize,
+    /// A random ID that fences the writes of earlier attempts. All parts share it.
+    pub run: u64,
+    /// Has no parts if an earlier release wrote the marker.
+    #[serde(default)]
+    pub progress: Progress,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Progress {
+    pub began_ms: u64,
+    /// The number of places in the backup at which each part proceeds.
+    pub lanes: usize,
+    pub parts: Vec<PartProgress>,
+    pub expected: Expected,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PartProgress {
+    /// A random ID of the process that has started this part last.
+    owner: u64,
+    /// Number of ranges restored so far, in the order of the lanes.
+    pub ranges: usize,
+    pub is_complete: bool,
+}
+
+/// A process's claim on a part.
+pub(super) struct Ownership {
+    part: Part,
+    run: u64,
+    owner: u64,
+}
+
+/// A marker as it is stored.
+pub(super) struct Stored {
+    pub marker: Marker,
+    pub value: Bytes,
+    version: u64,
+}
+
+pub(super) async fn read(client: &Client) -> Result<Option<Stored>, Error> {
+    let found = client.get(RESTORE_KEY.as_bytes(), GetOptions::default()).await?;
+    let Some(value) = found.into_value() else { return Ok(None) };
+    let marker = serde_json::from_slice(&value.bytes).map_err(|_| {
+        Error::conflict(format!("the key {RESTORE_KEY} does not contain a valid restore marker"))
+    })?;
+    Ok(Some(Stored { marker, value: value.bytes, version: value.version }))
+}
+
+/// Takes over a part. The cluster must be empty, or have an unfinished restore of the same backup.
+/// Also returns whether an earlier process had started that part.
+pub(super) async fn begin(
+    client: &Client,
+    backup: &str,
+    part: Part,
+    lanes: usize,
+) -> Result<(Stored, Ownership, bool), Error> {
+    let owner = rand::random::<u64>().max(1);
+    loop {
+        let found = read(client).await?;
+        let precondition = found.as_ref().map_or(Precondition::Absent, Stored::precondition);
+        let (mut marker, is_resumed) = match found {
+            Some(stored) => {
+                let started = stored.marker.progress.parts.len();
+                if stored.marker.backup != backup {
+                    let hint = "finish that restore, or restore into a new cluster";
+                    return Err(unfinished(&stored.marker).with_hint(hint));
+                }
+                match stored.marker.progress.parts.get(part.index).filter(|_| started == part.count)
+                {
+                    // Another part may be comparing, and needs the marker to stay the same.
+                    Some(own) if own.is_complete => {
+                        let run = stored.marker.run;
+                        return Ok((stored, Ownership { part, run, owner }, true));
+                    }
+                    Some(&own) => (stored.marker, own.owner != 0),
+                    None if started <= 1 => (Marker::new(backup, part.count, lanes), true),
+                    None => {
+                        let hint = format!("resume each of its parts with --part NUMBER/{started}");
+                        return Err(unfinished(&stored.marker).with_hint(hint));
+                    }
+                }
+            }
+            None => {
+                let hint =
+                    "restore into a new cluster, or use `kvctl import` to add keys to this cluster";
+                match require_empty(client, hint).await {
+                    Ok(()) => (Marker::new(backup, part.count, lanes), false),
+                    // Another part has started in the meantime.
+                    Err(_) if read(client).await?.is_some() => continue,
+                    Err(error) => return Err(error),
+                }
+            }
+        };
+        marker.progress.parts[part.index].owner = owner;
+        if part.count == 1 {
+            marker.run = owner;
+        }
+        let run = marker.run;
+        if let Some(stored) = write(client, marker, precondition).await? {
+            return Ok((stored, Ownership { part, run, owner }, is_resumed));
+        }
+    }
+}
+
+impl Ownership {
+    /// Records that further ranges, with these records, are stored.
+    pub(super) async fn checkpoint(
+        &self,
+        client: &Client,
+        (ranges, records): (usize, &Expected),
+        is_complete: bool,
+    ) -> Result<Stored, Error> {
+        loop {
+            let taken_over = || Error::conflict("another `kvctl restore` has taken over");
+            let stored = read(client).await?.filter(|stored| stored.marker.run == self.run);
+            let stored = stored.ok_or_else(taken_over)?;
+            let (precondition, mut marker) = (stored.precondition(), stored.marker);
+            let Progress { lanes, parts, expected, .. } = &mut marker.progress;
+            let own = parts.get_mut(self.part.index).filter(|own| own.owner == self.owner);
+            let own = own.ok_or_else(taken_over)?;
+            (own.ranges, own.is_complete) = (own.ranges + ranges, is_complete);
+            expected.merge(records);
+            if self.part.count == 1 && *lanes == 1 {
+                marker.ranges = own.ranges;
+            }
+            if let Some(stored) = write(client, marker, precondition).await? {
+                return Ok(stored);
+            }
+        }
+    }
+}
+
+impl Marker {
+    fn new(backup: &str, parts: usize, lanes: usize) -> Self {
+        let (parts, expected) = (vec![PartProgress::default(); parts], Expected::default());
+        let progress = Progress { began_ms: now_ms(), lanes, parts, expected };
+        Self { backup: backup.to_owned(), ranges: 0, run: rand::random(), progress }
+    }
+}
+
+impl Stored {
+    fn precondition(&self) -> Precondition {
+        Precondition::Version(self.version)
+    }
+}
+
+pub(super) fn unfinished(marker: &Marker) -> Error {
+    Error::conflict(format!("the restore of {} into this cluster is not finished", marker.backup))
+}
+
+/// Returns `None` if another process has changed the marker.
+async fn write(
+    client: &Client,
+    marker: Marker,
+    precondition: Precondition,
+) -> Result<Option<Stored>, Error> {
+    let value = serde_json::to_vec(&marker).expect("a marker has only strings and numbers");
+    let (value, options) = (Bytes::from(value), PutOptions { precondition, ..Default::default() });
+    match client.put(RESTORE_KEY.as_bytes(), value.clone(), &options).await {
+        Ok(written) => Ok(Some(Stored { marker, value, version: written.version.unwrap_or(0) })),
+        Err(error)
+            if error.problem().is_some_and(|it| it.code == ProblemCode::PreconditionFailed) =>
+        {
+            Ok(None)
+        }
+        Err(error) => Err(error.into()),
+    }
+}

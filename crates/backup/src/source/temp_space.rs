@@ -1,0 +1,86 @@
+//! Bounds the temporary files of the partitions that are sorted at the same time.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// A limit on the total size of temporary files.
+#[derive(Debug)]
+pub struct TempSpace {
+    bytes_max: u64,
+    used: Mutex<u64>,
+}
+
+/// One partition's part of a [`TempSpace`]. Released when dropped.
+#[derive(Debug)]
+pub struct TempShare {
+    space: Arc<TempSpace>,
+    bytes: AtomicU64,
+    was_denied: AtomicBool,
+}
+
+impl TempSpace {
+    /// Allows half of the directory's free space. If that is unknown, only one partition at a time
+    /// may use temporary files.
+    pub fn in_directory(directory: &Path) -> Arc<Self> {
+        let free = rustix::fs::statvfs(directory).map(|it| it.f_bavail.saturating_mul(it.f_frsize));
+        Self::new(free.unwrap_or(0) / 2)
+    }
+
+    fn new(bytes_max: u64) -> Arc<Self> {
+        Arc::new(Self { bytes_max, used: Mutex::default() })
+    }
+
+    pub fn share(self: &Arc<Self>) -> TempShare {
+        let (bytes, was_denied) = Default::default();
+        TempShare { space: Arc::clone(self), bytes, was_denied }
+    }
+
+    fn used(&self) -> MutexGuard<'_, u64> {
+        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl TempShare {
+    /// Resizes the share. The only share in use may have any size. If this returns false, the share
+    /// is empty, and its files must be dropped.
+    pub fn resize(&self, bytes: u64) -> bool {
+        if bytes == self.bytes.load(Ordering::Relaxed) {
+            return true;
+        }
+        let mut used = self.space.used();
+        let others = *used - self.bytes.load(Ordering::Relaxed);
+        let fits = bytes == 0 || others == 0 || others + bytes <= self.space.bytes_max;
+        let granted = if fits { bytes } else { 0 };
+        *used = others + granted;
+        self.bytes.store(granted, Ordering::Relaxed);
+        self.was_denied.fetch_or(!fits, Ordering::Relaxed);
+        fits
+    }
+
+    pub fn was_denied(&self) -> bool {
+        self.was_denied.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for TempShare {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shares_are_denied_beyond_the_limit_except_for_the_last_one() {
+        let space = TempSpace::new(100);
+        let (first, second) = (space.share(), space.share());
+        assert!(first.resize(50) && second.resize(50));
+        assert!(!first.resize(60) && first.was_denied());
+        assert!(second.resize(500) && !second.was_denied());
+        drop(second);
+        assert_eq!(*space.used(), 0);
+    }
+}
