@@ -5,12 +5,14 @@
 //! measured writes, and [`observe`] to watch the servers.
 
 mod background;
+mod backup;
 mod bulk;
 mod cpu;
 mod full_disk;
 mod gets;
 mod join;
 mod listing;
+mod multiplexing;
 mod observe;
 mod overwrite;
 mod partitions;
@@ -38,7 +40,7 @@ pub struct Options {
     pub sizes: Sizes,
     /// The value of `kvnode --compaction-bytes-per-second` in the case `overwrite`.
     pub compaction_limit: String,
-    /// The directory with the binaries that the cases `baseline` and `plain` compare against.
+    /// The directory with the binaries that the cases `baseline`, `backup` and `plain` compare against.
     pub baseline: Option<PathBuf>,
     /// Transactions per second in the case `beside-transactions`.
     pub transaction_rate: u32,
@@ -75,6 +77,8 @@ pub struct Sizes {
     after_move: Duration,
     /// Keys that are listed in `many-partitions`.
     listed_keys: u64,
+    /// Bytes of values in `backup`.
+    backup_bytes: u64,
 }
 
 impl Sizes {
@@ -94,6 +98,7 @@ impl Sizes {
         background_bytes: 512 << 20,
         after_move: Duration::from_secs(60),
         listed_keys: 1_000_000,
+        backup_bytes: 1 << 30,
     };
     /// Small sizes for a smoke test.
     pub const QUICK: Self = Self {
@@ -111,6 +116,7 @@ impl Sizes {
         background_bytes: 256 << 20,
         after_move: Duration::from_secs(3),
         listed_keys: 50_000,
+        backup_bytes: 64 << 20,
     };
 }
 
@@ -129,6 +135,9 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Background => background::run(&mut run),
         Case::ManyPartitions => partitions::run(&mut run),
         Case::Baseline => cpu::baseline(&mut run, options.baseline.as_deref()),
+        Case::Backup => backup::cost(&mut run, options.baseline.as_deref()),
+        Case::BackupNodes => backup::many_nodes(&mut run),
+        Case::Multiplexing => multiplexing::run(&mut run),
         Case::Shards => cpu::shards(&mut run),
         Case::Plain => transactions::plain::alone(&mut run, options.baseline.as_deref()),
         Case::BesideTransactions => transactions::plain::beside(&mut run, options.transaction_rate),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use kvapi::{ClientOptions, Endpoint};
+use kvapi::{ClientOptions, Consistency, Endpoint};
 use loadgen::{Report, RingkvClient, Route, Routing, RunOptions, Schedule, Target};
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ use crate::etcd::{self, EtcdClient};
 use crate::http::get;
 use crate::machine::Usage;
 use crate::redis::{self, RedisClient};
-use crate::session::{Load, SentTo};
+use crate::session::{Driver, Load, SentTo};
 use crate::temp_dir::TempDir;
 
 /// Request timeout under load.
@@ -253,7 +253,16 @@ impl Cluster {
         options: &RunOptions,
     ) -> Result<Report> {
         let plan = &load.plan(seed);
+        let is_multiplexed = load.driver == Driver::Multiplexed;
         let report = match &self.access {
+            Access::Ringkv(..) if load.driver != Driver::Raw => {
+                let endpoints = endpoints(&self.addresses)?;
+                let new_client = || {
+                    let client = kvapi::Client::new(&endpoints, ClientOptions::default());
+                    client.with_multiplexing(is_multiplexed)
+                };
+                loadgen::run_library(plan, schedule, options, Consistency::default(), &new_client)
+            }
             Access::Ringkv(target, _) => {
                 let route = match load.sent_to {
                     SentTo::Leader => target.route.clone(),
@@ -271,8 +280,12 @@ impl Cluster {
                     SentTo::AnyNode => self.addresses.clone(),
                     SentTo::Node(node) => vec![self.addresses[node].clone()],
                 };
-                let targets =
-                    addresses.iter().map(|it| etcd::Target::new(it, TIMEOUT).map(Arc::new));
+                // A target for each member and thread, because a shared connection runs on the
+                // thread that has opened it.
+                let addresses =
+                    addresses.iter().flat_map(|it| std::iter::repeat_n(it, options.threads));
+                let targets = addresses
+                    .map(|it| etcd::Target::new(it, TIMEOUT, is_multiplexed).map(Arc::new));
                 let targets = targets.collect::<Result<Vec<_>, _>>()?;
                 loadgen::run(plan, schedule, options, |number| {
                     EtcdClient::new(Arc::clone(&targets[number % targets.len()]), Arc::clone(plan))
@@ -315,6 +328,11 @@ impl Cluster {
             Access::Ringkv(target, _) => Some(target),
             Access::Etcd | Access::Redis(_) => None,
         }
+    }
+
+    /// Returns a new Rust client for ringkv.
+    pub fn client(&self) -> Result<kvapi::Client> {
+        Ok(kvapi::Client::new(&endpoints(&self.addresses)?, ClientOptions::default()))
     }
 
     /// Returns the servers' PIDs.
@@ -426,10 +444,12 @@ fn try_start_ringkv(
     Ok((processes, addresses.map(str::to_owned).collect()))
 }
 
+fn endpoints(addresses: &[String]) -> Result<Vec<Endpoint>> {
+    addresses.iter().map(|address| Ok(address.parse()?)).collect()
+}
+
 fn connect_ringkv(addresses: &[String]) -> Result<Access> {
-    let endpoints = addresses.iter().map(|address| address.parse::<Endpoint>());
-    let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
-    let client = kvapi::Client::new(&endpoints, ClientOptions::default());
+    let client = kvapi::Client::new(&endpoints(addresses)?, ClientOptions::default());
     let routing = Routing::by_ring(client, |note| eprintln!("{note}"))?;
     let route = routing.route.clone();
     let target = Target { route, timeout: TIMEOUT, security: None, read_query: "" };

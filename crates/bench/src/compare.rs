@@ -36,6 +36,7 @@ pub fn run(session: &mut Session, parts: &[Part]) -> Result<()> {
         read_share,
         distribution: Distribution::Zipf,
         sent_to: SentTo::Leader,
+        driver: crate::session::Driver::Raw,
         key_sets: None,
     });
     let loads = [(Part::Compare, &small[..]), (Part::Ycsb, &ycsb[..])];

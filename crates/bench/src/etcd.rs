@@ -13,6 +13,7 @@ use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use loadgen::{Client, Completion, Kind, Operation, Plan, Watchdog};
 use tokio::net::TcpStream;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 /// Size of the gRPC message prefix: a compression flag and the message length.
@@ -36,9 +37,11 @@ pub struct Target {
     put: Uri,
     txn: Uri,
     timeout: Duration,
+    /// The connection of all clients, if they share one, as the tasks of etcd's own client do.
+    shared: Option<OnceCell<Sender>>,
 }
 
-/// An etcd client with its own connection.
+/// An etcd client.
 pub struct EtcdClient {
     target: Arc<Target>,
     plan: Arc<Plan>,
@@ -49,10 +52,21 @@ pub struct EtcdClient {
 
 impl Target {
     /// Creates a target for the member at `host:port`.
-    pub fn new(address: &str, timeout: Duration) -> Result<Self, http::uri::InvalidUri> {
+    pub fn new(
+        address: &str,
+        timeout: Duration,
+        is_shared: bool,
+    ) -> Result<Self, http::uri::InvalidUri> {
         let uri = |method| format!("http://{address}/etcdserverpb.KV/{method}").parse();
         let (range, put, txn) = (uri("Range")?, uri("Put")?, uri("Txn")?);
-        Ok(Self { address: address.to_owned(), range, put, txn, timeout })
+        Ok(Self {
+            address: address.to_owned(),
+            range,
+            put,
+            txn,
+            timeout,
+            shared: is_shared.then(OnceCell::new),
+        })
     }
 }
 
@@ -76,7 +90,7 @@ impl Client for EtcdClient {
             }
         };
         let sender = self.sender.take();
-        let call = call(sender, &self.target.address, uri.clone(), body);
+        let call = call(sender, &self.target, uri.clone(), body);
         match self.watchdog.limit(Instant::now(), call).await {
             None => (Completion::Timeout, 0),
             Some(Err(completion)) => (completion, 0),
@@ -125,13 +139,15 @@ type Sender = SendRequest<Full<Bytes>>;
 
 async fn call(
     sender: Option<Sender>,
-    address: &str,
+    target: &Target,
     uri: Uri,
     body: Bytes,
 ) -> Result<(Sender, Response), Completion> {
-    let mut sender = match sender {
-        Some(sender) => sender,
-        None => connect(address).await.map_err(|_| Completion::Connect)?,
+    let open = || async { connect(&target.address).await.map_err(|_| Completion::Connect) };
+    let mut sender = match (sender, &target.shared) {
+        (Some(sender), _) => sender,
+        (None, Some(shared)) => shared.get_or_try_init(open).await?.clone(),
+        (None, None) => open().await?,
     };
     let mut request = Request::post(uri).body(Full::new(body)).map_err(|_| Completion::Rejected)?;
     let headers = request.headers_mut();

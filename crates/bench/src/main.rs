@@ -77,8 +77,8 @@ struct Args {
     /// Directory with the kvnode and kvctl to measure [default: the directory of this binary].
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
-    /// Directory with the kvnode and kvctl of an earlier release, for the cases `baseline` and
-    /// `plain`.
+    /// Directory with the kvnode and kvctl of an earlier release, for the cases `baseline`,
+    /// `backup` and `plain`.
     #[arg(long, value_name = "DIR")]
     baseline: Option<PathBuf>,
     /// File for the HTML page; the results are written next to it as JSON.

@@ -68,10 +68,16 @@ pub enum Case {
     Background,
     /// The cost of 4,096 partitions compared with 256.
     ManyPartitions,
+    /// The cost of a backup and a restore, compared with the binaries in --baseline if it is set.
+    Backup,
+    /// Backups of twelve nodes with slow disks, by one and by four workers.
+    BackupNodes,
     /// Small values, compared with the binaries in --baseline and with etcd.
     Baseline,
     /// Eight shards compared with one.
     Shards,
+    /// The Rust client with and without multiplexing, compared with etcd.
+    Multiplexing,
     /// Puts and gets without transactions, compared with the binaries in --baseline if it is set.
     Plain,
     /// Puts and gets beside a fixed rate of transactions on other keys.
@@ -97,8 +103,12 @@ pub enum Case {
 impl Case {
     pub fn part(self) -> Part {
         match self {
-            Self::Join | Self::Background | Self::ManyPartitions => Part::Scale,
-            Self::Baseline | Self::Shards => Part::Cpu,
+            Self::Join
+            | Self::Background
+            | Self::ManyPartitions
+            | Self::Backup
+            | Self::BackupNodes => Part::Scale,
+            Self::Baseline | Self::Shards | Self::Multiplexing => Part::Cpu,
             Self::Plain
             | Self::BesideTransactions
             | Self::WriteTwo
@@ -131,6 +141,9 @@ impl Case {
             Self::ManyPartitions => "4,096 partitions against 256",
             Self::Baseline => "Requests against an earlier release",
             Self::Shards => "Eight shards against one",
+            Self::Multiplexing => "Concurrent calls that share a request",
+            Self::Backup => "Backup and restore",
+            Self::BackupNodes => "Backups of twelve nodes",
             Self::Plain => "Puts and gets without transactions",
             Self::BesideTransactions => "Puts and gets beside transactions on other keys",
             Self::WriteTwo => "Transactions that write two partitions",

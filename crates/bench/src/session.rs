@@ -52,6 +52,7 @@ pub struct Load {
     pub read_share: f64,
     pub distribution: Distribution,
     pub sent_to: SentTo,
+    pub driver: Driver,
     /// The keys of each operation. If set, `keys` and `distribution` are ignored.
     pub key_sets: Option<KeySets>,
 }
@@ -67,6 +68,17 @@ pub enum SentTo {
     Node(usize),
 }
 
+/// The client that sends a load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Driver {
+    /// The load generator's own client, with a connection for each request in flight.
+    Raw,
+    /// For ringkv, the Rust client without multiplexing. Otherwise like `Raw`.
+    Library,
+    /// Many calls share each connection.
+    Multiplexed,
+}
+
 impl Load {
     /// Returns a load with 256-byte values and uniformly distributed keys.
     pub fn small(name: &'static str, read_share: f64, clients: usize, keys: u64) -> Self {
@@ -79,6 +91,7 @@ impl Load {
             read_share,
             distribution,
             sent_to: SentTo::Leader,
+            driver: Driver::Raw,
             key_sets: None,
         }
     }

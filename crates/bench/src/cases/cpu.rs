@@ -79,7 +79,7 @@ fn record_cost(run: &mut Run, load: &Load, samples: &[Vec<Sample>]) {
     }
 }
 
-fn record_latency(run: &mut Run, load: &Load, now: &[Sample], baseline: &[Sample]) {
+pub fn record_latency(run: &mut Run, load: &Load, now: &[Sample], baseline: &[Sample]) {
     let p50: fn(&Latency) -> f64 = |it| it.p50;
     for (name, percentile) in [("p50", p50), ("p99", |it| it.p99)] {
         let micros = |samples: &[Sample]| {
@@ -130,7 +130,7 @@ pub fn start(config: &ClusterConfig, name: &str, arguments: &[&str]) -> Result<C
     Cluster::ringkv_in(TempDir::create(config.dir.join(name))?, config, arguments)
 }
 
-fn measure(run: &mut Run, cluster: &Cluster, load: &Load) -> Result<Sample> {
+pub fn measure(run: &mut Run, cluster: &Cluster, load: &Load) -> Result<Sample> {
     run.session.measure(Part::Cpu, cluster, load, load.clients as f64)?;
     run.session.results.samples.last().cloned().context("no sample was kept")
 }
@@ -140,7 +140,7 @@ fn total_rate(samples: &[Sample]) -> f64 {
 }
 
 /// Returns the CPU time of all servers per operation in microseconds, aggregated over all rounds.
-fn cpu(samples: &[Sample]) -> f64 {
+pub fn cpu(samples: &[Sample]) -> f64 {
     samples.iter().map(|it| it.cost.server_micros * it.per_second).sum::<f64>()
         / total_rate(samples)
 }
