@@ -15,6 +15,8 @@ class Proxy:
     def __init__(self, node: str) -> None:
         self.drops_responses = False
         """While set, requests reach the node, and a response breaks its connection."""
+        self.added_header = b""
+        """A header line for responses with status 200, as an HTTP proxy adds."""
         self.received = bytearray()
         """All bytes that the node has sent."""
         self._node = ("127.0.0.1", urlsplit(node).port)
@@ -44,6 +46,9 @@ class Proxy:
                     self.received += data
                     if self.drops_responses:
                         break
+                    if self.added_header:
+                        status = b"HTTP/1.1 200 OK\r\n"
+                        data = data.replace(status, status + self.added_header + b"\r\n")
                 target.sendall(data)
         shut_down(source, target)
 

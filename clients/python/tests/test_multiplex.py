@@ -74,17 +74,35 @@ def test_calls_that_wait_for_a_majority_delay_no_other(cluster: Cluster) -> None
     async def run() -> None:
         async with AsyncClient(cluster.endpoints[0], timeout=20) as client:
             await count_to(client, "stuck/count", 5)
+            # After a large value, gets prefer connections of their own.
+            await client.put("stuck/large", bytes(100_000))
+            await client.get("stuck/large")
             with cluster.paused("n2", "n3"):
                 stuck = [asyncio.create_task(client.incr("stuck/count")) for _ in range(200)]
+                reads = asyncio.gather(*(client.get(f"stuck/{number}") for number in range(400)))
+                await asyncio.sleep(0)
                 await asyncio.gather(
                     *(client.get("stuck/x", consistency="stale") for _ in range(9))
                 )
                 assert not any(task.done() for task in stuck)
                 with pytest.raises((OutcomeUnknownError, UnavailableError)):
                     await client.put("stuck/other", "x", timeout=0.2)
+            assert await reads == [None] * 400
             assert sorted(await asyncio.gather(*stuck)) == list(range(6, 206))
 
     asyncio.run(run())
+
+
+def test_a_stream_through_an_http_proxy_is_replaced_before_its_size_limit(cluster: Cluster) -> None:
+    async def run(endpoint: str) -> None:
+        async with AsyncClient(endpoint, timeout=20) as client:
+            for _ in range(20):
+                await asyncio.gather(*(client.put("proxied", bytes(16_000)) for _ in range(10)))
+
+    with Proxy(cluster.endpoints[0]) as proxy:
+        proxy.added_header = b"server: proxy"
+        asyncio.run(run(proxy.endpoint))
+        assert proxy.received.count(b"x-accel-buffering") >= 3
 
 
 def test_writes_on_a_broken_stream_are_applied_once(cluster: Cluster) -> None:

@@ -92,6 +92,7 @@ async fn four_workers_create_one_backup_that_three_workers_restore() -> anyhow::
     ensure!(run(&other, &first).await?["remaining_parts"] == json!([2]) && has_marker().await);
     let restored = run(&other, &restore("2/3")).await?;
     ensure!(restored["digest"] == backup["sum"] && !has_marker().await, "{restored}");
+    fails(&other, &first, 4, "the restore is complete").await?;
     other.finish()?;
     cluster.finish()
 }

@@ -4,9 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context, ensure};
+use bytes::Bytes;
+use futures_util::future::try_join_all;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary, ports};
 use integration_tests::wait::wait_for;
-use kvapi::{Client, ClientOptions, Precondition, Routing};
+use kvapi::{Client, ClientOptions, Precondition, PutOptions, Routing};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
@@ -18,6 +20,10 @@ const NGINX: &str = include_str!("../../../deploy/nginx.conf");
 const HAPROXY: &str = include_str!("../../../deploy/haproxy.cfg");
 const BARE_NGINX: &str =
     "server { listen 10.0.0.9:7400; location / { proxy_pass http://10.0.0.1:7400; } }";
+
+/// Streams requests, but keeps the default limit on their size.
+const STREAMING_NGINX: &str = "server { listen 10.0.0.9:7400; location / { \
+    proxy_pass http://10.0.0.1:7400; proxy_http_version 1.1; proxy_request_buffering off; } }";
 
 /// Returns a command for a proxy binary that `scripts/proxies` has unpacked.
 fn proxy_command(name: &str) -> Command {
@@ -74,6 +80,10 @@ async fn check_through(cluster: &Cluster, proxy: &str) -> anyhow::Result<()> {
     let client = Client::new(&[proxy.parse()?], options);
     client.delete(b"calls", Precondition::None).await?;
     check_concurrent_calls(&client, "calls").await?;
+    let (value, options) = (Bytes::from(vec![0; 16_000]), PutOptions::default());
+    for _ in 0..12 {
+        try_join_all((0..10).map(|_| client.put(b"filler", value.clone(), &options))).await?;
+    }
     let curl = |arguments: &[&str], path: &str| {
         let mut command = Command::new("curl");
         command.args(["-sSfN", "--noproxy", "*"]).args(arguments).kill_on_drop(true);
@@ -111,7 +121,7 @@ async fn check_through(cluster: &Cluster, proxy: &str) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_work_through_nginx_with_its_defaults_and_with_ours() -> anyhow::Result<()> {
     let cluster = start(3, 4).await?;
-    for http in [BARE_NGINX, NGINX] {
+    for http in [BARE_NGINX, STREAMING_NGINX, NGINX] {
         let (port, directory) = (ports::reserve()?, tempfile::tempdir()?);
         let _proxy = nginx(&with_addresses(http, &cluster, &port.address()), directory.path())?;
         check_through(&cluster, &port.address()).await?;

@@ -310,7 +310,7 @@ class AsyncClient:
         return await self._transport.run(cluster_id(self._nodes, timeout))
 
     async def close(self) -> None:
-        """Closes the connections."""
+        """Closes the connections. Cancel calls in progress first, or they retry on new connections."""
         await self._transport.close()
 
     async def __aenter__(self) -> Self:

@@ -35,6 +35,7 @@ const ABANDONED_AFTER_MS: u64 = 15 * 60 * 1000;
 const RERUN_WINDOW_MS: u64 = 60 * 60 * 1000;
 /// How long to wait for another worker's cut before taking over. It doubles with each takeover.
 const CUT_WAIT: Duration = Duration::from_secs(30);
+const NEW_JOB_HINT: &str = "use a new --job for each backup";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Worker<'a> {
@@ -239,10 +240,14 @@ impl Worker<'_> {
     }
 
     async fn finished_by_other(&self, name: &str) -> Result<Finished, Error> {
-        let (name, manifest) = find(&self.destination.target, Some(name)).await?;
+        let (name, manifest) =
+            find(&self.destination.target, Some(name)).await.map_err(|error| {
+                let message = format!("the job has already finished, but {}", error.message);
+                Error { message, ..error }.with_hint(NEW_JOB_HINT)
+            })?;
         let message = format!("the job has already created {name} at {}", utc(manifest.ended_ms));
         if now_ms().saturating_sub(manifest.ended_ms) > RERUN_WINDOW_MS {
-            return Err(Error::conflict(message).with_hint("use a new --job for each backup"));
+            return Err(Error::conflict(message).with_hint(NEW_JOB_HINT));
         }
         self.destination.observer.note(&message);
         let written = self.destination.written();

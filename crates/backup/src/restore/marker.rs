@@ -103,8 +103,15 @@ pub(super) async fn begin(
                 }
             }
             None => {
-                let hint =
-                    "restore into a new cluster, or use `kvctl import` to add keys to this cluster";
+                let hint = match part.count {
+                    1 => {
+                        "restore into a new cluster, or use `kvctl import` to add keys to this cluster"
+                    }
+                    _ => {
+                        "if another part has printed `the cluster matches the backup`, the restore is \
+                          complete; otherwise restore into a new cluster"
+                    }
+                };
                 match require_empty(client, hint).await {
                     Ok(()) => (Marker::new(backup, part.count, lanes), false),
                     // Another part has started in the meantime.

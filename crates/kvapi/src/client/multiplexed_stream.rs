@@ -14,7 +14,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use http::header::CONTENT_TYPE;
+use http::header::{CONTENT_TYPE, SERVER, VIA};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
@@ -37,6 +37,10 @@ const ABANDONED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of the head or body of a received frame. A problem document can be larger than a
 /// multiplexed value.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+/// nginx limits a request body to 1 MiB by default, so a stream through a proxy is replaced before
+/// that.
+const PROXIED_BYTES_MAX: usize = 960 << 10;
 
 /// What became of a submitted request.
 #[derive(Debug)]
@@ -75,6 +79,8 @@ struct Connection {
     incoming: Incoming,
     input: BytesMut,
     last_id: u64,
+    /// How many more bytes of requests the stream accepts.
+    bytes_left: usize,
     /// The written requests without a response, including those whose callers have given up.
     in_flight: BTreeMap<u64, Submission>,
     /// The earliest deadline of the requests written since the last frame arrived.
@@ -199,7 +205,10 @@ async fn connect(
         if response.status() != StatusCode::OK {
             return Err(format!("{}: status {}", pool.authority(), response.status()));
         }
+        // Nodes send neither header.
+        let is_proxied = [SERVER, VIA].iter().any(|name| response.headers().contains_key(name));
         let mut connection = Connection {
+            bytes_left: if is_proxied { PROXIED_BYTES_MAX } else { usize::MAX },
             outgoing: Some(outgoing),
             incoming: response.into_body(),
             input: BytesMut::new(),
@@ -264,8 +273,8 @@ impl Connection {
     fn write(&mut self, batch: &mut Vec<Submission>) {
         let mut output = BytesMut::with_capacity(batch.len() * 128);
         for submission in batch.drain(..).filter(|it| !it.caller.is_closed()) {
-            // The node would not read the request until an earlier one has completed.
-            if self.in_flight.len() >= CALLS_MAX {
+            // At its limit, the node would not read the request until an earlier one has completed.
+            if self.in_flight.len() >= CALLS_MAX || output.len() >= self.bytes_left {
                 submission.return_to_caller();
                 continue;
             }
@@ -275,8 +284,12 @@ impl Connection {
             encode_request(&mut output, self.last_id, &submission.request);
             self.in_flight.insert(self.last_id, submission);
         }
+        self.bytes_left = self.bytes_left.saturating_sub(output.len());
         if !output.is_empty() {
             self.send(output.freeze());
+        }
+        if self.bytes_left == 0 {
+            self.outgoing = None;
         }
     }
 

@@ -40,6 +40,10 @@ REOPEN_SECONDS_MAX = 60.0
 # subtracts one, and gets are multiplexed while the score is zero.
 LARGE_VALUE_SCORE = 8
 SCORE_MAX = 256
+# With this many single requests in progress, gets are multiplexed anyway: stalled gets must not take all connections.
+SINGLE_GETS_MAX = 32
+# nginx limits a request body to 1 MiB by default, so a stream through a proxy is replaced before that.
+PROXIED_BYTES_MAX = 960 << 10
 
 # `None` means that the request needs a connection of its own.
 Delivery = Answer | Failure | None
@@ -77,9 +81,10 @@ class Multiplexer:
 
     def submit(self, request: Request, seconds: float) -> asyncio.Future[Delivery] | None:
         """Queues a single-key request. Returns `None` if it needs a connection of its own."""
-        if len(request.body) > PART_BYTES_MAX or (
-            self._large_value_score and request.method == "GET"
-        ):
+        expects_large = self._large_value_score and request.method == "GET"
+        if expects_large and self.single_requests < SINGLE_GETS_MAX:
+            return None
+        if len(request.body) > PART_BYTES_MAX:
             return None
         stream = self._stream
         if stream is None or stream.is_closed:
@@ -128,6 +133,7 @@ class MultiplexedStream:
         self._in_flight: dict[int, Call] = {}
         """The written requests without a response, including those whose callers have given up."""
         self._last_id = 0
+        self._bytes_left = math.inf
         self._input = b""
         self._received = 0
         # One timer for the earliest deadline is far cheaper than a timer for each call.
@@ -161,6 +167,8 @@ class MultiplexedStream:
             # A proxy may stop forwarding the request once the response has started.
             connection.transport.write(OPENING.body)
             await receive_ping(connection, ends_at)
+            if not connection.parser.headers.keys().isdisjoint(("server", "via")):
+                self._bytes_left = PROXIED_BYTES_MAX
             self.has_opened = self.is_accepting = True
             self._connection, connection.on_progress = connection, self._on_progress
             self._on_progress()
@@ -183,15 +191,18 @@ class MultiplexedStream:
         queued, self._queued = self._queued, []
         frames: list[bytes] = []
         for call in queued:
-            if call.future.done() or len(self._in_flight) >= CALLS_MAX:
+            if call.future.done() or len(self._in_flight) >= CALLS_MAX or self._bytes_left <= 0:
                 call.deliver(None)
                 continue
             self._last_id += 1
             self._in_flight[self._last_id] = call
             prefix = PREFIX.pack(REQUEST, self._last_id, len(call.head), len(call.body))
             frames += (prefix, call.head, call.body)
+            self._bytes_left -= PREFIX.size + len(call.head) + len(call.body)
         if data := b"".join(frames):
             connection.transport.write(b"%x\r\n%b\r\n" % (len(data), data))
+        if self._bytes_left <= 0:
+            self._stop()
 
     def _on_progress(self) -> None:
         connection = self._connection
