@@ -167,6 +167,10 @@ async fn store_part(
     let mut interval = CHECKPOINT_INTERVAL_MIN;
     let (mut unsaved, mut expected, mut saved_at) = (0, Expected::default(), Instant::now());
     while let Some(loaded) = loads.next().await {
+        if loaded.is_err() && unsaved > 0 {
+            // If this fails too, the first error is the better explanation.
+            let _ = ownership.checkpoint(&source.client, (unsaved, &expected), false).await;
+        }
         expected.merge(&loaded?);
         (done, unsaved) = (done + 1, unsaved + 1);
         progress(done);

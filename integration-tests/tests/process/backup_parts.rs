@@ -149,3 +149,30 @@ async fn a_part_whose_chunks_were_pruned_is_read_again() -> anyhow::Result<()> {
     run(&cluster, &format!("backup verify {path}")).await?;
     cluster.finish()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resumed_restore_reads_no_range_again_and_still_compares_all() -> anyhow::Result<()> {
+    let (cluster, other, target) = (start(1, 4).await?, start(1, 2).await?, tempdir()?);
+    let path = target.path().display();
+    fill(&cluster, "k", 100).await?;
+    let backup = run(&cluster, &format!("backup create {path}")).await?;
+    let name = backup["name"].as_str().context("no name")?;
+    let manifest: Value =
+        serde_json::from_slice(&std::fs::read(format!("{path}/backups/{name}.json"))?)?;
+    let chunk = |range: Option<&Value>| {
+        let id = range.and_then(|range| range["chunks"][0]["id"].as_str()).context("no chunk")?;
+        anyhow::Ok(format!("{path}/chunks/{}/{id}", &id[..2]))
+    };
+    let ranges = manifest["ranges"].as_array().context("no ranges")?;
+    let (first, last, hidden) =
+        (chunk(ranges.first())?, chunk(ranges.last())?, format!("{path}/hidden"));
+
+    std::fs::rename(&last, &hidden)?;
+    fails(&other, &format!("restore {path}"), 1, "damaged").await?;
+    std::fs::rename(&hidden, &last)?;
+    std::fs::remove_file(first)?;
+    let restored = run(&other, &format!("restore {path}")).await?;
+    ensure!(restored["is_resumed"] == true && restored["digest"] == backup["sum"], "{restored}");
+    other.finish()?;
+    cluster.finish()
+}
