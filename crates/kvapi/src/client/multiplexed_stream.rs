@@ -81,7 +81,7 @@ struct Connection {
     last_id: u64,
     /// How many more bytes of requests the stream accepts.
     bytes_left: usize,
-    /// The written requests without a response, including those whose callers have given up.
+    /// The written requests without a response, including those that were cancelled.
     in_flight: BTreeMap<u64, Submission>,
     /// The earliest deadline of the requests written since the last frame arrived.
     response_due: Option<Instant>,

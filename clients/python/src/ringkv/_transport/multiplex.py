@@ -131,7 +131,7 @@ class MultiplexedStream:
         self._connection: Connection | None = None
         self._queued: list[Call] = []
         self._in_flight: dict[int, Call] = {}
-        """The written requests without a response, including those whose callers have given up."""
+        """The written requests without a response, including those that were cancelled."""
         self._last_id = 0
         self._bytes_left = math.inf
         self._input = b""

@@ -82,7 +82,7 @@ async fn start_with_stream() -> (MockNode, Client, MockStream) {
     let mut stream = streams.recv().await.unwrap();
     stream.echo_ping().await;
     stream.echo_ping().await;
-    // A call may have given up waiting for the stream, so repeat calls until one uses it.
+    // A call may have fallen back to a single request, so repeat calls until one is multiplexed.
     let mut gets = Box::pin(join_all(gets));
     let mut is_used = false;
     loop {
