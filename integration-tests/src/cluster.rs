@@ -308,9 +308,13 @@ impl Cluster {
 
     /// Connects a client that routes by the ring.
     pub async fn routing_client(&self, deadline: Duration) -> anyhow::Result<Client> {
+        self.connect(ClientOptions { deadline, ..Default::default() }).await
+    }
+
+    /// Like [`Self::routing_client`], with these options and the cluster's credentials.
+    pub async fn connect(&self, options: ClientOptions) -> anyhow::Result<Client> {
         let security = self.credentials.as_ref().map(|it| it.security.clone());
-        let options = ClientOptions { deadline, security, ..Default::default() };
-        Ok(Client::connect(self.client.endpoints(), options).await?)
+        Ok(Client::connect(self.client.endpoints(), ClientOptions { security, ..options }).await?)
     }
 
     /// Returns the HTTP addresses of all nodes.

@@ -70,13 +70,29 @@ def test_each_call_has_its_own_result_and_cancellation(cluster: Cluster) -> None
     asyncio.run(run())
 
 
+def test_a_burst_of_gets_after_a_large_value_still_shares_the_stream(cluster: Cluster) -> None:
+    async def run(proxy: Proxy) -> None:
+        async with AsyncClient(proxy.endpoint, timeout=20) as client:
+            await count_to(client, "burst/count", 5)
+            await client.put("burst/large", bytes(100_000))
+            await client.get("burst/large")
+            before = responses(proxy)
+            await asyncio.gather(*(client.get("burst/count") for _ in range(100)))
+            # A get that times out is repeated, so this is not an exact count.
+            assert 8 <= responses(proxy) - before < multiplex.SINGLE_GETS_MAX
+
+    with Proxy(cluster.endpoints[0]) as proxy:
+        asyncio.run(run(proxy))
+
+
 def test_calls_that_wait_for_a_majority_delay_no_other(cluster: Cluster) -> None:
     async def run() -> None:
         async with AsyncClient(cluster.endpoints[0], timeout=20) as client:
             await count_to(client, "stuck/count", 5)
             # After a large value, gets prefer connections of their own.
             await client.put("stuck/large", bytes(100_000))
-            await client.get("stuck/large")
+            for _ in range(40):
+                await client.get("stuck/large")
             with cluster.paused("n2", "n3"):
                 stuck = [asyncio.create_task(client.incr("stuck/count")) for _ in range(200)]
                 reads = asyncio.gather(*(client.get(f"stuck/{number}") for number in range(400)))

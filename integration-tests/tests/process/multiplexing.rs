@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use futures_util::future::try_join_all;
@@ -11,12 +12,14 @@ use integration_tests::cluster::{
 use integration_tests::plans::kvctl_ok;
 use integration_tests::skip::skip;
 use integration_tests::wait::wait_for;
-use kvapi::{Client, GetOptions, IncrementOptions, PutOptions};
+use kvapi::{Client, ClientOptions, GetOptions, IncrementOptions, PutOptions};
 use tokio::task::JoinSet;
 
 use crate::larger_than_memory::metric;
 
 const TASKS: usize = 100;
+/// More concurrent calls than a client has idle connections.
+const BURST: u32 = 500;
 
 /// Lets many tasks write and read their own keys, and increment one counter.
 pub async fn check_concurrent_calls(client: &Client, counter: &str) -> anyhow::Result<()> {
@@ -35,18 +38,41 @@ pub async fn check_concurrent_calls(client: &Client, counter: &str) -> anyhow::R
     Ok(())
 }
 
+/// Sends concurrent gets. Returns how many gets and new connections the node has counted.
+async fn count_burst(cluster: &Cluster, client: &Client) -> anyhow::Result<(f64, f64)> {
+    let counts = async || {
+        let gets = "ringkv_http_requests_total{operation=\"get\",status=\"200\"";
+        let connections = "ringkv_http_connections_accepted_total";
+        anyhow::Ok((metric(cluster, 0, gets).await?, metric(cluster, 0, connections).await?))
+    };
+    let before = counts().await?;
+    try_join_all((0..BURST).map(|_| client.get(b"count", GetOptions::default()))).await?;
+    let after = counts().await?;
+    Ok((after.0 - before.0, after.1 - before.1))
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_calls_share_a_connection_and_are_counted_individually() -> anyhow::Result<()> {
     let options = ClusterOptions { nodes: 1, is_secure: true, ..Default::default() };
     let cluster = Cluster::start(options).await?;
-    let client = cluster.routing_client(READY_DEADLINE).await?;
+    // The node would count a repeated attempt too, so each get has only one.
+    let options = ClientOptions {
+        deadline: READY_DEADLINE,
+        read_attempt_timeout: READY_DEADLINE,
+        ..Default::default()
+    };
+    let client = cluster.connect(options).await?;
     check_concurrent_calls(&client, "count").await?;
-    let name = "ringkv_http_request_duration_seconds_count{operation=\"get\"";
-    let (before, gets) = (metric(&cluster, 0, name).await?, 500);
-    let get = async |_| client.get(b"count", GetOptions::default()).await;
-    try_join_all((0..gets).map(get)).await?;
-    let counted = metric(&cluster, 0, name).await? - before;
-    ensure!(counted == f64::from(gets), "{counted} gets were counted");
+    // Calls get connections of their own while a stream opens slowly, and after large values.
+    let started = Instant::now();
+    loop {
+        let (gets, connections) = count_burst(&cluster, &client).await?;
+        ensure!(gets == f64::from(BURST), "{gets} gets were counted");
+        if connections < 5.0 {
+            break;
+        }
+        ensure!(started.elapsed() < READY_DEADLINE, "the gets opened {connections} connections");
+    }
 
     let bench = ["bench", "--client", "multiplexed", "--duration", "200ms", "-o", "json"];
     let report: serde_json::Value = serde_json::from_str(&kvctl_ok(&cluster, &bench).await?)?;

@@ -20,10 +20,10 @@ use crate::multiplex::{PART_BYTES_MAX, fits};
 /// Delay before a stream is opened again after a failure. It doubles up to the maximum.
 const REOPEN_DELAY_MIN: Duration = Duration::from_secs(1);
 const REOPEN_DELAY_MAX: Duration = Duration::from_secs(60);
-/// A large value is read twice if its get was multiplexed. So each large value adds this to a
-/// score and each small value subtracts one, and gets are multiplexed while the score is zero.
-const LARGE_VALUE_SCORE: u32 = 8;
-const SCORE_MAX: u32 = 256;
+/// A large value is read twice if its get was multiplexed. So after each large value, this many
+/// more gets bypass the stream, up to the maximum.
+const BYPASSES_PER_LARGE_VALUE: u32 = 8;
+const BYPASSES_MAX: u32 = 256;
 
 /// The multiplexing state of one node.
 #[derive(Debug, Default)]
@@ -31,7 +31,8 @@ pub(super) struct Multiplexer {
     state: Mutex<State>,
     /// Number of key requests in progress, multiplexed or not.
     calls: AtomicUsize,
-    large_value_score: AtomicU32,
+    /// Number of future gets that bypass the stream.
+    bypasses: AtomicU32,
 }
 
 #[derive(Debug, Default)]
@@ -61,7 +62,7 @@ pub(super) async fn exchange_multiplexed(
     let is_concurrent = multiplexer.calls.fetch_add(1, Ordering::Relaxed) > 0;
     let _guard = CallGuard(&multiplexer.calls);
     let is_get = request.method() == Method::GET;
-    let expects_large_value = is_get && multiplexer.large_value_score.load(Ordering::Relaxed) > 0;
+    let expects_large_value = is_get && multiplexer.take_bypass();
     if !expects_large_value
         && fits(&request)
         && let Some(stream) = multiplexer.stream(pool, is_concurrent, connect_timeout)
@@ -76,8 +77,11 @@ pub(super) async fn exchange_multiplexed(
         }
     }
     let result = exchange(pool, &request, connect_timeout, deadline).await;
-    if is_get && let Exchange::Responded(response) = &result {
-        multiplexer.record_value(response.body().len());
+    if is_get
+        && let Exchange::Responded(response) = &result
+        && response.body().len() > PART_BYTES_MAX
+    {
+        multiplexer.record_large_value();
     }
     result
 }
@@ -107,12 +111,15 @@ impl Multiplexer {
         state.stream.clone()
     }
 
-    fn record_value(&self, bytes: usize) {
-        let update = |score: u32| match bytes > PART_BYTES_MAX {
-            true => Some((score + LARGE_VALUE_SCORE).min(SCORE_MAX)),
-            false => score.checked_sub(1),
-        };
-        let _ = self.large_value_score.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
+    /// Counts a get when it starts, so that a burst does not open a connection for every get.
+    fn take_bypass(&self) -> bool {
+        let take = |left: u32| left.checked_sub(1);
+        self.bypasses.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+    }
+
+    fn record_large_value(&self) {
+        let add = |left: u32| Some((left + BYPASSES_PER_LARGE_VALUE).min(BYPASSES_MAX));
+        let _ = self.bypasses.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

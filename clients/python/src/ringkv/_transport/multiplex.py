@@ -36,10 +36,10 @@ QUEUE_SECONDS = 0.1
 # Delay before a stream is opened again after a failure: the first one, and what it doubles to.
 REOPEN_SECONDS = 1.0
 REOPEN_SECONDS_MAX = 60.0
-# A large value is read twice if its get was multiplexed. So each large value adds this to a score and each small value
-# subtracts one, and gets are multiplexed while the score is zero.
-LARGE_VALUE_SCORE = 8
-SCORE_MAX = 256
+# A large value is read twice if its get was multiplexed. So after each large value, this many more gets bypass the
+# stream, up to the maximum.
+BYPASSES_PER_LARGE_VALUE = 8
+BYPASSES_MAX = 256
 # With this many single requests in progress, gets are multiplexed anyway: stalled gets must not take all connections.
 SINGLE_GETS_MAX = 32
 # nginx limits a request body to 1 MiB by default, so a stream through a proxy is replaced before that.
@@ -75,14 +75,14 @@ class Multiplexer:
         self._stream: MultiplexedStream | None = None
         self._reopen_seconds = 0.0
         self._reopens_at = 0.0
-        self._large_value_score = 0
+        self._bypasses = 0
         self.single_requests = 0
         """The number of key requests in progress on connections of their own."""
 
     def submit(self, request: Request, seconds: float) -> asyncio.Future[Delivery] | None:
         """Queues a single-key request. Returns `None` if it needs a connection of its own."""
-        expects_large = self._large_value_score and request.method == "GET"
-        if expects_large and self.single_requests < SINGLE_GETS_MAX:
+        if self._bypasses and request.method == "GET" and self.single_requests < SINGLE_GETS_MAX:
+            self._bypasses -= 1
             return None
         if len(request.body) > PART_BYTES_MAX:
             return None
@@ -99,8 +99,8 @@ class Multiplexer:
 
     def record_value(self, size: int) -> None:
         """Records the size of a value that was read on a connection of its own."""
-        change = LARGE_VALUE_SCORE if size > PART_BYTES_MAX else -1
-        self._large_value_score = min(max(self._large_value_score + change, 0), SCORE_MAX)
+        if size > PART_BYTES_MAX:
+            self._bypasses = min(self._bypasses + BYPASSES_PER_LARGE_VALUE, BYPASSES_MAX)
 
     async def close(self) -> None:
         """Stops a stream that is still opening."""

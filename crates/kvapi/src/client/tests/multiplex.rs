@@ -184,6 +184,27 @@ async fn large_values_get_requests_of_their_own() {
 }
 
 #[tokio::test]
+async fn a_burst_of_gets_after_a_large_value_still_shares_the_stream() {
+    let (node, client, mut stream) = start_with_stream().await;
+    node.reply(|_, _| Reply::Respond(value("n1", &[0; PART_BYTES_MAX + 1])));
+    let large = get(&client, "large");
+    let id = stream.next().await.unwrap().id;
+    stream.control(Kind::TooLarge, id);
+    large.await.unwrap().unwrap();
+
+    node.reply(|_, _| Reply::Respond(value("n1", b"single")));
+    let mut gets = Box::pin(join_all((0..50).map(|_| get(&client, "a"))));
+    let values = loop {
+        tokio::select! {
+            frame = stream.next() => stream.respond(frame.unwrap().id, &value("n1", b"shared")),
+            values = &mut gets => break values,
+        }
+    };
+    let values = values.into_iter().map(|value| value.unwrap().unwrap());
+    assert_eq!(values.filter(|value| value == "single").count(), 8);
+}
+
+#[tokio::test]
 async fn a_silent_stream_is_abandoned() {
     let (_node, client, mut stream) = start_with_stream().await;
     let lost = put(&client.with_deadline(Duration::from_millis(50)), 1, false).await.unwrap();
