@@ -32,11 +32,10 @@ use marker::{Ownership, Stored};
 pub const VERSION_HEADROOM: u64 = 1 << 32;
 /// Maximum size of the records in one request. A larger record is sent alone.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
-/// The time until the progress is first saved in the marker, and the limit to which that interval
-/// grows. Checkpoints must be rare: a table file that has the marker beside restored records spans
-/// all partitions in between, so its compaction rewrites them.
-const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(2);
-const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(120);
+/// How often the progress is saved in the marker. Checkpoints must be rare: a table file that has
+/// the marker beside restored records spans all partitions in between, so its compaction rewrites
+/// them.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(120);
 /// Number of partitions that each node hashes at a time for the comparison.
 const COMPARISONS_PER_NODE: usize = 2;
 /// How far the nodes' clocks may be ahead of this machine's clock.
@@ -164,7 +163,6 @@ async fn store_part(
     });
     let concurrency = options.concurrency.unwrap_or_else(|| part.concurrency(source.nodes()));
     let mut loads = std::pin::pin!(stream::iter(loads).buffered(concurrency));
-    let mut interval = CHECKPOINT_INTERVAL_MIN;
     let (mut unsaved, mut expected, mut saved_at) = (0, Expected::default(), Instant::now());
     while let Some(loaded) = loads.next().await {
         if loaded.is_err() && unsaved > 0 {
@@ -174,10 +172,9 @@ async fn store_part(
         expected.merge(&loaded?);
         (done, unsaved) = (done + 1, unsaved + 1);
         progress(done);
-        if saved_at.elapsed() >= interval {
+        if saved_at.elapsed() >= CHECKPOINT_INTERVAL {
             ownership.checkpoint(&source.client, (unsaved, &expected), false).await?;
             (unsaved, expected, saved_at) = (0, Expected::default(), Instant::now());
-            interval = (4 * interval).min(CHECKPOINT_INTERVAL_MAX);
         }
     }
     ownership.checkpoint(&source.client, (unsaved, &expected), true).await
