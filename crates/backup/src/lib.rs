@@ -26,6 +26,7 @@ mod restore;
 mod verify;
 
 pub use catalog::{Entry, find, list, load, names};
+pub use create::job::files::{UnfinishedJob, unfinished_jobs};
 pub use create::{Consistency, CreateOptions, Created, Finished, Job, create};
 pub use error::Error;
 pub use lock::{LockInfo, LockKind, unfinished};

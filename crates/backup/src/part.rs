@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::str::FromStr;
 
 /// Maximum number of parts.
-const COUNT_MAX: usize = 1024;
+pub(crate) const COUNT_MAX: usize = 1024;
 /// One transfer keeps a node busy while the previous one is being sorted and stored.
 const TRANSFERS_PER_NODE: usize = 2;
 /// Transfers mostly wait for nodes, so there are several for each local core.

@@ -1,6 +1,6 @@
 //! Several `kvctl` processes share one backup or restore.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context, ensure};
@@ -62,6 +62,13 @@ fn backups(target: &Path) -> usize {
     std::fs::read_dir(target.join("backups")).map_or(0, Iterator::count)
 }
 
+/// Returns the files of jobs whose names contain `kind`.
+fn job_files(target: &Path, kind: &str) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(target.join("jobs")).into_iter().flatten().flatten();
+    let matching = entries.filter(|entry| entry.file_name().to_string_lossy().contains(kind));
+    matching.map(|entry| entry.path()).collect()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn four_workers_create_one_backup_that_three_workers_restore() -> anyhow::Result<()> {
     let (cluster, target) = (start(3, 8).await?, tempdir()?);
@@ -70,9 +77,8 @@ async fn four_workers_create_one_backup_that_three_workers_restore() -> anyhow::
     fill(&cluster, "{large}", 100).await?;
     fill(&cluster, "small", 100).await?;
     let create = |part| format!("backup create {path} --job night --part {part}/4");
-    let job_files = || std::fs::read_dir(target.path().join("jobs")).map_or(0, Iterator::count);
     let slowed = format!("{} --bytes-per-second 1MiB", create(2));
-    kill_when(&cluster, &slowed, async || job_files() >= 2).await?;
+    kill_when(&cluster, &slowed, async || job_files(target.path(), "").len() >= 2).await?;
     let lines: Vec<_> = (0..4).map(create).collect();
     let outputs = try_join_all(lines.iter().map(|line| run(&cluster, line))).await?;
     let backup = outputs.iter().find(|it| it["name"].is_string()).context("no backup")?;
@@ -147,6 +153,54 @@ async fn a_part_whose_chunks_were_pruned_is_read_again() -> anyhow::Result<()> {
     ensure!(pruned["chunks"].as_u64() > Some(0), "{pruned}");
     ensure!(run(&cluster, &format!("backup create {path} --part 2/2")).await?["records"] == 20);
     run(&cluster, &format!("backup verify {path}")).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_is_listed_as_unfinished_until_a_worker_has_recorded_its_backup() -> anyhow::Result<()>
+{
+    let (cluster, target) = (start(1, 4).await?, tempdir()?);
+    let path = target.path().display();
+    let create = |part| format!("backup create {path} --job at_night --part {part}/2");
+    let list = format!("backup ls {path}");
+    fill(&cluster, "k", 20).await?;
+    run(&cluster, &create(1)).await?;
+    let jobs = run(&cluster, &list).await?["unfinished_jobs"].take();
+    ensure!(jobs[0]["name"] == "at_night" && jobs[0]["remaining_parts"] == json!([2]), "{jobs}");
+    let output = kvctl(&cluster, &list.split(' ').collect::<Vec<_>>()).await?;
+    ensure!(stderr(&output).contains("job at_night lacks part 2 of 2"), "{output:?}");
+
+    // The last worker dies after writing the manifest.
+    let part = job_files(target.path(), ".part.").pop().context("no part")?;
+    let contents = std::fs::read(&part)?;
+    let backup = run(&cluster, &create(2)).await?;
+    std::fs::remove_file(job_files(target.path(), ".done.").pop().context("not done")?)?;
+    std::fs::write(part, contents)?;
+    ensure!(run(&cluster, &create(2)).await?["sum"] == backup["sum"]);
+    run(&cluster, &format!("backup verify {path}")).await?;
+    ensure!(run(&cluster, &list).await?["unfinished_jobs"].is_null());
+
+    let attempt = job_files(target.path(), ".attempt.").pop().context("no attempt")?;
+    std::fs::write(attempt, "corrupt")?;
+    ensure!(run(&cluster, &list).await?["backups"][0]["sum"] == backup["sum"]);
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_takes_over_from_one_that_died_while_taking_the_cut() -> anyhow::Result<()> {
+    let (cluster, target) = (start(1, 4).await?, tempdir()?);
+    let create = |part| format!("backup create {} --part {part}/2", target.path().display());
+    fill(&cluster, "k", 20).await?;
+    run(&cluster, &create(1)).await?;
+    // Leave only what the worker had written before it took the cut.
+    job_files(target.path(), ".part.").iter().try_for_each(std::fs::remove_file)?;
+    let path = job_files(target.path(), ".attempt.").pop().context("no attempt")?;
+    let mut attempt: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
+    attempt["cut"] = Value::Null;
+    std::fs::write(path, attempt.to_string())?;
+
+    ensure!(run(&cluster, &create(2)).await?["remaining_parts"] == json!([1]));
+    ensure!(run(&cluster, &create(1)).await?["records"] == 20);
     cluster.finish()
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use backup::{
     Consistency, CreateOptions, Entry, Finished, Job, KnownRanges, LockInfo, Observer, Part,
-    Pruned, ReadOptions, Source, Target,
+    Pruned, ReadOptions, Source, Target, UnfinishedJob,
 };
 use backup_format::retention::Retention;
 use backup_format::{ContentDigest, CutKind, Manifest};
@@ -86,7 +86,7 @@ pub struct WorkerArgs {
     /// are numbered from 0 or from 1.
     #[arg(long, value_name = "NUMBER/COUNT")]
     pub part: Option<Part>,
-    /// Number of concurrent transfers, each with up to 64MiB of memory [default: 2 per node, at
+    /// Number of concurrent transfers, each with about 64MiB of memory [default: 2 per node, at
     /// most 8 per local core].
     #[arg(long, value_name = "NUMBER", value_parser = within(1_u16, 1024))]
     concurrency: Option<u16>,
@@ -302,11 +302,13 @@ pub fn warn_of_split(name: &str, manifest: &Manifest) {
     }
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct Listed {
     backups: Vec<BackupSummary>,
     damaged: Vec<Damaged>,
     unfinished: Vec<LockInfo>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unfinished_jobs: Vec<UnfinishedJob>,
 }
 
 /// A backup that cannot be fully restored.
@@ -317,7 +319,7 @@ struct Damaged {
 }
 
 async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
-    let mut listed = Listed { backups: Vec::new(), damaged: Vec::new(), unfinished: Vec::new() };
+    let mut listed = Listed::default();
     let mut rows = Vec::new();
     for Entry { name, manifest: loaded, chunks_missing } in backup::list(target).await? {
         let state = match &loaded {
@@ -351,6 +353,7 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
         listed.damaged.extend(state.map(|reason| Damaged { name, reason }));
     }
     listed.unfinished = backup::unfinished(target).await?;
+    listed.unfinished_jobs = backup::unfinished_jobs(target).await?;
     if globals.output == Format::Json {
         return output::json(&listed);
     }
@@ -361,7 +364,18 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
         }
     }
     listed.unfinished.iter().for_each(report_unfinished);
+    listed.unfinished_jobs.iter().for_each(report_unfinished_job);
     Ok(())
+}
+
+fn report_unfinished_job(job: &UnfinishedJob) {
+    let name = job.name.as_ref().map_or("a job".to_owned(), |name| format!("job {name}"));
+    let remaining: Vec<_> = job.remaining_parts.iter().map(usize::to_string).collect();
+    let state = match remaining.is_empty() {
+        true => "lacks only its manifest".to_owned(),
+        false => format!("lacks part {} of {}", remaining.join(", "), job.parts),
+    };
+    output::note(&format!("unfinished: {name} {state}, last active at {}", utc(job.seen_ms)));
 }
 
 /// Reports a lock whose holder is still running or was killed. Unfinished work cannot be restored.

@@ -217,8 +217,7 @@ impl Worker<'_> {
     ) -> Result<Result<Finished, usize>, Error> {
         let (target, written) = (&self.destination.target, self.destination.written());
         let part = |index| listing.find(&attempt.current_part(index));
-        let missing = (0..attempt.parts).filter(|index| part(*index).is_none());
-        let remaining: Vec<usize> = missing.map(|index| index + 1).collect();
+        let remaining = listing.remaining_parts(attempt);
         if !remaining.is_empty() {
             return Ok(Ok(Finished::Part { remaining, written }));
         }

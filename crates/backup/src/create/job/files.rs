@@ -7,12 +7,15 @@
 //! | `alive.INDEX` | Nothing. Rewritten while the worker runs |
 //! | `done.ROUND` | The name of the backup |
 
+use std::collections::BTreeMap;
+
 use backup_format::{CutKind, Manifest};
 use bytes::Bytes;
 use kvapi::history::History;
 use kvapi::moment::now_ms;
 use serde::{Deserialize, Serialize};
 
+use crate::part::COUNT_MAX;
 use crate::target::{Target, TargetFile};
 use crate::{Consistency, Error};
 
@@ -45,6 +48,17 @@ pub(super) struct TakenCut {
     pub kind: CutKind,
 }
 
+/// A job that has not created its backup yet.
+#[derive(Debug, Serialize)]
+pub struct UnfinishedJob {
+    pub name: Option<String>,
+    pub parts: usize,
+    /// The parts that are not stored at the current cut, numbered from 1.
+    pub remaining_parts: Vec<usize>,
+    /// When a worker last wrote a file, in milliseconds since the Unix epoch.
+    pub seen_ms: u64,
+}
+
 /// The files of one job.
 pub(super) struct JobFiles {
     target: Target,
@@ -65,9 +79,7 @@ impl JobFiles {
         let files = self.target.list(JOBS).await?.into_iter().filter_map(|file| {
             Some(TargetFile { name: file.name.strip_prefix(&self.prefix)?.to_owned(), ..file })
         });
-        let mut files: Vec<_> = files.collect();
-        files.sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(Listing(files))
+        Ok(Listing::new(files.collect()))
     }
 
     /// Lists the files, and reads the current attempt.
@@ -164,19 +176,65 @@ impl Attempt {
 }
 
 impl Listing {
+    fn new(mut files: Vec<TargetFile>) -> Self {
+        files.sort_by(|one, other| one.name.cmp(&other.name));
+        Self(files)
+    }
+
+    /// Returns the parts that the attempt lacks, numbered from 1.
+    pub(super) fn remaining_parts(&self, attempt: &Attempt) -> Vec<usize> {
+        let is_missing = |index: &usize| self.find(&attempt.current_part(*index)).is_none();
+        (0..attempt.parts).filter(is_missing).map(|index| index + 1).collect()
+    }
+
     pub(super) fn find(&self, prefix: &str) -> Option<&TargetFile> {
         self.starting_with(prefix).first()
     }
 
     /// Returns the time since any file was written, in milliseconds.
     pub(super) fn idle_ms(&self) -> u64 {
-        now_ms().saturating_sub(self.0.iter().map(|file| file.modified_ms).max().unwrap_or(0))
+        now_ms().saturating_sub(self.modified_ms())
+    }
+
+    fn modified_ms(&self) -> u64 {
+        self.0.iter().map(|file| file.modified_ms).max().unwrap_or(0)
     }
 
     fn starting_with(&self, prefix: &str) -> &[TargetFile] {
         let rest = &self.0[self.0.partition_point(|file| file.name.as_str() < prefix)..];
         &rest[..rest.partition_point(|file| file.name.starts_with(prefix))]
     }
+}
+
+/// Lists the jobs that have not created their backups, whether or not a worker is running.
+pub async fn unfinished_jobs(target: &Target) -> Result<Vec<UnfinishedJob>, Error> {
+    let mut files_by_job = BTreeMap::<String, Vec<TargetFile>>::new();
+    for file in target.list(JOBS).await? {
+        if let Some((job, name)) = file.name.split_once('.') {
+            let files = files_by_job.entry(job.to_owned()).or_default();
+            files.push(TargetFile { name: name.to_owned(), ..file });
+        }
+    }
+    let mut unfinished = Vec::new();
+    for (job, files) in files_by_job {
+        let listing = Listing::new(files);
+        let Some(file) = listing.starting_with("attempt.").last() else { continue };
+        let json = target.read(&format!("{JOBS}/{job}.{}", file.name)).await?;
+        // A corrupt file must not hide the backups. The job's workers report it.
+        let attempt = json.and_then(|json| serde_json::from_slice::<Attempt>(&json).ok());
+        let is_unfinished =
+            |it: &Attempt| it.parts <= COUNT_MAX && listing.find(&it.done()).is_none();
+        if let Some(attempt) = attempt.filter(is_unfinished) {
+            let name = job.split_once('_').map(|(_, name)| name).filter(|name| !name.is_empty());
+            unfinished.push(UnfinishedJob {
+                name: name.map(str::to_owned),
+                parts: attempt.parts,
+                remaining_parts: listing.remaining_parts(&attempt),
+                seen_ms: listing.modified_ms(),
+            });
+        }
+    }
+    Ok(unfinished)
 }
 
 /// Deletes the old files of all jobs. No worker may be running.
