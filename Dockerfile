@@ -8,8 +8,10 @@ RUN apt-get update && \
     rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-RUN CARGO_TARGET_DIR=/target make programs && \
-    install -D -s -t /image/usr/bin /target/release/kvnode /target/release/kvctl && \
+# PGO=0 skips profile-guided optimization, which compiles kvnode two more times.
+ARG PGO=1
+RUN CARGO_TARGET_DIR=/target make dist-programs PGO="$PGO" && \
+    install -D -s -t /image/usr/bin /target/dist/kvnode /target/dist/kvctl && \
     rm -rf /target
 # The libraries, the authorities that storage services are known by, and a folder for
 # temporary files.

@@ -20,7 +20,7 @@ IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients 
 IN_SNAPSHOT += quick-tests smoke-tests all-tests optimized-tests optimized-clients fuzz-check
 
 .PHONY: all run setup programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
-.PHONY: generated-clients kubernetes schemathesis docs dist audit
+.PHONY: generated-clients kubernetes schemathesis docs dist dist-programs audit
 .PHONY: long-runs cuts soak model mutants chaos bench capacity fleet clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
@@ -140,8 +140,15 @@ docs: setup
 	@scripts/book site
 
 ## make dist: build the release in dist/: an archive and, on Debian, a package.
-dist: setup programs
-	@scripts/dist "$(CARGO_TARGET_DIR)/release" dist
+dist: dist-programs
+	@scripts/dist "$(CARGO_TARGET_DIR)/dist" dist
+
+# The released binaries. Profile-guided optimization compiles kvnode two more times; PGO=0 skips it.
+dist-programs: setup programs
+	install -D -t "$(CARGO_TARGET_DIR)/dist" "$(CARGO_TARGET_DIR)"/release/{kvctl,kvnode}
+ifneq ($(PGO),0)
+	scripts/pgo "$(CARGO_TARGET_DIR)/dist/kvctl" "$(CARGO_TARGET_DIR)/dist/kvnode"
+endif
 
 ## make audit: check the dependencies for known vulnerabilities; needs the advisory database.
 audit: setup

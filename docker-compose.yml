@@ -18,7 +18,10 @@ services:
   n1:
     <<: *node
     # Only this service builds the image: concurrent builds of one tag can fail.
-    build: .
+    build:
+      context: .
+      # For a shorter build, without profile-guided optimization.
+      args: {PGO: "${PGO:-0}"}
     hostname: n1
     command: >-
       --name n1 --zone z1 --data-dir /data --insecure
