@@ -118,6 +118,8 @@ fn spawn_slowed(cluster: &Cluster, target: &TempDir) -> anyhow::Result<Child> {
     let mut command = Command::new(find_binary("kvctl", "KVCTL")?);
     command.args(["--endpoints", &cluster.addresses().join(",")]);
     command.args(["backup", "create", "-o", "json", "--bytes-per-second", "1MiB"]);
+    // With more transfers, all partitions may have been requested before the first chunk exists.
+    command.args(["--concurrency", "3"]);
     command.arg(target.path()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     command.spawn().context("cannot start kvctl")
 }
