@@ -87,6 +87,8 @@ struct BucketState {
     /// This node's share of the limit.
     per_second: f64,
     tokens: f64,
+    /// How many admissions can still be refunded. Refills like `tokens`.
+    refunds: f64,
     refilled_at: Instant,
     /// Requests since `counted_from`, whether admitted or rejected.
     requests: u64,
@@ -130,7 +132,8 @@ impl Limiter {
         Ok(())
     }
 
-    /// Undoes the admission of one read.
+    /// Undoes the admission of one read. Refunds are limited to the same rate as reads, because a
+    /// refunded read has still loaded the node.
     pub fn refund_read(&self, key: &[u8]) {
         if let Some(table) = self.table.load().as_deref() {
             table.buckets_for(key).for_each(|(_, it)| it[Access::Read as usize].refund());
@@ -286,6 +289,7 @@ impl Bucket {
         let state = BucketState {
             per_second,
             tokens: 1.0,
+            refunds: 1.0,
             refilled_at: now,
             requests: 0,
             counted_from: now,
@@ -302,7 +306,9 @@ impl Bucket {
         state.requests += 1;
         let elapsed = now.saturating_duration_since(state.refilled_at).as_secs_f64();
         let capacity = (state.per_second * BURST.as_secs_f64()).max(1.0);
-        state.tokens = (state.tokens + elapsed * state.per_second).min(capacity);
+        let refill = elapsed * state.per_second;
+        state.tokens = (state.tokens + refill).min(capacity);
+        state.refunds = (state.refunds + refill).min(capacity);
         state.refilled_at = state.refilled_at.max(now);
         (limit == 0 || state.tokens < 1.0).then_some(limit)
     }
@@ -315,8 +321,11 @@ impl Bucket {
 
     fn refund(&self) {
         let mut state = lock(&self.state);
-        state.tokens += 1.0;
-        state.requests = state.requests.saturating_sub(1);
+        if state.refunds >= 1.0 {
+            state.refunds -= 1.0;
+            state.tokens += 1.0;
+            state.requests = state.requests.saturating_sub(1);
+        }
     }
 
     /// Returns the recent demand in thousandths of a request per second, and starts a new
@@ -374,6 +383,21 @@ mod tests {
         assert!(admit(&limiter, "a/x", Access::Read));
         limiter.refund_read(b"a/x");
         assert!(admit(&limiter, "a/x", Access::Read) && !admit(&limiter, "a/x", Access::Read));
+    }
+
+    #[test]
+    fn refunds_at_most_double_the_admitted_reads() {
+        let bucket = Bucket::new(Some(10), 1);
+        let start = Instant::now();
+        let mut admitted = 0;
+        for millisecond in 0..10_000 {
+            if bucket.check(start + Duration::from_millis(millisecond)).is_none() {
+                bucket.take(1);
+                bucket.refund();
+                admitted += 1;
+            }
+        }
+        assert!((195..=205).contains(&admitted), "{admitted}");
     }
 
     #[test]
