@@ -1,7 +1,7 @@
 use std::ffi::OsStr;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
-use std::process::Stdio;
+use std::process::{Child, Command, Stdio};
 
 use crate::fake::Fake;
 use crate::support::{DevUp, kvctl, signal, status as status_of, stderr, stdout, wait_for};
@@ -96,6 +96,36 @@ fn a_paced_bench_sends_the_requested_number_of_operations() {
     assert_eq!(report["result"]["operations"], 200, "{report}");
 }
 
+/// Until the handler is installed, an interrupt kills the process.
+fn wait_for_signal_handler(kvctl: &Child) {
+    let listens = || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", kvctl.id())).unwrap();
+        let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:\t")).unwrap();
+        u64::from_str_radix(caught, 16).unwrap() & 2 != 0
+    };
+    wait_for(listens, |listens| *listens);
+}
+
+#[test]
+fn a_command_under_nohup_survives_a_hangup() {
+    let up = DevUp::start(&["--nodes", "1"]);
+    up.wait_ready();
+    let bench = Command::new("nohup")
+        .arg(kvctl().get_program())
+        .env("KVCTL_ENDPOINTS", format!("http://127.0.0.1:{}", up.port))
+        .args(["bench", "--route", "any", "--rate", "20", "--duration", "3s", "-o", "json"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    wait_for_signal_handler(&bench);
+    signal(bench.id() as i32, "HUP");
+    let ended = bench.wait_with_output().unwrap();
+    assert!(ended.status.success(), "{ended:?}");
+    let report: serde_json::Value = serde_json::from_slice(&ended.stdout).unwrap();
+    assert!(report["result"]["elapsed_seconds"].as_f64().unwrap() > 2.5, "{report}");
+}
+
 #[test]
 fn ctrl_c_ends_a_bench_with_the_results_so_far() {
     let up = DevUp::start(&["--nodes", "1"]);
@@ -109,13 +139,7 @@ fn ctrl_c_ends_a_bench_with_the_results_so_far() {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        // Until the signal handler is installed, an interrupt kills the process.
-        let listens = || {
-            let status = std::fs::read_to_string(format!("/proc/{}/status", bench.id())).unwrap();
-            let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:\t")).unwrap();
-            u64::from_str_radix(caught, 16).unwrap() & 2 != 0
-        };
-        wait_for(listens, |listens| *listens);
+        wait_for_signal_handler(&bench);
         signal(bench.id() as i32, "INT");
         let ended = bench.wait_with_output().unwrap();
         let report: serde_json::Value = serde_json::from_slice(&ended.stdout).unwrap();
