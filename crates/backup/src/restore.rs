@@ -16,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use kvapi::claim::{Claim, RESTORE_KEY as MARKER};
 use kvapi::moment::now_ms;
-use kvapi::{Client, Precondition, ScanOptions, words};
+use kvapi::{Client, ClientError, Precondition, ProblemCode, ScanOptions, words};
 use placement::PartitionId;
 use tokio::task::JoinSet;
 
@@ -40,9 +40,11 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(120);
 const COMPARISONS_PER_NODE: usize = 2;
 /// How far the nodes' clocks may be ahead of this machine's clock.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
-/// A restore warns if it may use more than this share of a node's free disk space. The rest is for
-/// the node's reserve, its logs and compactions.
+/// A restore warns if it may use more than this share of a node's free disk space above the
+/// reserve. The rest is for logs and compactions.
 const DISK_SHARE_MAX: f64 = 0.7;
+/// The default of `disk_reserve_bytes`. The cluster's status does not have a node's actual reserve.
+const DISK_RESERVE_BYTES: u64 = 512 << 20;
 
 /// What to restore, and how.
 #[derive(Clone, Copy, Debug)]
@@ -95,6 +97,29 @@ pub async fn reject_unfinished_restore(client: &Client) -> Result<(), Error> {
 
 /// Restores a backup into an empty cluster, or resumes an interrupted restore.
 pub async fn restore(
+    source: &Source,
+    options: RestoreOptions<'_>,
+    observer: &dyn Observer,
+) -> Result<Restored, Error> {
+    restore_part(source, options, observer).await.map_err(with_resume_hint)
+}
+
+/// Replaces the advice for a single request, since every step of a restore is safe to repeat.
+fn with_resume_hint(error: Error) -> Error {
+    match error.cause.as_deref() {
+        Some(ClientError::Unknown { .. }) => {
+            error.with_hint("run the same command again to resume")
+        }
+        Some(ClientError::Problem(problem)) if problem.code == ProblemCode::DiskFull => error
+            .with_hint(
+                "free disk space on the nodes that `kvctl status` shows as full, then run the same \
+                 command again to resume",
+            ),
+        _ => error,
+    }
+}
+
+async fn restore_part(
     source: &Source,
     options: RestoreOptions<'_>,
     observer: &dyn Observer,
@@ -244,12 +269,14 @@ async fn warn_if_too_large(
     let too_small = status.nodes.iter().filter_map(|node| {
         let free = node.info.as_ref().filter(|info| info.disk_total > 0)?.disk_available;
         let needed = manifest.content.bytes / partitions as u64 * u64::from(node.replicas);
-        (needed as f64 > free as f64 * DISK_SHARE_MAX).then_some((&node.name, needed, free))
+        let usable = free.saturating_sub(DISK_RESERVE_BYTES);
+        (needed as f64 > usable as f64 * DISK_SHARE_MAX).then_some((&node.name, needed, free))
     });
     if let Some((node, needed, free)) = too_small.min_by_key(|(_, _, free)| *free) {
         observer.note(&format!(
             "warning: the backup may not fit: node {node} gets about {} before compression, and \
-             has {} of free disk space; add nodes or disk space if the data does not compress",
+             has {} of free disk space, including its reserve; add nodes or disk space if the \
+             data does not compress",
             words::bytes(needed),
             words::bytes(free)
         ));
@@ -364,6 +391,13 @@ mod tests {
         assert_eq!(Vec::from_iter(interleave(10..13, 1)), [10, 11, 12]);
         assert_eq!(Vec::from_iter(interleave(10..12, 5)), [10, 11]);
         assert_eq!(interleave(10..10, 5).count(), 0);
+    }
+
+    #[test]
+    fn an_unknown_outcome_advises_to_resume() {
+        let error = with_resume_hint(ClientError::Unknown { reason: String::new() }.into());
+        let hint = error.into_hint(|_| Some("check the request".to_owned()));
+        assert_eq!(hint.unwrap(), "run the same command again to resume");
     }
 
     #[test]

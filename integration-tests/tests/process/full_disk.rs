@@ -21,6 +21,9 @@ use integration_tests::skip::skip;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::plans::{MoveStage, PlanRecord};
+use tempfile::{TempDir, tempdir};
+
+use crate::histories::{start, stderr};
 
 /// A reserve larger than any disk, so that the node considers its disk full.
 const HUGE_RESERVE: [&str; 2] = ["--disk-reserve-bytes", "1000000GiB"];
@@ -250,6 +253,42 @@ async fn a_node_that_starts_on_a_tiny_full_disk_resumes_when_space_is_freed() ->
     wait_caught_up(&cluster).await?;
     cluster.node(2).kill()?;
     drop(disk);
+    cluster.finish()
+}
+
+/// Returns a directory with the backup of a cluster that has one key.
+async fn small_backup() -> anyhow::Result<TempDir> {
+    let (cluster, target) = (start(1, 2).await?, tempdir()?);
+    kvctl_ok(&cluster, &["put", "key", &"v".repeat(1000)]).await?;
+    kvctl_ok(&cluster, &["backup", "create", &target.path().to_string_lossy()]).await?;
+    cluster.finish().map(|()| target)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_warns_about_a_node_with_less_space_than_the_default_reserve()
+-> anyhow::Result<()> {
+    let Some((cluster, disk)) = start_with_small_disk(TINY_DISK, "16MiB").await? else {
+        return Ok(());
+    };
+    let backup = small_backup().await?;
+    let restored = kvctl(&cluster, &["restore", &backup.path().to_string_lossy()]).await?;
+    ensure!(restored.status.success(), "{restored:?}");
+    ensure!(stderr(&restored).contains("may not fit: node n3"), "{restored:?}");
+    cluster.node(2).kill()?;
+    drop(disk);
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_onto_a_full_disk_fails_with_advice_that_works() -> anyhow::Result<()> {
+    let (mut cluster, backup) = (start(1, 2).await?, small_backup().await?);
+    let restore = ["restore", &backup.path().to_string_lossy()];
+    restart_with(&mut cluster, 0, &HUGE_RESERVE).await?;
+    let failed = kvctl(&cluster, &restore).await?;
+    let error = stderr(&failed);
+    ensure!(error.contains("disk-full") && error.contains("again to resume"), "{failed:?}");
+    restart_with(&mut cluster, 0, &[]).await?;
+    kvctl_ok(&cluster, &restore).await?;
     cluster.finish()
 }
 
