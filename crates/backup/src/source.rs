@@ -479,6 +479,6 @@ impl Source {
     fn temp_file_error(&self, error: &std::io::Error) -> Error {
         let message =
             format!("cannot write a temporary file in {}: {error}", self.temp_dir.display());
-        Error::other(message).with_hint("set TMPDIR to a directory with more free space")
+        Error::other(message).with_hint("set TMPDIR to a writable directory with enough space")
     }
 }

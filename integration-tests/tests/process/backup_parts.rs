@@ -169,6 +169,7 @@ async fn a_job_is_listed_as_unfinished_until_a_worker_has_recorded_its_backup() 
     ensure!(jobs[0]["name"] == "at_night" && jobs[0]["remaining_parts"] == json!([2]), "{jobs}");
     let output = kvctl(&cluster, &list.split(' ').collect::<Vec<_>>()).await?;
     ensure!(stderr(&output).contains("job at_night lacks part 2 of 2"), "{output:?}");
+    fails(&cluster, &format!("backup verify {path}"), 3, "job at_night lacks part 2 of 2").await?;
 
     // The last worker dies after writing the manifest.
     let part = job_files(target.path(), ".part.").pop().context("no part")?;

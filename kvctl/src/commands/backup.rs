@@ -371,9 +371,10 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
 fn report_unfinished_job(job: &UnfinishedJob) {
     let name = job.name.as_ref().map_or("a job".to_owned(), |name| format!("job {name}"));
     let remaining: Vec<_> = job.remaining_parts.iter().map(usize::to_string).collect();
-    let state = match remaining.is_empty() {
-        true => "lacks only its manifest".to_owned(),
-        false => format!("lacks part {} of {}", remaining.join(", "), job.parts),
+    let state = match &remaining[..] {
+        [] => "lacks only its manifest".to_owned(),
+        [part] => format!("lacks part {part} of {}", job.parts),
+        parts => format!("lacks parts {} of {}", parts.join(", "), job.parts),
     };
     output::note(&format!("unfinished: {name} {state}, last active at {}", utc(job.seen_ms)));
 }
@@ -390,6 +391,7 @@ async fn verify(globals: &Globals, target: &Target, name: Option<String>) -> Res
         None => backup::names(target).await?,
     };
     backup::unfinished(target).await?.iter().for_each(report_unfinished);
+    backup::unfinished_jobs(target).await?.iter().for_each(report_unfinished_job);
     if names.is_empty() {
         let message = format!("no backups found in {target}");
         let hint = format!("kvctl backup create {target}");

@@ -74,7 +74,7 @@ impl Operations {
 
 fn spool_failure(error: io::Error) -> Failure {
     Failure::new(Exit::CheckFailed, format!("cannot use a temporary file: {error}"))
-        .with_hint("set TMPDIR to a directory with free space")
+        .with_hint("set TMPDIR to a writable directory with enough space")
 }
 
 /// Splits operations into batches.
