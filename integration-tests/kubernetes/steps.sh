@@ -64,11 +64,27 @@ EOF
   kubectl --namespace app logs bench | jq --exit-status '.result | .operations > 0 and .errors == {}'
 }
 
+# Runs the manual's indexed Job with four parts, and with a directory instead of S3. usage: back_up_with_job MANUAL
+back_up_with_job() {
+  install -d -m 777 shared
+  kubectl create secret generic ringkv-ca --from-file creds/ca.crt
+  kubectl create secret generic ringkv-backup --from-literal "KVCTL_ENDPOINTS=$url" \
+    --from-literal "KVCTL_TOKEN=$(cat creds/admin.token)"
+  awk '/^```/ { inside = /yaml/; next } inside' "$1" |
+    sed -e "s|16|4|; s|image: ringkv|image: $image|; s|s3://backups/shop|/shared|" \
+      -e "/secretName:/{p; s|{.*|{name: shared, hostPath: {path: $PWD/shared}}|}" \
+      -e '/mountPath:/{p; s|{.*|{name: shared, mountPath: /shared}|}' |
+    kubectl create --filename -
+  kubectl wait --for condition=Complete job --all --timeout 2m
+  kvctl backup verify shared
+}
+
 evict() {
   echo "{\"apiVersion\": \"policy/v1\", \"kind\": \"Eviction\", \"metadata\": {\"name\": \"$1\"}}" |
     kubectl create --raw "/api/v1/namespaces/ringkv/pods/$1/eviction" --filename -
 }
 
+# usage: follow_readme CHECKOUT
 follow_readme() {
   local node writer old
   step "create the cluster"
@@ -122,6 +138,7 @@ follow_readme() {
   step "back up"
   kvctl backup create backups
   kvctl backup verify backups
+  back_up_with_job "$1/docs/backup-large.md"
   kvctl check
   step "passed"
 }
