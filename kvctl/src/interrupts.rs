@@ -1,5 +1,6 @@
 //! Handling of termination signals.
 
+use loadgen::is_hangup_ignored;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit::{Exit, Failure};
@@ -37,14 +38,6 @@ impl Interrupts {
             Some(()) = async { self.hangup.as_mut()?.recv().await } => {}
         }
     }
-}
-
-/// Whether this process ignores SIGHUP. Returns false on systems without `/proc`.
-fn is_hangup_ignored() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    // SIGHUP is signal 1, which has the lowest bit.
-    mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok()).is_some_and(|it| it & 1 != 0)
 }
 
 /// Runs `work` to completion, or returns the failure from `on_interrupt` if a signal arrives first.

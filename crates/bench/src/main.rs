@@ -218,12 +218,13 @@ fn run_part(session: &mut Session, name: &str, run: impl FnOnce(&mut Session) ->
     }
 }
 
-/// Returns a flag that SIGINT, SIGTERM and SIGHUP set. The run then stops its clusters and removes
-/// their data.
+/// Returns a flag that SIGINT, SIGTERM and, except under `nohup`, SIGHUP set. The run then stops
+/// its clusters and removes their data.
 fn interrupt_flag() -> Result<Arc<AtomicBool>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let is_interrupted = Arc::new(AtomicBool::new(false));
-    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+    let hangup = (!loadgen::is_hangup_ignored()).then(SignalKind::hangup);
+    for kind in [SignalKind::interrupt(), SignalKind::terminate()].into_iter().chain(hangup) {
         let signals = runtime.block_on(async { signal(kind) });
         let mut signals = signals.context("cannot listen for signals")?;
         let flag = Arc::clone(&is_interrupted);
@@ -239,4 +240,27 @@ fn interrupt_flag() -> Result<Arc<AtomicBool>> {
 fn now() -> Result<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     Ok(kvapi::moment::utc(u64::try_from(now.as_millis())?))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    #[test]
+    fn hangups_stay_ignored_under_nohup() {
+        // Signal handlers apply to the whole process, so the test runs itself again under `nohup`.
+        const IS_CHILD: &str = "BENCH_TEST_UNDER_NOHUP";
+        if std::env::var_os(IS_CHILD).is_some() {
+            super::interrupt_flag().unwrap();
+            assert!(loadgen::is_hangup_ignored());
+            return;
+        }
+        let child = Command::new("nohup")
+            .arg(std::env::current_exe().unwrap())
+            .arg("hangups_stay_ignored_under_nohup")
+            .env(IS_CHILD, "1")
+            .output()
+            .unwrap();
+        assert!(String::from_utf8_lossy(&child.stdout).contains("ok. 1 passed"), "{child:?}");
+    }
 }

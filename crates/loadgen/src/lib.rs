@@ -9,6 +9,7 @@
 //! Start at [`run()`], which executes a [`Plan`] through any [`Client`].
 
 mod connection;
+mod hangup;
 mod library;
 mod plan;
 mod resolve;
@@ -20,6 +21,7 @@ mod timeline;
 mod worker;
 
 pub use connection::{ConnectionError, HttpResponse, Watchdog};
+pub use hangup::is_hangup_ignored;
 pub use library::run_library;
 pub use plan::{Distribution, KeySets, Kind, Operation, Plan, PlanOptions};
 pub use ringkv::{RingkvClient, Route, Target, Write, classify};
