@@ -5,6 +5,7 @@
 //! part compares the cluster with the backup, and deletes the marker.
 
 mod expected;
+mod hints;
 mod marker;
 
 use std::ops::Range;
@@ -16,7 +17,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use kvapi::claim::{Claim, RESTORE_KEY as MARKER};
 use kvapi::moment::now_ms;
-use kvapi::{Client, ClientError, Precondition, ProblemCode, ScanOptions, words};
+use kvapi::{Client, Precondition, ScanOptions, words};
 use placement::PartitionId;
 use tokio::task::JoinSet;
 
@@ -101,22 +102,9 @@ pub async fn restore(
     options: RestoreOptions<'_>,
     observer: &dyn Observer,
 ) -> Result<Restored, Error> {
-    restore_part(source, options, observer).await.map_err(with_resume_hint)
-}
-
-/// Replaces the advice for a single request, since every step of a restore is safe to repeat.
-fn with_resume_hint(error: Error) -> Error {
-    match error.cause.as_deref() {
-        Some(ClientError::Unknown { .. }) => {
-            error.with_hint("run the same command again to resume")
-        }
-        Some(ClientError::Problem(problem)) if problem.code == ProblemCode::DiskFull => error
-            .with_hint(
-                "free disk space on the nodes that `kvctl status` shows as full, then run the same \
-                 command again to resume",
-            ),
-        _ => error,
-    }
+    // Until a node has responded, the likely cause of a failure is a wrong endpoint.
+    let source = source.clone().pin().await?;
+    restore_part(&source, options, observer).await.map_err(hints::with_resume_hint)
 }
 
 async fn restore_part(
@@ -125,7 +113,6 @@ async fn restore_part(
     observer: &dyn Observer,
 ) -> Result<Restored, Error> {
     let RestoreOptions { target, name, manifest, part, .. } = options;
-    let source = &source.clone().pin().await?;
     let partitions = source.partitions().await?;
     if marker::read(&source.client).await?.is_none() {
         warn_if_too_large(&source.client, manifest, partitions.len(), observer).await;
@@ -152,8 +139,10 @@ async fn restore_part(
         return Ok(Restored::Part { remaining });
     }
     let content = compare(source, &partitions, &stored, &loader.horizons, observer).await?;
-    loader.client.delete(MARKER.as_bytes(), Precondition::None).await?;
-    Ok(Restored::Backup { content, records_lost: progress.expected.records_lost, is_resumed })
+    let records_lost = progress.expected.records_lost;
+    let deleted = loader.client.delete(MARKER.as_bytes(), Precondition::None).await;
+    deleted.map_err(|cause| hints::cleanup_error(cause, records_lost))?;
+    Ok(Restored::Backup { content, records_lost, is_resumed })
 }
 
 /// Stores the remaining ranges of a part. Returns the marker after the last checkpoint.
@@ -391,13 +380,6 @@ mod tests {
         assert_eq!(Vec::from_iter(interleave(10..13, 1)), [10, 11, 12]);
         assert_eq!(Vec::from_iter(interleave(10..12, 5)), [10, 11]);
         assert_eq!(interleave(10..10, 5).count(), 0);
-    }
-
-    #[test]
-    fn an_unknown_outcome_advises_to_resume() {
-        let error = with_resume_hint(ClientError::Unknown { reason: String::new() }.into());
-        let hint = error.into_hint(|_| Some("check the request".to_owned()));
-        assert_eq!(hint.unwrap(), "run the same command again to resume");
     }
 
     #[test]
