@@ -17,7 +17,7 @@ DIR ?= ringkv-dev
 
 # These targets run in one snapshot of the checkout, so that they test the code that they have built.
 IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients redis-libraries
-IN_SNAPSHOT += quick-tests smoke-tests all-tests optimized-tests optimized-clients fuzz-check
+IN_SNAPSHOT += quick-tests smoke-tests all-tests optimized-clients optimized-redis-libraries released-client fuzz-check
 
 .PHONY: all run setup programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
 .PHONY: generated-clients kubernetes schemathesis docs dist dist-programs audit
@@ -42,10 +42,10 @@ else
 test:
 	@scripts/steps $(LINTS) build+test-tools clippy quick-tests clients+redis-libraries
 
-## make test-full: run all tests and seeds, repeat the process tests on the release binaries, and compile crates/fuzz.
+## make test-full: run all tests and seeds, with the release binaries in the process tests, and compile crates/fuzz.
 test-full:
 	@scripts/steps $(LINTS) build+test-tools clippy fuzz-check doc-tests programs \
-	  all-tests optimized-tests optimized-clients
+	  all-tests optimized-clients+optimized-redis-libraries+released-client
 
 ## make check: check formatting and lints, and run the fast unit tests and a few seeds of the simulator.
 check:
@@ -60,10 +60,10 @@ processes one-process: test-programs
 	@scripts/test process '$(if $(filter one-%,$@),$(NAME))' $(TEST_BUILD) --test process
 
 # scripts/test describes these tiers.
-quick-tests all-tests optimized-tests: %-tests: test-programs
+quick-tests all-tests: %-tests: test-programs
 	@scripts/test $* '' $(TEST_BUILD) --tests
 
-optimized-tests: programs
+all-tests: programs
 
 smoke-tests:
 	@scripts/test smoke '' $(TEST_BUILD) --lib
@@ -76,9 +76,12 @@ clients: test-programs
 redis-libraries: test-programs
 	@scripts/redis-libraries "$(TEST_DIR)/release"
 
-optimized-clients: programs
-	@scripts/clients "$(CARGO_TARGET_DIR)/release"
-	@scripts/redis-libraries "$(CARGO_TARGET_DIR)/release"
+optimized-clients optimized-redis-libraries: optimized-%: programs
+	@scripts/$* "$(CARGO_TARGET_DIR)/release"
+
+## make released-client: run the last release's Python tests against today's nodes, with its package and with today's.
+released-client: programs
+	@scripts/released-client "$(CARGO_TARGET_DIR)/release"
 
 fuzz-check:
 	$(CARGO) check --manifest-path crates/fuzz/Cargo.toml $(PROFILE) --locked --all-targets

@@ -483,30 +483,14 @@ pub fn find_binary(name: &str, variable: &str) -> anyhow::Result<PathBuf> {
     })
 }
 
-/// The reason to [skip](crate::skip) a test if there is no [`previous_binary`].
-pub const NO_PREVIOUS_BINARY: &str =
-    "KVNODE_PREVIOUS is not set: set it to the output of scripts/previous";
-
-/// Returns the `kvnode` of the previous release, if `make processes` could build it.
-pub fn previous_binary() -> Option<PathBuf> {
-    binary_from_env("KVNODE_PREVIOUS")
-}
-
-/// Returns the `kvctl` next to the [`previous_binary`].
-pub fn previous_kvctl() -> Option<PathBuf> {
-    let node = previous_binary()?;
-    Some(node.with_file_name(node.file_name()?.to_str()?.replacen("kvnode", "kvctl", 1)))
-}
-
-/// The reason to [skip](crate::skip) a test if there is no [`b1dad7d_binary`].
-pub const NO_B1DAD7D_BINARY: &str =
-    "KVNODE_B1DAD7D is not set: set it to the output of `scripts/previous b1dad7d`";
-
-/// Returns the `kvnode` of release 0.1.0, which has feature level 6.
-pub fn b1dad7d_binary() -> Option<PathBuf> {
-    binary_from_env("KVNODE_B1DAD7D")
-}
-
-fn binary_from_env(variable: &str) -> Option<PathBuf> {
-    std::env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from)
+/// Locates `kvnode` or `kvctl` of the release with this commit.
+///
+/// The calling test must be in a module named `from_COMMIT`. By that name, `scripts/test` builds
+/// the release, and chooses the test's tier.
+pub fn released_binary(name: &str, commit: &str) -> anyhow::Result<PathBuf> {
+    let directory = std::env::var_os("RINGKV_RELEASES")
+        .context("RINGKV_RELEASES is not set: run the test through `make`")?;
+    let path = Path::new(&directory).join(format!("{name}-{commit}"));
+    ensure!(path.is_file(), "{} is not built: run `scripts/previous {commit}`", path.display());
+    Ok(path)
 }

@@ -45,7 +45,6 @@ pub mod set;
 pub mod shim;
 #[cfg(all(feature = "faults", any(test, feature = "long-runs")))]
 pub mod simulation;
-pub mod skip;
 pub mod wait;
 pub mod watch_checker;
 pub mod wire;

@@ -17,7 +17,6 @@ use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{
     HoldFile, PLAN_DEADLINE, finish, kvctl, kvctl_ok, wait_check, wait_plan,
 };
-use integration_tests::skip::skip;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::plans::{MoveStage, PlanRecord};
@@ -116,18 +115,13 @@ struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts the file system. If this user may not mount, the test is [skipped](skip) and the
-    /// result is `None`.
-    fn mount(path: &Path, size: &str) -> anyhow::Result<Option<Self>> {
+    /// Mounts the file system.
+    fn mount(path: &Path, size: &str) -> anyhow::Result<Self> {
         let mount = ["-t", "tmpfs", "-o", size, "tmpfs"];
         let mounted = Command::new("mount").args(mount).arg(path).output()?;
-        match mounted.status.success() {
-            true => Ok(Some(Self { path: path.to_owned() })),
-            false => {
-                let reason = String::from_utf8_lossy(&mounted.stderr);
-                skip(&format!("cannot mount a small disk: {}", reason.trim())).map(|()| None)
-            }
-        }
+        let reason = String::from_utf8_lossy(&mounted.stderr);
+        ensure!(mounted.status.success(), "cannot mount a small disk: {}", reason.trim());
+        Ok(Self { path: path.to_owned() })
     }
 
     /// Creates or grows a filler file until only `bytes` are free, and returns its path.
@@ -158,9 +152,7 @@ impl Drop for SmallDisk {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_disk_fills_up_three_times_survives_and_catches_up_each_time()
 -> anyhow::Result<()> {
-    let Some((cluster, disk)) = start_with_small_disk(SMALL_DISK, "96MiB").await? else {
-        return Ok(());
-    };
+    let (cluster, disk) = start_with_small_disk(SMALL_DISK, "96MiB").await?;
     for round in 0..3 {
         if round == 1 {
             // Restart to empty the memtables. A node that has no space to flush them at startup
@@ -205,9 +197,7 @@ async fn a_member_whose_disk_fills_up_three_times_survives_and_catches_up_each_t
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_without_a_reserve_fills_its_disk_and_resumes_when_space_is_freed()
 -> anyhow::Result<()> {
-    let Some((cluster, disk)) = start_with_small_disk(SMALL_DISK, "0").await? else {
-        return Ok(());
-    };
+    let (cluster, disk) = start_with_small_disk(SMALL_DISK, "0").await?;
     for round in 0..2 {
         let filler = disk.fill_until_free(0)?;
         write_round(&cluster, round).await?;
@@ -232,9 +222,7 @@ async fn a_member_without_a_reserve_fills_its_disk_and_resumes_when_space_is_fre
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_starts_on_a_tiny_full_disk_resumes_when_space_is_freed() -> anyhow::Result<()>
 {
-    let Some((cluster, disk)) = start_with_small_disk(TINY_DISK, "16MiB").await? else {
-        return Ok(());
-    };
+    let (cluster, disk) = start_with_small_disk(TINY_DISK, "16MiB").await?;
     let mut wire = Wire::new(cluster.node(0).client_address());
     send_with_retry(&mut wire, &Request::put("/v1/kv/before", vec![1; VALUE_BYTES])).await?;
     wait_caught_up(&cluster).await?;
@@ -267,9 +255,7 @@ async fn small_backup() -> anyhow::Result<TempDir> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_warns_about_a_node_with_less_space_than_the_default_reserve()
 -> anyhow::Result<()> {
-    let Some((cluster, disk)) = start_with_small_disk(TINY_DISK, "16MiB").await? else {
-        return Ok(());
-    };
+    let (cluster, disk) = start_with_small_disk(TINY_DISK, "16MiB").await?;
     let backup = small_backup().await?;
     let restored = kvctl(&cluster, &["restore", &backup.path().to_string_lossy()]).await?;
     ensure!(restored.status.success(), "{restored:?}");
@@ -292,12 +278,8 @@ async fn a_restore_onto_a_full_disk_fails_with_advice_that_works() -> anyhow::Re
     cluster.finish()
 }
 
-/// Starts a cluster whose third node has its own small disk. All nodes keep `reserve` free. Returns
-/// `None` if this user may not mount.
-async fn start_with_small_disk(
-    size: &str,
-    reserve: &str,
-) -> anyhow::Result<Option<(Cluster, SmallDisk)>> {
+/// Starts a cluster whose third node has its own small disk. All nodes keep `reserve` free.
+async fn start_with_small_disk(size: &str, reserve: &str) -> anyhow::Result<(Cluster, SmallDisk)> {
     let options = ClusterOptions {
         partitions: 4,
         arguments: vec!["--disk-reserve-bytes".to_owned(), reserve.to_owned()],
@@ -306,14 +288,12 @@ async fn start_with_small_disk(
     let cluster = Cluster::start_without_bootstrap(options).await?;
     cluster.node(2).kill()?;
     cluster.node(2).wipe()?;
-    let Some(disk) = SmallDisk::mount(&cluster.node(2).data_dir, size)? else {
-        return cluster.finish().map(|()| None);
-    };
+    let disk = SmallDisk::mount(&cluster.node(2).data_dir, size)?;
     cluster.node(2).start()?;
     cluster.wait_status(2, "/livez", 200).await?;
     cluster.bootstrap().await?;
     cluster.wait_ready().await?;
-    Ok(Some((cluster, disk)))
+    Ok((cluster, disk))
 }
 
 /// Returns the last log line about free space from the node with the small disk, since that node

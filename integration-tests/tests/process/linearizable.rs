@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
-use integration_tests::cluster::{NO_PREVIOUS_BINARY, find_binary, previous_binary};
+use integration_tests::cluster::find_binary;
 use integration_tests::linearizability::{RunOptions, run, seed_from_environment};
 use integration_tests::nemesis::Fault;
-use integration_tests::skip::skip;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_keys_stay_linearizable_while_processes_die_and_hang() -> anyhow::Result<()> {
@@ -25,13 +24,8 @@ async fn hot_keys_stay_linearizable_while_three_nodes_join_and_leave() -> anyhow
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version() -> anyhow::Result<()> {
-    let Some(previous) = previous_binary() else { return skip(NO_PREVIOUS_BINARY) };
-    check_version_changes(previous).await
-}
-
-async fn check_version_changes(previous: PathBuf) -> anyhow::Result<()> {
+/// Switches nodes between the current binary and an earlier one, beside other faults.
+pub(crate) async fn check_version_changes(previous: PathBuf) -> anyhow::Result<()> {
     let kinds = vec![Fault::ChangeVersion, Fault::KillLeader, Fault::PauseLeader, Fault::Transfer];
     let options = RunOptions {
         binary: Some(previous),
@@ -42,18 +36,6 @@ async fn check_version_changes(previous: PathBuf) -> anyhow::Result<()> {
     };
     println!("{:#?}", run(&options).await?);
     Ok(())
-}
-
-mod from_b1dad7d {
-    use integration_tests::cluster::{NO_B1DAD7D_BINARY, b1dad7d_binary};
-    use integration_tests::skip::skip;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version()
-    -> anyhow::Result<()> {
-        let Some(previous) = b1dad7d_binary() else { return skip(NO_B1DAD7D_BINARY) };
-        super::check_version_changes(previous).await
-    }
 }
 
 /// The checker is only useful if it detects a store that is incorrect.

@@ -1,16 +1,14 @@
 //! The Rust client's concurrent calls share a request, or fall back to single requests.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use futures_util::future::try_join_all;
-use integration_tests::cluster::{
-    Cluster, ClusterOptions, NO_PREVIOUS_BINARY, READY_DEADLINE, previous_binary,
-};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::kvctl_ok;
-use integration_tests::skip::skip;
 use integration_tests::wait::wait_for;
 use kvapi::{Client, ClientOptions, GetOptions, IncrementOptions, PutOptions};
 use tokio::task::JoinSet;
@@ -82,9 +80,17 @@ async fn concurrent_calls_share_a_connection_and_are_counted_individually() -> a
     cluster.finish()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_to_an_older_node_are_single_requests() -> anyhow::Result<()> {
-    let Some(old) = previous_binary() else { return skip(NO_PREVIOUS_BINARY) };
+/// This release has no multiplexing.
+mod from_97a9986 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn calls_to_an_older_node_are_single_requests() -> anyhow::Result<()> {
+        Box::pin(super::check_single_requests(released_binary("kvnode", "97a9986")?)).await
+    }
+}
+
+async fn check_single_requests(old: PathBuf) -> anyhow::Result<()> {
     let options = ClusterOptions { nodes: 1, binary: Some(old), ..Default::default() };
     let cluster = Cluster::start(options).await?;
     check_concurrent_calls(&cluster.routing_client(READY_DEADLINE).await?, "count").await?;

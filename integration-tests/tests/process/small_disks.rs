@@ -6,7 +6,6 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok, wait_check, wait_plan};
-use integration_tests::skip::skip;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::plans::{DraftAnswer, PLAN_PATH, PlanPhase, PlanRecord};
@@ -18,17 +17,14 @@ const MIB: usize = 1 << 20;
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts the file system. If this user may not mount, the test is [skipped](skip) and the
-    /// result is `None`.
-    fn mount(path: &Path) -> anyhow::Result<Option<Self>> {
+    /// Mounts the file system.
+    fn mount(path: &Path) -> anyhow::Result<Self> {
         std::fs::create_dir_all(path)?;
         let arguments = ["-t", "tmpfs", "-o", "size=160m", "tmpfs"];
         let mounted = Command::new("mount").args(arguments).arg(path).output()?;
-        if mounted.status.success() {
-            return Ok(Some(Self(path.to_owned())));
-        }
         let reason = String::from_utf8_lossy(&mounted.stderr);
-        skip(&format!("cannot mount a small disk: {}", reason.trim())).map(|()| None)
+        ensure!(mounted.status.success(), "cannot mount a small disk: {}", reason.trim());
+        Ok(Self(path.to_owned()))
     }
 }
 
@@ -72,7 +68,7 @@ async fn a_disk_that_holds_the_data_only_compressed_is_accepted_as_a_replacement
     let lost = cluster.node(2);
     lost.kill()?;
     lost.wipe()?;
-    let Some(disk) = SmallDisk::mount(&lost.data_dir)? else { return cluster.finish() };
+    let disk = SmallDisk::mount(&lost.data_dir)?;
     lost.start()?;
     cluster.wait_registered(2).await?;
     kvctl_ok(&cluster, &["settings", "--repair-after", "3s"]).await?;

@@ -10,13 +10,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use integration_tests::cluster::{
-    Cluster, ClusterOptions, NO_PREVIOUS_BINARY, READY_DEADLINE, find_binary, previous_binary,
-};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{kvctl_ok, kvctl_through, wait_check};
-use integration_tests::skip::skip;
 use integration_tests::wait::wait_for;
 use kvapi::{GetOptions, ProblemCode, PutOptions};
 use kvcore::Level;
@@ -35,37 +32,40 @@ const NEWEST: u8 = Level::NEWEST.get();
 /// Large enough for the store to treat a value as large.
 const LARGE_VALUE_BYTES: usize = 64 << 10;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_upgrade_under_load_can_be_rolled_back_until_it_is_finished() -> anyhow::Result<()>
-{
-    let Some(old) = previous_binary() else { return skip(NO_PREVIOUS_BINARY) };
-    Box::pin(check_rolling_upgrade(old)).await
+/// Declares the tests of an upgrade from a release.
+macro_rules! upgrade_tests {
+    ($commit:literal) => {
+        use integration_tests::cluster::released_binary;
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn a_rolling_upgrade_under_load_can_be_rolled_back_until_it_is_finished()
+        -> anyhow::Result<()> {
+            Box::pin(super::check_rolling_upgrade(released_binary("kvnode", $commit)?)).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn a_mixed_version_cluster_bootstraps_at_the_older_level() -> anyhow::Result<()> {
+            Box::pin(super::check_mixed_bootstrap(released_binary("kvnode", $commit)?)).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version()
+        -> anyhow::Result<()> {
+            crate::linearizable::check_version_changes(released_binary("kvnode", $commit)?).await
+        }
+    };
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mixed_version_cluster_bootstraps_at_the_older_level() -> anyhow::Result<()> {
-    let Some(old) = previous_binary() else { return skip(NO_PREVIOUS_BINARY) };
-    Box::pin(check_mixed_bootstrap(old)).await
+mod from_f6fbd81 {
+    upgrade_tests!("f6fbd81");
+}
+
+mod from_97a9986 {
+    upgrade_tests!("97a9986");
 }
 
 mod from_b1dad7d {
-    use integration_tests::cluster::{NO_B1DAD7D_BINARY, b1dad7d_binary};
-    use integration_tests::skip::skip;
-
-    use super::{check_mixed_bootstrap, check_rolling_upgrade};
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_rolling_upgrade_under_load_can_be_rolled_back_until_it_is_finished()
-    -> anyhow::Result<()> {
-        let Some(old) = b1dad7d_binary() else { return skip(NO_B1DAD7D_BINARY) };
-        Box::pin(check_rolling_upgrade(old)).await
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_mixed_version_cluster_bootstraps_at_the_older_level() -> anyhow::Result<()> {
-        let Some(old) = b1dad7d_binary() else { return skip(NO_B1DAD7D_BINARY) };
-        Box::pin(check_mixed_bootstrap(old)).await
-    }
+    upgrade_tests!("b1dad7d");
 }
 
 /// Upgrades a cluster under load, with a rollback before and after `kvctl upgrade finish`.

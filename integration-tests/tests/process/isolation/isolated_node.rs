@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use integration_tests::background::Background;
-use integration_tests::cluster::{NO_PREVIOUS_BINARY, find_binary, ports, previous_kvctl};
+use integration_tests::cluster::{find_binary, ports};
 use integration_tests::network::LinkFault;
-use integration_tests::skip::skip;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::ProblemCode;
 use serde_json::Value;
@@ -27,10 +26,22 @@ async fn watches_end_and_clients_fail_over() -> anyhow::Result<()> {
     check_failover(find_binary("kvctl", "KVCTL")?).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_of_the_previous_release_fail_over() -> anyhow::Result<()> {
-    let Some(kvctl) = previous_kvctl() else { return skip(NO_PREVIOUS_BINARY) };
-    check_failover(kvctl).await
+mod from_f6fbd81 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn released_clients_fail_over() -> anyhow::Result<()> {
+        Box::pin(super::check_failover(released_binary("kvctl", "f6fbd81")?)).await
+    }
+}
+
+mod from_97a9986 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn released_clients_fail_over() -> anyhow::Result<()> {
+        Box::pin(super::check_failover(released_binary("kvctl", "97a9986")?)).await
+    }
 }
 
 async fn check_failover(kvctl: PathBuf) -> anyhow::Result<()> {

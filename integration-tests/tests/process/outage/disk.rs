@@ -10,7 +10,6 @@ use integration_tests::outage::Commits;
 use integration_tests::outage::bulk::Bulk;
 use integration_tests::outage::volume::{Volume, start_on};
 use integration_tests::plans::{finish, kvctl_ok, serve};
-use integration_tests::skip::skip;
 use integration_tests::wait::hold;
 
 use super::{ABSENT, CATCH_UP_DEADLINE, MIB, OTHERS, VALUE_BYTES, return_with_all_data};
@@ -31,7 +30,7 @@ const JOIN_ROUND_PAUSE: Duration = Duration::from_millis(250);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_for_a_dead_node_does_not_fill_the_other_disks() -> anyhow::Result<()> {
-    let Some((_volumes, cluster)) = Box::pin(start_on_small_disks()).await? else { return Ok(()) };
+    let (_volumes, cluster) = Box::pin(start_on_small_disks()).await?;
     let bulk = Box::pin(overwrite_during_outage(&cluster)).await?;
     Box::pin(return_with_all_data(&cluster, &bulk)).await?;
     cluster.finish()
@@ -39,7 +38,7 @@ async fn the_log_for_a_dead_node_does_not_fill_the_other_disks() -> anyhow::Resu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_for_a_node_in_maintenance_does_not_fill_the_other_disks() -> anyhow::Result<()> {
-    let Some((_volumes, cluster)) = Box::pin(start_on_small_disks()).await? else { return Ok(()) };
+    let (_volumes, cluster) = Box::pin(start_on_small_disks()).await?;
     kvctl_ok(&cluster, &["node", "maintenance", "on", "n3"]).await?;
     let bulk = Box::pin(overwrite_during_outage(&cluster)).await?;
     Box::pin(return_with_all_data(&cluster, &bulk)).await?;
@@ -50,9 +49,7 @@ async fn the_log_for_a_node_in_maintenance_does_not_fill_the_other_disks() -> an
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_join_finishes_under_steady_writes_while_an_absent_node_needs_the_log_too()
 -> anyhow::Result<()> {
-    let Some((_volumes, mut cluster)) = Box::pin(start_on_small_disks()).await? else {
-        return Ok(());
-    };
+    let (_volumes, mut cluster) = Box::pin(start_on_small_disks()).await?;
     cluster.add_spare("z3").await?;
     kvctl_ok(&cluster, &["migrate", "throttle", "--bytes-per-second", JOIN_THROTTLE]).await?;
     let bulk = Box::pin(overwrite_during_outage(&cluster)).await?;
@@ -92,9 +89,7 @@ async fn a_returning_node_replaces_all_its_data_by_snapshots_on_a_disk_of_the_re
     // As in `docs/sizing.md`: 1.5 times the data, the WAL and the reserve.
     disks[ABSENT] = DATA_BYTES / 2 * 3 + 24 * MIB + RESERVE_BYTES;
     let arguments = ["--wal-bytes-max=24MiB", "--log-retain-bytes-max=256KiB"];
-    let Some((_volumes, cluster)) = Box::pin(start_on_disks(disks, &arguments)).await? else {
-        return Ok(());
-    };
+    let (_volumes, cluster) = Box::pin(start_on_disks(disks, &arguments)).await?;
     let bulk = Bulk::uniform(usize::try_from(DATA_BYTES)? / VALUE_BYTES, VALUE_BYTES);
     write_round(&cluster, &bulk).await?;
     Commits::read(&cluster).await?.wait_applied(&cluster, ABSENT, 0, CATCH_UP_DEADLINE).await?;
@@ -118,9 +113,7 @@ async fn overwrites_continue_while_a_node_returns_to_disks_of_the_recommended_si
     const DATA_BYTES: u64 = 100 * MIB;
     const ROUNDS_DURING_RETURN: usize = 3;
     let disks = [DATA_BYTES / 2 * 3 + 64 * MIB + RESERVE_BYTES; 3];
-    let Some((_volumes, cluster)) = Box::pin(start_on_disks(disks, &[])).await? else {
-        return Ok(());
-    };
+    let (_volumes, cluster) = Box::pin(start_on_disks(disks, &[])).await?;
     let bulk = Bulk::uniform(usize::try_from(DATA_BYTES)? / VALUE_BYTES, VALUE_BYTES);
     write_round(&cluster, &bulk).await?;
     Commits::read(&cluster).await?.wait_applied(&cluster, ABSENT, 0, CATCH_UP_DEADLINE).await?;
@@ -138,24 +131,20 @@ async fn overwrites_continue_while_a_node_returns_to_disks_of_the_recommended_si
 }
 
 /// Starts three nodes with a small disk each.
-pub(super) async fn start_on_small_disks() -> anyhow::Result<Option<(Vec<Volume>, Cluster)>> {
+pub(super) async fn start_on_small_disks() -> anyhow::Result<(Vec<Volume>, Cluster)> {
     Box::pin(start_on_disks([DISK_BYTES; 3], &[])).await
 }
 
-/// Starts three nodes with disks of these sizes. If this user may not mount, the test is
-/// [skipped](skip) and the result is `None`.
+/// Starts three nodes with disks of these sizes.
 async fn start_on_disks(
     disks: [u64; 3],
     more_arguments: &[&str],
-) -> anyhow::Result<Option<(Vec<Volume>, Cluster)>> {
-    let volumes = match disks.into_iter().map(Volume::tmpfs).collect::<anyhow::Result<Vec<_>>>() {
-        Ok(volumes) => volumes,
-        Err(error) => return skip(&format!("cannot mount a small disk: {error:#}")).map(|()| None),
-    };
+) -> anyhow::Result<(Vec<Volume>, Cluster)> {
+    let volumes = disks.into_iter().map(Volume::tmpfs).collect::<anyhow::Result<Vec<_>>>()?;
     let arguments = ARGUMENTS.iter().chain(more_arguments).map(|it| (*it).to_owned()).collect();
     let options = ClusterOptions { partitions: PARTITIONS, arguments, ..ClusterOptions::default() };
     let cluster = Box::pin(start_on(&volumes, options)).await?;
-    Ok(Some((volumes, cluster)))
+    Ok((volumes, cluster))
 }
 
 /// Loads the data, kills a node, and overwrites the data many times.

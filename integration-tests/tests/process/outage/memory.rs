@@ -3,12 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
-use integration_tests::cluster::{
-    Cluster, ClusterOptions, NO_PREVIOUS_BINARY, find_binary, previous_binary,
-};
+use integration_tests::cluster::{Cluster, ClusterOptions, find_binary};
 use integration_tests::outage::bulk::Bulk;
 use integration_tests::outage::{Commits, peak_resident_bytes};
-use integration_tests::skip::skip;
 
 use super::{ABSENT, CATCH_UP_DEADLINE, MIB, OTHERS, VALUE_BYTES, return_with_all_data};
 
@@ -29,11 +26,17 @@ async fn a_returning_node_and_its_leaders_stay_within_their_memory() -> anyhow::
     cluster.finish()
 }
 
-/// The previous release sends as fast as it can, and has no memory budget of its own.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_returning_node_stays_within_its_memory_under_leaders_of_the_previous_release()
--> anyhow::Result<()> {
-    let Some(previous) = previous_binary() else { return skip(NO_PREVIOUS_BINARY) };
+/// This release sends as fast as it can, and has no memory budget of its own.
+mod from_97a9986 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_returning_node_stays_within_its_memory_under_older_leaders() -> anyhow::Result<()> {
+        Box::pin(super::check_return_under(released_binary("kvnode", "97a9986")?)).await
+    }
+}
+
+async fn check_return_under(previous: PathBuf) -> anyhow::Result<()> {
     let (cluster, bulk) = Box::pin(write_during_outage(Some(previous))).await?;
     cluster.node(ABSENT).set_binary(&find_binary("kvnode", "KVNODE")?);
     Box::pin(return_with_all_data(&cluster, &bulk)).await?;

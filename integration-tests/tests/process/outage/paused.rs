@@ -21,7 +21,7 @@ const HANDOVERS: usize = 4;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_write_goes_to_a_paused_node_while_leaderships_move_between_the_others()
 -> anyhow::Result<()> {
-    let Some((volumes, cluster)) = Box::pin(start_on_small_disks()).await? else { return Ok(()) };
+    let (volumes, cluster) = Box::pin(start_on_small_disks()).await?;
     let bulk = Bulk::uniform(KEYS, 100);
     cluster.node(ABSENT).pause()?;
     // Writes can fail until the paused node has lost its leaderships.

@@ -1,14 +1,12 @@
 //! Commands on several keys of one tag work wherever commands on one key do. The tests with Redis
 //! libraries check that they are atomic.
 
+use std::path::PathBuf;
+
 use anyhow::{Context, ensure};
-use integration_tests::cluster::{
-    Cluster, ClusterOptions, NO_PREVIOUS_BINARY, READY_DEADLINE, find_binary, ports,
-    previous_binary,
-};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary, ports};
 use integration_tests::plans::kvctl_ok;
 use integration_tests::redis::Redis;
-use integration_tests::skip::skip;
 use integration_tests::wait::wait_for;
 
 use super::{Gateway, options};
@@ -135,9 +133,17 @@ async fn a_token_needs_only_read_access_to_read_and_write_access_to_delete() -> 
     cluster.finish()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_commands_work_with_leaders_of_the_previous_release() -> anyhow::Result<()> {
-    let Some(previous) = previous_binary() else { return skip(NO_PREVIOUS_BINARY) };
+/// This release has no transactions across tags.
+mod from_97a9986 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_commands_work_with_older_leaders() -> anyhow::Result<()> {
+        Box::pin(super::check_older_leaders(released_binary("kvnode", "97a9986")?)).await
+    }
+}
+
+async fn check_older_leaders(previous: PathBuf) -> anyhow::Result<()> {
     let mut cluster =
         Cluster::start(ClusterOptions { binary: Some(previous), ..options() }).await?;
     let (port, spare) = (ports::reserve()?, cluster.add_spare("z1").await?);

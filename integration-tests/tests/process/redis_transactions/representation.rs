@@ -78,14 +78,12 @@ async fn hashes_survive_backup_export_and_mirror() -> anyhow::Result<()> {
 }
 
 mod from_b1dad7d {
-    use integration_tests::cluster::{NO_B1DAD7D_BINARY, b1dad7d_binary};
-    use integration_tests::skip::skip;
+    use integration_tests::cluster::released_binary;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn an_upgraded_cluster_enables_databases_only_if_no_key_is_in_the_way()
     -> anyhow::Result<()> {
-        let Some(old) = b1dad7d_binary() else { return skip(NO_B1DAD7D_BINARY) };
-        Box::pin(super::check_databases_after_upgrade(old)).await
+        Box::pin(super::check_databases_after_upgrade(released_binary("kvnode", "b1dad7d")?)).await
     }
 }
 

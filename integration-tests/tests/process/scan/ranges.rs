@@ -1,16 +1,14 @@
 //! Scans in reverse and between bounds.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use integration_tests::cluster::{
-    Cluster, ClusterOptions, NO_PREVIOUS_BINARY, READY_DEADLINE, find_binary, previous_binary,
-};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
 use integration_tests::plans::{kvctl, kvctl_ok, kvctl_through};
-use integration_tests::skip::skip;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::batch::{BatchOp, BatchRequest, OpKind, TtlField};
@@ -175,10 +173,18 @@ async fn kvctl_scans_in_reverse_between_bounds_and_up_to_a_limit() -> anyhow::Re
     cluster.finish()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reverse_and_before_fail_on_every_node_until_the_upgrade_is_finished() -> anyhow::Result<()>
-{
-    let Some(old) = previous_binary() else { return skip(NO_PREVIOUS_BINARY) };
+/// This release has no reverse scans.
+mod from_97a9986 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn reverse_and_before_fail_on_every_node_until_the_upgrade_is_finished()
+    -> anyhow::Result<()> {
+        Box::pin(super::check_upgrade(released_binary("kvnode", "97a9986")?)).await
+    }
+}
+
+async fn check_upgrade(old: PathBuf) -> anyhow::Result<()> {
     let new = find_binary("kvnode", "KVNODE")?;
     let options = ClusterOptions { binary: Some(old), ..ClusterOptions::default() };
     let cluster = Cluster::start(options).await?;
