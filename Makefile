@@ -9,7 +9,7 @@ CARGO := scripts/cargo
 PROFILE := --release
 # The one build of all tests. It has the deliberate faults, so its binaries go to a directory of their own.
 TEST_DIR := $(CARGO_TARGET_DIR)/test
-TEST_BUILD := $(PROFILE) --workspace --locked --features kvnode/faults,integration-tests/faults \
+TEST_BUILD := $(PROFILE) --workspace --locked --features kvnode/faults,integration-tests/faults,process-tests \
   --config .config/test-build.toml --target-dir "$(TEST_DIR)"
 TEST_PROGRAMS := --bin kvnode --bin kvnode-faults --bin kvctl --example fake_node
 LINTS := fmt-check mutants-check shellcheck deny alerts
@@ -19,7 +19,7 @@ DIR ?= ringkv-dev
 IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients redis-libraries
 IN_SNAPSHOT += quick-tests smoke-tests all-tests optimized-clients optimized-redis-libraries released-client fuzz-check
 
-.PHONY: all run setup programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
+.PHONY: all run setup packages programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
 .PHONY: generated-clients kubernetes schemathesis docs dist dist-programs audit
 .PHONY: long-runs cuts soak model mutants chaos bench capacity fleet clean
 # In the order in which they are named: cargo uses all cores by itself.
@@ -88,7 +88,11 @@ fuzz-check:
 
 endif
 
-setup:
+## make setup: install the build's system packages and compile RocksDB, for `make` and for plain `cargo`.
+setup: packages
+	@scripts/link-rocksdb
+
+packages:
 	@scripts/setup
 
 # Of the whole workspace, so that libraries of others have the same features here and in tests, and are
@@ -96,10 +100,10 @@ setup:
 programs:
 	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --locked
 
-build: setup
+build: packages
 	$(CARGO) build $(TEST_BUILD) $(TEST_PROGRAMS) --tests
 
-test-programs: setup
+test-programs: packages
 	$(CARGO) build $(TEST_BUILD) $(TEST_PROGRAMS) --test process
 
 # Every test script installs what it needs. Doing so here overlaps the downloads with the build.
@@ -116,14 +120,14 @@ mutants-check:
 shellcheck:
 	@scripts/shellcheck
 
-clippy: setup
+clippy: packages
 	$(CARGO) clippy $(TEST_BUILD) --all-targets --features integration-tests/long-runs -- -D warnings
 
 # Licences and sources of the crates that the project depends on.
-deny: setup
+deny: packages
 	@scripts/deny
 
-doc-tests: setup
+doc-tests: packages
 	$(CARGO) test $(TEST_BUILD) --doc
 
 ## make generated-clients: test the Go and TypeScript clients that openapi-generator makes from /openapi.json.
@@ -139,7 +143,7 @@ alerts:
 	@scripts/alerts
 
 ## make docs: build the documentation site in site/.
-docs: setup
+docs: packages
 	@scripts/book site
 
 ## make dist: build the release in dist/: an archive and, on Debian, a package.
@@ -154,7 +158,7 @@ ifneq ($(PGO),0)
 endif
 
 ## make audit: check the dependencies for known vulnerabilities; needs the advisory database.
-audit: setup
+audit: packages
 	@scripts/deny advisories
 
 # The programs of the long runs, all optimised.

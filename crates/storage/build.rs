@@ -7,6 +7,12 @@ fn main() {
     SOURCES.iter().for_each(|source| println!("cargo:rerun-if-changed={source}"));
     println!("cargo:rerun-if-changed=src/backward_iterator.h");
     let sources = std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys sets it");
+    // A library of another release could link, and then disagree with these headers at run time.
+    if let Ok(release) = std::env::var("RINGKV_ROCKSDB_RELEASE") {
+        let manifest = std::fs::read_to_string(format!("{sources}/Cargo.toml"));
+        let is_same = manifest.is_ok_and(|it| it.contains(&format!("version = \"{release}\"")));
+        assert!(is_same, "RocksDB was compiled for librocksdb-sys {release}: run `make setup`");
+    }
     let mut build = cc::Build::new();
     build.cpp(true).std("c++20").flag("-include").flag("cstdint").warnings(false);
     // RocksDB's internal headers need the definitions that the library is compiled with.

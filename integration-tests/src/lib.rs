@@ -4,8 +4,7 @@
 //! The tests are in `tests/process`. The long runs are binaries of this crate: `linearizability`,
 //! `kills`, `absence` and others. The server does not use this crate.
 //!
-//! The simulator in `simulation` (feature `faults`) starts no processes: it runs only the core, in
-//! one thread.
+//! The simulator in `simulation` starts no processes: it runs only the core, in one thread.
 //!
 //! Reading order: [`wait`], [`cluster`], [`shim`], [`wire`], [`caller`], [`ledger`], [`load`],
 //! [`browser`]; then [`history`], [`checker`], [`hot_keys`], [`journals`], [`set`], [`registers`],
@@ -43,7 +42,7 @@ pub mod redis;
 pub mod registers;
 pub mod set;
 pub mod shim;
-#[cfg(all(feature = "faults", any(test, feature = "long-runs")))]
+#[cfg(any(test, all(feature = "faults", feature = "long-runs")))]
 pub mod simulation;
 pub mod wait;
 pub mod watch_checker;

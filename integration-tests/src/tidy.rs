@@ -215,11 +215,13 @@ mod tests {
         let mut missing: BTreeSet<&str> =
             slow.chain(scheduled).filter_map(|path| path.rsplit("::").next()).collect();
         assert!(!missing.is_empty());
-        visit(&root(), &["rs"], &mut |_, text| {
-            for word in text.split(|it| !is_in_name(it)) {
-                missing.remove(word);
-            }
-        });
+        for dir in members().values() {
+            visit(dir, &["rs"], &mut |_, text| {
+                for word in text.split(|it| !is_in_name(it)) {
+                    missing.remove(word);
+                }
+            });
+        }
         assert!(missing.is_empty(), "there is no test named {missing:?}");
     }
 

@@ -94,7 +94,6 @@ impl Rule {
 
     /// Returns the faults that remove the rule from the core. The model itself removes the rules
     /// that drivers enforce.
-    #[cfg(feature = "faults")]
     #[must_use]
     pub fn faults(self) -> Faults {
         Faults {
@@ -105,12 +104,5 @@ impl Rule {
             cut_without_barrier: self == Self::CutsWaitForAllDrains,
             ..Faults::NONE
         }
-    }
-
-    /// Returns no faults, because this build has none.
-    #[cfg(not(feature = "faults"))]
-    #[must_use]
-    pub fn faults(self) -> Faults {
-        Faults::NONE
     }
 }

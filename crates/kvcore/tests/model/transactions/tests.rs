@@ -88,31 +88,26 @@ fn an_instant_cut_is_the_state_at_one_instant() {
     holds(scenarios::instant_cut());
 }
 
-#[cfg(feature = "faults")]
 #[test]
 fn without_tickets_a_duplicate_prepare_is_applied_again() {
     breaks_without(Rule::TicketsMatch, scenarios::duplicates());
 }
 
-#[cfg(feature = "faults")]
 #[test]
 fn without_the_floor_a_commit_follows_a_forgotten_abort() {
     breaks_without(Rule::FloorRejectsCommits, scenarios::recovery());
 }
 
-#[cfg(feature = "faults")]
 #[test]
 fn without_locks_on_read_keys_there_is_write_skew() {
     breaks_without(Rule::ReadKeysAreLocked, scenarios::write_skew());
 }
 
-#[cfg(feature = "faults")]
 #[test]
 fn without_an_order_of_prepares_transactions_deadlock() {
     breaks_without(Rule::PreparesAreOrdered, scenarios::contention());
 }
 
-#[cfg(feature = "faults")]
 #[test]
 fn without_the_barrier_a_cut_splits_a_transaction() {
     breaks_without(Rule::CutsWaitForAllDrains, scenarios::default_cut());
