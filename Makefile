@@ -179,7 +179,7 @@ model: setup
 	$(CARGO) build $(PROFILE) --workspace --example model --locked
 	"$(CARGO_TARGET_DIR)/release/examples/model"
 
-## make mutants: check that the tests catch each of a list of deliberate bugs.
+## make mutants: check that the tests catch each of a list of deliberate bugs; an interrupted run resumes.
 mutants: setup
 	scripts/mutants
 
