@@ -10,6 +10,7 @@ mod dev;
 mod fake;
 mod first_steps;
 mod plans;
+mod quick_start;
 mod scrub;
 mod simulate;
 mod single;

@@ -35,12 +35,12 @@ pub fn wait_for<T: Debug>(what: impl Fn() -> T, holds: impl Fn(&T) -> bool) -> T
     }
 }
 
-/// The first of 50 ports that are reserved until this process ends.
+/// The first of 60 ports that are reserved until this process ends.
 ///
 /// A file lock excludes other test processes. The range lies between the ports that
 /// `integration-tests` reserves and the ephemeral ports.
 pub fn free_port() -> u16 {
-    const BLOCK: u16 = 50;
+    const BLOCK: u16 = 60;
     let directory = std::env::temp_dir().join("ringkv-test-ports");
     fs::create_dir_all(&directory).unwrap();
     let reserve = |first: &u16| {
