@@ -8,6 +8,7 @@ mod background;
 mod backup;
 mod bulk;
 mod cpu;
+mod etcd;
 mod full_disk;
 mod gets;
 mod join;
@@ -138,6 +139,7 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Backup => backup::cost(&mut run, options.baseline.as_deref()),
         Case::BackupNodes => backup::many_nodes(&mut run),
         Case::Multiplexing => multiplexing::run(&mut run),
+        Case::Etcd => etcd::run(&mut run),
         Case::Shards => cpu::shards(&mut run),
         Case::Plain => transactions::plain::alone(&mut run, options.baseline.as_deref()),
         Case::BesideTransactions => transactions::plain::beside(&mut run, options.transaction_rate),

@@ -76,8 +76,10 @@ pub enum Case {
     Baseline,
     /// Eight shards compared with one.
     Shards,
-    /// The Rust client with and without multiplexing, compared with etcd.
+    /// The Rust client with and without multiplexing.
     Multiplexing,
+    /// The Rust client compared with etcd, with 1, 128 and 1,024 calls in flight.
+    Etcd,
     /// Puts and gets without transactions, compared with the binaries in --baseline if it is set.
     Plain,
     /// Puts and gets beside a fixed rate of transactions on other keys.
@@ -108,7 +110,7 @@ impl Case {
             | Self::ManyPartitions
             | Self::Backup
             | Self::BackupNodes => Part::Scale,
-            Self::Baseline | Self::Shards | Self::Multiplexing => Part::Cpu,
+            Self::Baseline | Self::Shards | Self::Multiplexing | Self::Etcd => Part::Cpu,
             Self::Plain
             | Self::BesideTransactions
             | Self::WriteTwo
@@ -142,6 +144,7 @@ impl Case {
             Self::Baseline => "Requests against an earlier release",
             Self::Shards => "Eight shards against one",
             Self::Multiplexing => "Concurrent calls that share a request",
+            Self::Etcd => "The Rust client against etcd",
             Self::Backup => "Backup and restore",
             Self::BackupNodes => "Backups of twelve nodes",
             Self::Plain => "Puts and gets without transactions",

@@ -1,5 +1,5 @@
 //! The case `multiplexing`: the Rust client with one request for each call and with multiplexing,
-//! etcd in both ways, and the latency beside partitions that have no majority.
+//! and the latency beside partitions that have no majority.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use super::cpu::{cpu, measure, record_latency, start};
 use super::{Run, median};
-use crate::cluster::{Cluster, System, wait};
+use crate::cluster::wait;
 use crate::results::Sample;
 use crate::session::{Driver, Load};
 
@@ -30,10 +30,7 @@ pub fn run(run: &mut Run) -> Result<()> {
 
 fn compare(run: &mut Run) -> Result<()> {
     let (config, keys) = (run.session.config.clone(), run.session.results.effort.keys);
-    let mut clusters = vec![start(&config, "now", &[])?];
-    if run.has_system(System::Etcd) {
-        clusters.push(Cluster::start(System::Etcd, &config)?);
-    }
+    let cluster = start(&config, "now", &[])?;
     let loads = [
         ("put", 0.0, CLIENTS),
         ("get", 1.0, CLIENTS),
@@ -41,18 +38,13 @@ fn compare(run: &mut Run) -> Result<()> {
         ("get alone", 1.0, 1),
     ]
     .map(|(name, read_share, clients)| Load::small(name, read_share, clients, keys));
-    clusters.iter().try_for_each(|cluster| run.session.preload(cluster, &loads[0]))?;
+    run.session.preload(&cluster, &loads[0])?;
     for load in loads {
-        let clusters = if load.clients == 1 { &clusters[..1] } else { &clusters[..] };
-        // For each cluster: single requests, then multiplexed calls.
-        let mut samples = vec![Vec::new(); 2 * clusters.len()];
+        let drivers = [Driver::Library, Driver::Multiplexed];
+        let mut samples = drivers.map(|_| Vec::new());
         for _ in 0..run.rounds() {
-            for (index, samples) in samples.iter_mut().enumerate() {
-                let load = Load {
-                    driver: [Driver::Library, Driver::Multiplexed][index % 2],
-                    ..load.clone()
-                };
-                samples.push(measure(run, &clusters[index / 2], &load)?);
+            for (driver, samples) in drivers.into_iter().zip(&mut samples) {
+                samples.push(measure(run, &cluster, &Load { driver, ..load.clone() })?);
             }
         }
         match load.clients {
@@ -64,32 +56,18 @@ fn compare(run: &mut Run) -> Result<()> {
 }
 
 fn record_rates(run: &mut Run, load: &Load, samples: &[Vec<Sample>]) {
-    let names =
-        ["single requests", "multiplexed", "etcd, a connection each", "etcd, shared connections"];
-    for (name, samples) in names.into_iter().zip(samples) {
+    for (name, samples) in ["single requests", "multiplexed"].into_iter().zip(samples) {
         let rate = median(samples.iter().map(|it| it.per_second), 0, "per second").1;
         let client = median(samples.iter().map(|it| it.cost.client_micros), 1, "").0;
         let costs = format!("{:.1} µs on the servers, {client:.1} µs on the client", cpu(samples));
         run.record(&format!("{}: {name}", load.name), format!("{rate}, {costs}"));
     }
-    let against = |others: &[Vec<Sample>]| {
-        let best = |round: usize| others.iter().map(|it| it[round].per_second).fold(0.0, f64::max);
-        median(
-            samples[1].iter().enumerate().map(|(round, it)| it.per_second / best(round)),
-            2,
-            "times",
-        )
-    };
+    let rounds = samples[0].iter().zip(&samples[1]);
+    let ratios = rounds.map(|(single, multiplexed)| multiplexed.per_second / single.per_second);
     let ratio_min = if load.read_share > 0.0 { GET_RATIO_MIN } else { PUT_RATIO_MIN };
-    let (ratio, text) = against(&samples[..1]);
+    let (ratio, text) = median(ratios, 2, "times");
     let name = format!("{}: multiplexed against single requests", load.name);
     run.record_with_target(&name, text, &format!(">= {ratio_min} times"), ratio >= ratio_min);
-    if samples.len() > 2 {
-        run.record(
-            &format!("{}: multiplexed against etcd's best", load.name),
-            against(&samples[2..]).1,
-        );
-    }
 }
 
 /// Kills two of six nodes, and measures gets of available keys with and without other tasks that
