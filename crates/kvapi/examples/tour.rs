@@ -1,5 +1,6 @@
 //! The examples in Rust that the API pages and `docs/rust-client.md` show.
 //! `cargo run --example tour http://127.0.0.1:7400` runs them, against any node.
+//! The pages have copies of the parts between the anchors, and a test compares them.
 
 use std::error::Error;
 use std::pin::pin;
