@@ -1,4 +1,4 @@
-//! Defaults that depend on the machine. `docs/sizing.md` documents the same rules for operators.
+//! Defaults that depend on the machine. The help of each setting states its rule for operators.
 //!
 //! With 512 MiB or more, the cache, the memtables and both HTTP budgets together take at most half
 //! of the memory. The rest is for the pools of [`crate::runtime::memory`] and for compactions.

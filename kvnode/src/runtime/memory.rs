@@ -1,5 +1,4 @@
-//! The node's memory budget, divided into pools. `docs/sizing.md` lists the same shares for
-//! operators.
+//! The node's memory budget, divided into pools. ADR 33 lists the same shares.
 //!
 //! A pool bounds the bytes that one kind of work holds on the whole node. An empty pool admits a
 //! request of any size, so the largest value always makes progress. The block cache, the memtables
