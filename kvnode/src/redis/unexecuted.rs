@@ -2,6 +2,10 @@
 //!
 //! Many clients resend a whole pipeline when its connection breaks. Replying to every command
 //! prevents that.
+//!
+//! A client still loses replies if it outlasts a timeout: it pauses within a pipeline, keeps
+//! sending, or does not read the errors. At shutdown, so does a client that sends small groups of
+//! commands and reads only at the end, because it looks like a client that waits for its replies.
 
 use std::time::{Duration, Instant};
 
