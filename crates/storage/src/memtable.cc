@@ -95,7 +95,8 @@ class QueuedList : public MemTableRep {
   }
 
   // The list, with every entry that was inserted before this call. Writers do not wait for a merge.
-  MemTableRep& Merged() const {
+  // A failed allocation ends the process. Otherwise `merger_` would swallow the exception, and the batch would be lost.
+  MemTableRep& Merged() const noexcept {
     constexpr size_t kPrefetchAhead = 8;
     std::lock_guard merging(merge_mutex_);
     std::vector<Queued> batch;
