@@ -21,7 +21,7 @@ IN_SNAPSHOT += quick-tests smoke-tests all-tests optimized-clients optimized-red
 
 .PHONY: all run setup packages programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
 .PHONY: generated-clients kubernetes schemathesis docs dist dist-programs audit
-.PHONY: long-runs cuts soak model mutants chaos bench capacity fleet clean
+.PHONY: long-runs cuts soak model mutants sanitizers chaos bench capacity fleet clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
@@ -182,6 +182,10 @@ model: setup
 ## make mutants: check that the tests catch each of a list of deliberate bugs; an interrupted run resumes.
 mutants: setup
 	scripts/mutants
+
+## make sanitizers: run the storage tests under ASan and UBSan, and the memtable under TSan.
+sanitizers: setup
+	@scripts/sanitizers
 
 ## make schemathesis: generate requests from /openapi.json and validate the responses against it.
 schemathesis: setup programs
