@@ -1,12 +1,12 @@
 //! Checks that code written against each release of `kvapi` still compiles.
 //!
-//! Each module uses the whole public API of a release, so a breaking change is a compile error in
-//! this test. Never edit a module to make it compile: add a new method or a new `#[non_exhaustive]`
-//! type instead of changing an existing one.
+//! The module uses the whole public API of the last release, which includes the earlier ones, so a
+//! breaking change is a compile error in this test. Never edit the module to make it compile: add a
+//! new method or a new `#[non_exhaustive]` type instead of changing an existing one.
 
 #[rustfmt::skip]
-#[path = "../../../integration-tests/fixtures/97a9986/kvapi.rs"]
-mod v97a9986;
+#[path = "../../../integration-tests/fixtures/f6fbd81/kvapi.rs"]
+mod f6fbd81;
 
 use std::path::Path;
 use std::{fs, io};

@@ -76,6 +76,16 @@ mod v97a9986 {
     }
 }
 
+/// Release 0.3.0, with feature level 15.
+mod f6fbd81 {
+    release_tests!("f6fbd81");
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn redis_commands_still_exist() -> anyhow::Result<()> {
+        Box::pin(surface::check_redis_commands(RELEASE)).await
+    }
+}
+
 /// A pinned release, identified by its commit.
 #[derive(Clone, Copy)]
 struct Release(&'static str);

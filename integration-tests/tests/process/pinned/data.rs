@@ -18,12 +18,14 @@ use kvapi::paths::encode_key64;
 use kvapi::plans::{MoveStage, PlanPhase, PlanRecord};
 use kvapi::{ScanOptions, WatchOptions, Watched};
 use serde::Deserialize;
+use serde_json::Value;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
 use super::Release;
 use crate::clock::{Clock, now_ms};
 use crate::offline_backup::{backup, restored};
+use crate::transactions::session::txn;
 
 /// After this long the fixture's short-lived keys (10 minutes) have expired, but its watch (15
 /// minutes) has not.
@@ -34,7 +36,7 @@ const EXPIRY_MARGIN_MS: u64 = 90_000;
 /// Starts the current binary on the release's data directories, and finishes their plan and the
 /// upgrade.
 pub(super) async fn check_upgrade(release: Release) -> anyhow::Result<()> {
-    let (fixture, clock) = (Fixture::unpack(release)?, Clock::build()?);
+    let (fixture, clock) = (Fixture::unpack(release)?.at_kill(), Clock::build()?);
     let expected = &fixture.expected;
     let mut cluster = fixture.install().await?;
     let redis = ports::reserve()?;
@@ -68,6 +70,7 @@ pub(super) async fn check_upgrade(release: Release) -> anyhow::Result<()> {
     check_events(&cluster, expected, &expired).await?;
     check_keys(&cluster, expected, later_ms, Versions::Same).await?;
     check_redis(&redis, expected).await?;
+    check_transactions(&cluster, expected).await?;
     kvctl_ok(&cluster, &["scrub"]).await?;
     cluster.finish()
 }
@@ -85,7 +88,7 @@ pub(super) async fn check_restore(release: Release) -> anyhow::Result<()> {
 
 /// Runs `kvnode backup` on the release's data directories and restores the result.
 pub(super) async fn check_offline_backup(release: Release) -> anyhow::Result<()> {
-    let fixture = Fixture::unpack(release)?;
+    let fixture = Fixture::unpack(release)?.at_kill();
     let directories = ["n4", "n3", "n2", "n1"].map(|name| fixture.path(name).into());
     let cluster = restored(&backup(&directories, &[])?).await?;
     check_keys(&cluster, &fixture.expected, now_ms()?, Versions::Higher).await?;
@@ -113,7 +116,13 @@ struct Fixture {
 struct Expected {
     killed_at_ms: u64,
     keys: Vec<Key>,
+    /// Written by the transactions that were in progress at the kill, and had committed.
+    #[serde(default)]
+    keys_after_backup: Vec<Key>,
     replays: Vec<Replay>,
+    /// Releases before 0.3.0 have none.
+    #[serde(default)]
+    transactions: Vec<Transaction>,
     /// A resume token from before all `events`.
     watch_token: String,
     events: Vec<Event>,
@@ -128,7 +137,20 @@ struct Key {
     value_b64: String,
     content_type: String,
     expires_at_ms: Option<u64>,
-    version: u64,
+    /// `None` if the key may get its version only when an intent is resolved.
+    version: Option<u64>,
+}
+
+/// A transaction that was sent with an idempotency key, and the response to a retry.
+#[derive(Deserialize)]
+struct Transaction {
+    idempotency_key: String,
+    ops: Vec<Value>,
+    status: u16,
+    /// The results of its first operations, which are increments.
+    values: Vec<String>,
+    /// False if the kill aborted the transaction, so that a retry executes it.
+    is_replay: bool,
 }
 
 /// An increment that was sent with an idempotency key.
@@ -158,6 +180,12 @@ impl Fixture {
         let directory = release.unpack()?;
         let expected = serde_json::from_slice(&fs::read(directory.path().join("expected.json"))?)?;
         Ok(Self { directory, expected })
+    }
+
+    /// Expects the keys of the data directories, which are newer than the backup and the export.
+    fn at_kill(mut self) -> Self {
+        self.expected.keys.append(&mut self.expected.keys_after_backup);
+        self
     }
 
     fn path(&self, name: &str) -> String {
@@ -196,11 +224,11 @@ impl Key {
         ensure!(expiry == self.expires_at_ms, "it expires at {expiry:?}");
         let version = reply.version().context("no version")?;
         let is_right = match versions {
-            Versions::Same => version == self.version,
-            Versions::Higher => version > self.version,
+            Versions::Same => self.version.is_none_or(|stored| version == stored),
+            Versions::Higher => self.version.is_none_or(|stored| version > stored),
             Versions::Any => true,
         };
-        ensure!(is_right, "the version is {version} and was {}", self.version);
+        ensure!(is_right, "the version is {version} and was {:?}", self.version);
         Ok(())
     }
 }
@@ -277,6 +305,21 @@ async fn check_replays(cluster: &Cluster, expected: &Expected) -> anyhow::Result
         let reply = send(&mut wire, &request).await?;
         let is_replay = reply.header("kv-idempotent-replay") == Some("true");
         ensure!(is_replay && reply.body == response.as_bytes(), "{path} is no replay: {reply}");
+    }
+    Ok(())
+}
+
+/// Retries the transactions. Each must take effect exactly once, or fail as it did before.
+async fn check_transactions(cluster: &Cluster, expected: &Expected) -> anyhow::Result<()> {
+    let mut wire = Wire::new(cluster.node(0).client_address());
+    for Transaction { idempotency_key, ops, status, values, is_replay } in &expected.transactions {
+        let request = txn(ops).header("idempotency-key", idempotency_key);
+        let reply = send(&mut wire, &request).await?;
+        let body: Value = serde_json::from_slice(&reply.body)?;
+        let is_right = reply.status == *status
+            && (reply.header("kv-idempotent-replay") == Some("true")) == *is_replay
+            && values.iter().enumerate().all(|(index, it)| body["results"][index]["value"] == *it);
+        ensure!(is_right, "the retry of {idempotency_key} returned {reply}");
     }
     Ok(())
 }
