@@ -12,11 +12,15 @@ COPY . .
 ARG PGO=1
 RUN CARGO_TARGET_DIR=/target make dist-programs PGO="$PGO" && \
     install -D -s -t /image/usr/bin /target/dist/kvnode /target/dist/kvctl && \
+    scripts/notices /image/usr/share/licenses/ringkv && \
+    cp LICENSE /image/usr/share/licenses/ringkv && \
     rm -rf /target
-# The libraries, the authorities that storage services are known by, and a folder for
+# The libraries, the authorities that storage services are known by, their licences, and a folder for
 # temporary files.
 RUN ldd /image/usr/bin/* | grep -o '/lib[^ ]*' | sort -u | xargs cp -L --parents -t /image && \
     cp --parents /etc/ssl/certs/ca-certificates.crt /image && \
+    cp -L --parents -t /image /usr/share/common-licenses/* /usr/share/doc/libc6/copyright \
+      /usr/share/doc/libstdc++6/copyright /usr/share/doc/ca-certificates/copyright && \
     install -d -m 1777 /image/tmp && \
     install -d /empty
 
