@@ -69,7 +69,7 @@ pub struct StreamOrigin {
 #[utoipa::path(
     post,
     path = MULTIPLEX_PATH,
-    request_body(content = Binary, content_type = CONTENT_TYPE_DEFAULT),
+    request_body(content = Option<Binary>, content_type = CONTENT_TYPE_DEFAULT),
     responses((status = 200, description = "A stream of frames", content_type = CONTENT_TYPE_DEFAULT, body = Binary))
 )]
 pub async fn multiplex(

@@ -1,6 +1,8 @@
 //! The routes of all requests except key requests, and the OpenAPI description generated from their
 //! handlers.
 
+mod constraints;
+
 use std::sync::Arc;
 
 use axum::Router;
@@ -32,6 +34,7 @@ use crate::http::admin::{
     scrub, tokens, ui,
 };
 use crate::http::kv::{batch, keys, multiplex, ring, scan, txn, watch};
+use constraints::{constrain, constrain_bodies};
 
 /// The paths that end in a key, each paired with its base64url variant.
 const KEY_PATHS: [(&str, &str); 2] =
@@ -178,6 +181,7 @@ fn finish_description(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
         }
     }
     correct_types(&mut api);
+    constrain_bodies(&mut api);
     // These can reach 2^63, where a generated client would fail to decode the whole response as
     // `int64`.
     for (schema, name) in [("LocateAnswer", "key_hash"), ("ClusterStatus", "read_only_until_ms")] {
@@ -238,7 +242,7 @@ fn describe_headers(path: &str, method: &str, operation: &mut Value) {
 ///
 /// utoipa describes an unsigned integer as a signed one with a minimum, which halves its range, and
 /// an optional parameter or body as nullable. Generators support no unsigned formats and fall back
-/// to 32 bits, so all these integers become `int64`.
+/// to 32 bits, so all these integers become `int64`, with their real maximum.
 fn correct_types(part: &mut Value) {
     if part["format"] == "int32" && part["minimum"].is_u64() && part["maximum"].is_null() {
         (part["format"], part["maximum"]) = (json!("int64"), json!(u32::MAX));
@@ -258,6 +262,10 @@ fn correct_types(part: &mut Value) {
         Value::Object(fields) => fields.values_mut().for_each(correct_types),
         Value::Array(items) => items.iter_mut().for_each(correct_types),
         _ => {}
+    }
+    // This comes last, so that the constraint itself is not corrected.
+    if is_integer && part["minimum"].is_u64() && part["maximum"].is_null() {
+        constrain(part, "integer", json!({"maximum": u64::MAX}));
     }
 }
 

@@ -5,6 +5,7 @@ mod connections;
 mod contents;
 mod cors;
 mod cuts;
+mod description;
 pub(crate) mod fake;
 mod golden;
 mod keys;
