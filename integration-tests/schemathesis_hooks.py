@@ -17,19 +17,11 @@ WEIGHTS = itertools.cycle([2**32 - 1, 1, 3])
 # The end of a backup's records, with none before it.
 NO_RECORDS = bytes(34)
 
-# Fields that only some operations take.
-TAKEN_BY = {
-    "value": {"put", "append"},
-    "value_b64": {"put", "append"},
-    "content_type": {"put", "append"},
-    "by": {"incr"},
-    "ttl": {"put", "incr", "touch"},
-    "if_match": {"put", "append", "incr", "touch", "delete", "check"},
-    "if_none_match": {"put", "append", "incr", "touch", "check"},
-}
-# Fields that exclude each other.
-RIVALS = [(name, f"{name}_b64") for name in ("key", "value", "prefix", "after")] + [
-    ("if_match", "if_none_match"),
+# Each parameter has its own schema, so OpenAPI cannot express the two kinds of rules below.
+# Parameters that only some values of `op` take.
+TAKEN_BY = {"by": {"incr"}, "ttl": {"incr", "touch"}}
+# Parameters that exclude each other.
+RIVALS = [(name, f"{name}_b64") for name in ("prefix", "after", "before")] + [
     ("If-Match", "If-None-Match"),
     ("epoch", "after_epoch"),
 ]
@@ -41,7 +33,7 @@ REFUSALS = [
     ("/v1/batch", "^(precondition-failed|not-a-number|overflow|idempotency-key-reused|keys-apart):"),
     ("/v1/txn", "^(precondition-failed|not-a-number|overflow|idempotency-key-reused):"),
     ("/v1/admin/plan/apply", "^stale-plan:"),
-    ("/v1/admin/recovery", "^stale-plan:"),
+    ("/v1/admin/recovery", "^stale-plan:|is not restarted empty"),
     ("/v1/admin/contents", "^not-leader:"),
     ("/v1/admin/scrub/repair", "no divergent replica is known"),
     # Tokens have a checksum.
@@ -51,13 +43,27 @@ REFUSALS = [
     # A pattern does not bound a number in text, and the words for `ttl` depend on `op`.
     ("/v1/", "`ttl` must be a timestamp"),
     ("/v1/ring", r'wait: invalid duration "\d{16,}\w+"'),
-    # Rules between the fields of an operation, which the description gives in words.
-    ("/v1/", "`check` requires|`if_expires_at_ms` requires"),
-    # Ranges with gaps, which the description gives in words.
-    ("/v1/admin/settings", "must be 0, or between|must be 3 or 5"),
-    ("/v1/admin/init", "`partitions`: "),
-    ("/v1/admin/tokens", "`scopes` must grant at least one permission"),
 ]
+
+
+@schemathesis.hook
+def before_load_schema(context, raw_schema):
+    inline_ranges(raw_schema)
+
+
+def inline_ranges(part):
+    """Rewrites conditional ranges as equivalent plain ranges, whose boundaries Schemathesis tests.
+
+    `format` is only an annotation in JSON Schema, but Schemathesis would end the range of a u64 at 2^63 - 1.
+    """
+    if isinstance(part, dict):
+        if "maximum" in part.get("then", {}):
+            del part["if"], part["format"]
+            part.update(part.pop("then"))
+        part = list(part.values())
+    if isinstance(part, list):
+        for child in part:
+            inline_ranges(child)
 
 
 @schemathesis.hook
@@ -83,7 +89,7 @@ def filter_failure(context, failure, case, response):
 
 @schemathesis.hook
 def before_call(context, case, kwargs):
-    """Has valid requests keep the rules between fields, and name what exists."""
+    """Has valid requests keep the rules between parameters, and name what exists."""
     query, headers = case.query, case.headers
     is_valid = case.meta.generation.mode.is_positive
     if case.meta.phase.name == "coverage":
@@ -92,13 +98,14 @@ def before_call(context, case, kwargs):
         return
     if isinstance(case.body, dict):
         case.body = json.loads(json.dumps(case.body), parse_float=number)
-        for fields in [case.body, *case.body.get("ops", []), *case.body.get("changes", [])]:
-            make_consistent(fields)
+        for fields in [case.body, *case.body.get("changes", [])]:
+            name_existing(fields)
     for name in ("If-Match", "If-None-Match"):
         # Schemathesis takes an empty one for valid, against the pattern.
         if headers.get(name) == "":
             headers[name] = "*"
     make_consistent(query)
+    name_existing(query)
     make_consistent(headers)
     if "KV-Idempotency-Window" in headers:
         headers.setdefault("Idempotency-Key", case.id)
@@ -139,14 +146,9 @@ def complete(case):
     label = case.operation.label
     if label in ("POST /v1/batch", "POST /v1/txn"):
         for op in case.body["ops"]:
-            require(op, "key")
             # It is stored as it is, and Schemathesis cannot read an answer whose type is nonsense.
             if op.get("content_type"):
                 op["content_type"] = "text/plain"
-            if op["op"] in TAKEN_BY["value"]:
-                require(op, "value")
-    elif label == "POST /v1/admin/rate-limits":
-        require(case.body, "prefix")
     elif label == "PUT /v1/admin/contents":
         case.body = NO_RECORDS
     elif label == "POST /v1/admin/plan/apply":
@@ -171,9 +173,13 @@ def post(case, path, body):
     return requests.post(case.operation.base_url.rstrip("/") + path, json=body, timeout=30).json()
 
 
+def choose(fields):
+    """Returns the same number for the same request, so that a seed can be repeated."""
+    return zlib.crc32(ascii(fields).encode())
+
+
 def make_consistent(fields):
-    # The same for the same request, so that a seed can be repeated.
-    choice = zlib.crc32(ascii(fields).encode())
+    choice = choose(fields)
     if op := fields.get("op"):
         for name, ops in TAKEN_BY.items():
             if op not in ops:
@@ -183,6 +189,10 @@ def make_consistent(fields):
     for rivals in RIVALS:
         if all(name in fields for name in rivals):
             del fields[rivals[choice % 2]]
+
+
+def name_existing(fields):
+    choice = choose(fields)
     # One in five names what does not exist.
     if choice % 5 == 0:
         return
@@ -196,8 +206,3 @@ def make_consistent(fields):
     fields.pop("plan", None)
     if "partition" in fields:
         fields["partition"] = choice % PARTITIONS
-
-
-def require(fields, name):
-    if fields.get(name) is None and fields.get(f"{name}_b64") is None:
-        fields[name] = "1"
