@@ -71,7 +71,8 @@ pub async fn recover(
     }
     if let Some(partition) = restart_empty.iter().find(|it| found.partitions.get(it) != Some(&None))
     {
-        let reason = format!("partition {partition} has a replica, and is not restarted empty");
+        let reason =
+            format!("partition {partition} is not a lost partition, so it is not restarted empty");
         return Err(CommandError::Malformed { reason });
     }
     if !restart_empty.is_empty() && view.state.level < Level::RECOVERY_HISTORY {
