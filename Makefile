@@ -20,7 +20,7 @@ IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients 
 IN_SNAPSHOT += quick-tests smoke-tests all-tests optimized-clients optimized-redis-libraries released-client fuzz-check
 
 .PHONY: all run setup packages programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
-.PHONY: generated-clients kubernetes schemathesis docs dist dist-programs audit
+.PHONY: generated-clients kubernetes schemathesis docs dist notices dist-programs audit
 .PHONY: long-runs cuts soak model mutants sanitizers chaos bench capacity fleet clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
@@ -127,6 +127,10 @@ clippy: packages
 deny: packages
 	@scripts/deny
 
+# Fails if a linked crate has no licence notice, before `make dist` starts its long build.
+notices: packages
+	@scripts/notices "$(CARGO_TARGET_DIR)/notices"
+
 doc-tests: packages
 	$(CARGO) test $(TEST_BUILD) --doc
 
@@ -147,7 +151,7 @@ docs: packages
 	@scripts/book site
 
 ## make dist: build the release in dist/: an archive and, on Debian, a package.
-dist: dist-programs
+dist: notices dist-programs
 	@scripts/dist "$(CARGO_TARGET_DIR)/dist" dist
 
 # The released binaries. Profile-guided optimization compiles kvnode two more times; PGO=0 skips it.
