@@ -26,6 +26,12 @@ pub struct LoadOptions {
 impl LoadOptions {
     /// The pace at which a writer sends its next write as soon as the previous write has returned.
     pub const NO_PAUSE: Duration = Duration::from_nanos(1);
+
+    /// Returns the options for a load that only accompanies long operations. The default load
+    /// saturates two cores, which slows paced transfers and leaves many keys to read back.
+    pub fn light() -> Self {
+        Self { pace: Duration::from_millis(25), ..Self::default() }
+    }
 }
 
 impl Default for LoadOptions {

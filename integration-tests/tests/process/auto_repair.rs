@@ -31,7 +31,7 @@ async fn the_replicas_of_a_lost_node_are_restored_without_an_operator() -> anyho
     // The throttle pauses only operators' plans, not repairs.
     kvctl_ok(&cluster, &["migrate", "throttle", "--bytes-per-second", "0"]).await?;
     let ledger = Arc::new(Ledger::default());
-    let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
+    let load = Load::start(&cluster.addresses(), &LoadOptions::light(), &ledger);
     ledger.wait_acknowledged(300).await?;
     cluster.node(LOST).kill()?;
     let killed = Instant::now();
@@ -71,7 +71,7 @@ async fn a_repair_starts_over_when_one_of_its_targets_dies() -> anyhow::Result<(
     kvctl_ok(&cluster, &["settings", "--grace", "0s"]).await?;
     kvctl_ok(&cluster, &["join", "n5", "--now", "--wait", "--yes"]).await?;
     let ledger = Arc::new(Ledger::default());
-    let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
+    let load = Load::start(&cluster.addresses(), &LoadOptions::light(), &ledger);
     held.set("copying")?;
     repair_after(&cluster, "1s").await?;
     cluster.node(LOST).kill()?;
@@ -94,7 +94,7 @@ async fn partitions_without_a_majority_do_not_block_the_repair_of_others() -> an
     let options = ClusterOptions { nodes: 6, partitions: 32, ..ClusterOptions::default() };
     let cluster = Cluster::start(options).await?;
     let ledger = Arc::new(Ledger::default());
-    let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
+    let load = Load::start(&cluster.addresses(), &LoadOptions::light(), &ledger);
     ledger.wait_acknowledged(500).await?;
     load.stop().await?;
     repair_after(&cluster, "3s").await?;

@@ -110,7 +110,7 @@ async fn a_cluster_under_load_is_restored_into_one_with_another_partition_count(
 
     // Take backups under write load: one during a join, and one while a follower is down.
     let ledger = Arc::new(Ledger::default());
-    let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
+    let load = Load::start(&cluster.addresses(), &LoadOptions::light(), &ledger);
     kvctl_ok(&cluster, &["join", "n4"]).await?;
     let create = ["backup", "create", &dir.path];
     let (served, first) = tokio::join!(serve(&cluster, 0), kvctl_json(&cluster, &create));

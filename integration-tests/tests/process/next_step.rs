@@ -31,7 +31,7 @@ async fn take_next_step(cluster: &Cluster, word: &str) -> anyhow::Result<()> {
 async fn a_node_moves_to_another_zone_with_its_data_or_without() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     let ledger = Arc::new(Ledger::default());
-    let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
+    let load = Load::start(&cluster.addresses(), &LoadOptions::light(), &ledger);
     for (zone, is_wiped) in [("z4", false), ("z1", false), ("z3", true)] {
         cluster.node(2).kill()?;
         if is_wiped {

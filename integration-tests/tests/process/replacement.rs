@@ -37,7 +37,7 @@ async fn lose_disk(cluster: &Cluster, kept_as: &str) -> anyhow::Result<()> {
 async fn one_command_replaces_a_dead_node_under_its_name_twice_in_a_row() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let ledger = Arc::new(Ledger::default());
-    let options = LoadOptions { writers: 4, ..LoadOptions::default() };
+    let options = LoadOptions { writers: 4, ..LoadOptions::light() };
     let load = Load::start(&cluster.addresses(), &options, &ledger);
     for round in ["first", "second"] {
         lose_disk(&cluster, round).await?;

@@ -75,7 +75,7 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
     let mut cluster = Cluster::start(options).await?;
     let old_level = newest_level_of(&cluster, 0).await?;
     let ledger = Arc::new(Ledger::default());
-    let writes = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
+    let writes = Load::start(&cluster.addresses(), &LoadOptions::light(), &ledger);
     let mut large = LargeValues::default();
     large.write(&cluster).await?;
 

@@ -24,6 +24,7 @@ fn a_cluster_starts_loses_a_node_restarts_it_and_stops() {
     assert!(up.dev(&["start", "n3"]).status.success());
     let pids = [pids[0], pids[1], up.pid("n3").unwrap()];
 
+    up.report_nodes_up();
     let started = up.dev(&["start", "n2"]);
     assert!(started.status.success(), "{}", stderr(&started));
     assert!(stdout(&started).starts_with("n2 z2 http://127.0.0.1:"), "{}", stdout(&started));
@@ -36,6 +37,7 @@ fn a_cluster_starts_loses_a_node_restarts_it_and_stops() {
     let added = up.dev(&["add", "--zone", "z9"]);
     assert!(added.status.success(), "{}", stderr(&added));
     assert!(stdout(&added).starts_with("n4 z9 "), "{}", stdout(&added));
+    assert!(stderr(&added).contains("n4 is a spare node"), "{}", stderr(&added));
     let spare = up.pid("n4").unwrap();
 
     assert_eq!(up.end(), Some(0));
@@ -57,6 +59,7 @@ fn redis_ports_are_printed_and_survive_restarts() {
     }
 
     assert!(up.dev(&["stop", "n2"]).status.success());
+    up.report_nodes_up();
     let started = stdout(&up.dev(&["start", "n2"]));
     assert!(started.ends_with(&format!(" redis {n2}\n")) && listens(&n2), "{started}");
     let added = up.dev(&["add", "-o", "json"]);
@@ -85,6 +88,7 @@ fn redis_is_off_by_default_and_cannot_be_added_to_an_existing_cluster() {
 fn nodes_receive_the_number_of_nodes_per_machine() {
     let up = DevUp::start(&["--nodes", "2"]);
     up.wait_ready();
+    up.report_nodes_up();
     for arguments in [&["add"][..], &["stop", "n1"], &["start", "n1"]] {
         assert!(up.dev(arguments).status.success(), "{arguments:?}");
     }

@@ -145,6 +145,22 @@ impl DevUp {
         fs::read_to_string(self.dir.path().join(node).join("pid")).ok()?.trim().parse().ok()
     }
 
+    /// Makes the fake nodes report n1 to n4 as up, which `dev start` and `dev add` wait for.
+    pub fn report_nodes_up(&self) {
+        let node = |name| {
+            serde_json::json!({
+                "id": "00000000-0000-0000-0000-000000000001", "name": name, "zone": "z1",
+                "weight": 1, "client_address": "", "peer_address": "", "health": "up",
+                "stage": "member", "state": "active", "primaries": 0, "replicas": 0,
+            })
+        };
+        let mut status = status(true);
+        status["nodes"] = ["n1", "n2", "n3", "n4"].map(node).into();
+        let responses = self.dir.path().join("responses");
+        fs::create_dir_all(&responses).unwrap();
+        fs::write(responses.join("GET_v1_admin_status"), status.to_string()).unwrap();
+    }
+
     pub fn dev(&self, arguments: &[&str]) -> Output {
         let mut command = kvctl();
         command.arg("dev").args(arguments).arg("--dir").arg(self.dir.path());
