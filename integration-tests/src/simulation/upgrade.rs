@@ -17,12 +17,13 @@ pub const RELEASED_LEVELS: [Level; 4] =
     [Level::INITIAL, Level::OVERLAPPING_PLAN_RECOVERY, Level::SHARDS, Level::TRANSACTIONS];
 
 /// Returns the level at which a seed's cluster starts. Every other run of a profile is an upgrade,
-/// from each release in turn.
+/// from each release with an older level in turn.
 pub(super) fn initial_level(seed: u64) -> Level {
     let run = seed / PROFILES;
+    let older = RELEASED_LEVELS.partition_point(|level| *level < Level::NEWEST);
     match run % 2 {
         0 => Level::NEWEST,
-        _ => RELEASED_LEVELS[(run / 2 % RELEASED_LEVELS.len() as u64) as usize],
+        _ => RELEASED_LEVELS[(run / 2 % older as u64) as usize],
     }
 }
 
