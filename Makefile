@@ -29,7 +29,7 @@ all: setup programs
 
 ## make run: start a local three-zone cluster and run a short demo; Ctrl-C stops it.
 run: setup programs
-	@scripts/run "$(CARGO_TARGET_DIR)/release" "$(DIR)"
+	@exec setpriv --pdeathsig TERM scripts/run "$(CARGO_TARGET_DIR)/release" "$(DIR)"
 
 ifneq ($(CURDIR),$(CARGO_TARGET_DIR)/source)
 
