@@ -40,6 +40,8 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
       - run: make test
+      # The incremental results would take most of the cache's quota.
+      - run: rm -rf ~/.cache/ringkv-target/build/release/incremental
 
   audit:
     runs-on: ubuntu-latest
