@@ -144,6 +144,8 @@ async fn check_mixed_bootstrap(old: PathBuf) -> anyhow::Result<()> {
     ensure!(level == old_level, "the cluster has level {level}, the older node {old_level}");
     if old_level < NEWEST {
         wait_hint(&cluster, "upgrade n3, then `kvctl upgrade finish`").await?;
+    } else {
+        wait_hint(&cluster, &format!("on n3; {} on n1, n2", env!("CARGO_PKG_VERSION"))).await?;
     }
     cluster.finish()
 }

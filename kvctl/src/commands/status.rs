@@ -3,6 +3,8 @@
 
 mod watch;
 
+use std::collections::BTreeMap;
+
 use comfy_table::Cell;
 use kvapi::admin::{RedundancyStatus, USAGE_PATH, Usage};
 use kvapi::plans::{MoveStage, PlanPhase};
@@ -192,7 +194,7 @@ fn cluster_lines(status: &ClusterStatus) -> String {
         Some(until_ms) => entry("read-only", &format!("until {}", output::utc(until_ms))),
     };
     let upgrade = match status.upgrade.as_ref().map(|it| it.waiting_for.as_slice()) {
-        None => String::new(),
+        None => mixed_versions(status),
         Some([]) => entry("upgrade", "all nodes are upgraded: `kvctl upgrade finish`"),
         Some(nodes) => entry(
             "upgrade",
@@ -209,6 +211,21 @@ fn cluster_lines(status: &ClusterStatus) -> String {
         upgrade,
     ]
     .concat()
+}
+
+/// Lists the nodes of each version, if there are several. Releases can share a feature level, and
+/// the cluster then reports no upgrade.
+fn mixed_versions(status: &ClusterStatus) -> String {
+    let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for info in status.nodes.iter().filter_map(|node| node.info.as_ref()) {
+        nodes.entry(&info.version).or_default().push(info.name.as_str());
+    }
+    let parts: Vec<_> =
+        nodes.iter().map(|(version, names)| format!("{version} on {}", names.join(", "))).collect();
+    if parts.len() < 2 {
+        return String::new();
+    }
+    entry("upgrade", &format!("nodes run different versions: {}", parts.join("; ")))
 }
 
 /// Formats a suffix with the live nodes that are behind, such as `: n3 is catching up on 12`.

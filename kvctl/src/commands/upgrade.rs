@@ -36,8 +36,8 @@ pub async fn run(
     globals: &Globals,
     Args { command: Command::Finish { yes } }: Args,
 ) -> Result<(), Failure> {
-    let consequence = "This enables features that older versions do not support. You cannot \
-        downgrade any node afterwards.";
+    let consequence = "This enables features that older versions do not support. If it raises \
+        the feature level, you cannot downgrade any node afterwards.";
     output::confirm(consequence, yes)?;
     let request = FinishUpgradeRequest {};
     let response: FinishUpgradeAnswer =
