@@ -267,10 +267,17 @@ fn is_in_grace(view: &View, plan: &Plan) -> bool {
     plan.is_serving() && grace_ends_at(view, plan).is_some()
 }
 
-/// Advice during the grace period. No action is required, and the two possible actions have
-/// opposite effects.
+/// Advice during the grace period. Usually no action is required, and the two possible actions
+/// have opposite effects.
 fn grace(view: &View, plan: &Plan) -> Option<String> {
     let until = grace_ends_at(view, plan).filter(|_| plan.is_serving()).map(kvapi::moment::utc)?;
+    // `restart` gives no advice for a replaced node, but its alarm lasts until it is removed.
+    if let Some(node) = plan.changes.iter().filter_map(evicted).find(|it| can_remove(view, *it)) {
+        let name = name_of(view, node);
+        return Some(format!(
+            "{name} is replaced and down: unless you will roll back, `kvctl remove {name}`"
+        ));
+    }
     let rollback = match plan.kind {
         _ if !can_roll_back(view, plan) => String::new(),
         PlanKind::Rollback(_) => ", `kvctl migrate rollback` undoes the last rollback".to_owned(),

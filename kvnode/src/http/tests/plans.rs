@@ -561,6 +561,20 @@ async fn the_end_of_a_grace_period_is_reported_and_an_eviction_has_none() {
 }
 
 #[tokio::test]
+async fn status_advises_removing_a_dead_node_that_a_spare_has_replaced() {
+    let operator = Operator::new().await;
+    let hint = async || operator.get("/v1/admin/status").await["hint"].to_string();
+    operator.post("/v1/admin/settings", json!({ "grace_ms": 3_153_600_000_000_u64 })).await;
+    operator.execute(ClusterCommand::SetHealth(vec![(NodeId::from_u128(1), Health::Down)])).await;
+    let draft = operator.stage(json!([{ "change": "replace", "old": "n1", "new": "n4" }])).await;
+    operator.post("/v1/admin/plan/apply", apply_request(&draft)).await;
+    operator.serve().await;
+    assert!(hint().await.contains("`kvctl remove n1`"), "{}", hint().await);
+    operator.execute(ClusterCommand::Evict(NodeId::from_u128(1))).await;
+    assert!(!hint().await.contains("kvctl remove"), "{}", hint().await);
+}
+
+#[tokio::test]
 async fn a_node_that_lost_its_disk_while_joining_joins_again() {
     // Test with both orders of the IDs of the two nodes with that name.
     for (old, new) in [(5, 6), (6, 5)] {
