@@ -26,8 +26,6 @@ use kvapi::plans::{MoveRecord, MoveStage, PlanPhase, PlanRecord};
 const PLAN_DEADLINE: Duration = Duration::from_secs(120);
 /// How long the victims stay down.
 const DOWNTIME: Duration = Duration::from_millis(1500);
-/// Minimum interval between the writes of one writer.
-const PACE: Duration = Duration::from_millis(20);
 /// Number of keys that each cell writes and then deletes.
 const DELETED_KEYS: usize = 40;
 
@@ -171,16 +169,22 @@ pub fn part_of(cells: &[Cell], part: usize, parts: usize) -> Vec<Cell> {
     pairs.flat_map(|(_, pair)| pair.to_vec()).collect()
 }
 
-/// Runs cells sequentially on one cluster, and returns a summary line for each.
+/// Runs cells sequentially on one cluster, and returns a summary line for each. `pace` is the
+/// minimum interval between the writes of one writer.
 ///
 /// # Errors
 /// Stops at the first cell that fails.
-pub async fn run(cells: &[Cell], old_release: Option<&OldRelease>) -> anyhow::Result<Vec<String>> {
+pub async fn run(
+    cells: &[Cell],
+    pace: Duration,
+    old_release: Option<&OldRelease>,
+) -> anyhow::Result<Vec<String>> {
     let mut runner = Runner::open(old_release).await?;
     let mut lines = Vec::new();
     for (round, cell) in cells.iter().enumerate() {
         runner.prepare_for(cell.operation).await?;
-        let line = runner.run_cell(*cell, round).await.with_context(|| format!("cell {cell}"))?;
+        let line =
+            runner.run_cell(*cell, round, pace).await.with_context(|| format!("cell {cell}"))?;
         println!("{line}");
         lines.push(line);
     }
@@ -289,11 +293,16 @@ impl Runner {
         Ok(())
     }
 
-    async fn run_cell(&mut self, cell: Cell, round: usize) -> anyhow::Result<String> {
+    async fn run_cell(
+        &mut self,
+        cell: Cell,
+        round: usize,
+        pace: Duration,
+    ) -> anyhow::Result<String> {
         let began = Instant::now();
         self.write_and_delete_keys(round).await?;
         let prefix: &'static str = Box::leak(format!("cell-{round}").into_boxed_str());
-        let options = LoadOptions { prefix, pace: PACE, ..LoadOptions::default() };
+        let options = LoadOptions { prefix, pace, ..LoadOptions::default() };
         let ledger = Arc::new(Ledger::default());
         let load = Load::start(&self.cluster.addresses(), &options, &ledger);
         if cell.point != KillPoint::Grace {

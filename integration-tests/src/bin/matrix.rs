@@ -1,9 +1,13 @@
 //! Kills nodes in every stage of a join and a drain: `matrix`, or `matrix --part 3 --parts 8`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Parser;
 use integration_tests::matrix::{OldRelease, cells, part_of, run};
+
+/// Minimum interval between the writes of one writer.
+const PACE: Duration = Duration::from_millis(20);
 
 /// Runs the kill matrix on a local cluster and prints a line for each cell.
 #[derive(Debug, Parser)]
@@ -32,7 +36,7 @@ async fn main() -> anyhow::Result<()> {
     chosen.retain(|cell| cell.to_string().contains(&only));
     println!("{} of {} cells", chosen.len(), cells().len());
     let old_release = old.map(|binary| OldRelease { binary, nodes: old_nodes });
-    let lines = run(&chosen, old_release.as_ref()).await?;
+    let lines = run(&chosen, PACE, old_release.as_ref()).await?;
     println!("{} cells passed", lines.len());
     Ok(())
 }

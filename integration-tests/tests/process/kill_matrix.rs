@@ -4,12 +4,18 @@
 //! The matrix is split into parts so that they run concurrently, and so that `make test` can rotate
 //! through them.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use integration_tests::matrix::{cells, part_of, run};
 
+/// Minimum interval between the writes of one writer. Each write is read back five times, so the
+/// load determines the cost of a cell. `make chaos` runs the matrix with more load.
+const PACE: Duration = Duration::from_millis(50);
+
 async fn check(part: usize) -> anyhow::Result<()> {
     let chosen = part_of(&cells(), part, PARTS.len());
-    let lines = run(&chosen, None).await?;
+    let lines = run(&chosen, PACE, None).await?;
     ensure!(!lines.is_empty() && lines.len() == chosen.len(), "{lines:#?}");
     Ok(())
 }
