@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use kvcore::Generation;
 use kvcore::partition::Need;
 use kvcore::storage::WriteOp;
+use rocksdb::AsRawPtr;
 use tempfile::TempDir;
 
 use super::support::*;
@@ -375,11 +376,25 @@ fn a_get_at_a_read_point_records_damage_while_the_point_is_held() {
     assert_eq!(database.damaged_files().len(), 1);
 }
 
+/// Pauses or resumes flushes and compactions.
+#[allow(unsafe_code)]
+fn set_background_work_paused(database: &Database, is_paused: bool) {
+    let call = match is_paused {
+        true => librocksdb_sys::rocksdb_pause_background_work,
+        false => librocksdb_sys::rocksdb_continue_background_work,
+    };
+    let mut error = std::ptr::null_mut();
+    // SAFETY: The database is open, and `error` outlives the call.
+    unsafe { call(database.inner.db.as_raw_ptr(), &raw mut error) };
+    assert!(error.is_null(), "RocksDB cannot pause or resume its background work");
+}
+
 #[test]
 fn a_gap_between_two_synced_wal_files_fails_the_open() {
     let mut fixture = Fixture::with_replica(1);
     let elsewhere = kvcore::GroupId::from_raw(999);
-    // When the memtable of `log` fills, a new WAL file starts, and nothing syncs the old one.
+    // When the memtable of `log` fills, a new WAL file starts. Its flush would sync the old file.
+    set_background_work_paused(&fixture.database, true);
     let mut written = 0;
     for number in 0..36_u32 {
         if files(fixture.directory.path(), "log").len() > 1 {
@@ -401,10 +416,13 @@ fn a_gap_between_two_synced_wal_files_fails_the_open() {
         fs::write(&log, &bytes[..bytes.len() - 20]).unwrap();
         copy
     };
-    assert!((2..written).contains(&records_in(shortened().path())));
+    let unsynced = shortened();
     fixture.database.sync_and_mark();
+    let synced = shortened();
+    set_background_work_paused(&fixture.database, false);
+    assert!((2..written).contains(&records_in(unsynced.path())));
     assert!(matches!(
-        try_open(shortened().path()),
+        try_open(synced.path()),
         Err(OpenError::Damaged { source: Damage::Engine(_), .. })
     ));
 }
