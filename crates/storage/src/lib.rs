@@ -67,7 +67,7 @@ pub use sidecar::SidecarFile;
 pub use stopped::{StoppedCluster, StoppedStore, with_original_paths};
 pub use store::StoreHandle;
 pub use sync::{SyncThread, SyncWatch};
-pub use transactions::{LockRange, decode_lock};
+pub use transactions::{LockRange, decode_lock, decode_system_row};
 pub use wal::WalDamage;
 pub use warm::WarmRead;
 

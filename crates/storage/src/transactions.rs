@@ -108,12 +108,20 @@ impl ReadPoint {
 
 /// Decodes the lock row of `key`.
 pub fn decode_lock(
-    (partition, generation): (PartitionId, Generation),
+    data: (PartitionId, Generation),
     key: &[u8],
     row: Option<Bytes>,
 ) -> Result<Option<Lock>, StorageError> {
-    let Some(row) = row else { return Ok(None) };
-    decode(&keys::data(partition, generation.system(), &Lock::row(key)), &row).map(Some)
+    row.map_or(Ok(None), |row| decode_system_row(data, &Lock::row(key), Some(row)))
+}
+
+/// Decodes the value of a partition's system row.
+pub fn decode_system_row<T: DeserializeOwned>(
+    (partition, generation): (PartitionId, Generation),
+    row: &[u8],
+    value: Option<Bytes>,
+) -> Result<Option<T>, StorageError> {
+    value.map(|it| decode(&keys::data(partition, generation.system(), row), &it)).transpose()
 }
 
 fn decode<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StorageError> {

@@ -225,6 +225,8 @@ counters! {
     transaction_conflicts,
     /// Attempts that were too old for their home's floor.
     transactions_below_floor,
+    /// Steps that took over the locks of a reservation.
+    reservations_replaced,
     /// Aborts that coordinators sent because a commit had no response.
     commits_lost,
     /// Recoveries of locks that found a committed transaction.

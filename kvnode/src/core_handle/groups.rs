@@ -10,7 +10,7 @@ use arc_swap::{ArcSwap, Guard};
 use kvcore::GroupId;
 use kvcore::read_gate::ReadGate;
 use placement::{NodeId, PartitionId};
-use tokio::sync::futures::Notified;
+use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, broadcast};
 
 /// Number of notifications that a subscriber may lag by. A subscriber that lags further checks all
@@ -45,7 +45,7 @@ struct Activity {
     /// Reads currently waiting for the leader's response.
     waiting: AtomicU64,
     /// Wakes the reads that wait for a lock.
-    unlocked: Notify,
+    unlocked: Arc<Notify>,
 }
 
 /// A guard that counts a read as waiting for the leader's response.
@@ -90,11 +90,9 @@ impl LocalReplica {
         WaitingForLeader { activity: Arc::clone(&self.activity), others }
     }
 
-    /// Returns a future that completes when the replica next releases a lock.
-    pub(crate) fn next_unlock(&self) -> Notified<'_> {
-        let notified = self.activity.unlocked.notified();
-        self.gate.locks().watch_releases();
-        notified
+    /// Returns a future that completes when the core next reports the release of a lock.
+    pub(crate) fn next_unlock(&self) -> OwnedNotified {
+        Arc::clone(&self.activity.unlocked).notified_owned()
     }
 
     pub(crate) fn note_write(&self) {

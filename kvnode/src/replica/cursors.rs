@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX};
 use kvcore::partition::{ClockOffset, Record, RecordHead};
+use kvcore::transaction::serve::Holders;
 use kvcore::{Generation, LogIndex};
 use placement::PartitionId;
 use storage::{PageRequest, ReadPoint, StorageError};
 
-use super::locks::Holders;
 use crate::rpc::scan::{KeyRange, ScanResult};
 use crate::runtime::memory::{Permit, Pool};
 

@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
+use kvcore::transaction::serve;
 use kvcore::{LogIndex, Rejection};
 use placement::{NodeId, PartitionId};
 
-use super::reads::{Stored, expires_ms};
 use super::store::LocalStore;
 use crate::runtime::clock;
 
@@ -42,24 +42,15 @@ impl LocalStore {
 
     /// Reads a key from the local replica, which must have applied `index`.
     ///
-    /// Returns `None` if the read must go to the leader. That includes a locked key, and any key
-    /// with an expiry time, because only the leader's clock decides expiry.
+    /// Returns `None` if the read must go to the leader.
     pub async fn read_as_follower(
         &self,
         partition: PartitionId,
         key: &Bytes,
         index: LogIndex,
     ) -> Option<Option<Bytes>> {
-        let replica = self.replica(partition)?;
-        if self.closing.load(Ordering::Acquire) || replica.gate.applied() < index {
-            return None;
-        }
-        let Stored { record, lock, is_expired } =
-            self.read_stored(partition, &replica, key).await.ok()??;
-        let can_expire = record.as_ref().is_some_and(|record| expires_ms(record) != u64::MAX);
-        if can_expire || is_expired || lock.is_some() {
-            return None;
-        }
+        let replica = self.replica(partition).filter(|_| !self.closing.load(Ordering::Acquire))?;
+        let record = serve::read_as_follower(self, partition, key, index).await?;
         self.counters.follower.increment(1);
         Some(self.finish_read(&replica, key, record))
     }

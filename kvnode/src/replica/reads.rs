@@ -1,9 +1,7 @@
 //! Reads single keys from this node's replicas.
 //!
-//! A linearizable read under the leader's lease needs no other thread. The lease is checked when
-//! the read arrives, and again after the value is read. Without a valid lease, the core confirms
-//! leadership first. A read looks at the applied clock, the key's lock and its record, in that
-//! order.
+//! A read from memory under the lease is served without waiting. All other linearizable reads go
+//! through [`serve`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,10 +10,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvapi::Consistency;
 use kvcore::Rejection;
-use kvcore::partition::RecordHead;
-use kvcore::partition::transaction::Lock;
 use kvcore::read_gate::ReadGate;
-use kvcore::transaction::reads::must_wait;
+use kvcore::transaction::serve::{self, ATTEMPTS_MAX, Stored, expires_ms};
 use placement::PartitionId;
 use storage::{CacheLookup, StorageError};
 
@@ -25,9 +21,6 @@ use super::store::LocalStore;
 use crate::core_handle::groups::LocalReplica;
 use crate::runtime::clock;
 
-/// Maximum attempts of a read whose replica or generation is replaced during the read.
-const READ_RETRIES_MAX: usize = 8;
-
 /// The response to a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReadResponse {
@@ -35,15 +28,6 @@ pub(crate) struct ReadResponse {
     pub record: Option<Bytes>,
     /// For a stale read: milliseconds since the replica last had every committed entry.
     pub staleness_ms: Option<u64>,
-}
-
-/// What a replica stores for a key.
-pub(super) struct Stored {
-    /// The encoded record, unless it has expired according to the log.
-    pub record: Option<Bytes>,
-    pub lock: Option<Lock>,
-    /// Whether there is a record that has expired according to the log.
-    pub is_expired: bool,
 }
 
 /// The result of a read from memory only.
@@ -55,12 +39,6 @@ enum FastRead {
     /// The lease is not valid, the key may be locked, or the value has expired by the leader's clock
     /// but not yet according to the log.
     NeedsCore,
-}
-
-/// Returns a record's expiry time in Unix milliseconds, or `u64::MAX` if it has none. A corrupt
-/// record also yields `u64::MAX`, and is reported when it is decoded in full.
-pub(crate) fn expires_ms(record: &Bytes) -> u64 {
-    RecordHead::decode(record).ok().and_then(|head| head.expires_at_ms).unwrap_or(u64::MAX)
 }
 
 /// Returns the record unless it has expired at the partition time `clock_ms`.
@@ -81,14 +59,15 @@ impl LocalStore {
         self.replica_to_read(partition, key)?;
         let (record, staleness_ms) = match consistency {
             Consistency::Linearizable => {
-                (self.read_unlocked(partition, key, deadline).await?, None)
+                (serve::read_key(self, partition, key, deadline).await?, None)
             }
             Consistency::Stale => {
                 let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
                 let staleness_bound = self.staleness_bound(partition).ok_or_else(no_replica)?;
-                let Stored { record, lock, .. } = self.read_applied(partition, key).await?;
+                let Stored { record, lock, needs_tick, .. } =
+                    serve::read_stored(self, partition, key).await?;
                 self.counters.stale.increment(1);
-                let record = record.filter(|it| !self.has_expired(partition, it));
+                let record = record.filter(|_| !needs_tick);
                 (record, Some(staleness_bound.age_with_lock_ms(lock).ok_or_else(no_replica)?))
             }
         };
@@ -173,12 +152,6 @@ impl LocalStore {
         record.map(|record| replica.gate.offset().encoded_to_wall(record))
     }
 
-    /// Whether a record has expired by the leader's clock.
-    fn has_expired(&self, partition: PartitionId, record: &Bytes) -> bool {
-        let clock = self.replica(partition).map(|replica| replica.gate.clock_ms(clock::now()));
-        clock.is_some_and(|clock_ms| expires_ms(record) <= clock_ms)
-    }
-
     /// Whether this node is an owner of the partition.
     ///
     /// A non-owner replica, during its transfer or the grace period, receives heartbeats more often
@@ -195,7 +168,7 @@ impl LocalStore {
         partition: PartitionId,
         key: &[u8],
     ) -> Result<FastRead, StorageError> {
-        for _ in 0..READ_RETRIES_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             let Some(ticket) = self.begin_lease_read(gate, partition) else {
                 return Ok(FastRead::NeedsCore);
             };
@@ -224,82 +197,7 @@ impl LocalStore {
         Ok(FastRead::NeedsCore)
     }
 
-    /// Performs a linearizable read, and waits for a transaction that has locked the key.
-    async fn read_unlocked(
-        &self,
-        partition: PartitionId,
-        key: &Bytes,
-        deadline: Instant,
-    ) -> Result<Option<Bytes>, Rejection> {
-        let (wait_until, mut waited_for, mut has_ticked) =
-            (self.lock_deadline(deadline), None, false);
-        loop {
-            let Stored { record, lock, is_expired } =
-                self.read_confirmed(partition, key, deadline).await?;
-            let needs_tick = record.as_ref().is_some_and(|it| self.has_expired(partition, it));
-            if let Some(lock) =
-                lock.filter(|it| must_wait(it, waited_for, is_expired || needs_tick))
-            {
-                self.wait_for_release(partition, key, lock, wait_until).await?;
-                waited_for = Some(lock.holder);
-            } else if needs_tick && !has_ticked {
-                // Commit the current time, so that no later leader can return the expired value.
-                self.commit_tick(partition, deadline).await?;
-                has_ticked = true;
-            } else {
-                return Ok(record);
-            }
-        }
-    }
-
-    /// Reads a key under the lease, or else after the core has confirmed leadership.
-    async fn read_confirmed(
-        &self,
-        partition: PartitionId,
-        key: &Bytes,
-        deadline: Instant,
-    ) -> Result<Stored, Rejection> {
-        if let Some(replica) = self.replica(partition)
-            && let Some(ticket) = self.begin_lease_read(&replica.gate, partition)
-            && let Some(stored) = self.read_stored(partition, &replica, key).await?
-            && replica.gate.is_lease_still_valid(&ticket, clock::now())
-        {
-            self.counters.lease.increment(1);
-            return Ok(stored);
-        }
-        self.confirm_leadership(partition, deadline).await?;
-        self.counters.round.increment(1);
-        self.read_applied(partition, key).await
-    }
-
-    /// Reads a key from the replica's applied state. Does not check leadership.
-    async fn read_applied(&self, partition: PartitionId, key: &Bytes) -> Result<Stored, Rejection> {
-        for _ in 0..READ_RETRIES_MAX {
-            let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
-            let replica = self.replica(partition).ok_or_else(no_replica)?;
-            if let Some(stored) = self.read_stored(partition, &replica, key).await? {
-                return Ok(stored);
-            }
-        }
-        Err(Rejection::Overloaded)
-    }
-
-    /// Reads a key from memory or disk. Returns `None` if the replica's data was replaced meanwhile.
-    pub(super) async fn read_stored(
-        &self,
-        partition: PartitionId,
-        replica: &LocalReplica,
-        key: &Bytes,
-    ) -> Result<Option<Stored>, Rejection> {
-        let (generation, clock_ms) = (replica.gate.generation(), replica.gate.applied_clock_ms());
-        let lock = self.lock_of(&replica.gate, (partition, generation), key).await?;
-        let stored = self.read_row(partition, generation, key).await?;
-        let is_expired = stored.as_ref().is_some_and(|it| expires_ms(it) <= clock_ms);
-        let stored = Stored { record: stored.filter(|_| !is_expired), lock, is_expired };
-        Ok(self.is_current(partition, replica, generation).then_some(stored))
-    }
-
-    /// Like [`LocalStore::read_applied`], but returns `None` unless the read can be served from
+    /// Like [`serve::read_stored`], but returns `None` unless the read can be served from
     /// memory.
     fn read_in_memory(
         &self,

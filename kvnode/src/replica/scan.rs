@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use kvapi::scan::PAGE_BYTES_MAX;
 use kvcore::read_gate::ReadTicket;
+use kvcore::transaction::serve;
 use kvcore::{Event, GroupId, Rejection};
 use placement::PartitionId;
 use storage::ReadPoint;
@@ -150,7 +151,7 @@ impl LocalStore {
         let not_led: BTreeSet<PartitionId> = unserved.iter().map(|(it, _)| *it).collect();
         led.retain(|led| !not_led.contains(&led.partition));
         led.iter_mut().for_each(|led| led.clock_ms = led.replica.gate.clock_ms(now));
-        let (wait_until, mut arrival) = (self.lock_deadline(deadline), None);
+        let (wait_until, mut arrival) = (serve::lock_deadline(self, deadline), None);
         for _ in 0..ATTEMPTS_MAX {
             let parts: Arc<[PartitionInfo]> = led.iter().map(LedPartition::part).collect();
             let (point, locked) = self.read_point_with_locks(&led, &parts);
@@ -227,7 +228,7 @@ impl LocalStore {
                 }
                 Ok(PageResult::Locked(holders)) => {
                     drop(permit);
-                    match self.wait_for_holders(holders, wait_until).await {
+                    match serve::wait_for_holders(self, holders, wait_until).await {
                         Ok(()) => {}
                         Err((partition, Rejection::Locked { is_overdue })) => {
                             let locked = Some((partition, is_overdue));

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use kvcore::partition::transaction::Lock;
 use kvcore::partition::{Need, RecordHead};
 use kvcore::transaction::recovery::is_abandoned;
+use kvcore::transaction::serve::Holders;
 use storage::{CacheLookup, LockRange, ReadPoint, StorageError, decode_lock};
 
 use super::cursors::{PartitionInfo, ReadContext, Unreadable};
-use super::locks::Holders;
 use crate::rpc::scan::ScanResult;
 
 /// Returns the holders of locks on the keys that `page` covers. `arrival` is the read point of the

@@ -3,7 +3,7 @@
 //! An attempt reads keys, runs the commands on them, and commits the writes as a
 //! [transaction](super::coordinator), on the condition that no key has changed since it was read. The
 //! first attempt takes no locks while it reads. After a conflict, the next attempts
-//! [reserve](super::reservation) their keys, so that other writers cannot starve them.
+//! [reserve](driver::reserve) their keys, so that other writers cannot starve them.
 //!
 //! An interpreter waits only briefly for a key. Otherwise the attempt stops, and starts again once
 //! the key has arrived, so that an unavailable partition does not block the node's other scripts.
@@ -18,6 +18,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use kvcore::partition::transaction::Failure;
 use kvcore::partition::{Action, Condition, Record, Write, WriteResult};
+use kvcore::transaction::driver::{self, ReservationGuard};
 use kvcore::transaction::{self, Outcome};
 use kvredis::transaction::{KEYS_MAX, Scope, Transaction, Unreadable, Verdict};
 use metrics::counter;
@@ -25,7 +26,6 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use self::read_set::{OutOfMemory, ReadSet};
-use super::reservation::ReservationGuard;
 use super::route::BACKOFF_MIN;
 use super::{Consistency, RequestOptions, Router};
 use crate::replica::transactions::{Evaluation, RemoteSource};
@@ -73,7 +73,7 @@ struct Run<'a> {
     to_read: BTreeSet<Bytes>,
     /// The keys in the batch of the last attempt.
     to_lock: BTreeSet<Bytes>,
-    reservation: Option<ReservationGuard>,
+    reservation: Option<ReservationGuard<Router>>,
 }
 
 impl Router {
@@ -180,11 +180,12 @@ impl Run<'_> {
             idempotency_key: None,
         };
         let operations = self.to_lock.iter().map(operation).collect();
-        let (results, reservation) = match self.router.reserve(operations, self.deadline).await {
-            Ok((Outcome::Committed(results), reservation)) => (results, reservation),
-            Ok(_) | Err(RequestError::DiskFull) => return Ok(false),
-            Err(error) => return Err(error.into()),
-        };
+        let (results, reservation) =
+            match driver::reserve(self.router, operations, self.deadline).await {
+                Ok((Outcome::Committed(results), reservation)) => (results, reservation),
+                Ok(_) | Err(RequestError::DiskFull) => return Ok(false),
+                Err(error) => return Err(error.into()),
+            };
         self.reservation = reservation;
         for (key, result) in self.to_lock.iter().zip(results) {
             if let WriteResult::Read(row) = result {

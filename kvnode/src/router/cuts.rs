@@ -1,27 +1,24 @@
-//! Drives the [`CutCoordinator`] of a backup's cut, and renews and releases cuts on all nodes.
+//! Takes the cuts of backups, and renews and releases them on all nodes.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
-use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvapi::cuts::CutRequest;
-use kvcore::partition::WriteOutcome;
 use kvcore::partition::transaction::CutId;
-use kvcore::transaction::cut::{CutAction, CutCoordinator, HOLD_TIMEOUT, HOLD_TIMEOUT_PER_REPLICA};
+use kvcore::transaction::cut::{HOLD_TIMEOUT, HOLD_TIMEOUT_PER_REPLICA};
+use kvcore::transaction::driver::{self, cleanup};
 use metrics::{counter, gauge};
 use placement::PartitionId;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
 use super::Router;
-use super::coordinator::step_error;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::PeerRequest;
 use crate::rpc::transactions::CutRetention;
 
-/// Maximum concurrent steps of one cut.
+/// Maximum concurrent status requests.
 const CONCURRENCY_MAX: usize = 1024;
 /// Maximum attempts for one request.
 const ATTEMPTS_MAX: u32 = 3;
@@ -37,13 +34,6 @@ pub struct TakenCut {
     pub id: CutId,
     /// The time from the first hold to the last cut.
     pub hold: Duration,
-}
-
-/// The end of a step of a cut.
-enum Completion {
-    Response(PartitionId, Result<WriteOutcome, RequestError>),
-    Drained(PartitionId, Result<(), RequestError>),
-    Released,
 }
 
 impl Router {
@@ -93,7 +83,11 @@ impl Router {
                 return Ok(None);
             }
             let (id, began) = (CutId(rand::random()), Instant::now());
-            let cut = self.cut(id, &partitions, (timeout, request.instant), deadline).await;
+            let cut = driver::take_cut(self, id, &partitions, (timeout, request.instant), deadline);
+            let cut = cut.await.map_err(|(partition, error)| match error {
+                Some(error @ (RequestError::NoLeader { .. } | RequestError::DiskFull)) => error,
+                Some(_) | None => RequestError::CutFailed { partition },
+            });
             let (hold, outcome) = (began.elapsed(), if cut.is_ok() { "taken" } else { "failed" });
             counter!("ringkv_backup_cuts_total", "outcome" => outcome).increment(1);
             gauge!("ringkv_backup_hold_seconds").set(hold.as_secs_f64());
@@ -122,75 +116,12 @@ impl Router {
         deadline: Instant,
     ) -> Result<bool, RequestError> {
         let deadline = deadline
-            .min(self.cleanup_deadline() + HOLD_TIMEOUT_PER_REPLICA * partitions.len() as u32);
+            .min(cleanup::deadline(self) + HOLD_TIMEOUT_PER_REPLICA * partitions.len() as u32);
         let status =
             async |partition| self.transaction_status(partition, false, (0, deadline)).await;
         let statuses =
             stream::iter(partitions.to_vec()).map(status).buffer_unordered(CONCURRENCY_MAX);
         Ok(statuses.try_collect::<Vec<_>>().await?.iter().any(|status| status.needs_cut))
-    }
-
-    /// Makes one attempt, whose holds lapse after `timeout`.
-    async fn cut(
-        &self,
-        id: CutId,
-        partitions: &[PartitionId],
-        (timeout, is_instant): (Duration, bool),
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
-        let deadline = deadline.min(Instant::now() + timeout);
-        let hold = (u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX), is_instant);
-        let (mut coordinator, actions) =
-            CutCoordinator::start(id, partitions.iter().copied(), hold, self.store.faults);
-        let (mut actions, mut pending) = (VecDeque::from(actions), FuturesUnordered::new());
-        let (mut first_error, mut finished) = (None, Err(RequestError::Overloaded));
-        loop {
-            while pending.len() < CONCURRENCY_MAX
-                && let Some(action) = actions.pop_front()
-            {
-                let step: BoxFuture<'_, _> = match action {
-                    CutAction::Send { partition, command } => Box::pin(async move {
-                        Completion::Response(
-                            partition,
-                            self.send(partition, command, deadline).await,
-                        )
-                    }),
-                    CutAction::Drain { partition } => Box::pin(async move {
-                        Completion::Drained(partition, self.drain(partition, deadline).await)
-                    }),
-                    CutAction::Release { partition, command } => Box::pin(async move {
-                        // If this fails, the hold lapses.
-                        let _ = self.send(partition, command, self.cleanup_deadline()).await;
-                        Completion::Released
-                    }),
-                    CutAction::Finish(result) => {
-                        finished = result.map_err(|partition| match first_error.take() {
-                            Some(
-                                error @ (RequestError::NoLeader { .. } | RequestError::DiskFull),
-                            ) => error,
-                            Some(_) | None => RequestError::CutFailed { partition },
-                        });
-                        continue;
-                    }
-                };
-                pending.push(step);
-            }
-            let mut note = |error: RequestError| {
-                let kind = step_error(&error);
-                first_error.get_or_insert(error);
-                kind
-            };
-            actions.extend(match pending.next().await {
-                Some(Completion::Response(partition, response)) => {
-                    coordinator.on_response(partition, response.map_err(&mut note))
-                }
-                Some(Completion::Drained(partition, drained)) => {
-                    coordinator.on_drained(partition, drained.map_err(&mut note).is_ok())
-                }
-                Some(Completion::Released) => Vec::new(),
-                None => return finished,
-            });
-        }
     }
 
     /// Renews or releases a cut on all nodes that respond. The others drop it when it is idle.

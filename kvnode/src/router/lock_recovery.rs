@@ -1,26 +1,24 @@
-//! [Recovers](kvcore::transaction::recovery) overdue locks, and removes decisions that are not
-//! needed anymore.
+//! The background tasks that find overdue locks and old decisions, and [clean them up](cleanup).
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::try_join_all;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
-use kvcore::partition::transaction::{Lock, TransactionId, Verdict};
+use futures_util::stream::{self, StreamExt};
+use kvcore::Rejection;
+use kvcore::partition::transaction::Lock;
 use kvcore::read_gate::ReadGate;
-use kvcore::transaction::recovery::{self, FORGET_AFTER_MS, FORGET_IDS_MAX};
-use kvcore::{GroupId, Rejection};
+use kvcore::transaction::driver::cleanup::{self, ORPHAN_SWEEP_SECONDS};
+use kvcore::transaction::recovery::{self, FORGET_IDS_MAX};
 use metrics::{counter, gauge};
 use placement::PartitionId;
 use storage::ReadPoint;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 
+use super::Router;
 use super::request::Request;
-use super::{RequestOptions, Router};
 use crate::observability::alarms::{AlarmCondition, Alarms, format_partitions};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
@@ -28,47 +26,12 @@ use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::rpc::transactions::TransactionStatus;
 use crate::runtime::clock::{self, next_second};
 
-/// Maximum concurrent steps of one drain or one cleanup.
-const CONCURRENCY_MAX: usize = 64;
-/// Maximum decisions that wait to be forgotten. The homes' leaders remove any others.
-const TO_FORGET_MAX: usize = 1 << 18;
 /// How often a node forgets its transactions' decisions, with one command for each home.
 const FORGET_INTERVAL: Duration = Duration::from_secs(5);
-/// A leader looks for orphaned decisions in every this many seconds.
-const ORPHAN_SWEEP_SECONDS: u64 = 10;
 /// Maximum orphaned decisions that one sweep removes from a partition.
 const ORPHANS_MAX: usize = 8 * FORGET_IDS_MAX;
-/// The pause after a recovery has failed, before the same lock is tried again.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A lock that has been overdue for this long raises an alarm. Its recovery has failed by then.
 const ALARM_AFTER_MS: u64 = 5000;
-
-/// The decisions of finished transactions, oldest first.
-#[derive(Debug, Default)]
-pub(super) struct ForgetQueue(Mutex<VecDeque<(Instant, PartitionId, TransactionId)>>);
-
-impl ForgetQueue {
-    pub fn push(&self, home: PartitionId, id: TransactionId) {
-        let mut queue = self.lock();
-        if queue.len() < TO_FORGET_MAX {
-            queue.push_back((Instant::now(), home, id));
-        }
-    }
-
-    fn take_due(&self) -> BTreeMap<PartitionId, Vec<TransactionId>> {
-        let (mut queue, now) = (self.lock(), Instant::now());
-        let delay = Duration::from_millis(FORGET_AFTER_MS);
-        let count = queue.partition_point(|(since, ..)| *since + delay <= now);
-        let mut due: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        queue.drain(..count).for_each(|(_, home, id)| due.entry(home).or_default().push(id));
-        queue.shrink_to(count);
-        due
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<(Instant, PartitionId, TransactionId)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// A request for a leader's [`TransactionStatus`].
 #[derive(Clone, Copy, Debug)]
@@ -116,59 +79,7 @@ impl Router {
         with_locks: bool,
         (bytes, deadline): (usize, Instant),
     ) -> Result<TransactionStatus, RequestError> {
-        let (group, options) =
-            (GroupId::of_partition(partition), RequestOptions { direct: false, deadline });
-        Ok(self.route(group, Inspect { partition, with_locks, bytes }, options).await?.0)
-    }
-
-    /// Recovers a partition's intents that write, until none is left. The partition must not accept
-    /// new ones.
-    pub(super) async fn drain(
-        &self,
-        partition: PartitionId,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
-        loop {
-            let locks =
-                self.transaction_status(partition, true, (0, deadline)).await?.writing_locks;
-            if locks.is_empty() {
-                return Ok(());
-            }
-            if Instant::now() >= deadline {
-                return Err(RequestError::Locked { partition, is_overdue: false });
-            }
-            let recover = async |lock| self.recover(partition, lock, deadline).await.map(drop);
-            stream::iter(locks).map(Ok).try_for_each_concurrent(CONCURRENCY_MAX, recover).await?;
-        }
-    }
-
-    /// Makes a lock's home decide its holder, and resolves the intent. Returns whether the
-    /// transaction was committed.
-    async fn recover(
-        &self,
-        partition: PartitionId,
-        lock: Lock,
-        deadline: Instant,
-    ) -> Result<bool, RequestError> {
-        let outcome = self.send(lock.home, recovery::abort(&lock), deadline).await;
-        let outcome = outcome.map_err(|error| match error {
-            RequestError::OutcomeUnknown => RequestError::NoLeader { partition: lock.home },
-            error => error,
-        })?;
-        let verdict = recovery::verdict_of(outcome).ok_or(RequestError::OutcomeUnknown)?;
-        self.resolve(partition, lock.holder, &verdict, deadline).await?;
-        Ok(verdict != Verdict::Aborted)
-    }
-
-    async fn resolve(
-        &self,
-        partition: PartitionId,
-        id: TransactionId,
-        verdict: &Verdict,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
-        let outcome = self.send(partition, verdict.resolve(id, partition), deadline).await?;
-        recovery::is_resolved(&outcome).then_some(()).ok_or(RequestError::OutcomeUnknown)
+        self.call_leader(partition, Inspect { partition, with_locks, bytes }, deadline).await
     }
 
     /// Recovers the locks that readers, writers and the sweep report. Runs until the node stops.
@@ -181,13 +92,10 @@ impl Router {
             while running.try_join_next().is_some() {}
             let router = Arc::clone(&self);
             running.spawn(async move {
-                match router.recover(partition, lock, router.cleanup_deadline()).await {
-                    Ok(is_committed) => {
-                        let decision = if is_committed { "committed" } else { "aborted" };
-                        counter!("ringkv_transactions_recovered_total", "decision" => decision).increment(1);
-                        tracing::debug!(%partition, transaction = %lock.holder, decision, "recovered overdue locks");
-                    }
-                    Err(_) => sleep(RETRY_PAUSE).await,
+                if let Some(is_committed) = cleanup::recover(&*router, partition, lock).await {
+                    let decision = if is_committed { "committed" } else { "aborted" };
+                    counter!("ringkv_transactions_recovered_total", "decision" => decision).increment(1);
+                    tracing::debug!(%partition, transaction = %lock.holder, decision, "recovered overdue locks");
                 }
                 router.store.recoveries.finish(partition, &lock);
             });
@@ -230,9 +138,7 @@ impl Router {
             for _ in 0..FORGET_INTERVAL.as_secs() {
                 next_second().await;
             }
-            let due = stream::iter(self.coordination.to_forget.take_due());
-            let forget = async |(home, ids): (_, Vec<_>)| self.forget(home, &ids).await;
-            due.for_each_concurrent(None, forget).await;
+            cleanup::forget_due(&*self, Instant::now()).await;
         }
     }
 
@@ -267,28 +173,7 @@ impl Router {
             Ok(orphans)
         };
         let orphans = self.store.list(home, list).await.unwrap_or_default();
-        let resolve = async |(id, verdict): (TransactionId, Verdict)| {
-            // Do not let an unavailable participant hold up the other decisions.
-            let participants: Vec<_> = verdict.participants().collect();
-            if let Some(partition) = self.first_unavailable(&participants) {
-                self.require_leader(partition, self.cleanup_deadline()).await.ok()?;
-            }
-            let deadline = self.cleanup_deadline();
-            let resolves = participants.iter().map(|it| self.resolve(*it, id, &verdict, deadline));
-            try_join_all(resolves).await.ok().map(|_| id)
-        };
-        let resolved = stream::iter(orphans).map(resolve).buffer_unordered(CONCURRENCY_MAX);
-        let ids: Vec<_> = resolved.collect::<Vec<_>>().await.into_iter().flatten().collect();
-        self.forget(home, &ids).await;
-    }
-
-    async fn forget(&self, home: PartitionId, ids: &[TransactionId]) {
-        for command in recovery::forget(ids).collect::<Vec<_>>() {
-            // The home's leader removes the decisions that remain.
-            if self.send(home, command, self.cleanup_deadline()).await.is_err() {
-                return;
-            }
-        }
+        cleanup::forget_orphans(self, home, orphans).await;
     }
 
     /// Returns a lock of each intent in the local replica.

@@ -6,12 +6,12 @@ use std::time::Instant;
 use bytes::Bytes;
 use kvcore::partition::{Action, Condition, Record, Write, WriteResult};
 use kvcore::transaction::Outcome;
+use kvcore::transaction::driver::{self, Values};
 use kvcore::{GroupId, Rejection};
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
 use placement::{PartitionId, share_tag};
 
-use super::read_transaction::Values;
 use super::request::Request;
 use super::{RequestOptions, Router};
 use crate::replica::store::LocalStore;
@@ -84,7 +84,7 @@ impl Router {
         };
         let values = if read.with_values { Values::Needed } else { Values::Optional };
         let reads = read.keys.iter().map(get).collect();
-        let results = match self.read_atomically(reads, values, deadline).await? {
+        let results = match driver::read(self, reads, values, deadline).await? {
             Outcome::Committed(results) => results,
             Outcome::ReadLimit => return Ok(None),
             _ => return Err(RequestError::Overloaded),

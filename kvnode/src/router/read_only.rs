@@ -7,11 +7,10 @@
 use std::time::Instant;
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use kvcore::partition::{Command, WriteOutcome};
-use kvcore::{GroupId, Version};
+use kvcore::Version;
+use kvcore::transaction::driver::cleanup;
 
-use super::request::Write;
-use super::{RequestOptions, Router};
+use super::Router;
 use crate::rpc::error::RequestError;
 
 /// Maximum partitions switched concurrently.
@@ -29,19 +28,8 @@ impl Router {
         deadline: Instant,
     ) -> Result<Vec<Version>, RequestError> {
         let view = self.view().ok_or(RequestError::NotInitialised)?;
-        let options = RequestOptions { direct: false, deadline };
-        let requests = view.ring.partition_bits().partitions().map(async |partition| {
-            let command = Command::SetReadOnly { millis };
-            let group = GroupId::of_partition(partition);
-            loop {
-                let request = Write { partition, command: command.clone() };
-                match self.route(group, request, options).await?.0.outcome {
-                    WriteOutcome::ReadOnlySet(version) => return Ok(version),
-                    WriteOutcome::ReadOnlyPending => self.drain(partition, deadline).await?,
-                    _ => return Err(RequestError::OutcomeUnknown),
-                }
-            }
-        });
+        let switch = |partition| cleanup::set_read_only(self, partition, millis, deadline);
+        let requests = view.ring.partition_bits().partitions().map(switch);
         stream::iter(requests).buffered(CONCURRENCY_MAX).try_collect().await
     }
 }

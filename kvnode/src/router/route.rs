@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use kvcore::cluster::Health;
 use kvcore::partition::Command;
+use kvcore::transaction::driver::LockWait;
+pub(super) use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, BACKOFF_MAX, BACKOFF_MIN};
 use kvcore::{GroupId, Rejection};
 use placement::{NodeId, PartitionId};
-use tokio::time::sleep;
+use tokio::time::{sleep, sleep_until};
 
-use super::lock_wait::LockWait;
 use super::outages::LARGE_REQUEST_BYTES;
 use super::request::Request;
 use super::{RequestOptions, Router};
@@ -17,16 +18,6 @@ use crate::rpc::error::RequestError;
 use crate::rpc::messages::PeerRequest;
 use crate::transport::{CallError, NotSent};
 use crate::view::View;
-
-/// Initial backoff after every candidate has been tried without success. It doubles each time.
-pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(5);
-/// Maximum backoff: shorter than an election, but long enough for a leadership transfer.
-pub(super) const BACKOFF_MAX: Duration = Duration::from_millis(80);
-
-/// Initial timeout for one attempt of an idempotent request. The request then goes to another node,
-/// because the first may be hung or may lead without a quorum. Longer than the election timeout, so
-/// that a new leader can be elected meanwhile. Scaled with the election timeout.
-pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum timeout for one attempt of an idempotent request. Scaled with the election timeout.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(8);
@@ -160,8 +151,8 @@ impl Router {
                     self.note_leader(group, Some(to));
                     self.note_successes(outage_partition.as_slice());
                     let lock = (partition_of(group), is_overdue);
-                    Box::pin(self.wait_for_lock(&mut lock_wait, lock, request.bytes(), deadline))
-                        .await?;
+                    let at = lock_wait.next_attempt(self, lock, request.bytes(), deadline)?;
+                    Box::pin(sleep_until(at.into())).await;
                     tried.clear();
                     hint = Some(to);
                     continue;

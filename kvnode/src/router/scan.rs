@@ -15,12 +15,12 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use kvapi::scan::ScanOrder;
 use kvcore::partition::Record;
+use kvcore::transaction::driver::LockWait;
 use kvcore::{GroupId, Rejection};
 use placement::{NodeId, PartitionId, key_tag};
 use tokio::time::{sleep, timeout_at};
 
 use super::Router;
-use super::lock_wait::LockWait;
 use super::merge::{Merge, Next};
 use super::route::{ATTEMPT_TIMEOUT, BACKOFF_MAX, BACKOFF_MIN, no_leader};
 use crate::rpc::error::RequestError;
@@ -102,7 +102,8 @@ impl Router {
             match self.scan_with_permit(&range, order, skipped, deadline).await {
                 // Wait without a permit, because the lock may stay for a long time.
                 Err(RequestError::Locked { partition, is_overdue }) => {
-                    self.wait_for_lock(&mut wait, (partition, is_overdue), 0, deadline).await?;
+                    let retry_at = wait.next_attempt(self, (partition, is_overdue), 0, deadline)?;
+                    tokio::time::sleep_until(retry_at.into()).await;
                 }
                 page => return page,
             }

@@ -1,6 +1,8 @@
 //! Request errors: why a request failed, and whether it took effect.
 
 use kvcore::partition::Limits;
+use kvcore::transaction::StepError;
+use kvcore::transaction::driver::CallError;
 use placement::{Epoch, NodeId, PartitionId};
 use thiserror::Error;
 
@@ -147,5 +149,48 @@ fn until_suffix(until_ms: u64) -> String {
     match until_ms {
         u64::MAX => String::new(),
         until_ms => format!(" until {}", kvapi::moment::utc(until_ms)),
+    }
+}
+
+impl CallError for RequestError {
+    const OVERLOADED: Self = Self::Overloaded;
+    const TIMED_OUT: Self = Self::TimedOut;
+
+    fn new(partition: PartitionId, kind: StepError) -> Self {
+        match kind {
+            StepError::Locked { is_overdue } => Self::Locked { partition, is_overdue },
+            StepError::Unavailable => Self::NoLeader { partition },
+            StepError::Rejected => Self::Overloaded,
+            StepError::Unknown => Self::OutcomeUnknown,
+        }
+    }
+
+    fn kind(&self) -> StepError {
+        match self {
+            Self::OutcomeUnknown => StepError::Unknown,
+            Self::Locked { is_overdue, .. } => StepError::Locked { is_overdue: *is_overdue },
+            Self::NoLeader { .. } | Self::NotLeader { .. } => StepError::Unavailable,
+            Self::NotInitialised
+            | Self::NoClusterLeader
+            | Self::Overloaded
+            | Self::Throttled(_)
+            | Self::KeyLength { .. }
+            | Self::ValueTooLarge { .. }
+            | Self::BatchTooLarge
+            | Self::ReadTooLarge
+            | Self::TimedOut
+            | Self::NoCut { .. }
+            | Self::CutFailed { .. }
+            | Self::RateLimited(_)
+            | Self::ContentTypeTooLong { .. }
+            | Self::DiskFull
+            | Self::ReadOnly { .. }
+            | Self::Storage { .. }
+            | Self::ShuttingDown => StepError::Rejected,
+        }
+    }
+
+    fn is_disk_full(&self) -> bool {
+        *self == Self::DiskFull
     }
 }

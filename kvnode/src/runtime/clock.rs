@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kvcore::Time;
+use kvcore::transaction::runtime;
 use rustix::time::{ClockId, clock_gettime};
 
 /// A monotonic clock that counts suspended time: a lease must expire while the machine sleeps.
@@ -34,19 +35,14 @@ pub fn wall_ms() -> u64 {
 /// deadline, so that the client learns that nothing was changed.
 #[must_use]
 pub fn cutoff(deadline: Instant) -> Instant {
-    deadline - reply_time(deadline.saturating_duration_since(Instant::now()))
+    runtime::cutoff(Instant::now(), deadline)
 }
 
 /// Returns the time from now to the [`cutoff`].
 #[must_use]
 pub fn time_to_cutoff(deadline: Instant) -> Duration {
-    let remaining = deadline.saturating_duration_since(Instant::now());
-    remaining - reply_time(remaining)
-}
-
-fn reply_time(remaining: Duration) -> Duration {
-    const REPLY_TIME_MAX: Duration = Duration::from_millis(250);
-    (remaining / 10).min(REPLY_TIME_MAX)
+    let now = Instant::now();
+    runtime::cutoff(now, deadline).saturating_duration_since(now)
 }
 
 /// Waits for the next full second. Tasks that run every second share this tick, so that an idle

@@ -9,13 +9,22 @@
 //! - [`reads`]: when a read waits for a lock, and read-only transactions that take no locks.
 //! - [`recovery`]: locks and decisions that a coordinator has left behind.
 //! - [`cut`]: the hold and the cut of a backup.
+//!
+//! The code that runs them is async, and generic over its [`runtime`], so that `kvnode` and the
+//! simulator share it:
+//!
+//! - [`driver`]: the node that receives a request.
+//! - [`serve`]: the replica that serves a read.
 
 mod coordinator;
 pub mod cut;
+pub mod driver;
 mod ids;
 mod part;
 pub mod reads;
 pub mod recovery;
+pub mod runtime;
+pub mod serve;
 
 pub use coordinator::{Action, Coordinator, Outcome, Reservation, Setback, Step, StepError};
 pub use ids::IdSource;

@@ -287,7 +287,7 @@ fn the_read_limit_applies_to_the_whole_transaction() {
 
 #[test]
 fn ids_follow_the_clock_until_a_floor_is_ahead_of_it() {
-    let ids = IdSource::default();
+    let mut ids = IdSource::default();
     assert_eq!(ids.next(100_000, 7), TransactionId { timestamp_ms: 100_000, random: 7 });
     ids.note_floor(100_000 - FORGET_AFTER_MS, 100_000);
     assert_eq!(ids.next(100_000, 7).timestamp_ms, 100_000, "a slow transaction changes nothing");
@@ -300,12 +300,12 @@ fn ids_follow_the_clock_until_a_floor_is_ahead_of_it() {
 
 #[test]
 fn nodes_do_not_push_each_others_timestamps_further_ahead() {
-    let nodes = [IdSource::default(), IdSource::default()];
+    let mut nodes = [IdSource::default(), IdSource::default()];
     nodes[0].note_floor(500_000, 0);
     let ahead_ms = nodes[0].next(0, 0).timestamp_ms;
     for round in 0..10 {
         let (began_ms, now_ms) = (round * FORGET_AFTER_MS, (round + 1) * FORGET_AFTER_MS);
-        let (one, other) = (&nodes[round as usize % 2], &nodes[(round as usize + 1) % 2]);
+        let (one, other) = (nodes[round as usize % 2], &mut nodes[(round as usize + 1) % 2]);
         other.note_floor(one.next(began_ms, 0).timestamp_ms, now_ms);
         assert_eq!(other.next(now_ms, 0).timestamp_ms, now_ms + ahead_ms);
     }

@@ -183,6 +183,13 @@ impl TransactionOracle {
     ) -> CheckResult {
         let Applied { partition, state, rows, now } = applied;
         self.sequence += 1;
+        if let Command::Transaction(step) = command
+            && let Some(id) = step.replaces()
+            && self.intents.remove(&(id, partition)).is_some_and(|it| it.is_committed)
+        {
+            let details = format!("{partition:?} replaces a committed intent of {id}");
+            return Err(Violation::new("I16", details));
+        }
         let mut write_result = None;
         match (command, outcome) {
             (Command::Transaction(step), WriteOutcome::Transaction(outcome)) => {

@@ -141,6 +141,7 @@ fn every_invariant_holds_in_every_profile() {
         ("replayed transactions", counters.transactions_replayed),
         ("conflicts between transactions", counters.transaction_conflicts),
         ("reads that waited for a lock", counters.read_lock_waits),
+        ("replaced reservations", counters.reservations_replaced),
         ("reads in two passes", counters.two_pass_reads),
         ("locks recovered as aborted", counters.locks_recovered_as_aborted),
         ("orphaned decisions", counters.orphaned_decisions),

@@ -1,16 +1,14 @@
-//! Transactions and cuts. Simulated processes drive the real coordinators and read rules of
-//! [`kvcore::transaction`], as the router and the replicas of `kvnode` do.
+//! Transactions and cuts. Simulated processes run the same [`kvcore::transaction`] code as `kvnode`.
 //!
 //! - `workload`: the clients, which have keys of their own;
-//! - `coordinator`: transactions and cuts; `recovery`: the locks and decisions that they leave
-//!   behind;
-//! - `router`: calls to a partition's leader, and their faults; `replica`: the leader's side;
+//! - `cluster` and `router`: calls to a partition's leader, and their faults;
+//! - `replica`: the leader's side; `recovery`: its periodic sweeps;
 //! - `tasks`: the executor on which all of these run.
 //!
 //! Their random choices come from a generator of their own. A run without transactions therefore
 //! does not depend on this module.
 
-mod coordinator;
+mod cluster;
 mod recovery;
 mod replica;
 mod router;
@@ -18,15 +16,16 @@ mod tasks;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use kvcore::partition::transaction::{CutId, TransactionId};
-use kvcore::transaction::IdSource;
+use kvcore::transaction::driver::DriverState;
 use placement::PartitionId;
 
 pub use self::router::{Call, CallFault, ScriptedFault};
-use self::tasks::Tasks;
 pub(crate) use self::tasks::{Oneshot, TaskId};
+use self::tasks::{Tasks, locked};
 pub use self::workload::Operation;
 use super::profile::Setup;
 use super::report::Violation;
@@ -55,11 +54,9 @@ pub struct Transactions {
 pub struct ProcessTransactions {
     /// The records that this node keeps for backups.
     pub cuts: BTreeMap<(CutId, PartitionId), BTreeMap<Bytes, Bytes>>,
-    ids: IdSource,
+    driver: Arc<Mutex<DriverState>>,
     /// The node that has last served each partition.
     leaders: BTreeMap<PartitionId, usize>,
-    /// The decisions of finished transactions, each with the time at which it is due.
-    to_forget: Vec<(u64, PartitionId, TransactionId)>,
     /// The intents that are being recovered.
     recoveries: BTreeSet<(PartitionId, TransactionId)>,
     /// The reads that wait for the release of a lock.
@@ -118,6 +115,6 @@ impl World {
     pub(super) fn are_transactions_idle(&self) -> bool {
         let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         self.transactions.tasks.is_empty()
-            && processes.all(|process| process.transactions.to_forget.is_empty())
+            && processes.all(|process| locked(&process.transactions.driver).to_forget.is_empty())
     }
 }

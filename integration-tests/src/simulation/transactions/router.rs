@@ -1,23 +1,21 @@
 //! Routes calls to a partition's leader, over a network that delays, loses and duplicates them.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use kvcore::partition::transaction::Lock;
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::transaction::StepError;
+use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, BACKOFF_MAX, BACKOFF_MIN, LockWait};
 use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
+use kvcore::transaction::runtime::{Runtime, timeout_at};
 use kvcore::{GroupId, LogIndex, Rejection};
 use placement::PartitionId;
 
+use super::cluster::Error;
 use super::tasks::{Oneshot, Task};
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::world::World;
-
-/// The timeout of one attempt of an idempotent call.
-pub(super) const ATTEMPT_TIMEOUT: u64 = SECONDS;
-/// The timeout of a step that releases locks or learns a decision.
-pub(super) const CLEANUP_TIMEOUT: u64 = 3 * SECONDS;
-pub(super) const BACKOFF_MIN: u64 = 5 * MILLIS;
-pub(super) const BACKOFF_MAX: u64 = 80 * MILLIS;
 
 /// A request to a partition's leader.
 #[derive(Clone, Debug)]
@@ -69,50 +67,39 @@ struct Envelope {
 }
 
 impl Task {
-    /// Executes a command on a partition's leader.
-    pub(super) async fn send(
-        &self,
-        partition: PartitionId,
-        command: Command,
-        deadline: u64,
-    ) -> Result<WriteOutcome, StepError> {
-        match self.route(partition, Call::Write(command), deadline).await? {
-            Served::Write(outcome) => Ok(outcome),
-            other => unreachable!("a write has returned {other:?}"),
-        }
-    }
-
     /// Executes a call on a partition's leader, and retries for as long as that is safe.
     pub(super) async fn route(
         &self,
         partition: PartitionId,
         call: Call,
-        deadline: u64,
-    ) -> Result<Served, StepError> {
+        deadline: Instant,
+    ) -> Result<Served, Error> {
         let is_idempotent = !matches!(&call, Call::Write(command) if !command.is_idempotent());
         let (mut backoff, mut is_outcome_unknown) = (BACKOFF_MIN, false);
+        let mut lock_wait = LockWait::default();
         let error = loop {
-            let timeout = deadline.saturating_sub(self.now());
-            let timeout = if is_idempotent { timeout.min(ATTEMPT_TIMEOUT) } else { timeout };
+            let soon = deadline.min(self.now() + ATTEMPT_TIMEOUT);
+            let timeout = self.until(if is_idempotent { soon } else { deadline });
             let error = match self.attempt(partition, call.clone(), timeout).await {
                 Ok(served) => return Ok(served),
                 Err(rejection) => step_error(&rejection),
             };
             is_outcome_unknown |= error == StepError::Unknown && matches!(call, Call::Write(_));
-            let may_retry = match error {
-                // A coordinator decides whether its step waits.
-                StepError::Locked { .. } => !matches!(call, Call::Write(Command::Transaction(_))),
-                StepError::Unavailable => true,
-                StepError::Unknown => is_idempotent,
-                StepError::Rejected => false,
+            let after_backoff = Some(self.now() + backoff).filter(|at| *at < deadline);
+            let is_step = matches!(call, Call::Write(Command::Transaction(_)));
+            let retry_at = match error {
+                StepError::Locked { is_overdue } if !is_step => {
+                    lock_wait.next_attempt(self, (partition, is_overdue), 0, deadline).ok()
+                }
+                StepError::Unavailable => after_backoff,
+                StepError::Unknown => after_backoff.filter(|_| is_idempotent),
+                StepError::Locked { .. } | StepError::Rejected => None,
             };
-            if !may_retry || self.now() + backoff >= deadline {
-                break error;
-            }
-            self.sleep(backoff).await;
+            let Some(retry_at) = retry_at else { break error };
+            self.sleep_until(retry_at).await;
             backoff = (2 * backoff).min(BACKOFF_MAX);
         };
-        Err(if is_outcome_unknown { StepError::Unknown } else { error })
+        Err(Error(if is_outcome_unknown { StepError::Unknown } else { error }))
     }
 
     /// Sends a call to one node.
@@ -122,7 +109,7 @@ impl Task {
         call: Call,
         timeout: u64,
     ) -> Result<Served, Rejection> {
-        let (from, response) = (self.id.node, self.oneshot());
+        let (from, response) = (self.node, Oneshot::new());
         let envelope =
             Envelope { from, partition, call, timeout, response: Some(response.clone()) };
         let to = self.with(move |world| world.send_call(envelope)).await;
@@ -131,7 +118,7 @@ impl Task {
             self.update(move |world| world.local(from).leaders.retain(|it, _| *it != partition));
             return Err(Rejection::ShuttingDown);
         };
-        let response = self.receive(response, self.now() + timeout).await;
+        let response = timeout_at(self, self.after(timeout), response.receive()).await;
         let response = response.unwrap_or(Err(Rejection::OutcomeUnknown));
         if matches!(response, Ok(_) | Err(Rejection::Locked { .. })) {
             self.update(move |world| world.local(from).leaders.extend([(partition, to)]));
@@ -211,7 +198,7 @@ impl World {
         let latency = self.call_latency(node, from);
         self.spawn(node, async move |task| {
             task.sleep(delay).await;
-            let served = task.serve(partition, call, task.now() + timeout).await;
+            let served = task.serve(partition, call, task.after(timeout)).await;
             task.sleep(latency).await;
             task.update(move |world| {
                 let is_cut = world.network.is_cut(node, from, world.now);

@@ -1,23 +1,29 @@
 //! A deterministic executor for the tasks of simulated processes.
 //!
-//! `kvnode` drives transactions with async code, and these tasks follow that code step by step. A
-//! task is polled by an event of the world's queue. It stops while its process is paused, and ends
+//! A task is polled by an event of the world's queue. It stops while its process is paused, and ends
 //! when its process does.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
-use std::pin::Pin;
-use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::{Duration, Instant};
+
+use futures_util::future::LocalBoxFuture;
+use kvcore::cluster::ClusterState;
+use kvcore::read_gate::ReadGate;
+use kvcore::transaction::driver::DriverState;
+use kvcore::{Faults, GroupId, Level, Time};
 
 use crate::simulation::report::Violation;
+use crate::simulation::rng::Rng;
 use crate::simulation::world::{SimEvent, World};
 
-/// A future that a task polls among others.
-pub(super) type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
+/// Stands for the start of every run. Only differences from it are used.
+static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+
 /// A task's access to the world. It runs between two polls, and takes no simulated time.
-type Access = Box<dyn FnOnce(&mut World) -> Result<(), Violation>>;
+type Access = Box<dyn FnOnce(&mut World) -> Result<(), Violation> + Send>;
 
 /// Identifies a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,23 +35,59 @@ pub(crate) struct TaskId {
 /// The tasks of all processes.
 #[derive(Default)]
 pub(crate) struct Tasks {
-    running: BTreeMap<TaskId, (Task, Pending<'static, ()>)>,
+    running: BTreeMap<TaskId, Running>,
     spawned: u64,
+    executor: Arc<Executor>,
+}
+
+struct Running {
+    future: LocalBoxFuture<'static, ()>,
+    waker: Waker,
+    timers: Vec<(u64, Oneshot<()>)>,
+}
+
+#[derive(Default)]
+struct Executor {
+    frame: Mutex<Option<Frame>>,
+    accesses: Mutex<Vec<Access>>,
+    woken: Mutex<BTreeSet<TaskId>>,
+}
+
+/// What the task that is being polled can see of its process without waiting.
+pub(super) struct Frame {
+    pub now: u64,
+    pub core_time: Time,
+    pub cluster_ms: u64,
+    pub level: Level,
+    pub gates: Vec<(GroupId, Arc<ReadGate>)>,
+    pub rng: Rng,
+    new_timers: Vec<(u64, Oneshot<()>)>,
 }
 
 /// A task's handle to the world.
 #[derive(Clone)]
 pub(super) struct Task {
-    pub id: TaskId,
-    now: Rc<Cell<u64>>,
-    accesses: Rc<RefCell<Vec<Access>>>,
+    pub node: usize,
+    /// The client's request that the task works for.
+    pub request: Option<usize>,
+    pub initial_state: Arc<ClusterState>,
+    pub faults: Faults,
+    pub driver: Arc<Mutex<DriverState>>,
+    executor: Arc<Executor>,
 }
 
-/// A one-shot channel to a task.
-#[derive(Clone, Debug)]
-pub(crate) struct Oneshot<T> {
-    receiver: TaskId,
-    value: Rc<RefCell<Option<T>>>,
+/// A one-shot channel to a task. If no value is ever sent, the receiver keeps waiting.
+#[derive(Debug)]
+pub(crate) struct Oneshot<T>(Arc<Mutex<(Option<T>, Option<Waker>)>>);
+
+struct TaskWaker(TaskId, Weak<Executor>);
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        if let Some(executor) = self.1.upgrade() {
+            locked(&executor.woken).insert(self.0);
+        }
+    }
 }
 
 impl Tasks {
@@ -53,67 +95,138 @@ impl Tasks {
         self.running.is_empty()
     }
 
-    /// Drops the tasks of a process that has ended.
+    /// Drops the tasks of a process that has ended, and whatever their destructors start.
     pub fn cancel(&mut self, node: usize) {
+        let before = locked(&self.executor.accesses).len();
         self.running.retain(|id, _| id.node != node);
+        let started = locked(&self.executor.accesses).split_off(before);
+        drop(started);
     }
 }
 
 impl World {
     /// Starts a task in a node's process, unless the node is down.
     pub(super) fn spawn(&mut self, node: usize, body: impl AsyncFnOnce(Task) + 'static) {
-        if self.nodes[node].process.is_none() {
-            return;
-        }
+        let Some(process) = &self.nodes[node].process else { return };
         let tasks = &mut self.transactions.tasks;
         tasks.spawned += 1;
         let id = TaskId { node, number: tasks.spawned };
-        let task = Task { id, now: Rc::default(), accesses: Rc::default() };
-        tasks.running.insert(id, (task.clone(), Box::pin(async move { body(task).await })));
+        let task = Task {
+            node,
+            request: None,
+            initial_state: Arc::clone(&self.initial_state),
+            faults: self.setup.faults,
+            driver: Arc::clone(&process.transactions.driver),
+            executor: Arc::clone(&tasks.executor),
+        };
+        let waker = Waker::from(Arc::new(TaskWaker(id, Arc::downgrade(&tasks.executor))));
+        let future = Box::pin(async move { body(task).await });
+        tasks.running.insert(id, Running { future, waker, timers: Vec::new() });
         self.at(self.now, SimEvent::Poll(id));
     }
 
     /// Runs a task until it waits for something.
     pub(crate) fn poll_task(&mut self, id: TaskId) -> Result<(), Violation> {
-        let Some((task, mut future)) = self.transactions.tasks.running.remove(&id) else {
-            return Ok(());
-        };
-        task.now.set(self.now);
-        loop {
-            let has_ended =
-                future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready();
-            let accesses = task.accesses.take();
-            if accesses.is_empty() && !has_ended {
-                self.transactions.tasks.running.insert(id, (task, future));
-                return Ok(());
-            }
-            accesses.into_iter().try_for_each(|access| access(self))?;
-            if has_ended {
-                return Ok(());
+        let Some(mut task) = self.transactions.tasks.running.remove(&id) else { return Ok(()) };
+        let executor = Arc::clone(&self.transactions.tasks.executor);
+        *locked(&executor.frame) = Some(self.frame(id.node));
+        task.timers.extract_if(.., |(at, _)| *at <= self.now).for_each(|(_, timer)| timer.set(()));
+        locked(&executor.woken).insert(id);
+        let mut has_ended = false;
+        while locked(&executor.woken).remove(&id) && !has_ended {
+            has_ended = task.future.as_mut().poll(&mut Context::from_waker(&task.waker)).is_ready();
+            loop {
+                let accesses = std::mem::take(&mut *locked(&executor.accesses));
+                if accesses.is_empty() {
+                    break;
+                }
+                accesses.into_iter().try_for_each(|access| access(self))?;
             }
         }
+        let frame = locked(&executor.frame).take().expect("tasks are polled one at a time");
+        if !has_ended {
+            frame.new_timers.iter().for_each(|(at, _)| self.at(*at, SimEvent::Poll(id)));
+            task.timers.extend(frame.new_timers);
+            self.transactions.tasks.running.insert(id, task);
+        }
+        self.schedule_woken_tasks();
+        Ok(())
+    }
+
+    fn frame(&mut self, node: usize) -> Frame {
+        let node = &self.nodes[node];
+        let process = node.process.as_ref().expect("tasks end with their process");
+        let core_time = node.clock.local(self.now);
+        Frame {
+            now: self.now,
+            core_time,
+            cluster_ms: process.clock.unix_ms(core_time),
+            level: process.core.view().map_or(Level::INITIAL, |view| view.level),
+            gates: process.gates.iter().map(|(group, gate)| (*group, Arc::clone(gate))).collect(),
+            rng: Rng::new(self.transactions.rng.draw()),
+            new_timers: Vec::new(),
+        }
+    }
+
+    fn schedule_woken_tasks(&mut self) {
+        let woken = std::mem::take(&mut *locked(&self.transactions.tasks.executor.woken));
+        woken.into_iter().for_each(|id| self.at(self.now, SimEvent::Poll(id)));
     }
 }
 
 impl<T> Oneshot<T> {
+    pub(super) fn new() -> Self {
+        Self(Arc::new(Mutex::new((None, None))))
+    }
+
     pub fn send(&self, world: &mut World, value: T) {
-        self.value.replace(Some(value));
-        world.at(world.now, SimEvent::Poll(self.receiver));
+        self.set(value);
+        world.schedule_woken_tasks();
+    }
+
+    pub(super) async fn receive(self) -> T {
+        poll_fn(|context| {
+            let (value, waker) = &mut *locked(&self.0);
+            *waker = Some(context.waker().clone());
+            value.take().map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+
+    fn set(&self, value: T) {
+        let (_, waker) = std::mem::replace(&mut *locked(&self.0), (Some(value), None));
+        waker.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl<T> Clone for Oneshot<T> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
     }
 }
 
 impl Task {
-    pub fn now(&self) -> u64 {
-        self.now.get()
+    pub fn frame<T>(&self, access: impl FnOnce(&mut Frame) -> T) -> T {
+        access(locked(&self.executor.frame).as_mut().expect("a task is being polled"))
+    }
+
+    /// Returns the instant that is `length` nanoseconds from now.
+    pub fn after(&self, length: u64) -> Instant {
+        *ORIGIN + Duration::from_nanos(self.frame(|frame| frame.now) + length)
+    }
+
+    /// Returns the nanoseconds from now to `at`.
+    pub fn until(&self, at: Instant) -> u64 {
+        at.saturating_duration_since(self.after(0)).as_nanos() as u64
     }
 
     /// Checks an invariant. A violation ends the run.
-    pub fn check(&self, check: impl FnOnce(&mut World) -> Result<(), Violation> + 'static) {
-        self.accesses.borrow_mut().push(Box::new(check));
+    pub fn check(&self, check: impl FnOnce(&mut World) -> Result<(), Violation> + Send + 'static) {
+        locked(&self.executor.accesses).push(Box::new(check));
     }
 
     /// Changes the world before the task is polled again.
-    pub fn update(&self, update: impl FnOnce(&mut World) + 'static) {
+    pub fn update(&self, update: impl FnOnce(&mut World) + Send + 'static) {
         self.check(|world| {
             update(world);
             Ok(())
@@ -121,59 +234,25 @@ impl Task {
     }
 
     /// Accesses the world, and returns the result.
-    pub async fn with<T: 'static>(&self, access: impl FnOnce(&mut World) -> T + 'static) -> T {
-        let result = Rc::new(Cell::new(None));
-        let sender = Rc::clone(&result);
-        self.update(move |world| sender.set(Some(access(world))));
-        poll_fn(|_| result.take().map_or(Poll::Pending, Poll::Ready)).await
-    }
-
-    pub fn oneshot<T>(&self) -> Oneshot<T> {
-        Oneshot { receiver: self.id, value: Rc::default() }
-    }
-
-    /// Waits for a value. Returns `None` at the deadline.
-    pub async fn receive<T>(&self, oneshot: Oneshot<T>, deadline: u64) -> Option<T> {
-        let id = self.id;
-        self.update(move |world| world.at(deadline, SimEvent::Poll(id)));
-        poll_fn(|_| match oneshot.value.take() {
-            None if self.now() < deadline => Poll::Pending,
-            value => Poll::Ready(value),
-        })
-        .await
+    pub async fn with<T: Send + 'static>(
+        &self,
+        access: impl FnOnce(&mut World) -> T + Send + 'static,
+    ) -> T {
+        let result = Oneshot::new();
+        let sender = result.clone();
+        self.update(move |world| sender.set(access(world)));
+        result.receive().await
     }
 
     pub async fn sleep(&self, length: u64) {
         if length > 0 {
-            self.receive(self.oneshot::<()>(), self.now() + length).await;
+            let timer = Oneshot::new();
+            self.frame(|frame| frame.new_timers.push((frame.now + length, timer.clone())));
+            timer.receive().await;
         }
     }
 }
 
-/// Removes the first future that completes, and returns its output. Returns `None` if there are no
-/// futures.
-pub(super) async fn next<T>(pending: &mut Vec<Pending<'_, T>>) -> Option<T> {
-    poll_fn(|context| {
-        for index in 0..pending.len() {
-            if let Poll::Ready(output) = pending[index].as_mut().poll(context) {
-                drop(pending.remove(index));
-                return Poll::Ready(Some(output));
-            }
-        }
-        if pending.is_empty() { Poll::Ready(None) } else { Poll::Pending }
-    })
-    .await
-}
-
-/// Runs futures concurrently, and returns their outputs in order.
-pub(super) async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
-    let mut pending: Vec<Pending<'_, (usize, T)>> = Vec::new();
-    for (index, future) in futures.enumerate() {
-        pending.push(Box::pin(async move { (index, future.await) }));
-    }
-    let mut outputs = BTreeMap::new();
-    while let Some((index, output)) = next(&mut pending).await {
-        outputs.insert(index, output);
-    }
-    outputs.into_values().collect()
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

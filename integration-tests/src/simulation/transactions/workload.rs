@@ -1,7 +1,11 @@
 //! The clients of transactions. Their requests come in bursts, so that a few of them are enough for
 //! conflicts.
 
+use std::sync::Arc;
+use std::time::Instant;
+
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use kvcore::GroupId;
 use kvcore::Level;
 use kvcore::partition::transaction::{CutId, Failure};
@@ -9,8 +13,11 @@ use kvcore::partition::{
     Action, Command, Condition, IdempotencyKey, Lifetime, Record, StoredResult, Write,
     WriteOutcome, WriteResult,
 };
-use kvcore::transaction::{Outcome, StepError, Transaction};
+use kvcore::transaction::cut::HOLD_TIMEOUT;
+use kvcore::transaction::driver::{self, Cluster, cleanup};
+use kvcore::transaction::{Outcome, StepError, Transaction, serve};
 
+use super::cluster::Error;
 use super::router::{Call, Served};
 use super::tasks::Task;
 use crate::simulation::fixtures::partition_of;
@@ -32,6 +39,8 @@ pub enum Operation {
         writes: Vec<Write>,
         has_idempotency_key: bool,
     },
+    /// A transaction that first reserves its keys, as a Redis script does after a conflict.
+    Reserved(Vec<Write>),
     Write(Write),
     Get(Bytes),
     /// A get that the receiving node serves from its own replica, if it can.
@@ -43,7 +52,7 @@ impl Operation {
     #[must_use]
     pub fn writes(&self) -> Vec<Write> {
         match self {
-            Self::Transaction { writes, .. } => writes.clone(),
+            Self::Transaction { writes, .. } | Self::Reserved(writes) => writes.clone(),
             Self::Write(write) => vec![write.clone()],
             Self::Get(key) | Self::FollowerGet(key) => vec![Write {
                 key: key.clone(),
@@ -89,9 +98,11 @@ impl World {
     /// outcome is checked, and stored in `Transactions::outcomes`.
     pub fn send_request(&mut self, node: usize, request: usize, delay: u64, timeout: u64) {
         let operation = self.oracle.transactions.note_sent(request, self.now + delay);
-        self.spawn(node, async move |task| {
+        self.spawn(node, async move |mut task| {
+            task.request = Some(request);
+            let task = Arc::new(task);
             task.sleep(delay).await;
-            let outcome = task.execute(request, operation, task.now() + timeout).await;
+            let outcome = task.execute(request, operation, task.after(timeout)).await;
             task.check(move |world| {
                 world.count_outcome(&outcome);
                 world.transactions.outcomes.insert(request, outcome.clone());
@@ -159,6 +170,9 @@ impl World {
                     // A read of the transaction's own write.
                     writes.extend(Operation::Get(first).writes());
                 }
+                if self.transactions.rng.chance(200) {
+                    return Operation::Reserved(writes);
+                }
                 let has_idempotency_key = self.transactions.rng.chance(400);
                 Operation::Transaction { writes, has_idempotency_key }
             }
@@ -215,32 +229,64 @@ impl World {
 }
 
 impl Task {
+    /// Makes one attempt to take a cut. Returns whether it has succeeded.
+    async fn take_cut(&self, id: CutId, is_instant: bool) -> bool {
+        let partitions: Vec<_> = self.initial_state.ring.partition_bits().partitions().collect();
+        let wait = |it: &_| self.wait_for_leader(*it, 0, cleanup::deadline(self));
+        let hold = (HOLD_TIMEOUT, is_instant);
+        try_join_all(partitions.iter().map(wait)).await.is_ok()
+            && driver::take_cut(self, id, &partitions, hold, cleanup::deadline(self)).await.is_ok()
+    }
+
+    async fn execute_reserved(
+        self: &Arc<Self>,
+        writes: Vec<Write>,
+        deadline: Instant,
+    ) -> Result<Outcome, Error> {
+        // A script may use a key that its last run did not.
+        let reserved = writes.iter().skip(usize::from(self.frame(|frame| frame.rng.chance(200))));
+        let reads = reserved.flat_map(|it| Operation::Get(it.key.clone()).writes()).collect();
+        let (_, reservation) = driver::reserve(self, reads, deadline).await?;
+        self.sleep(self.random() % (5 * MILLIS)).await;
+        let transaction = Transaction { writes, idempotency_key: None };
+        driver::execute(self, transaction, reservation, deadline).await
+    }
+
     /// Executes a request. A single-key request has the outcome of the equivalent transaction.
-    async fn execute(&self, request: usize, operation: Operation, deadline: u64) -> Outcome {
-        let (node, key) = (self.id.node, operation.writes().swap_remove(0).key);
-        let partition = self.with(move |world| partition_of(&world.initial_state, &key)).await;
+    async fn execute(
+        self: &Arc<Self>,
+        request: usize,
+        operation: Operation,
+        deadline: Instant,
+    ) -> Outcome {
+        let partition = partition_of(&self.initial_state, &operation.writes()[0].key);
         let read = |record| Outcome::Committed(vec![WriteResult::Read(record)]);
         let call = match operation {
             Operation::Transaction { writes, has_idempotency_key } => {
                 let idempotency_key = IdempotencyKey {
                     text: format!("t{request}"),
                     position: IdempotencyKey::WHOLE_BATCH,
-                    received_ms: self.with(move |world| world.cluster_ms(node)).await,
+                    received_ms: self.clock_ms(),
                     window_ms: IDEMPOTENCY_WINDOW_MS,
                 };
                 let idempotency_key = has_idempotency_key.then_some(idempotency_key);
                 let transaction = Transaction { writes, idempotency_key };
-                return match transaction.is_read_only() {
-                    true => self.read_transaction(request, transaction.writes, deadline).await,
-                    false => self.coordinate(request, transaction, deadline).await,
-                };
+                let outcome = driver::execute(self, transaction, None, deadline).await;
+                return outcome.unwrap_or(Outcome::NotApplied(partition));
+            }
+            Operation::Reserved(writes) => {
+                let outcome = self.execute_reserved(writes, deadline).await;
+                return outcome.unwrap_or(Outcome::NotApplied(partition));
             }
             Operation::Write(write) => Call::Write(Command::Write(write)),
             Operation::Get(key) => Call::Get(key),
             Operation::FollowerGet(key) => {
                 let index = self.route(partition, Call::ReadIndex, deadline).await;
+                // The replica may catch up meanwhile.
+                self.sleep(self.random() % (5 * MILLIS)).await;
                 if let Ok(Served::ReadIndex(index)) = index
-                    && let Some(record) = self.read_as_follower(partition, &key, index).await
+                    && let Some(record) =
+                        serve::read_as_follower(&**self, partition, &key, index).await
                 {
                     return read(record);
                 }
@@ -256,7 +302,7 @@ impl Task {
                 true => Outcome::Committed(vec![result]),
                 false => Outcome::Failed(Failure { position: 0, result }),
             },
-            Err(StepError::Unknown) => Outcome::Unknown,
+            Err(Error(StepError::Unknown)) => Outcome::Unknown,
             Ok(Served::Write(WriteOutcome::ReadOnly { .. })) | Err(_) => {
                 Outcome::NotApplied(partition)
             }

@@ -1,0 +1,278 @@
+//! Drives a [`Coordinator`].
+//!
+//! A transaction runs in a task of its own, so that it releases its locks even if its client
+//! disconnects.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_channel::oneshot;
+use futures_util::future::{BoxFuture, Either, FutureExt, join_all, select};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use placement::PartitionId;
+
+use super::{ATTEMPT_TIMEOUT, CallError, Cluster, LockWait, cleanup};
+use crate::partition::transaction::TransactionCommand;
+use crate::partition::{Command, Write, WriteOutcome};
+use crate::transaction::recovery::LOCK_TTL;
+use crate::transaction::runtime::{Observation, cutoff, millis};
+use crate::transaction::{
+    Action, Coordinator, Outcome, Reservation, Setback, Step, StepError, Transaction,
+};
+
+/// The least time between two attempts of a step that a leader has not queued behind a lock.
+const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(20);
+
+/// A coordinator's outcome, with the reservation that it has acquired.
+type Response<C> = Result<(Outcome, Option<ReservationGuard<C>>), <C as Cluster>::Error>;
+
+/// A reservation that is released when it is dropped.
+pub struct ReservationGuard<C: Cluster> {
+    cluster: Arc<C>,
+    reservation: Option<Reservation>,
+}
+
+impl<C: Cluster> Drop for ReservationGuard<C> {
+    fn drop(&mut self) {
+        let Some(reservation) = self.reservation.take() else { return };
+        let cluster = Arc::clone(&self.cluster);
+        self.cluster.spawn(Box::pin(async move {
+            let send = |(partition, command)| cleanup::release(&*cluster, partition, command);
+            join_all(reservation.release().map(send)).await;
+        }));
+    }
+}
+
+/// Locks the keys of `reads`. Returns the reservation if the outcome is [`Outcome::Committed`].
+pub async fn reserve<C: Cluster>(
+    cluster: &Arc<C>,
+    reads: Vec<Write>,
+    deadline: Instant,
+) -> Response<C> {
+    let (bytes, ttl_ms) = (reads.iter().map(Write::size).sum(), millis(cluster.scaled(LOCK_TTL)));
+    let coordinator = Coordinator::reserving(reads, cluster.partitioner()?, ttl_ms);
+    spawn(cluster, coordinator, bytes, deadline).await
+}
+
+/// Runs two-phase commit. A partition that does not serve the transaction yields its error.
+pub(super) async fn coordinate<C: Cluster>(
+    cluster: &Arc<C>,
+    transaction: Transaction,
+    reservation: Option<ReservationGuard<C>>,
+    deadline: Instant,
+) -> Result<Outcome, C::Error> {
+    let bytes = transaction.writes.iter().map(Write::size).sum();
+    let ttl_ms = millis(cluster.scaled(LOCK_TTL));
+    let mut coordinator =
+        Coordinator::new(transaction, cluster.partitioner()?, ttl_ms, cluster.faults());
+    if let Some(reservation) = reservation.and_then(|mut guard| guard.reservation.take()) {
+        coordinator = coordinator.replacing(reservation);
+    }
+    Ok(spawn(cluster, coordinator, bytes, deadline).await?.0)
+}
+
+/// Drives a coordinator whose operations have `bytes` bytes, and waits for its response.
+async fn spawn<C: Cluster>(
+    cluster: &Arc<C>,
+    coordinator: Coordinator,
+    bytes: usize,
+    deadline: Instant,
+) -> Response<C> {
+    let (owned, (client, response)) = (Arc::clone(cluster), oneshot::channel());
+    cluster.spawn(Box::pin(async move {
+        let mut run = Run {
+            cluster: &owned,
+            coordinator,
+            client: Some(client),
+            deadline,
+            bytes,
+            step_timeout: owned.scaled(ATTEMPT_TIMEOUT),
+            pending: FuturesUnordered::new(),
+            errors: BTreeMap::new(),
+            lock_wait: LockWait::default(),
+        };
+        run.drive().await;
+    }));
+    response.await.unwrap_or(Ok((Outcome::Unknown, None)))
+}
+
+/// One transaction in progress.
+struct Run<'a, C: Cluster> {
+    cluster: &'a Arc<C>,
+    coordinator: Coordinator,
+    client: Option<oneshot::Sender<Response<C>>>,
+    deadline: Instant,
+    bytes: usize,
+    /// Timeout for a prepare or commit. It is short, because the transaction's other keys stay
+    /// locked meanwhile, and doubles whenever a partition misses it.
+    step_timeout: Duration,
+    pending: FuturesUnordered<BoxFuture<'a, Completion<C>>>,
+    /// The last error of each partition.
+    errors: BTreeMap<PartitionId, C::Error>,
+    lock_wait: LockWait<C>,
+}
+
+/// The end of something that a transaction has waited for.
+enum Completion<C: Cluster> {
+    Response(Step, Result<WriteOutcome, C::Error>),
+    /// The next attempt may begin, unless this partition's error ends the request.
+    Paused(PartitionId, Result<(), C::Error>),
+    Released,
+}
+
+impl<C: Cluster> Run<'_, C> {
+    async fn drive(&mut self) {
+        let cluster = &**self.cluster;
+        let partitions: Vec<_> = self.coordinator.partitions().collect();
+        match cluster.first_failing(&partitions).filter(|_| partitions.len() > 1) {
+            Some(partition) => self.wait_for_leader(partition),
+            None => self.begin(),
+        }
+        let mut timer = pin!(cluster.sleep_until(cutoff(cluster.now(), self.deadline)).fuse());
+        loop {
+            match select(self.pending.next(), timer.as_mut()).await {
+                Either::Left((Some(completion), _)) => self.complete(completion),
+                Either::Left((None, _)) => break,
+                Either::Right(_) => self.time_out(),
+            }
+        }
+        assert!(self.coordinator.is_done(), "nothing is outstanding for an unfinished transaction");
+    }
+
+    fn begin(&mut self) {
+        // Nobody waits for the outcome if the client has disconnected.
+        if self.client.as_ref().is_none_or(oneshot::Sender::is_canceled) {
+            return self.time_out();
+        }
+        let (now_ms, random) = (self.cluster.clock_ms(), self.cluster.random());
+        let id = self.cluster.with_state(|state| state.ids.next(now_ms, random));
+        let actions = self.coordinator.begin(id);
+        self.execute(actions);
+    }
+
+    fn time_out(&mut self) {
+        let actions = self.coordinator.time_out();
+        self.execute(actions);
+    }
+
+    /// Ends a transaction that is between two attempts.
+    fn fail(&mut self, partition: PartitionId, error: C::Error) {
+        self.errors = BTreeMap::from([(partition, error)]);
+        self.time_out();
+    }
+
+    fn complete(&mut self, completion: Completion<C>) {
+        match completion {
+            Completion::Response(step, response) => {
+                let response = response.map_err(|error| {
+                    let kind = error.kind();
+                    self.errors.insert(step.partition, error);
+                    kind
+                });
+                let actions = self.coordinator.on_response(step, response);
+                self.execute(actions);
+            }
+            Completion::Paused(_, Ok(())) => self.begin(),
+            Completion::Paused(partition, Err(error)) => self.fail(partition, error),
+            Completion::Released => {}
+        }
+    }
+
+    fn execute(&mut self, actions: Vec<Action>) {
+        let cluster = &**self.cluster;
+        for action in actions {
+            match action {
+                Action::Send { step, command } => self.send(step, command),
+                Action::Release { partition, command } => {
+                    let released = cleanup::release(cluster, partition, command);
+                    self.pending.push(Box::pin(released.map(|()| Completion::Released)));
+                }
+                Action::Retry { partition, setback } => self.retry(partition, setback),
+                Action::Respond(outcome) => self.respond(outcome),
+                Action::Forget { home, id } => cleanup::forget_later(cluster, home, id),
+            }
+        }
+    }
+
+    fn send(&mut self, step: Step, command: Command) {
+        let (cluster, began) = (&**self.cluster, self.cluster.now());
+        let step_deadline = self.deadline.min(began + self.step_timeout);
+        let (deadline, may_wait) = match &command {
+            Command::Transaction(TransactionCommand::Prepare(it)) => (step_deadline, it.may_wait),
+            Command::Transaction(TransactionCommand::Commit(_)) => {
+                let may_time_out = self.coordinator.survives_lost_commit();
+                (if may_time_out { step_deadline } else { self.deadline }, true)
+            }
+            _ => (cleanup::deadline(cluster), false),
+        };
+        self.pending.push(Box::pin(async move {
+            let response = cluster.send(step.partition, command, deadline).await;
+            // The coordinator sends the step again immediately.
+            let is_resent = match response.as_ref().map_err(CallError::kind) {
+                Err(StepError::Locked { is_overdue }) => may_wait && !is_overdue,
+                Err(StepError::Unavailable | StepError::Unknown) => true,
+                Ok(_) | Err(StepError::Rejected) => false,
+            };
+            if is_resent {
+                cluster.sleep_until(began + RESEND_INTERVAL_MIN).await;
+            }
+            Completion::Response(step, response)
+        }));
+    }
+
+    fn retry(&mut self, partition: PartitionId, setback: Setback) {
+        let (cluster, bytes, deadline) = (&**self.cluster, self.bytes, self.deadline);
+        cluster.observe(Observation::Retry(setback));
+        match setback {
+            Setback::Conflict | Setback::Aborted => self.begin(),
+            Setback::BelowFloor { floor_ms } => {
+                let now_ms = cluster.clock_ms();
+                cluster.with_state(|state| state.ids.note_floor(floor_ms, now_ms));
+                self.begin();
+            }
+            Setback::OverdueLock => {
+                match self.lock_wait.next_attempt(cluster, (partition, true), bytes, deadline) {
+                    Ok(at) => {
+                        let paused = move |()| Completion::Paused(partition, Ok(()));
+                        self.pending.push(Box::pin(cluster.sleep_until(at).map(paused)));
+                    }
+                    Err(error) => self.fail(partition, error),
+                }
+            }
+            Setback::Unavailable => {
+                let remaining = deadline.saturating_duration_since(cluster.now());
+                self.step_timeout = (2 * self.step_timeout).min(remaining);
+                self.wait_for_leader(partition);
+            }
+        }
+    }
+
+    /// Waits, without any locks, until a partition has a leader.
+    fn wait_for_leader(&mut self, partition: PartitionId) {
+        let error = C::Error::new(partition, StepError::Unavailable);
+        self.errors = BTreeMap::from([(partition, error)]);
+        let found = self.cluster.wait_for_leader(partition, self.bytes, self.deadline);
+        self.pending.push(Box::pin(found.map(move |it| Completion::Paused(partition, it))));
+    }
+
+    fn respond(&mut self, outcome: Outcome) {
+        let response = if let Outcome::NotApplied(partition) = outcome {
+            Err(match self.errors.remove_entry(&partition).or_else(|| self.errors.pop_last()) {
+                // The step may have been applied, but the transaction is aborted.
+                Some((partition, error)) if error.kind() == StepError::Unknown => {
+                    C::Error::new(partition, StepError::Unavailable)
+                }
+                Some((_, error)) => error,
+                None => C::Error::TIMED_OUT,
+            })
+        } else {
+            let guard =
+                |it| ReservationGuard { cluster: Arc::clone(self.cluster), reservation: Some(it) };
+            Ok((outcome, self.coordinator.take_reservation().map(guard)))
+        };
+        // The client may have disconnected.
+        let _ = self.client.take().map(|client| client.send(response));
+    }
+}

@@ -1,0 +1,164 @@
+//! Runs transactions on the node that has received them.
+//!
+//! The driver decides what to send, how long to wait and when to retry. The [`Cluster`] finds the
+//! leaders and carries the calls.
+//!
+//! - `commit`: two-phase commit and reservations.
+//! - `passes`: read-only transactions.
+//! - `lock_wait`: the retries of any request that has met a lock.
+//! - [`cleanup`]: the locks and decisions that coordinators have left behind.
+//! - `cut`: the cut of a backup.
+
+pub mod cleanup;
+mod commit;
+mod cut;
+mod lock_wait;
+mod passes;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use placement::PartitionId;
+
+pub use self::commit::{ReservationGuard, reserve};
+pub use self::cut::take_cut;
+pub use self::lock_wait::LockWait;
+pub use self::passes::{Values, read};
+use super::reads::{SnapshotRequest, SnapshotResponse};
+use super::runtime::Runtime;
+use super::{IdSource, Outcome, StepError, Transaction};
+use crate::partition::transaction::Lock;
+use crate::partition::{Action, Command, StoredResult, Write, WriteOutcome, WriteResult};
+
+/// Initial timeout for one attempt of an idempotent call. Longer than the election timeout, so that
+/// a hung leader can be replaced meanwhile. Scaled with the election timeout.
+pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Initial backoff of a request. It doubles each time.
+pub const BACKOFF_MIN: Duration = Duration::from_millis(5);
+/// Maximum backoff: shorter than an election, but long enough for a leadership transfer.
+pub const BACKOFF_MAX: Duration = Duration::from_millis(80);
+
+/// A node's access to the partitions. Each call goes to the partition's leader, and is retried for
+/// as long as that is safe.
+pub trait Cluster: Runtime {
+    type Error: CallError;
+    /// Memory of the node, which is released when the permit is dropped.
+    type Permit: Send + Sync + 'static;
+
+    /// Returns the function that maps keys to partitions.
+    fn partitioner(&self) -> Result<impl Fn(&[u8]) -> PartitionId + Send, Self::Error>;
+
+    /// Returns the cluster's time, in Unix milliseconds.
+    fn clock_ms(&self) -> u64;
+
+    fn random(&self) -> u64;
+
+    /// Gives exclusive access to the node's state. `access` must not call this again.
+    fn with_state<T>(&self, access: impl FnOnce(&mut DriverState) -> T) -> T;
+
+    /// Runs a task that may outlast its request.
+    fn spawn(&self, task: BoxFuture<'static, ()>);
+
+    /// Returns the first of these partitions whose last call has failed.
+    fn first_failing(&self, partitions: &[PartitionId]) -> Option<PartitionId>;
+
+    /// Reserves memory for a request of `bytes` bytes that waits for an unavailable partition.
+    fn admit_waiting(&self, bytes: usize) -> Option<Self::Permit>;
+
+    /// Waits until a partition has a leader, for a request of `bytes` bytes.
+    fn wait_for_leader(
+        &self,
+        partition: PartitionId,
+        bytes: usize,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send;
+
+    /// Executes a command. A step of a transaction is not retried after it has met a lock.
+    fn send(
+        &self,
+        partition: PartitionId,
+        command: Command,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<WriteOutcome, Self::Error>> + Send;
+
+    /// Reads a snapshot of each partition concurrently. Returns the responses in the same order.
+    fn read_snapshots(
+        &self,
+        requests: Vec<(PartitionId, SnapshotRequest)>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Vec<SnapshotResponse>, Self::Error>> + Send;
+
+    /// Lists a lock of each intent that writes, with a linearizable read. The list may be truncated.
+    fn writing_locks(
+        &self,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Vec<Lock>, Self::Error>> + Send;
+}
+
+/// The error of a call or a request, in the form that the node reports to clients.
+pub trait CallError: Send + Sync + 'static {
+    /// A queue or a memory budget is full.
+    const OVERLOADED: Self;
+    /// The deadline has passed before the request could take effect.
+    const TIMED_OUT: Self;
+
+    fn new(partition: PartitionId, kind: StepError) -> Self;
+
+    fn kind(&self) -> StepError;
+
+    fn is_disk_full(&self) -> bool;
+}
+
+/// What the transactions of one node share. It affects only progress.
+#[derive(Debug, Default)]
+pub struct DriverState {
+    ids: IdSource,
+    pub to_forget: cleanup::ForgetQueue,
+}
+
+/// Executes a transaction of at least one operation, in place of a reservation if there is one.
+///
+/// # Errors
+/// A partition has not served the transaction, and nothing was changed.
+pub async fn execute<C: Cluster>(
+    cluster: &Arc<C>,
+    transaction: Transaction,
+    reservation: Option<ReservationGuard<C>>,
+    deadline: Instant,
+) -> Result<Outcome, C::Error> {
+    if reservation.is_none() && transaction.is_read_only() {
+        return read(cluster, transaction.writes, Values::Needed, deadline).await;
+    }
+    let writes = transaction.writes.iter().enumerate();
+    let reads = writes.filter(|(_, it)| it.action == Action::Read);
+    let reads = reads.map(|(position, it)| (position, it.clone())).collect();
+    let mut outcome = commit::coordinate(cluster, transaction, reservation, deadline).await?;
+    if let Outcome::Replayed(StoredResult::Batch(results)) = &mut outcome {
+        Box::pin(read_again(cluster, reads, results, deadline)).await;
+    }
+    Ok(outcome)
+}
+
+/// Puts the current values into the results of a replay, whose record has none.
+async fn read_again<C: Cluster>(
+    cluster: &Arc<C>,
+    reads: Vec<(usize, Write)>,
+    results: &mut [WriteResult],
+    deadline: Instant,
+) {
+    let (positions, reads): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
+    if reads.is_empty() {
+        return;
+    }
+    let mut values = match read(cluster, reads, Values::Needed, deadline).await {
+        Ok(Outcome::Committed(values)) => values.into_iter(),
+        Ok(_) | Err(_) => Vec::new().into_iter(),
+    };
+    for position in positions {
+        if let Some(result) = results.get_mut(position) {
+            *result = values.next().unwrap_or(WriteResult::ReadSkipped);
+        }
+    }
+}

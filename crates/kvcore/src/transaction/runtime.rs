@@ -1,0 +1,70 @@
+//! The clock, the timers and the metrics that a node lends to [`super::driver`] and [`super::serve`].
+
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use futures_util::future::{Either, select};
+
+use super::Setback;
+use crate::faults::Faults;
+use crate::level::Level;
+
+/// A node, real or simulated.
+pub trait Runtime: Send + Sync + 'static {
+    fn now(&self) -> Instant;
+
+    fn sleep_until(&self, at: Instant) -> impl Future<Output = ()> + Send;
+
+    /// Scales a timeout with the cluster's election timeout.
+    fn scaled(&self, time: Duration) -> Duration;
+
+    /// Returns the feature level in the node's view.
+    fn level(&self) -> Level;
+
+    fn faults(&self) -> Faults;
+
+    fn observe(&self, observation: Observation);
+}
+
+/// An event for metrics, or for the simulator's coverage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Observation {
+    /// An attempt of a transaction has ended without effect.
+    Retry(Setback),
+    /// Two passes of a read-only transaction were compared.
+    PassesCompared { are_equal: bool },
+    /// A read-only transaction takes locks.
+    LockingRead,
+    /// A cut has to recover a partition's intents.
+    CutDrains,
+    /// Read-only mode has to recover a partition's intents.
+    ReadOnlyDrains,
+    /// A leader has read keys under its lease, or after confirming its leadership.
+    Read { keys: usize, is_leased: bool },
+    /// A read waits for a lock.
+    LockWait,
+}
+
+/// Returns the time at which a request stops waiting. This is shortly before its deadline, so that
+/// the client learns that nothing was changed.
+#[must_use]
+pub fn cutoff(now: Instant, deadline: Instant) -> Instant {
+    const REPLY_TIME_MAX: Duration = Duration::from_millis(250);
+    deadline - (deadline.saturating_duration_since(now) / 10).min(REPLY_TIME_MAX)
+}
+
+/// Runs a future. Returns `None` if it is still pending at `at`.
+pub async fn timeout_at<T>(
+    runtime: &impl Runtime,
+    at: Instant,
+    future: impl Future<Output = T>,
+) -> Option<T> {
+    match select(pin!(future), pin!(runtime.sleep_until(at))).await {
+        Either::Left((output, _)) => Some(output),
+        Either::Right(_) => None,
+    }
+}
+
+pub(super) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,108 @@
+//! Waits for locks, and starts the recovery of those that are overdue.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use bytes::Bytes;
+use placement::PartitionId;
+
+use super::{Replica, Store};
+use crate::group::LOCK_WAIT_MAX;
+use crate::partition::Command;
+use crate::partition::transaction::{Lock, TransactionId};
+use crate::read_gate::ReadGate;
+use crate::rejection::Rejection;
+use crate::transaction::runtime::{Observation, Runtime, cutoff, timeout_at};
+
+/// One locked key of each transaction that a read must wait for.
+pub type Holders = BTreeMap<(PartitionId, TransactionId), (Bytes, Lock)>;
+
+/// Returns until when a request that starts now may wait for locks.
+pub fn lock_deadline(runtime: &impl Runtime, deadline: Instant) -> Instant {
+    let now = runtime.now();
+    cutoff(now, deadline).min(now + runtime.scaled(LOCK_WAIT_MAX))
+}
+
+/// Waits until all of these locks are released. Starts the recovery of all that are overdue. An
+/// error comes with its partition.
+pub async fn wait_for_holders<S: Store>(
+    store: &S,
+    holders: Holders,
+    until: Instant,
+) -> Result<(), (PartitionId, Rejection)> {
+    let mut result = Ok(());
+    for ((partition, _), (key, lock)) in holders {
+        let released = wait_for_release(store, partition, &key, lock, until).await;
+        result = result.and(released.map_err(|rejection| (partition, rejection)));
+    }
+    result
+}
+
+/// Rejects a command that would meet an overdue lock, and starts that lock's recovery. The command's
+/// retries then stay out of the log for as long as the lock's home is unavailable. `cached_lock` may
+/// miss locks.
+pub fn reject_if_stuck(
+    store: &impl Store,
+    partition: PartitionId,
+    gate: &ReadGate,
+    command: &Command,
+    cached_lock: impl Fn(&Bytes) -> Option<Lock>,
+) -> Result<(), Rejection> {
+    let (mask, mut result) = (gate.locks().mask(), Ok(()));
+    if mask.is_empty() {
+        return result;
+    }
+    for lock in command.keys().filter(|key| mask.may_contain(key)).filter_map(cached_lock) {
+        result = result.and(reject_if_overdue(store, partition, gate, lock));
+    }
+    result
+}
+
+pub(super) async fn lock_of<S: Store>(
+    store: &S,
+    replica: &Replica,
+    key: &[u8],
+) -> Result<Option<Lock>, Rejection> {
+    match replica.gate.locks().mask().may_contain(key) && !store.faults().locks_ignored() {
+        true => store.system_row(replica, Lock::row(key)).await,
+        false => Ok(None),
+    }
+}
+
+/// Waits until the local replica has released a lock on `key`.
+///
+/// # Errors
+/// [`Rejection::Locked`] at `until`, or immediately if the lock is overdue.
+pub(super) async fn wait_for_release<S: Store>(
+    store: &S,
+    partition: PartitionId,
+    key: &[u8],
+    lock: Lock,
+    until: Instant,
+) -> Result<(), Rejection> {
+    store.observe(Observation::LockWait);
+    while store.now() < until {
+        let (replica, unlocked) = (Replica::of(store, partition)?, store.next_unlock(partition));
+        replica.gate.locks().watch_releases();
+        if lock_of(store, &replica, key).await?.is_none_or(|it| it.holder != lock.holder) {
+            return Ok(());
+        }
+        reject_if_overdue(store, partition, &replica.gate, lock)?;
+        timeout_at(store, until, unlocked).await;
+    }
+    reject_if_overdue(store, partition, &*store.gate(partition)?, lock)?;
+    Err(Rejection::Locked { is_overdue: false })
+}
+
+fn reject_if_overdue(
+    store: &impl Store,
+    partition: PartitionId,
+    gate: &ReadGate,
+    lock: Lock,
+) -> Result<(), Rejection> {
+    if !lock.is_overdue(gate.clock_ms(store.core_time())) {
+        return Ok(());
+    }
+    store.request_recovery(partition, lock);
+    Err(Rejection::Locked { is_overdue: true })
+}

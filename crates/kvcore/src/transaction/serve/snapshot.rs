@@ -1,0 +1,150 @@
+//! Reads several keys of a partition atomically, from one snapshot of the store that is taken while
+//! this node leads and in which none of the keys is locked.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use placement::PartitionId;
+
+use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader, lock_deadline, wait_for_holders};
+use crate::partition::transaction::{Lock, LockMask};
+use crate::partition::{Need, Record, RecordError, RecordHead};
+use crate::rejection::Rejection;
+use crate::transaction::reads::{
+    KeyRead, KeyRequest, SnapshotRead, SnapshotRequest, SnapshotResponse,
+};
+
+/// A read gives up after it has waited for locks this often.
+const LOCK_WAITS_MAX: usize = 2;
+
+/// Decides whether a requested record is returned. Other records count as live, but have no value.
+pub type Filter = fn(&Record) -> bool;
+
+/// A partition's rows in one snapshot.
+pub trait Rows {
+    fn record(&self, key: &[u8], need: Need) -> Result<Option<Bytes>, QueryError>;
+
+    fn lock(&self, key: &[u8]) -> Result<Option<Lock>, QueryError>;
+
+    /// Returns the partition's time according to its log.
+    fn logged_ms(&self) -> Result<u64, QueryError>;
+}
+
+/// What to read from a snapshot.
+pub struct Query {
+    pub replica: Replica,
+    pub deadline: Instant,
+    request: Arc<SnapshotRequest>,
+    filter: Filter,
+    /// The partition's time according to its log, from just before the snapshot was taken. It is
+    /// `None` after a tick, when only the time in the snapshot decides expiry.
+    logged_ms: Option<u64>,
+    /// The partition's time according to the leader's clock, from just after the snapshot was taken.
+    clock_ms: u64,
+    locks: LockMask,
+}
+
+/// Why a [`Query`] has no result.
+#[derive(Debug)]
+pub enum QueryError {
+    /// A row needs a disk read, which the thread may not wait for.
+    NotInMemory,
+    TooLarge,
+    Rejected(Rejection),
+}
+
+/// The result of a [`Query`].
+#[derive(Default)]
+pub struct Found {
+    keys: Vec<KeyRead>,
+    holders: Holders,
+    /// Whether a key has expired by the leader's clock, but not according to the log.
+    needs_tick: bool,
+}
+
+/// Reads keys of a partition that this node leads.
+pub async fn read_snapshot<S: Store>(
+    store: &S,
+    partition: PartitionId,
+    (request, filter): (&Arc<SnapshotRequest>, Filter),
+    deadline: Instant,
+) -> Result<SnapshotResponse, Rejection> {
+    let (wait_until, mut has_ticked, mut lock_waits) = (lock_deadline(store, deadline), false, 0);
+    for _ in 0..ATTEMPTS_MAX {
+        let take = |replica: Replica| async move {
+            let (gate, request) = (&replica.gate, Arc::clone(request));
+            let applied = gate.applied();
+            let logged_ms = (!has_ticked).then(|| gate.applied_clock_ms());
+            let probe = gate.locks().probe();
+            let point = store.read_point(&replica).await;
+            let (locks, clock_ms) = (gate.locks().mask_since(probe), replica.clock_ms(store));
+            let locks = if store.faults().locks_ignored() { LockMask::default() } else { locks };
+            let query = Query { replica, deadline, request, filter, logged_ms, clock_ms, locks };
+            Ok((point, query, applied))
+        };
+        let (point, query, applied) =
+            as_leader(store, partition, request.keys.len(), deadline, take).await?;
+        let replica = query.replica.clone();
+        let Some(Found { keys, holders, needs_tick }) = store.run_query(point, query).await? else {
+            return Ok(SnapshotResponse::TooLarge);
+        };
+        if !holders.is_empty() {
+            if lock_waits == LOCK_WAITS_MAX {
+                return Ok(SnapshotResponse::Contended);
+            }
+            drop(keys);
+            let released = Box::pin(wait_for_holders(store, holders, wait_until));
+            released.await.map_err(|(_, rejection)| rejection)?;
+            lock_waits += 1;
+        } else if needs_tick && !has_ticked {
+            drop(keys);
+            store.commit_tick(partition, deadline).await?;
+            has_ticked = true;
+        } else {
+            let (gate, requested) = (&replica.gate, request.keys.iter().map(|it| &it.key[..]));
+            let (last_removal, last_touch) = gate.locks().last_changes(requested);
+            let read =
+                SnapshotRead { keys, applied, last_removal, last_touch, offset: gate.offset() };
+            return Ok(SnapshotResponse::Read(read));
+        }
+    }
+    Err(Rejection::Overloaded)
+}
+
+impl Query {
+    /// Returns the limit on the size of the values.
+    #[must_use]
+    pub fn bytes_max(&self) -> usize {
+        self.request.bytes_max as usize
+    }
+
+    /// Reads the keys, unless their values exceed `bytes_max` or the query's own limit.
+    pub fn run(&self, rows: &impl Rows, bytes_max: usize) -> Result<Found, QueryError> {
+        let invalid =
+            |it: RecordError| QueryError::Rejected(Rejection::Storage { reason: it.to_string() });
+        let logged_ms = self.logged_ms.map_or_else(|| rows.logged_ms(), Ok)?;
+        let (mut found, mut bytes) = (Found::default(), 0);
+        for KeyRequest { key, with_value } in &self.request.keys {
+            let row = rows.record(key, if *with_value { Need::Whole } else { Need::Head })?;
+            let head = row.as_deref().map(RecordHead::decode).transpose().map_err(invalid)?;
+            let is_live = head.is_some_and(|head| head.is_live(logged_ms));
+            let is_expired = head.is_some_and(|it| !it.is_live(logged_ms.max(self.clock_ms)));
+            found.needs_tick |= is_live && is_expired;
+            if self.locks.may_contain(key)
+                && let Some(lock) = rows.lock(key)?
+            {
+                found.holders.insert((self.replica.partition, lock.holder), (key.clone(), lock));
+            }
+            let row = row.filter(|_| is_live && *with_value);
+            let record = row.clone().map(Record::decode).transpose().map_err(invalid)?;
+            let record = record.filter(self.filter);
+            bytes += record.as_ref().map_or(0, |record| record.value.len());
+            if bytes > bytes_max.min(self.bytes_max()) {
+                return Err(QueryError::TooLarge);
+            }
+            found.keys.push(KeyRead { head, is_live, record: record.and(row) });
+        }
+        Ok(found)
+    }
+}

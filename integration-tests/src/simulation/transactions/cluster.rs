@@ -1,0 +1,197 @@
+//! Connects the [transaction driver](kvcore::transaction::driver) to the simulated network.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::{BoxFuture, try_join_all};
+use kvcore::partition::transaction::{Lock, TransactionCommand};
+use kvcore::partition::{Command, WriteOutcome};
+use kvcore::transaction::driver::{CallError, Cluster, DriverState};
+use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
+use kvcore::transaction::runtime::{Observation, Runtime};
+use kvcore::transaction::{Setback, StepError};
+use kvcore::{Faults, Level};
+use placement::PartitionId;
+
+use super::router::{Call, Served};
+use super::tasks::{Task, locked};
+use crate::simulation::fixtures::partition_of;
+use crate::simulation::profile::MILLIS;
+use crate::simulation::world::{SimEvent, World};
+
+/// The commits per thousand around which the coordinator's power fails, in profiles with power
+/// failures. The nemesis alone seldom hits those few milliseconds.
+const POWER_FAILURES_PER_MILLE: u64 = 30;
+
+/// Why a call or a request has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Error(pub StepError);
+
+impl CallError for Error {
+    const OVERLOADED: Self = Self(StepError::Rejected);
+    const TIMED_OUT: Self = Self(StepError::Rejected);
+
+    fn new(_: PartitionId, kind: StepError) -> Self {
+        Self(kind)
+    }
+
+    fn kind(&self) -> StepError {
+        self.0
+    }
+
+    fn is_disk_full(&self) -> bool {
+        false
+    }
+}
+
+impl Runtime for Task {
+    fn now(&self) -> Instant {
+        self.after(0)
+    }
+
+    async fn sleep_until(&self, at: Instant) {
+        self.sleep(self.until(at)).await;
+    }
+
+    fn scaled(&self, time: Duration) -> Duration {
+        time
+    }
+
+    fn level(&self) -> Level {
+        self.frame(|frame| frame.level)
+    }
+
+    fn faults(&self) -> Faults {
+        self.faults
+    }
+
+    fn observe(&self, observation: Observation) {
+        self.update(move |World { counters, .. }| {
+            *match observation {
+                Observation::Retry(Setback::Conflict) => &mut counters.transaction_conflicts,
+                Observation::Retry(Setback::BelowFloor { .. }) => {
+                    &mut counters.transactions_below_floor
+                }
+                Observation::PassesCompared { are_equal: true } => &mut counters.two_pass_reads,
+                Observation::PassesCompared { .. } => &mut counters.two_pass_reads_repeated,
+                Observation::LockingRead => &mut counters.reads_with_locks,
+                Observation::CutDrains => &mut counters.backup_drains,
+                Observation::ReadOnlyDrains => &mut counters.read_only_drains,
+                Observation::LockWait => &mut counters.read_lock_waits,
+                Observation::Retry(_) | Observation::Read { .. } => return,
+            } += 1;
+        });
+    }
+}
+
+impl Cluster for Task {
+    type Error = Error;
+    type Permit = ();
+
+    fn partitioner(&self) -> Result<impl Fn(&[u8]) -> PartitionId + Send, Error> {
+        Ok(|key: &[u8]| partition_of(&self.initial_state, key))
+    }
+
+    fn clock_ms(&self) -> u64 {
+        self.frame(|frame| frame.cluster_ms)
+    }
+
+    fn random(&self) -> u64 {
+        self.frame(|frame| frame.rng.draw())
+    }
+
+    fn with_state<T>(&self, access: impl FnOnce(&mut DriverState) -> T) -> T {
+        access(&mut locked(&self.driver))
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        let node = self.node;
+        self.update(move |world| world.spawn(node, async move |_| task.await));
+    }
+
+    fn first_failing(&self, _: &[PartitionId]) -> Option<PartitionId> {
+        None
+    }
+
+    fn admit_waiting(&self, _: usize) -> Option<()> {
+        Some(())
+    }
+
+    async fn wait_for_leader(
+        &self,
+        partition: PartitionId,
+        _: usize,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        self.route(partition, Call::ReadIndex, deadline).await.map(drop)
+    }
+
+    async fn send(
+        &self,
+        partition: PartitionId,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<WriteOutcome, Error> {
+        if let (Some(request), Command::Transaction(step)) = (self.request, command.clone()) {
+            let node = self.node;
+            self.update(move |world| world.note_step(node, request, &step));
+        }
+        match self.route(partition, Call::Write(command), deadline).await? {
+            Served::Write(outcome) => Ok(outcome),
+            other => unreachable!("a write has returned {other:?}"),
+        }
+    }
+
+    async fn read_snapshots(
+        &self,
+        requests: Vec<(PartitionId, SnapshotRequest)>,
+        deadline: Instant,
+    ) -> Result<Vec<SnapshotResponse>, Error> {
+        let read = |(partition, request)| async move {
+            match self.route(partition, Call::Snapshot(request), deadline).await? {
+                Served::Snapshot(response) => Ok(response),
+                other => unreachable!("a snapshot read has returned {other:?}"),
+            }
+        };
+        try_join_all(requests.into_iter().map(read)).await
+    }
+
+    async fn writing_locks(
+        &self,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<Vec<Lock>, Error> {
+        match self.route(partition, Call::WritingLocks, deadline).await? {
+            Served::WritingLocks(locks) => Ok(locks),
+            other => unreachable!("a listing has returned {other:?}"),
+        }
+    }
+}
+
+impl World {
+    /// Notes a step that the coordinator of a request sends.
+    fn note_step(&mut self, node: usize, request: usize, step: &TransactionCommand) {
+        self.counters.reservations_replaced += u64::from(step.replaces().is_some());
+        match step {
+            TransactionCommand::Prepare(it) => {
+                self.oracle.transactions.note_attempt(request, it.id)
+            }
+            TransactionCommand::Commit(it) => {
+                self.oracle.transactions.note_attempt(request, it.id);
+                self.disrupt_commit(node);
+            }
+            TransactionCommand::Abort { .. } => self.counters.commits_lost += 1,
+            _ => {}
+        }
+    }
+
+    fn disrupt_commit(&mut self, node: usize) {
+        let (profile, rng) = (&self.setup.profile, &mut self.transactions.rng);
+        if profile.fault_weights.power > 0
+            && !self.is_healing
+            && rng.chance(POWER_FAILURES_PER_MILLE)
+        {
+            let (delay, downtime) = (rng.within(&(0..10 * MILLIS)), rng.within(&profile.downtime));
+            self.after(delay, SimEvent::PowerFails { node, downtime: downtime.min(500 * MILLIS) });
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Connects the [reads of `kvcore`](kvcore::transaction::serve) to the store and the core.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::{FutureExt, OptionFuture};
+use kvcore::partition::transaction::Lock;
+use kvcore::read_gate::{ReadGate, ReadTicket};
+use kvcore::transaction::runtime::{Observation, Runtime};
+use kvcore::transaction::serve::{Found, Query, Replica, Store};
+use kvcore::{Faults, Level, Rejection, Time};
+use metrics::counter;
+use placement::PartitionId;
+use serde::de::DeserializeOwned;
+use storage::{ReadPoint, decode_system_row};
+
+use super::store::LocalStore;
+use crate::runtime::clock;
+
+impl Runtime for LocalStore {
+    fn now(&self) -> Instant {
+        Instant::now()
+    }
+
+    fn sleep_until(&self, at: Instant) -> impl Future<Output = ()> + Send {
+        tokio::time::sleep_until(at.into())
+    }
+
+    fn scaled(&self, time: Duration) -> Duration {
+        self.view.scaled(time)
+    }
+
+    fn level(&self) -> Level {
+        self.view.with(|view| view.map_or(Level::INITIAL, |view| view.state.level))
+    }
+
+    fn faults(&self) -> Faults {
+        self.faults
+    }
+
+    fn observe(&self, observation: Observation) {
+        let retry = |cause: &'static str| {
+            counter!("ringkv_transaction_retries_total", "cause" => cause).increment(1);
+        };
+        match observation {
+            Observation::Retry(setback) => retry(setback.name()),
+            Observation::PassesCompared { are_equal: false } => retry("changed"),
+            Observation::Read { keys, is_leased } => {
+                let path = if is_leased { &self.counters.lease } else { &self.counters.round };
+                path.increment(keys as u64);
+            }
+            Observation::LockWait => self.counters.lock_waits.increment(1),
+            Observation::PassesCompared { are_equal: true }
+            | Observation::LockingRead
+            | Observation::CutDrains
+            | Observation::ReadOnlyDrains => {}
+        }
+    }
+}
+
+impl Store for LocalStore {
+    type ReadPoint = ReadPoint;
+
+    fn core_time(&self) -> Time {
+        clock::now()
+    }
+
+    fn gate(&self, partition: PartitionId) -> Result<Arc<ReadGate>, Rejection> {
+        let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
+        Ok(self.replica(partition).ok_or_else(no_replica)?.gate)
+    }
+
+    fn begin_lease_read(&self, gate: &ReadGate, partition: PartitionId) -> Option<ReadTicket> {
+        LocalStore::begin_lease_read(self, gate, partition)
+    }
+
+    async fn confirm_leadership(
+        &self,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<(), Rejection> {
+        LocalStore::confirm_leadership(self, partition, deadline).await
+    }
+
+    async fn commit_tick(
+        &self,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<(), Rejection> {
+        LocalStore::commit_tick(self, partition, deadline).await
+    }
+
+    async fn record(&self, replica: &Replica, key: &Bytes) -> Result<Option<Bytes>, Rejection> {
+        self.read_row(replica.partition, replica.generation, key).await
+    }
+
+    async fn system_row<T: DeserializeOwned + Send + 'static>(
+        &self,
+        replica: &Replica,
+        row: Bytes,
+    ) -> Result<Option<T>, Rejection> {
+        let Replica { partition, generation, .. } = *replica;
+        let value = self.read_row(partition, generation.system(), &row).await?;
+        decode_system_row((partition, generation), &row, value)
+            .map_err(|error| self.read_failed(partition, &error))
+    }
+
+    async fn read_point(&self, _: &Replica) -> ReadPoint {
+        self.database.read_point()
+    }
+
+    fn run_query(
+        &self,
+        point: ReadPoint,
+        query: Query,
+    ) -> impl Future<Output = Result<Option<Found>, Rejection>> + Send {
+        self.query_memory_or_disk(point, query)
+    }
+
+    fn next_unlock(&self, partition: PartitionId) -> impl Future<Output = ()> + Send {
+        OptionFuture::from(self.replica(partition).map(|replica| replica.next_unlock())).map(drop)
+    }
+
+    fn request_recovery(&self, partition: PartitionId, lock: Lock) {
+        self.recoveries.request(partition, lock);
+    }
+}

@@ -1,0 +1,130 @@
+//! Connects the [transaction driver](kvcore::transaction::driver) to the router.
+
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use kvcore::partition::transaction::Lock;
+use kvcore::partition::{Command, WriteOutcome};
+use kvcore::transaction::driver::{Cluster, DriverState};
+use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
+use kvcore::transaction::runtime::{Observation, Runtime};
+use kvcore::{Faults, GroupId, Level};
+use placement::PartitionId;
+use tokio::runtime::Handle;
+
+use super::outages::REQUEST_BYTES;
+use super::request::{Request, Write};
+use super::{RequestOptions, Router};
+use crate::rpc::error::RequestError;
+use crate::runtime::memory::Permit;
+
+impl Router {
+    /// Executes a request on a partition's leader, wherever that is.
+    pub(super) async fn call_leader<Q: Request>(
+        &self,
+        partition: PartitionId,
+        request: Q,
+        deadline: Instant,
+    ) -> Result<Q::Response, RequestError> {
+        let options = RequestOptions { direct: false, deadline };
+        Ok(self.route(GroupId::of_partition(partition), request, options).await?.0)
+    }
+}
+
+impl Runtime for Router {
+    fn now(&self) -> Instant {
+        self.store.now()
+    }
+
+    fn sleep_until(&self, at: Instant) -> impl Future<Output = ()> + Send {
+        self.store.sleep_until(at)
+    }
+
+    fn scaled(&self, time: Duration) -> Duration {
+        self.store.scaled(time)
+    }
+
+    fn level(&self) -> Level {
+        self.store.level()
+    }
+
+    fn faults(&self) -> Faults {
+        self.store.faults
+    }
+
+    fn observe(&self, observation: Observation) {
+        self.store.observe(observation);
+    }
+}
+
+impl Cluster for Router {
+    type Error = RequestError;
+    type Permit = Permit;
+
+    fn partitioner(&self) -> Result<impl Fn(&[u8]) -> PartitionId + Send, RequestError> {
+        let view = self.view().ok_or(RequestError::NotInitialised)?;
+        Ok(move |key: &[u8]| view.ring.partition_of(key))
+    }
+
+    fn clock_ms(&self) -> u64 {
+        Router::clock_ms(self)
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+
+    fn with_state<T>(&self, access: impl FnOnce(&mut DriverState) -> T) -> T {
+        access(&mut self.coordination.state.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        // A guard that is dropped while the node stops has no runtime.
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(task);
+        }
+    }
+
+    fn first_failing(&self, partitions: &[PartitionId]) -> Option<PartitionId> {
+        Router::first_failing(self, partitions)
+    }
+
+    fn admit_waiting(&self, bytes: usize) -> Option<Permit> {
+        self.outages.waiting.try_reserve(REQUEST_BYTES + bytes)
+    }
+
+    async fn wait_for_leader(
+        &self,
+        partition: PartitionId,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        self.transaction_status(partition, false, (bytes, deadline)).await.map(drop)
+    }
+
+    async fn send(
+        &self,
+        partition: PartitionId,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<WriteOutcome, RequestError> {
+        Ok(self.call_leader(partition, Write { partition, command }, deadline).await?.outcome)
+    }
+
+    async fn read_snapshots(
+        &self,
+        requests: Vec<(PartitionId, SnapshotRequest)>,
+        deadline: Instant,
+    ) -> Result<Vec<SnapshotResponse>, RequestError> {
+        self.route_snapshots(requests, deadline).await
+    }
+
+    async fn writing_locks(
+        &self,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<Vec<Lock>, RequestError> {
+        Ok(self.transaction_status(partition, true, (0, deadline)).await?.writing_locks)
+    }
+}
