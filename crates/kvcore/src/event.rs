@@ -15,7 +15,7 @@ use crate::flow::{Load, Pressure};
 use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
 use crate::message::{FreeSpace, InvalidMessage, PeerMessage, TransferFailure};
-use crate::partition::transaction::CutId;
+use crate::partition::transaction::{CutId, Holder};
 use crate::partition::{Command, PartitionDigest, PartitionState, RowRead, WriteOutcome};
 use crate::read_gate::ReadGate;
 use crate::rejection::Rejection;
@@ -274,6 +274,9 @@ pub enum Effect<R> {
     ///
     /// [`LockGate::watch_releases`]: crate::lock_gate::LockGate::watch_releases
     Unlocked { partition: PartitionId },
+    /// [Wounds](crate::transaction::driver::cleanup::wound) a transaction whose locks an older one
+    /// waits for. Best effort.
+    Wound { partition: PartitionId, holder: Holder },
     /// Keeps a replica's state for a backup. It must be the store's current state, before any later
     /// turn.
     KeepCut { partition: PartitionId, cut: CutId },

@@ -98,6 +98,8 @@ faults! {
     floor_ignored: bool = false,
     /// All prepares of a transaction wait for locks at the same time.
     prepares_unordered: bool = false,
+    /// A step waits for a younger transaction without wounding it.
+    nobody_wounds: bool = false,
     /// A partition is cut as soon as it is drained, without waiting for the other partitions.
     cut_without_barrier: bool = false,
 }

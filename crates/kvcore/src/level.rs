@@ -154,8 +154,11 @@ impl Level {
     /// Clients can send many key requests in one stream.
     pub const MULTIPLEXING: Self = Self(15);
 
+    /// Transactions have priorities, prepare in parallel under contention, and renew their locks.
+    pub const WOUND_WAIT: Self = Self(16);
+
     /// The newest level that this binary supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::TRANSACTIONS;
+    pub const NEWEST: Self = Self::WOUND_WAIT;
 
     #[must_use]
     pub const fn get(self) -> u8 {

@@ -269,7 +269,7 @@ impl Profile {
             operator_interval: 20 * MILLIS..300 * MILLIS,
             fault_weights: FaultWeights {
                 disrupt_move: 4,
-                kill_joint_leader: 45,
+                kill_joint_leader: 60,
                 power: 2,
                 interrupt_transfer: 8,
                 cut_one_way: 2,
@@ -319,7 +319,7 @@ impl Profile {
                 cut_one_way: 3,
                 stall: 2,
                 interrupt_transfer: 6,
-                kill_joint_leader: 24,
+                kill_joint_leader: 32,
                 disrupt_move: 12,
                 ..FaultWeights::default()
             },

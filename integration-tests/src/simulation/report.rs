@@ -221,12 +221,16 @@ counters! {
     transactions_rejected,
     /// Requests of the transactional workload with an unknown outcome.
     transactions_unknown,
-    /// Attempts that met a lock, and were repeated in partition order.
+    /// Attempts that were repeated because they met a lock or lost their locks.
     transaction_conflicts,
     /// Attempts that were too old for their home's floor.
     transactions_below_floor,
     /// Steps that took over the locks of a reservation.
     reservations_replaced,
+    /// Attempts that were aborted for an older transaction.
+    wounds,
+    /// Steps that renewed locks.
+    lock_renewals,
     /// Aborts that coordinators sent because a commit had no response.
     commits_lost,
     /// Recoveries of locks that found a committed transaction.

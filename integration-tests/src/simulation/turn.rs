@@ -219,6 +219,7 @@ impl World {
             Effect::DataReplaced { group: _ } => self.counters.damage_mended += 1,
             Effect::DifferenceCleared { group: _ } | Effect::Applied { partition: _ } => {}
             Effect::Unlocked { partition } => self.wake_lock_waiters(number, partition),
+            Effect::Wound { partition, holder } => self.wound(number, partition, holder),
             Effect::KeepCut { partition, cut } => self.keep_cut(number, partition, cut)?,
             Effect::Fenced(fence) => self.fence(number, fence)?,
             Effect::SetAside { .. } if self.histories.is_some() => {

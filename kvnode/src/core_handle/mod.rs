@@ -8,6 +8,7 @@ mod cuts;
 pub mod groups;
 mod inbox;
 mod peer_input;
+pub(crate) mod recoveries;
 mod reply;
 
 use std::sync::Arc;

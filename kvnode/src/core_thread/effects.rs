@@ -20,6 +20,7 @@ use super::load::LoadReport;
 use super::prefetch::Prefetcher;
 use super::replies::Replies;
 use crate::core_handle::groups::GroupWriter;
+use crate::core_handle::recoveries::{Recoveries, Recovery};
 use crate::core_handle::{CoreHandle, ReplyTo};
 use crate::identity::admission::Admissions;
 use crate::observability::alarms::Alarms;
@@ -34,6 +35,7 @@ use crate::view::ViewHandle;
 pub(super) struct Executor {
     pub view: ViewHandle,
     pub groups: GroupWriter,
+    pub recoveries: Recoveries,
     pub peers: Peers,
     pub core: CoreHandle,
     pub sync: Arc<SyncThread>,
@@ -60,6 +62,7 @@ impl Executor {
         Self {
             view: self.view.clone(),
             groups: self.groups.clone(),
+            recoveries: self.recoveries.clone(),
             peers: self.peers.clone(),
             core: self.core.clone(),
             sync: Arc::clone(&self.sync),
@@ -196,6 +199,9 @@ impl Executor {
             Effect::Fenced(fence) => self.admissions.fence(fence, "a peer", &self.view),
             Effect::Applied { partition } => self.groups.applied(partition),
             Effect::Unlocked { partition } => self.groups.unlocked(partition),
+            Effect::Wound { partition, holder } => {
+                self.recoveries.request(partition, Recovery::Wound(holder))
+            }
             Effect::KeepCut { partition, cut } => {
                 let point = cut_point.get_or_insert_with(|| Arc::new(self.database.read_point()));
                 self.core.cuts().keep(cut, partition, Arc::clone(point));

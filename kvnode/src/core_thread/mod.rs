@@ -22,6 +22,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::core_handle::CoreHandle;
 use crate::core_handle::groups::{GroupTable, GroupWriter};
+use crate::core_handle::recoveries::Recoveries;
 use crate::identity::admission::Admissions;
 use crate::observability::alarms::Alarms;
 use crate::observability::log_once::LogOnce;
@@ -44,6 +45,7 @@ pub(crate) struct CoreThread {
     pub handle: CoreHandle,
     pub view: ViewHandle,
     pub groups: GroupTable,
+    pub recoveries: Recoveries,
     pub peers: Peers,
     pub alarms: Alarms,
     pub admissions: Admissions,
@@ -91,6 +93,7 @@ impl CoreThread {
         let mut executor = Executor {
             view: view.clone(),
             groups: GroupWriter::new(groups),
+            recoveries: self.recoveries,
             background: Arc::new(Background::spawn(WorkerContext {
                 node: config.node,
                 database: database.clone(),

@@ -38,6 +38,7 @@ use crate::control::registration::{Registrar, RegistrationState};
 use crate::control::seeds::Seeds;
 use crate::control::view_refresh::{ViewRefresher, ViewSource, epoch_channel};
 use crate::core_handle::groups::GroupTable;
+use crate::core_handle::recoveries::Recoveries;
 use crate::core_handle::{CoreHandle, StopOnDrop};
 use crate::core_thread::{CoreThread, Started};
 use crate::identity::local::LocalNode;
@@ -47,7 +48,6 @@ use crate::observability::log_once::LogOnce;
 use crate::observability::logging;
 use crate::observability::traffic::Traffic;
 use crate::rate_limits::Limiter;
-use crate::replica::locks::Recoveries;
 use crate::replica::scan::Scans;
 use crate::replica::scripts::Scripts;
 use crate::replica::store::LocalStore;
@@ -207,7 +207,7 @@ impl Node {
             disk_reads: Default::default(),
             transactions: TransactionQueues::new(memory.pool(Purpose::Transactions).clone()),
             scripts: Scripts::new(memory.pool(Purpose::Transactions)),
-            recoveries,
+            recoveries: recoveries.clone(),
             event_reads: Default::default(),
             scans: Scans::new().map_err(StartError::Thread)?,
             closing: Arc::default(),
@@ -264,6 +264,7 @@ impl Node {
             peers: peers.clone(),
             alarms: alarms.clone(),
             admissions,
+            recoveries,
             disk: Arc::clone(&disk),
             transfers: transfers.clone(),
             transfer_threads,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, Registration};
 use kvcore::message::PeerMessage;
+use kvcore::transaction::driver::Cluster;
 use kvcore::{GroupId, Level, Rejection, Revision};
 use placement::{Epoch, NodeId};
 use tokio::time::timeout;
@@ -89,6 +90,10 @@ impl PeerService for PeerHandler {
             }
             PeerRequest::RetainCut { cut, retention } => {
                 self.router.retain_cut_locally(cut, retention);
+                responder.respond(PeerResponse::Done);
+            }
+            PeerRequest::Wounded(id) => {
+                self.router.with_state(|state| state.note_wounded(id));
                 responder.respond(PeerResponse::Done);
             }
             PeerRequest::FindScript(id) => {

@@ -1,58 +1,20 @@
-//! Looks up the locks in the local replicas, and queues their recoveries.
+//! Looks up the locks in the local replicas.
 
-use std::collections::HashSet;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::partition::Command;
-use kvcore::partition::transaction::{Lock, TransactionId};
+use kvcore::partition::transaction::Lock;
 use kvcore::read_gate::ReadGate;
 use kvcore::transaction::serve::{self, Holders};
 use kvcore::{Generation, Rejection};
 use placement::PartitionId;
 use storage::{CacheLookup, LockRange, ReadPoint, StorageError, decode_lock};
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::store::LocalStore;
+use crate::core_handle::recoveries::RECOVERIES_MAX;
 use crate::rpc::transactions::TransactionStatus;
-
-/// Maximum recoveries that are queued or in progress. Further requests are dropped, and repeated by
-/// the next reader or sweep.
-const RECOVERIES_MAX: usize = 4096;
-
-/// The overdue locks that await recovery, each at most once. Cheap to clone.
-#[derive(Clone, Debug)]
-pub(crate) struct Recoveries {
-    pending: Arc<Mutex<HashSet<(PartitionId, TransactionId)>>>,
-    queue: UnboundedSender<(PartitionId, Lock)>,
-}
-
-impl Recoveries {
-    /// Also returns the queue of requests, which `pending` bounds.
-    pub fn new() -> (Self, UnboundedReceiver<(PartitionId, Lock)>) {
-        let (queue, requests) = unbounded_channel();
-        (Self { pending: Arc::default(), queue }, requests)
-    }
-
-    pub fn request(&self, partition: PartitionId, lock: Lock) {
-        let mut pending = self.lock();
-        if pending.len() < RECOVERIES_MAX && pending.insert((partition, lock.holder)) {
-            // The receiver is gone only while the node stops.
-            let _ = self.queue.send((partition, lock));
-        }
-    }
-
-    /// Allows the next request for this lock.
-    pub fn finish(&self, partition: PartitionId, lock: &Lock) {
-        self.lock().remove(&(partition, lock.holder));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashSet<(PartitionId, TransactionId)>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 impl LocalStore {
     /// Returns whether a key is locked, or that cannot be told without a disk read.

@@ -5,7 +5,7 @@ mod counters;
 mod cursors;
 mod events;
 mod follower_reads;
-pub(crate) mod locks;
+mod locks;
 mod multi_key;
 mod overload;
 pub(crate) mod reads;

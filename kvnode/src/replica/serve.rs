@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use storage::{ReadPoint, decode_system_row};
 
 use super::store::LocalStore;
+use crate::core_handle::recoveries::Recovery;
 use crate::runtime::clock;
 
 impl Runtime for LocalStore {
@@ -53,6 +54,7 @@ impl Runtime for LocalStore {
             Observation::LockWait => self.counters.lock_waits.increment(1),
             Observation::PassesCompared { are_equal: true }
             | Observation::LockingRead
+            | Observation::Wound
             | Observation::CutDrains
             | Observation::ReadOnlyDrains => {}
         }
@@ -123,6 +125,6 @@ impl Store for LocalStore {
     }
 
     fn request_recovery(&self, partition: PartitionId, lock: Lock) {
-        self.recoveries.request(partition, lock);
+        self.recoveries.request(partition, Recovery::Overdue(lock));
     }
 }

@@ -109,7 +109,8 @@ pub(crate) fn is_valid_step(
         | TransactionCommand::Abort { .. }
         | TransactionCommand::Hold { .. }
         | TransactionCommand::Cut { .. }
-        | TransactionCommand::Release { .. } => true,
+        | TransactionCommand::Release { .. }
+        | TransactionCommand::Renew { .. } => true,
     };
     is_valid && step.writes().len() <= Limits::BATCH_MAX
 }

@@ -20,11 +20,11 @@ use tokio::time::timeout_at;
 
 use super::counters::ServedCounters;
 use super::events::EventReads;
-use super::locks::Recoveries;
 use super::scan::Scans;
 use super::scripts::Scripts;
 use super::transactions::TransactionQueues;
 use crate::core_handle::groups::{GroupTable, LocalReplica};
+use crate::core_handle::recoveries::Recoveries;
 use crate::core_handle::{CoreHandle, ReplyTo, Reservation, TimedReply};
 use crate::observability::hot_keys::HotKeys;
 use crate::rate_limits::{Limiter, RatesByPrefix};

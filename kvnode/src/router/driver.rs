@@ -4,19 +4,20 @@ use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use kvcore::partition::transaction::Lock;
+use kvcore::partition::transaction::{Lock, TransactionId};
 use kvcore::partition::{Command, WriteOutcome};
-use kvcore::transaction::driver::{Cluster, DriverState};
+use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, Cluster, DriverState};
 use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::{Observation, Runtime};
 use kvcore::{Faults, GroupId, Level};
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 use tokio::runtime::Handle;
 
 use super::outages::REQUEST_BYTES;
 use super::request::{Request, Write};
 use super::{RequestOptions, Router};
 use crate::rpc::error::RequestError;
+use crate::rpc::messages::PeerRequest;
 use crate::runtime::memory::Permit;
 
 impl Router {
@@ -61,6 +62,10 @@ impl Runtime for Router {
 impl Cluster for Router {
     type Error = RequestError;
     type Permit = Permit;
+
+    fn node(&self) -> NodeId {
+        self.node.id()
+    }
 
     fn partitioner(&self) -> Result<impl Fn(&[u8]) -> PartitionId + Send, RequestError> {
         let view = self.view().ok_or(RequestError::NotInitialised)?;
@@ -118,6 +123,14 @@ impl Cluster for Router {
         deadline: Instant,
     ) -> Result<Vec<SnapshotResponse>, RequestError> {
         self.route_snapshots(requests, deadline).await
+    }
+
+    async fn report_wound(&self, coordinator: NodeId, id: TransactionId) {
+        if coordinator == self.node.id() {
+            return self.with_state(|state| state.note_wounded(id));
+        }
+        let deadline = Instant::now() + self.scaled(ATTEMPT_TIMEOUT);
+        let _ = self.peers.call(coordinator, PeerRequest::Wounded(id), deadline).await;
     }
 
     async fn writing_locks(

@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 
 use super::Router;
 use super::request::Request;
+use crate::core_handle::recoveries::Recovery;
 use crate::observability::alarms::{AlarmCondition, Alarms, format_partitions};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
@@ -85,21 +86,27 @@ impl Router {
     /// Recovers the locks that readers, writers and the sweep report. Runs until the node stops.
     pub(crate) async fn recover_locks(
         self: Arc<Self>,
-        mut requests: UnboundedReceiver<(PartitionId, Lock)>,
+        mut requests: UnboundedReceiver<(PartitionId, Recovery)>,
     ) {
         let mut running = JoinSet::new();
-        while let Some((partition, lock)) = requests.recv().await {
+        while let Some((partition, recovery)) = requests.recv().await {
             while running.try_join_next().is_some() {}
             let router = Arc::clone(&self);
             running.spawn(async move {
-                if let Some(is_committed) = cleanup::recover(&*router, partition, lock).await {
-                    let decision = if is_committed { "committed" } else { "aborted" };
-                    counter!("ringkv_transactions_recovered_total", "decision" => decision).increment(1);
-                    tracing::debug!(%partition, transaction = %lock.holder, decision, "recovered overdue locks");
+                match recovery {
+                    Recovery::Overdue(lock) => router.recover(partition, lock).await,
+                    Recovery::Wound(holder) => cleanup::wound(&*router, partition, holder).await,
                 }
-                router.store.recoveries.finish(partition, &lock);
+                router.store.recoveries.finish(partition, recovery);
             });
         }
+    }
+
+    async fn recover(&self, partition: PartitionId, lock: Lock) {
+        let Some(is_committed) = cleanup::recover(self, partition, lock).await else { return };
+        let decision = if is_committed { "committed" } else { "aborted" };
+        counter!("ringkv_transactions_recovered_total", "decision" => decision).increment(1);
+        tracing::debug!(%partition, transaction = %lock.holder, decision, "recovered overdue locks");
     }
 
     /// Finds the abandoned locks in the partitions that this node leads, once a second. Raises an
@@ -119,7 +126,7 @@ impl Router {
                 for lock in self.locks_of(*partition).await {
                     oldest_ms = oldest_ms.max(clock_ms.saturating_sub(lock.since_ms));
                     if recovery::is_abandoned(&lock, clock_ms) {
-                        self.store.recoveries.request(*partition, lock);
+                        self.store.recoveries.request(*partition, Recovery::Overdue(lock));
                     }
                     stuck.extend(
                         lock.is_overdue(clock_ms.saturating_sub(ALARM_AFTER_MS))

@@ -179,7 +179,7 @@ async fn setup(scripts: [Script; 3]) -> Setup {
     let local = member(registrations.swap_remove(0), &state);
     let peers = Peers::new(local.clone());
     let store = LocalStore {
-        recoveries: crate::replica::locks::Recoveries::new().0,
+        recoveries: crate::core_handle::recoveries::Recoveries::new().0,
         clock: Arc::default(),
         node: local.id(),
         view: local.view().clone(),

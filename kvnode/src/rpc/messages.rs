@@ -11,7 +11,7 @@ use kvapi::Consistency;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Registration};
 use kvcore::identity::Fence;
 use kvcore::log_summary::Anchor;
-use kvcore::partition::transaction::CutId;
+use kvcore::partition::transaction::{CutId, TransactionId};
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::report::NodeReport;
 use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
@@ -155,6 +155,8 @@ pub enum PeerRequest {
     TransactionStatus { partition: PartitionId, with_locks: bool },
     /// Renew or release the receiver's read points of a cut. Since feature level 15.
     RetainCut { cut: CutId, retention: CutRetention },
+    /// An attempt that the receiver coordinates was wounded. Since feature level 16.
+    Wounded(TransactionId),
 }
 
 /// The response to a [`PeerRequest`].
@@ -280,6 +282,7 @@ impl PeerRequest {
                 | Self::FlushScripts
                 | Self::TransactionStatus { .. }
                 | Self::RetainCut { .. }
+                | Self::Wounded(_)
                 | Self::SupportedLevel => 512,
                 Self::RecoverGroup0 { evicted } => 16 * evicted.len(),
                 Self::ReplaceData { partitions } | Self::FindLeaders { partitions } => {

@@ -401,7 +401,7 @@ impl Command {
         let has_two_spellings =
             |idempotency_key: &IdempotencyKey| idempotency_key.as_sent() != idempotency_key.text;
         match self {
-            Self::Transaction(_) => Level::TRANSACTIONS,
+            Self::Transaction(step) => step.since(),
             _ if self.writes().iter().any(|write| write.action == Action::DeleteIfPresent) => {
                 Level::MULTI_KEY_COMMANDS
             }

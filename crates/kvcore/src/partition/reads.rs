@@ -160,7 +160,9 @@ impl Forecast {
                     self.batch_records(&idempotency.scope, &idempotency.key);
                 }
             }
-            TransactionCommand::Resolve { id, .. } => self.system(Intent::row(*id)),
+            TransactionCommand::Resolve { id, .. } | TransactionCommand::Renew { id, .. } => {
+                self.system(Intent::row(*id))
+            }
             TransactionCommand::Abort { id } => self.system(Decision::row(*id)),
             TransactionCommand::Forget { ids } => {
                 ids.iter().for_each(|id| self.system(Decision::row(*id)));

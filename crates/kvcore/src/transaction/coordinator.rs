@@ -1,9 +1,12 @@
 //! The coordinator of one transaction: prepare the participants, commit at the home, resolve the
 //! participants.
 //!
-//! The first attempt prepares all participants in parallel, without waiting for locks. After a conflict,
-//! the next attempts prepare them one by one in ascending order, and wait. The home is the highest
-//! partition, so transactions cannot deadlock.
+//! With a [`Priority`], every attempt prepares all participants in parallel and waits for their locks.
+//! The leaders [wound](TransactionCommand::wounds) younger holders, so transactions cannot deadlock.
+//!
+//! Below feature level 16, the first attempt does not wait. After a conflict, the next attempts prepare
+//! the participants one by one in ascending order, and wait. The home is the highest partition, so
+//! these waits have no cycle either.
 //!
 //! The coordinator may abort an attempt on its own only while no commit can take effect: before it
 //! has sent one, or after a definite rejection. If a commit is unanswered, only the home decides.
@@ -21,7 +24,8 @@ use super::Transaction;
 use super::part::{Part, read_bytes};
 use crate::faults::Faults;
 use crate::partition::transaction::{
-    CommitIdempotency, Failure, Ticket, TransactionCommand, TransactionId, Verdict,
+    CommitIdempotency, Failure, Priority, Ticket, TransactionCommand, TransactionId,
+    TransactionOutcome, Verdict,
 };
 use crate::partition::{Command, Limits, WriteOutcome, WriteResult, fingerprint};
 
@@ -37,7 +41,10 @@ pub struct Coordinator {
     faults: Faults,
     /// The current attempt.
     id: TransactionId,
+    priority: Option<Priority>,
     is_ordered: bool,
+    /// The limit on the reads of each prepare in progress.
+    read_share: usize,
     phase: Phase,
     /// The first failed operation that this attempt has found.
     failure: Option<Failure>,
@@ -48,7 +55,7 @@ pub struct Coordinator {
     has_responded: bool,
     /// Whether the coordinator only acquires `reservation`. All parts are then participants.
     is_reserving: bool,
-    /// The reservation that the coordinator has acquired, or that its first attempt replaces.
+    /// The reservation that the coordinator has acquired, or the locks that its attempt replaces.
     reservation: Option<Reservation>,
 }
 
@@ -126,6 +133,8 @@ impl Coordinator {
             lock_ttl_ms,
             faults,
             id: TransactionId::default(),
+            priority: None,
+            read_share: 0,
             failure: None,
             is_in_doubt: false,
             has_timed_out: false,
@@ -151,6 +160,55 @@ impl Coordinator {
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.phase == Phase::Done
+    }
+
+    /// Returns whether an attempt is acquiring its locks.
+    #[must_use]
+    pub fn is_preparing(&self) -> bool {
+        self.phase == Phase::Preparing
+    }
+
+    /// Returns whether an attempt can hold locks while it waits for others.
+    #[must_use]
+    pub fn has_several_participants(&self) -> bool {
+        self.participants.len() > 1
+    }
+
+    /// Returns the keys that the transaction will lock, unless it has locks already.
+    pub fn keys_to_lock(&self) -> impl Iterator<Item = &[u8]> {
+        let parts = self.participants.iter().filter(|_| self.reservation.is_none());
+        parts.flat_map(|it| &it.part.writes).map(|write| &write.key[..])
+    }
+
+    /// Sets the priority between two attempts, unless the transaction has one. Needs feature level 16.
+    pub fn prioritize(&mut self, priority: Priority) {
+        self.priority.get_or_insert(priority);
+        self.is_ordered &= self.participants.len() <= 1;
+    }
+
+    /// Renews the locks of an attempt that is still waiting for other partitions.
+    #[must_use]
+    pub fn renew(&self) -> Vec<Action> {
+        if self.priority.is_none() || !matches!(self.phase, Phase::Preparing | Phase::Committing) {
+            return Vec::new();
+        }
+        let step = TransactionCommand::Renew { id: self.id, ttl_ms: self.parallel_ttl_ms() };
+        let renew = |it: &Participant| Action::Release {
+            partition: it.part.partition,
+            command: Command::Transaction(step.clone()),
+        };
+        let is_prepared = |it: &&Participant| matches!(it.progress, Progress::Prepared { .. });
+        self.participants.iter().filter(is_prepared).map(renew).collect()
+    }
+
+    /// Handles the notice that an attempt was wounded. If the attempt ran on until its commit, younger
+    /// transactions would get the keys that it has lost, and would be wounded in turn.
+    pub fn on_wounded(&mut self, id: TransactionId) -> Vec<Action> {
+        let mut actions = Vec::new();
+        if id == self.id && self.is_preparing() {
+            self.restart(&mut actions);
+        }
+        actions
     }
 
     /// Begins the first attempt, or the next after an [`Action::Retry`]. The ID must be new.
@@ -187,7 +245,13 @@ impl Coordinator {
         let (response, mut actions) = (response.and_then(StepError::check), Vec::new());
         let index = self.participants.binary_search_by_key(&step.partition, |it| it.part.partition);
         match (&self.phase, index) {
-            _ if step.id != self.id => {}
+            _ if step.id != self.id || matches!(self.phase, Phase::Paused(_) | Phase::Done) => {
+                // The prepare of a wounded attempt may have been applied after its release.
+                if let Ok(TransactionOutcome::Prepared { .. }) = response {
+                    let command = Verdict::Aborted.resolve(step.id, step.partition);
+                    actions.push(Action::Release { partition: step.partition, command });
+                }
+            }
             (Phase::Preparing, Ok(index)) => self.on_prepared(index, response, &mut actions),
             (Phase::Committing, Err(_)) => self.on_committed(response, &mut actions),
             (Phase::Aborting, Err(_)) => self.on_aborted(response, &mut actions),

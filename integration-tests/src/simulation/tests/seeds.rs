@@ -151,6 +151,8 @@ fn every_invariant_holds_in_every_profile() {
     // Each of these needs two things to meet within milliseconds, or is kept rare to save time.
     for (what, hits) in [
         ("locks recovered as committed", counters.locks_recovered_as_committed),
+        ("wounds", counters.wounds),
+        ("renewals of locks", counters.lock_renewals),
         ("lost commits", counters.commits_lost),
         ("passes that differed", counters.two_pass_reads_repeated),
         ("cuts for backups", counters.backup_cuts),

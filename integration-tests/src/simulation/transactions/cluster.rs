@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, try_join_all};
-use kvcore::partition::transaction::{Lock, TransactionCommand};
+use kvcore::partition::transaction::{Lock, TransactionCommand, TransactionId};
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::transaction::driver::{CallError, Cluster, DriverState};
 use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::{Observation, Runtime};
 use kvcore::transaction::{Setback, StepError};
 use kvcore::{Faults, Level};
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 
 use super::router::{Call, Served};
 use super::tasks::{Task, locked};
@@ -74,6 +74,7 @@ impl Runtime for Task {
                 Observation::PassesCompared { are_equal: true } => &mut counters.two_pass_reads,
                 Observation::PassesCompared { .. } => &mut counters.two_pass_reads_repeated,
                 Observation::LockingRead => &mut counters.reads_with_locks,
+                Observation::Wound => &mut counters.wounds,
                 Observation::CutDrains => &mut counters.backup_drains,
                 Observation::ReadOnlyDrains => &mut counters.read_only_drains,
                 Observation::LockWait => &mut counters.read_lock_waits,
@@ -86,6 +87,10 @@ impl Runtime for Task {
 impl Cluster for Task {
     type Error = Error;
     type Permit = ();
+
+    fn node(&self) -> NodeId {
+        self.node_id
+    }
 
     fn partitioner(&self) -> Result<impl Fn(&[u8]) -> PartitionId + Send, Error> {
         Ok(|key: &[u8]| partition_of(&self.initial_state, key))
@@ -155,6 +160,21 @@ impl Cluster for Task {
         try_join_all(requests.into_iter().map(read)).await
     }
 
+    async fn report_wound(&self, coordinator: NodeId, id: TransactionId) {
+        let from = self.node;
+        self.update(move |world| {
+            let to = world.nodes.iter().position(|node| node.id == coordinator);
+            let Some(to) = to.filter(|to| !world.network.is_cut(from, *to, world.now)) else {
+                return;
+            };
+            let latency = world.call_latency(from, to);
+            world.spawn(to, async move |task| {
+                task.sleep(latency).await;
+                task.with_state(|state| state.note_wounded(id));
+            });
+        });
+    }
+
     async fn writing_locks(
         &self,
         partition: PartitionId,
@@ -180,6 +200,7 @@ impl World {
                 self.disrupt_commit(node);
             }
             TransactionCommand::Abort { .. } => self.counters.commits_lost += 1,
+            TransactionCommand::Renew { .. } => self.counters.lock_renewals += 1,
             _ => {}
         }
     }

@@ -1,7 +1,7 @@
 //! The periodic work of a node: finds abandoned locks and old decisions, and [cleans them up](cleanup).
 
 use kvcore::group::Role;
-use kvcore::partition::transaction::{Decision, Intent, Lock, TransactionId};
+use kvcore::partition::transaction::{Decision, Holder, Intent, Lock, TransactionId};
 use kvcore::transaction::driver::cleanup::{self, ORPHAN_SWEEP_SECONDS};
 use kvcore::transaction::recovery::{self, FORGET_AFTER_MS, ORPHANED_AFTER_MS};
 use placement::PartitionId;
@@ -29,6 +29,10 @@ impl World {
                 world.local(node).recoveries.remove(&(partition, lock.holder));
             });
         });
+    }
+
+    pub(crate) fn wound(&mut self, node: usize, partition: PartitionId, holder: Holder) {
+        self.spawn(node, async move |task| cleanup::wound(&task, partition, holder).await);
     }
 
     /// Does a node's periodic work: recovers abandoned locks and removes old decisions.

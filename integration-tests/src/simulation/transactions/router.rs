@@ -189,7 +189,7 @@ impl World {
         .find_map(|(per_mille, fault)| rng.chance(per_mille).then_some(fault))
     }
 
-    fn call_latency(&mut self, from: usize, to: usize) -> u64 {
+    pub(super) fn call_latency(&mut self, from: usize, to: usize) -> u64 {
         if from == to { 0 } else { self.transactions.rng.within(&self.setup.profile.delay) }
     }
 

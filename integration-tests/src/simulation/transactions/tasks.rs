@@ -14,6 +14,7 @@ use kvcore::cluster::ClusterState;
 use kvcore::read_gate::ReadGate;
 use kvcore::transaction::driver::DriverState;
 use kvcore::{Faults, GroupId, Level, Time};
+use placement::NodeId;
 
 use crate::simulation::report::Violation;
 use crate::simulation::rng::Rng;
@@ -68,6 +69,7 @@ pub(super) struct Frame {
 #[derive(Clone)]
 pub(super) struct Task {
     pub node: usize,
+    pub node_id: NodeId,
     /// The client's request that the task works for.
     pub request: Option<usize>,
     pub initial_state: Arc<ClusterState>,
@@ -113,6 +115,7 @@ impl World {
         let id = TaskId { node, number: tasks.spawned };
         let task = Task {
             node,
+            node_id: self.nodes[node].id,
             request: None,
             initial_state: Arc::clone(&self.initial_state),
             faults: self.setup.faults,

@@ -29,7 +29,10 @@ impl<R> Replica<R> {
     pub fn tick(&mut self, turn: &mut Turn<'_, R>) {
         self.is_dirty |= self.process_completed_syncs(turn);
         self.proposer.proposals.expire(&self.raft, turn);
-        self.proposer.lock_queue.expire(turn);
+        if !self.proposer.lock_queue.is_empty() {
+            self.proposer.release_unblocked(&self.raft, turn);
+            self.is_dirty = true;
+        }
         // The election timer pauses while this replica's own vote is waiting for a sync.
         if self.raft.is_set_aside() || (self.vote_sync.is_some() && !self.raft.is_leader()) {
             return;

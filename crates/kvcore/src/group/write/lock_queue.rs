@@ -1,52 +1,69 @@
 //! A leader's queue of the commands that wait for a lock or a hold.
 //!
-//! The queue affects only latency and fairness: every command is checked again when it is applied.
+//! The queue affects only progress and fairness: every command is checked again when it is applied.
 //! Its commands are proposed directly behind the resolve that unblocks them, so a hot key changes
 //! hands within one log entry.
 //!
-//! - Commands that take no locks go first, so they wait for one holder only.
-//! - Prepares follow, oldest transaction first. Of those that share a key, only the first is
-//!   released, and the others wait for it.
-//! - A command on several keys could meet another lock each time. Once it has been blocked twice,
-//!   later prepares on any of its keys wait behind it.
-//! - A step that replaces a reservation goes ahead of the commands that wait for the reservation.
+//! - Commands that take no locks go first. Prepares follow, oldest transaction first.
+//! - A waiting step [wounds](TransactionCommand::wounds) the younger holders of its keys.
+//! - A waiting command claims its keys, and younger prepares wait behind it. It could otherwise meet
+//!   another lock each time.
+//! - A step that replaces locks goes ahead of the commands that wait for them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::proposals::Waiter;
 use crate::event::Reply;
 use crate::group::turn::Turn;
 use crate::partition::transaction::{
-    Blocker, Prepare, TransactionCommand, TransactionId, TransactionOutcome, lock_hash,
+    Blocker, Holder, Prepare, Priority, TransactionCommand, TransactionId, TransactionOutcome,
+    lock_hash,
 };
 use crate::partition::{Command, WriteOutcome};
 use crate::rejection::Rejection;
-
-/// A command that was blocked this often reserves its keys.
-const STARVING_AFTER: u32 = 2;
-
-/// The commands to propose, in order.
-pub(crate) type Released<R> = Vec<(Command, Waiter<R>)>;
 
 /// The blocked commands of one partition. Each keeps its share of the node's write budget.
 #[derive(Debug)]
 pub(crate) struct LockQueue<R> {
     /// In the order of release.
     entries: Vec<Entry<R>>,
+    /// The holder of each key hash, as far as the queue has seen locks or released prepares since it
+    /// was last empty.
+    locks: BTreeMap<u64, Holder>,
+}
+
+/// What the leader must do after a change of the queue.
+#[must_use]
+pub(crate) struct Released<R> {
+    /// The commands to propose, in order.
+    pub commands: Vec<(Command, Waiter<R>)>,
+    pub to_wound: BTreeSet<Holder>,
 }
 
 #[derive(Debug)]
 struct Entry<R> {
     command: Command,
     waiter: Waiter<R>,
-    blocker: Blocker,
-    /// The hashes of the command's keys, sorted.
+    /// The hashes of the command's keys.
     keys: Vec<u64>,
+    /// Whether the command waits for the end of a hold.
+    is_held: bool,
+    wounded: Vec<TransactionId>,
+}
+
+/// The order in which transactions get a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// A command that takes no locks.
+    First,
+    Priority(Priority),
+    /// An attempt from below feature level 16.
+    Attempt(TransactionId),
 }
 
 impl<R> Default for LockQueue<R> {
     fn default() -> Self {
-        Self { entries: Vec::new() }
+        Self { entries: Vec::new(), locks: BTreeMap::new() }
     }
 }
 
@@ -63,37 +80,37 @@ impl<R> LockQueue<R> {
         waiter: Waiter<R>,
         turn: &mut Turn<'_, R>,
     ) -> Released<R> {
-        if let Command::Transaction(TransactionCommand::Resolve { id, .. }) = command {
+        if let Some(id) = ended_by(&command) {
             // An abandoned prepare would lock its keys until it is overdue.
-            for entry in self.entries.extract_if(.., |it| it.prepared_id() == Some(id)) {
-                reject(entry.waiter, entry.blocker, turn);
+            let is_abandoned = |it: &mut Entry<R>| it.holder().is_some_and(|it| it.id == id);
+            self.entries.extract_if(.., is_abandoned).for_each(|it| reject(it.waiter, false, turn));
+            if prepare_of(&command).is_none() {
+                self.locks.retain(|_, holder| holder.id != id);
             }
-            let mut released = vec![(command, waiter)];
-            released.extend(self.release(|blocker| is_held_by(blocker, id)));
+            let mut released = self.release(turn);
+            released.commands.insert(0, (command, waiter));
             return released;
         }
-        if matches!(&command, Command::Transaction(step) if step.replaces().is_some()) {
-            return vec![(command, waiter)];
+        let entry = Entry::new(command, waiter);
+        let is_locked = entry.keys.iter().any(|key| self.locks.contains_key(key));
+        if matches!(&entry.command, Command::Transaction(step) if step.spans_partitions()) {
+            self.insert(entry, turn);
+            return self.release(turn);
         }
-        let (keys, id) = (hashes(&command), prepare_of(&command).map(|it| it.id));
-        let blocks = |entry: &&Entry<R>| {
-            let has = |hash: &u64| keys.binary_search(hash).is_ok();
-            let Blocker::Lock { holder, key_hash, .. } = entry.blocker else { return false };
-            let is_reserved =
-                || id.is_some() && entry.prepared_id() < id && entry.reserved().iter().any(has);
-            id != Some(holder) && (has(&key_hash) || is_reserved())
-        };
-        match self.entries.iter().find(blocks).map(|entry| entry.blocker) {
-            Some(blocker) => {
-                self.push(command, blocker, waiter, turn);
-                Vec::new()
-            }
-            None => vec![(command, waiter)],
+        // Any other command neither wounds nor waits for claims, so it needs no pass over the queue.
+        let mut released = Released { commands: Vec::new(), to_wound: BTreeSet::new() };
+        if !is_locked {
+            released.commands.push((entry.command, entry.waiter));
+        } else if entry.may_wait(turn) {
+            self.insert(entry, turn);
+        } else {
+            reject(entry.waiter, false, turn);
         }
+        released
     }
 
-    /// Queues a blocked command, or rejects it if it may not wait. Nothing waits for an overdue
-    /// lock, which may stay for as long as its home is unavailable.
+    /// Queues a command that was blocked when it was applied. Nothing waits for an overdue lock,
+    /// which may stay for as long as its home is unavailable.
     pub fn push(
         &mut self,
         command: Command,
@@ -101,106 +118,122 @@ impl<R> LockQueue<R> {
         waiter: Waiter<R>,
         turn: &mut Turn<'_, R>,
     ) {
-        if blocker.is_overdue()
-            || prepare_of(&command).is_some_and(|it| !it.may_wait)
-            || is_late(&waiter, turn)
-            || self.entries.len() >= turn.settings.proposals_per_group_max
+        let entry = Entry { is_held: blocker == Blocker::Hold, ..Entry::new(command, waiter) };
+        if blocker.is_overdue() || !entry.may_wait(turn) {
+            return reject(entry.waiter, blocker.is_overdue(), turn);
+        }
+        self.insert(entry, turn);
+    }
+
+    /// Notes what an applied command shows about the locks. Returns whether [`LockQueue::release`]
+    /// may have work.
+    pub fn note_applied(&mut self, command: &Command, outcome: &WriteOutcome) -> bool {
+        let prepared = prepare_of(command).map(Prepare::holder);
+        for id in ended_by(command).into_iter().chain(prepared.map(|it| it.id)) {
+            self.locks.retain(|_, holder| holder.id != id);
+        }
+        if let WriteOutcome::Blocked(Blocker::Lock { holder, key_hash, .. }) = outcome {
+            self.locks.insert(*key_hash, *holder);
+        } else if let WriteOutcome::Transaction(TransactionOutcome::Prepared { .. }) = outcome {
+            self.locks.extend(command.keys().filter_map(|key| Some((lock_hash(key), prepared?))));
+        } else if let Command::Transaction(
+            TransactionCommand::Cut { .. } | TransactionCommand::Release { .. },
+        ) = command
         {
-            return reject(waiter, blocker, turn);
+            self.entries.iter_mut().for_each(|entry| entry.is_held = false);
         }
-        let entry = Entry { keys: hashes(&command), command, waiter, blocker };
-        let position = self.entries.partition_point(|it| it.prepared_id() <= entry.prepared_id());
-        self.entries.insert(position, entry);
+        matches!(command, Command::Transaction(_)) || matches!(outcome, WriteOutcome::Blocked(_))
     }
 
-    /// Returns the commands that an applied command has unblocked.
-    pub fn note_applied(&mut self, command: &Command, outcome: &WriteOutcome) -> Released<R> {
-        let Command::Transaction(step) = command else { return Vec::new() };
-        if let Some(reservation) = step.replaces() {
-            let failed = prepare_of(command).filter(|_| !is_prepared(outcome)).map(|it| it.id);
-            let has_ended =
-                |it| is_held_by(it, reservation) || failed.is_some_and(|id| is_held_by(it, id));
-            return self.release(has_ended);
-        }
-        match step {
-            TransactionCommand::Resolve { id, .. } => self.release(|it| is_held_by(it, *id)),
-            TransactionCommand::Prepare(prepare) if !is_prepared(outcome) => {
-                self.release(|it| is_held_by(it, prepare.id))
+    /// Releases the commands that nothing blocks anymore, and rejects those that cannot wait for
+    /// another tick.
+    pub fn release(&mut self, turn: &mut Turn<'_, R>) -> Released<R> {
+        let mut released = Released { commands: Vec::new(), to_wound: BTreeSet::new() };
+        // A prepare waits if one of its keys is claimed with a lower rank.
+        let mut claims: BTreeMap<u64, Rank> = BTreeMap::new();
+        for mut entry in std::mem::take(&mut self.entries) {
+            let (own, rank) = (entry.holder(), entry.rank());
+            let holders = entry.keys.iter().filter_map(|key| self.locks.get(key).copied());
+            let holders: Vec<_> = holders.filter(|holder| Some(*holder) != own).collect();
+            let is_claimed = |key| claims.get(key).is_some_and(|claim| *claim < rank);
+            if holders.is_empty() && !entry.is_held && !entry.keys.iter().any(is_claimed) {
+                self.locks.extend(entry.keys.iter().filter_map(|key| Some((*key, own?))));
+                released.commands.push((entry.command, entry.waiter));
+            } else if entry.may_wait(turn) {
+                let claim = entry.wait_for(&holders, &mut released.to_wound);
+                for key in
+                    entry.keys.iter().filter(|it| !entry.is_held && !self.locks.contains_key(it))
+                {
+                    claims.entry(*key).and_modify(|it| *it = claim.min(*it)).or_insert(claim);
+                }
+                self.entries.push(entry);
+            } else {
+                reject(entry.waiter, false, turn);
             }
-            TransactionCommand::Cut { .. } | TransactionCommand::Release { .. } => {
-                self.release(|it| it == Blocker::Hold)
-            }
-            TransactionCommand::Prepare(_)
-            | TransactionCommand::Commit(_)
-            | TransactionCommand::Abort { .. }
-            | TransactionCommand::Forget { .. }
-            | TransactionCommand::Hold { .. } => Vec::new(),
         }
-    }
-
-    /// Rejects the commands that cannot wait for another tick.
-    pub fn expire(&mut self, turn: &mut Turn<'_, R>) {
         if self.entries.is_empty() {
-            self.entries.shrink_to_fit();
-            return;
+            self.locks.clear();
         }
-        let late: Vec<_> = self.entries.extract_if(.., |it| is_late(&it.waiter, turn)).collect();
-        late.into_iter().for_each(|entry| reject(entry.waiter, entry.blocker, turn));
+        released
     }
 
     pub fn reject_all(&mut self, reply: &Reply, turn: &mut Turn<'_, R>) {
-        turn.reply_all(self.entries.drain(..).map(|entry| entry.waiter.reply), reply);
+        let entries = std::mem::take(self).entries;
+        turn.reply_all(entries.into_iter().map(|entry| entry.waiter.reply), reply);
     }
 
-    /// Removes and returns the commands whose blocker has ended, except for prepares that would
-    /// only be blocked again.
-    fn release(&mut self, has_ended: impl Fn(Blocker) -> bool) -> Released<R> {
-        if !self.entries.iter().any(|entry| has_ended(entry.blocker)) {
-            return Vec::new();
+    fn insert(&mut self, entry: Entry<R>, turn: &mut Turn<'_, R>) {
+        // The queue may be full of commands that wait for this step's transaction.
+        let factor = if matches!(entry.command, Command::Transaction(_)) { 2 } else { 1 };
+        if self.entries.len() >= factor * turn.settings.proposals_per_group_max {
+            return reject(entry.waiter, false, turn);
         }
-        // What a prepare on each key would have to wait for.
-        let mut taken: HashMap<u64, Blocker> = HashMap::new();
-        for entry in self.entries.iter().filter(|entry| !has_ended(entry.blocker)) {
-            if let Blocker::Lock { key_hash, .. } = entry.blocker {
-                taken.insert(key_hash, entry.blocker);
-            }
-        }
-        let mut released = Vec::new();
-        for mut entry in std::mem::take(&mut self.entries) {
-            let id = entry.prepared_id();
-            if has_ended(entry.blocker) {
-                let blocker = id.and_then(|id| {
-                    let mut blockers = entry.keys.iter().filter_map(|key| taken.get(key).copied());
-                    blockers.find(|it| !is_held_by(*it, id))
-                });
-                let Some(blocker) = blocker else {
-                    if let Some(holder) = id {
-                        let lock = |key_hash| Blocker::Lock { holder, key_hash, is_overdue: false };
-                        taken.extend(entry.keys.iter().map(|key| (*key, lock(*key))));
-                    }
-                    released.push((entry.command, entry.waiter));
-                    continue;
-                };
-                entry.blocker = blocker;
-            }
-            for key in entry.reserved() {
-                taken.entry(*key).or_insert(entry.blocker);
-            }
-            self.entries.push(entry);
-        }
-        released
+        let position = self.entries.partition_point(|it| it.rank() <= entry.rank());
+        self.entries.insert(position, entry);
     }
 }
 
 impl<R> Entry<R> {
-    /// Returns the transaction if the command is a prepare. This is also the order of release.
-    fn prepared_id(&self) -> Option<TransactionId> {
-        prepare_of(&self.command).map(|prepare| prepare.id)
+    fn new(command: Command, waiter: Waiter<R>) -> Self {
+        let keys = command.keys().map(|key| lock_hash(key)).collect();
+        Self { command, waiter, keys, is_held: false, wounded: Vec::new() }
     }
 
-    /// Returns the keys that later prepares must not lock.
-    fn reserved(&self) -> &[u64] {
-        if self.waiter.times_blocked >= STARVING_AFTER { &self.keys } else { &[] }
+    /// Returns the attempt for which the command takes locks.
+    fn holder(&self) -> Option<Holder> {
+        prepare_of(&self.command).map(Prepare::holder)
+    }
+
+    fn rank(&self) -> Rank {
+        self.holder().map_or(Rank::First, Rank::of)
+    }
+
+    fn may_wait(&self, turn: &Turn<'_, R>) -> bool {
+        prepare_of(&self.command).is_none_or(Prepare::may_wait)
+            && turn.now + turn.settings.raft_tick() <= self.waiter.wait_until
+    }
+
+    /// Wounds the holders that the command must not wait for. Returns the rank of its claims.
+    fn wait_for(&mut self, holders: &[Holder], to_wound: &mut BTreeSet<Holder>) -> Rank {
+        if let Command::Transaction(step) = &self.command
+            && let Some(priority) = step.wounding_priority()
+        {
+            for holder in holders.iter().filter(|holder| step.wounds(**holder)) {
+                if !self.wounded.contains(&holder.id) {
+                    self.wounded.push(holder.id);
+                    to_wound.insert(*holder);
+                }
+            }
+            return Rank::Priority(priority);
+        }
+        // A prepare behind this command waits for the same holders, so it must be younger than them.
+        holders.iter().copied().map(Rank::of).fold(self.rank(), Rank::max)
+    }
+}
+
+impl Rank {
+    fn of(holder: Holder) -> Self {
+        holder.priority.map_or(Self::Attempt(holder.id), Self::Priority)
     }
 }
 
@@ -209,26 +242,12 @@ fn prepare_of(command: &Command) -> Option<&Prepare> {
     Some(prepare)
 }
 
-fn is_prepared(outcome: &WriteOutcome) -> bool {
-    matches!(outcome, WriteOutcome::Transaction(TransactionOutcome::Prepared { .. }))
+/// Returns the attempt whose locks a command releases.
+fn ended_by(command: &Command) -> Option<TransactionId> {
+    let Command::Transaction(step) = command else { return None };
+    if let TransactionCommand::Resolve { id, .. } = step { Some(*id) } else { step.replaces() }
 }
 
-fn is_held_by(blocker: Blocker, id: TransactionId) -> bool {
-    matches!(blocker, Blocker::Lock { holder, .. } if holder == id)
-}
-
-fn hashes(command: &Command) -> Vec<u64> {
-    let mut hashes: Vec<u64> = command.keys().map(|key| lock_hash(key)).collect();
-    hashes.sort_unstable();
-    hashes.dedup();
-    hashes
-}
-
-fn is_late<R>(waiter: &Waiter<R>, turn: &Turn<'_, R>) -> bool {
-    turn.now + turn.settings.raft_tick() > waiter.wait_until
-}
-
-fn reject<R>(waiter: Waiter<R>, blocker: Blocker, turn: &mut Turn<'_, R>) {
-    let is_overdue = blocker.is_overdue();
+fn reject<R>(waiter: Waiter<R>, is_overdue: bool, turn: &mut Turn<'_, R>) {
     turn.reply(waiter.reply, Reply::Rejected(Rejection::Locked { is_overdue }));
 }

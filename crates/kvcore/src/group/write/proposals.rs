@@ -27,14 +27,14 @@ pub(crate) struct Waiter<R> {
     pub reply: R,
     /// Until when the command may wait for a lock or a hold.
     pub wait_until: Time,
-    /// How often the command was applied without effect, because it was blocked.
-    pub times_blocked: u32,
+    /// Whether the command was applied without effect, because it was blocked.
+    pub was_blocked: bool,
 }
 
 impl<R> Waiter<R> {
     pub fn new(reply: R, wait_until: Time, turn: &Turn<'_, R>) -> Self {
         let wait_until = wait_until.min(turn.now + turn.settings.scaled(LOCK_WAIT_MAX));
-        Self { reply, wait_until, times_blocked: 0 }
+        Self { reply, wait_until, was_blocked: false }
     }
 
     pub fn reply_all(

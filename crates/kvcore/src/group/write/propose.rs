@@ -9,7 +9,7 @@ use super::proposals::{GroupCommand, Outcomes, Proposal, Proposals, Waiter};
 use super::throttle;
 use crate::cluster::ClusterCommand;
 use crate::codec;
-use crate::event::Reply;
+use crate::event::{Effect, Reply};
 use crate::group::log::truncation;
 use crate::group::raft_group::RaftGroup;
 use crate::group::replication::leadership::Leadership;
@@ -134,7 +134,7 @@ impl<R> Proposer<R> {
                 if !self.lock_queue.is_empty() =>
             {
                 let released = self.lock_queue.admit(command, waiter, turn);
-                self.enqueue(released);
+                self.enqueue(raft, released, turn);
             }
             (None, command, waiter) if turn.faults.batches_apart() => {
                 self.submit_split(command, waiter);
@@ -145,9 +145,19 @@ impl<R> Proposer<R> {
         }
     }
 
-    fn enqueue(&mut self, released: Released<R>) {
+    /// Queues the commands that need not wait for locks anymore, and rejects those that are late.
+    pub fn release_unblocked(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        let released = self.lock_queue.release(turn);
+        self.enqueue(raft, released, turn);
+    }
+
+    fn enqueue(&mut self, raft: &RaftGroup, released: Released<R>, turn: &mut Turn<'_, R>) {
         let waiting = |(command, waiter)| (GroupCommand::Partition(command), Some(waiter));
-        self.waiting.commands.extend(released.into_iter().map(waiting));
+        self.waiting.commands.extend(released.commands.into_iter().map(waiting));
+        if let Some(partition) = raft.group.partition().filter(|_| !turn.faults.nobody_wounds()) {
+            let wound = |holder| Effect::Wound { partition, holder };
+            turn.effects.extend(released.to_wound.into_iter().map(wound));
+        }
     }
 
     /// Responds to the clients of an applied entry. Queues its blocked commands, and releases the
@@ -167,15 +177,18 @@ impl<R> Proposer<R> {
         }
         let payload = EntryPayload::decode_shared(&entry.data).expect("the entry was applied");
         for (position, blocker, mut waiter) in blocked {
-            waiter.times_blocked += 1;
+            waiter.was_blocked = true;
             if !raft.is_leader() {
                 waiter.wait_until = Time::ZERO;
             }
             self.lock_queue.push(payload.commands[position].clone(), blocker, waiter, turn);
         }
+        let mut has_changed = false;
         for (command, outcome) in payload.commands.iter().zip(outcomes) {
-            let released = self.lock_queue.note_applied(command, outcome);
-            self.enqueue(released);
+            has_changed |= self.lock_queue.note_applied(command, outcome);
+        }
+        if has_changed {
+            self.release_unblocked(raft, turn);
         }
     }
 
@@ -292,7 +305,7 @@ impl<R> Proposer<R> {
                     }
                     bytes += size;
                     // A blocked command comes from the log, where its time is already shifted.
-                    if reply.as_ref().is_none_or(|waiter| waiter.times_blocked == 0) {
+                    if reply.as_ref().is_none_or(|waiter| !waiter.was_blocked) {
                         command.shift_received_time(ahead_ms);
                     }
                     let ends_entry =

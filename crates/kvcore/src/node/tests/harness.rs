@@ -20,7 +20,7 @@ use crate::level::Level;
 use crate::message::{InvalidMessage, PeerMessage, TransferFailure, entries_memory};
 use crate::node::{Core, CoreConfig};
 use crate::partition::Record;
-use crate::partition::transaction::CutId;
+use crate::partition::transaction::{CutId, TransactionId};
 use crate::read_gate::ReadGate;
 use crate::settings::Settings;
 use crate::storage::{Prefetch, ReplicaRecord, StoreError};
@@ -61,6 +61,8 @@ pub struct Trio {
     pub bytes_sent: [usize; 3],
     /// The node of each `Effect::Unlocked` so far.
     pub unlocked: Vec<usize>,
+    /// The attempt of each `Effect::Wound` so far.
+    pub wounded: Vec<TransactionId>,
     /// The node and the ID of each `Effect::KeepCut` so far, with the keys that the partition had.
     pub cuts: Vec<(usize, CutId, Vec<Bytes>)>,
 }
@@ -120,6 +122,7 @@ impl Trio {
             bytes_sent: [0; 3],
             unlocked: Vec::new(),
             cuts: Vec::new(),
+            wounded: Vec::new(),
         };
         let state = bootstrap_state(bits, level);
         for number in 0..3 {
@@ -311,6 +314,7 @@ impl Trio {
             }
             Effect::Applied { .. } => {}
             Effect::Unlocked { .. } => self.unlocked.push(number),
+            Effect::Wound { holder, .. } => self.wounded.push(holder.id),
             Effect::KeepCut { partition, cut } => {
                 let data = (partition, node.gates[&GroupId::of_partition(partition)].generation());
                 let rows = node.store.records.keys().filter(|row| (row.0, row.1) == data);

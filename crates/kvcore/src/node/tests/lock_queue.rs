@@ -1,5 +1,7 @@
 //! Commands that wait for locks and holds, and what a replica tells its driver about them.
 
+mod wounds;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +15,7 @@ use crate::ids::{LogIndex, Version};
 use crate::level::Level;
 use crate::lock_gate::LockGate;
 use crate::partition::transaction::{
-    CutId, Prepare, Ticket, TransactionCommand, TransactionId, TransactionOutcome,
+    CutId, Prepare, Priority, Ticket, TransactionCommand, TransactionId, TransactionOutcome,
 };
 use crate::partition::{Action, Command, Condition, Lifetime, Write, WriteOutcome, WriteResult};
 use crate::rejection::Rejection;
@@ -135,8 +137,9 @@ fn prepare_with(number: u64, keys: &[&str], change: impl FnOnce(&mut Prepare)) -
         writes: increments(keys),
         read_bytes_max: u32::MAX,
         ttl_ms: 60_000,
-        may_wait: true,
+        is_ordered: true,
         replaces: None,
+        priority: None,
     };
     change(&mut prepare);
     Command::Transaction(TransactionCommand::Prepare(Box::new(prepare)))
@@ -215,12 +218,10 @@ fn a_released_prepare_that_fails_lets_the_next_prepare_run() {
 }
 
 #[test]
-fn a_command_that_was_blocked_twice_reserves_its_keys_against_prepares() {
+fn a_waiting_command_claims_its_keys_against_prepares() {
     let mut cluster = Cluster::new();
-    cluster.lock(1, &["a"]);
-    let batch = cluster.submit(Command::Batch(increments(&["a", "b"])));
     cluster.lock(2, &["b"]);
-    cluster.submit(resolve(1, None));
+    let batch = cluster.submit(Command::Batch(increments(&["a", "b"])));
     let later = cluster.submit(prepare(3, &["a"]));
     let plain = cluster.submit(put("a", "100"));
     let replies = [batch, later, plain].map(|it| cluster.trio.reply(it));
@@ -233,7 +234,7 @@ fn a_command_that_was_blocked_twice_reserves_its_keys_against_prepares() {
 fn a_prepare_that_may_not_wait_is_rejected() {
     let mut cluster = Cluster::new();
     cluster.lock(1, &["k"]);
-    let parallel = |number| prepare_with(number, &["k"], |it| it.may_wait = false);
+    let parallel = |number| prepare_with(number, &["k"], |it| it.is_ordered = false);
     let at_apply = cluster.submit(parallel(2));
     assert_eq!(cluster.trio.reply(at_apply), LOCKED);
     cluster.submit(put("k", "v"));
@@ -304,7 +305,7 @@ fn a_leader_change_rejects_the_queued_commands_and_keeps_the_locks() {
     cluster.leader = cluster.trio.run_until("a new leader", |trio| trio.leader(group()));
     assert_eq!(cluster.leader, next);
     assert!(cluster.gate(next).mask().may_contain(b"k"));
-    let parallel = cluster.send(prepare_with(2, &["k"], |it| it.may_wait = false));
+    let parallel = cluster.send(prepare_with(2, &["k"], |it| it.is_ordered = false));
     assert_eq!(Some(cluster.wait_for(parallel)), LOCKED);
 }
 

@@ -62,7 +62,8 @@ fn any_step() -> impl Strategy<Value = TransactionCommand> {
         writes,
         read_bytes_max,
         ttl_ms: 50,
-        may_wait: true,
+        is_ordered: true,
+        priority: None,
         replaces: None,
     });
     let commit = (operations(), proptest::option::of(any_ticket()), any::<bool>()).prop_map(
@@ -73,6 +74,7 @@ fn any_step() -> impl Strategy<Value = TransactionCommand> {
                 id,
                 writes,
                 positions: vec![0, 2],
+                priority: None,
                 replaces: None,
                 read_bytes_max,
                 tickets: ticket.map(|ticket| (partition, ticket)).into_iter().collect(),

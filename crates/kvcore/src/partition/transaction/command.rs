@@ -5,8 +5,9 @@ use bytes::Bytes;
 use placement::PartitionId;
 use serde::{Deserialize, Serialize};
 
-use super::rows::{CutId, Ticket, TransactionId, Verdict};
-use crate::codec;
+use super::rows::{CutId, Holder, Priority, Ticket, TransactionId, Verdict};
+use crate::codec::{self, Since};
+use crate::level::Level;
 use crate::partition::{IdempotencyError, IdempotencyKey, StoredResult, Write, WriteResult};
 
 /// A step of a transaction, or of a backup's cut.
@@ -37,6 +38,9 @@ pub enum TransactionCommand {
     Cut { id: CutId, ticket: Ticket },
     /// Ends the hold with this ticket, without a cut.
     Release { ticket: Ticket },
+    /// Keeps the locks of a live transaction from becoming overdue for another `ttl_ms`
+    /// milliseconds. Since feature level 16.
+    Renew { id: TransactionId, ttl_ms: u64 },
 }
 
 /// A participant's operations.
@@ -49,11 +53,15 @@ pub struct Prepare {
     pub read_bytes_max: u32,
     /// After this many milliseconds, a request that meets the locks may abort the transaction.
     pub ttl_ms: u64,
-    /// Whether the leader may queue the command behind a lock. That could deadlock unless the
-    /// transaction has locks only in lower partitions.
-    pub may_wait: bool,
-    /// A [reservation](crate::transaction::Reservation) whose locks are released first.
+    /// Whether the transaction has locks only in lower partitions, so that waiting for a lock cannot
+    /// deadlock. Otherwise the prepare may wait only if it has a priority.
+    pub is_ordered: bool,
+    /// A [reservation](crate::transaction::Reservation) or an aborted attempt, whose locks are
+    /// released first.
     pub replaces: Option<TransactionId>,
+    /// Set from feature level 16.
+    #[serde(with = "Since::<16>")]
+    pub priority: Option<Priority>,
 }
 
 /// The home's operations, with what the participants have returned.
@@ -73,6 +81,9 @@ pub struct Commit {
     pub idempotency: Option<CommitIdempotency>,
     /// A [reservation](crate::transaction::Reservation) whose locks are released first.
     pub replaces: Option<TransactionId>,
+    /// Set from feature level 16, if the transaction holds locks.
+    #[serde(with = "Since::<16>")]
+    pub priority: Option<Priority>,
 }
 
 /// What a home needs to deduplicate a transaction.
@@ -133,8 +144,21 @@ pub enum TransactionOutcome {
     },
     /// The hold has lapsed or was replaced, or an intent with writes remains.
     CutFailed,
-    /// Decisions were removed, or a hold was released.
+    /// Decisions were removed, locks were renewed, or a hold was released.
     Done,
+}
+
+impl Prepare {
+    /// Returns whether the leader may queue the command behind a lock.
+    #[must_use]
+    pub fn may_wait(&self) -> bool {
+        self.is_ordered || self.priority.is_some()
+    }
+
+    #[must_use]
+    pub fn holder(&self) -> Holder {
+        Holder { id: self.id, home: self.home, priority: self.priority }
+    }
 }
 
 impl Commit {
@@ -158,7 +182,8 @@ impl TransactionCommand {
             | Self::Forget { .. }
             | Self::Hold { .. }
             | Self::Cut { .. }
-            | Self::Release { .. } => &[],
+            | Self::Release { .. }
+            | Self::Renew { .. } => &[],
         }
     }
 
@@ -173,8 +198,34 @@ impl TransactionCommand {
             | Self::Forget { .. }
             | Self::Hold { .. }
             | Self::Cut { .. }
-            | Self::Release { .. } => None,
+            | Self::Release { .. }
+            | Self::Renew { .. } => None,
         }
+    }
+
+    /// Returns the priority of a step whose transaction may hold other locks while the step waits.
+    #[must_use]
+    pub fn wounding_priority(&self) -> Option<Priority> {
+        match self {
+            // With a priority, only a transaction's single prepare is ordered.
+            Self::Prepare(prepare) => prepare.priority.filter(|_| !prepare.is_ordered),
+            Self::Commit(commit) => commit.priority,
+            Self::Resolve { .. }
+            | Self::Abort { .. }
+            | Self::Forget { .. }
+            | Self::Hold { .. }
+            | Self::Cut { .. }
+            | Self::Release { .. }
+            | Self::Renew { .. } => None,
+        }
+    }
+
+    /// Returns whether another attempt that blocks this step must be wounded: aborted at its home,
+    /// unless it has committed. A transaction with locks then waits only for older transactions, so
+    /// waits have no cycle. An attempt without a priority counts as the youngest.
+    #[must_use]
+    pub fn wounds(&self, holder: Holder) -> bool {
+        self.wounding_priority().is_some_and(|own| holder.priority.is_none_or(|other| own <= other))
     }
 
     /// Returns whether the step carries a client's operations. The other steps release locks or
@@ -195,6 +246,21 @@ impl TransactionCommand {
     pub fn spans_partitions(&self) -> bool {
         matches!(self, Self::Prepare(_))
             || matches!(self, Self::Commit(commit) if commit.needs_decision())
+    }
+
+    pub(in crate::partition) fn since(&self) -> Level {
+        let is_new = match self {
+            Self::Prepare(prepare) => prepare.priority.is_some(),
+            Self::Commit(commit) => commit.priority.is_some(),
+            Self::Renew { .. } => true,
+            Self::Resolve { .. }
+            | Self::Abort { .. }
+            | Self::Forget { .. }
+            | Self::Hold { .. }
+            | Self::Cut { .. }
+            | Self::Release { .. } => false,
+        };
+        if is_new { Level::WOUND_WAIT } else { Level::TRANSACTIONS }
     }
 
     /// A commit is not resent: its coordinator must know whether any attempt is unanswered.
@@ -222,7 +288,8 @@ impl TransactionCommand {
             | Self::Abort { .. }
             | Self::Hold { .. }
             | Self::Cut { .. }
-            | Self::Release { .. } => 0,
+            | Self::Release { .. }
+            | Self::Renew { .. } => 0,
         };
         ITEM_BYTES + rest + self.writes().iter().map(Write::size).sum::<usize>()
     }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::rows::{Lock, TransactionId};
+use super::rows::{Holder, Lock};
 use crate::partition::{Command, PartitionState, Records};
 
 /// A 64-bit Bloom filter of locked keys. A key whose bit is clear is not locked, so a request for
@@ -11,11 +11,11 @@ use crate::partition::{Command, PartitionState, Records};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LockMask(pub(crate) u64);
 
-/// Why a command must wait.
+/// Why a command must wait. It never leaves the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Blocker {
     Lock {
-        holder: TransactionId,
+        holder: Holder,
         /// The [`lock_hash`] of the locked key.
         key_hash: u64,
         /// Whether the lock has outlived its TTL.
@@ -98,7 +98,7 @@ pub(in crate::partition) fn blocker<R: Records>(
     for key in command.keys() {
         if let Some(lock) = lock_of(state, records, key)? {
             let is_overdue = lock.is_overdue(state.clock_ms);
-            let (holder, key_hash) = (lock.holder, lock_hash(key));
+            let (holder, key_hash) = (lock.into(), lock_hash(key));
             return Ok(Some(Blocker::Lock { holder, key_hash, is_overdue }));
         }
     }

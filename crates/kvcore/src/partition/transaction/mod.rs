@@ -23,7 +23,7 @@ pub use command::{
 };
 pub use locks::{Blocker, LockMask, lock_hash};
 pub(super) use locks::{blocker, lock_of};
-pub use rows::{CutId, Decision, Intent, Lock, Ticket, TransactionId, Verdict};
+pub use rows::{CutId, Decision, Holder, Intent, Lock, Priority, Ticket, TransactionId, Verdict};
 pub use state::TransactionState;
 
 use super::execute::execute_batch_write;
@@ -56,7 +56,8 @@ pub(super) fn repeat<R: Records>(
         | TransactionCommand::Forget { .. }
         | TransactionCommand::Hold { .. }
         | TransactionCommand::Cut { .. }
-        | TransactionCommand::Release { .. } => Ok(None),
+        | TransactionCommand::Release { .. }
+        | TransactionCommand::Renew { .. } => Ok(None),
     }
 }
 
@@ -79,6 +80,7 @@ pub(super) fn apply<R: Records>(
         }
         TransactionCommand::Cut { id, ticket } => Ok(hold::cut(state, id, ticket)),
         TransactionCommand::Release { ticket } => Ok(hold::release(state, ticket)),
+        TransactionCommand::Renew { id, ttl_ms } => participant::renew(state, records, id, ttl_ms),
     }
 }
 

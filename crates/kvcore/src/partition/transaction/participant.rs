@@ -1,4 +1,4 @@
-//! A participant's steps: prepare and resolve.
+//! A participant's steps: prepare, renew and resolve.
 //!
 //! A locked record never changes, and an intent's writes are executed as of the time of its
 //! prepare. So resolving gives the results that the prepare has returned, and cannot fail. Only
@@ -43,25 +43,36 @@ pub(super) fn prepare<R: Records>(
         Ok(results) => results,
         Err(outcome) => return Ok(outcome),
     };
-    let Prepare { id, home, writes, ttl_ms, .. } = prepare;
+    let Prepare { id, home, writes, ttl_ms, priority, .. } = prepare;
     let (since_ms, transactions) = (state.clock_ms, &mut state.transactions);
     let overdue_ms = since_ms.saturating_add(ttl_ms.min(TTL_MS_MAX));
     let intent = Intent {
-        lock: Lock { holder: id, home, since_ms, overdue_ms },
+        lock: Lock { holder: id, home, since_ms, overdue_ms, priority },
         ticket: transactions.next_ticket(),
         offset: state.offset,
         writes: writes.into_iter().map(unconditional).collect(),
     };
-    let lock = Bytes::from(codec::encode(&intent.lock));
-    for key in locked_keys(records, &intent) {
-        transactions.locks.insert(key);
-        records.put_system(Lock::row(key), lock.clone());
-    }
+    store(&mut transactions.locks, records, &intent);
     transactions.intents += 1;
     transactions.writing_intents += u64::from(intent.is_writing());
     transactions.needs_cut |= intent.is_writing();
-    records.put_system(Intent::row(id), codec::encode(&intent).into());
     Ok(TransactionOutcome::Prepared { ticket: intent.ticket, results })
+}
+
+pub(super) fn renew<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    id: TransactionId,
+    ttl_ms: u64,
+) -> Result<TransactionOutcome, R::Error> {
+    let overdue_ms = state.clock_ms.saturating_add(ttl_ms.min(TTL_MS_MAX));
+    if let Some(mut intent) = intent_of(state, records, id)?
+        && intent.lock.overdue_ms < overdue_ms
+    {
+        intent.lock.overdue_ms = overdue_ms;
+        store(&mut state.transactions.locks, records, &intent);
+    }
+    Ok(TransactionOutcome::Done)
 }
 
 pub(super) fn resolve<R: Records>(
@@ -91,6 +102,16 @@ pub(super) fn resolve<R: Records>(
         transactions.locks = LockMask::default();
     }
     Ok(TransactionOutcome::Resolved(results))
+}
+
+/// Stores an intent and its locks.
+fn store<R: Records>(mask: &mut LockMask, records: &mut R, intent: &Intent) {
+    let lock = Bytes::from(codec::encode(&intent.lock));
+    for key in locked_keys(records, intent) {
+        mask.insert(key);
+        records.put_system(Lock::row(key), lock.clone());
+    }
+    records.put_system(Intent::row(intent.lock.holder), codec::encode(intent).into());
 }
 
 fn intent_of<R: Records>(

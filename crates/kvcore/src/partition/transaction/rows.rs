@@ -5,10 +5,11 @@ use std::fmt;
 
 use bytes::Bytes;
 use migration::counter;
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
 use super::command::TransactionCommand;
+use crate::codec::Since;
 use crate::partition::system::{DECISION, INTENT, LOCK};
 use crate::partition::{ClockOffset, Command, Write, WriteResult};
 
@@ -20,6 +21,26 @@ pub struct TransactionId {
     /// When the attempt began, in Unix milliseconds. A wrong time can only delay the transaction.
     pub timestamp_ms: u64,
     pub random: u64,
+}
+
+/// Orders transactions that want the same key. The lower value is the older transaction, which goes
+/// first. All attempts of a transaction have the same priority, so it cannot starve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Priority {
+    /// When the first attempt began, in Unix milliseconds.
+    pub timestamp_ms: u64,
+    pub coordinator: NodeId,
+    /// Counts the coordinator's transactions.
+    pub sequence: u64,
+}
+
+/// An attempt that holds locks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Holder {
+    pub id: TransactionId,
+    /// The partition that decides the attempt.
+    pub home: PartitionId,
+    pub priority: Option<Priority>,
 }
 
 counter! {
@@ -42,6 +63,8 @@ pub struct Lock {
     pub since_ms: u64,
     /// The partition time from which the holder is presumed to have failed.
     pub overdue_ms: u64,
+    #[serde(with = "Since::<16>")]
+    pub priority: Option<Priority>,
 }
 
 /// The prepared operations of a participant.
@@ -126,6 +149,12 @@ impl Lock {
     #[must_use]
     pub fn is_overdue(&self, clock_ms: u64) -> bool {
         clock_ms >= self.overdue_ms
+    }
+}
+
+impl From<Lock> for Holder {
+    fn from(lock: Lock) -> Self {
+        Self { id: lock.holder, home: lock.home, priority: lock.priority }
     }
 }
 

@@ -131,8 +131,9 @@ fn prepare(number: u64, writes: Vec<Write>) -> Prepare {
         writes,
         read_bytes_max,
         ttl_ms: LOCK_TTL_MS,
-        may_wait: true,
+        is_ordered: true,
         replaces: None,
+        priority: None,
     }
 }
 
@@ -147,6 +148,7 @@ fn commit(number: u64, writes: Vec<Write>) -> Commit {
         failure: None,
         idempotency: None,
         replaces: None,
+        priority: None,
     }
 }
 
@@ -181,6 +183,7 @@ fn check(key: &str, condition: Condition) -> Write {
 }
 
 fn locked_by(number: u64, key: &str, is_overdue: bool) -> WriteOutcome {
-    let (holder, key_hash) = (id(number), lock_hash(key.as_bytes()));
+    let (holder, key_hash) =
+        (Holder { id: id(number), home: HOME, priority: None }, lock_hash(key.as_bytes()));
     WriteOutcome::Blocked(Blocker::Lock { holder, key_hash, is_overdue })
 }

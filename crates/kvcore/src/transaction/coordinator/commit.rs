@@ -36,6 +36,7 @@ impl Coordinator {
             writes: self.home.writes[..count].to_vec(),
             positions: self.home.positions[..count].to_vec(),
             read_bytes_max: u32::try_from(self.read_bytes_left()).unwrap_or(u32::MAX),
+            priority: self.priority.filter(|_| !tickets.is_empty()),
             tickets,
             failure: self.failure.clone(),
             idempotency,
@@ -121,7 +122,10 @@ impl Coordinator {
             Verdict::Committed { results, tickets: _ } => self.resolve(results, actions),
             Verdict::Aborted => {
                 actions.push(Action::Forget { home: self.home.partition, id: self.id });
-                self.retry(self.home.partition, Setback::Aborted, actions);
+                match self.priority.is_some() && self.phase == Phase::Committing {
+                    true => self.restart(actions),
+                    false => self.retry(self.home.partition, Setback::Aborted, actions),
+                }
             }
         }
     }

@@ -45,7 +45,7 @@ pub enum StepError {
 /// Why an attempt has ended, and so when to begin the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Setback {
-    /// A key was locked, or the reads must be made in turn. Begin immediately.
+    /// A key was locked, or the attempt has lost its locks. Begin immediately.
     Conflict,
     /// A recovery or a backup has aborted the attempt. Begin immediately.
     Aborted,

@@ -9,21 +9,22 @@
 
 use placement::PartitionId;
 
-use super::{Action, Coordinator, Outcome, Participant, Phase, Progress};
+use super::{Action, Coordinator, Outcome, Participant, Phase, Progress, Setback};
 use crate::faults::Faults;
-use crate::partition::transaction::{TransactionId, Verdict};
+use crate::partition::transaction::{Priority, TransactionId, Verdict};
 use crate::partition::{Command, Write};
 use crate::transaction::Transaction;
 use crate::transaction::part::Part;
 
-/// A reservation follows a conflict, so a parallel attempt would probably fail. It is worth trying
-/// only with more partitions than this.
+/// A reservation follows a conflict, so a parallel attempt without a priority would probably fail.
+/// It is worth trying only with more partitions than this.
 const ORDERED_PARTITIONS_MAX: usize = 8;
 
 /// The locks of a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Reservation {
     id: TransactionId,
+    priority: Option<Priority>,
     /// In ascending order.
     partitions: Vec<PartitionId>,
 }
@@ -72,25 +73,54 @@ impl Coordinator {
     /// any case.
     #[must_use]
     pub fn replacing(self, reservation: Reservation) -> Self {
-        // Waiting for a lock could deadlock, because the reservation has locks in higher partitions.
-        Self { reservation: Some(reservation), is_ordered: false, ..self }
+        // No prepare is ordered, because the reservation has locks in higher partitions.
+        Self {
+            priority: reservation.priority,
+            reservation: Some(reservation),
+            is_ordered: false,
+            ..self
+        }
     }
 
     /// Ends a reserving coordinator whose prepares have all succeeded.
     pub(super) fn finish_reserving(&mut self, actions: &mut Vec<Action>) {
         let partitions = self.participants.iter().map(|it| it.part.partition).collect();
-        self.reservation = Some(Reservation { id: self.id, partitions });
+        self.reservation = Some(Reservation { id: self.id, priority: self.priority, partitions });
         self.phase = Phase::Done;
         self.respond(Outcome::Committed(self.results()), actions);
     }
 
+    /// Ends an attempt that can no longer commit. The next attempt takes over its remaining locks, so
+    /// that they do not go to younger transactions.
+    pub(super) fn restart(&mut self, actions: &mut Vec<Action>) {
+        self.participants.iter_mut().for_each(|it| it.progress = Progress::Idle);
+        self.release(actions);
+        let partitions = self.participants.iter().map(|it| it.part.partition).collect();
+        self.reservation = Some(Reservation { id: self.id, priority: self.priority, partitions });
+        let partition = self.home.partition;
+        if self.has_timed_out {
+            return self.abandon(partition, actions);
+        }
+        self.phase = Phase::Paused(partition);
+        actions.push(Action::Retry { partition, setback: Setback::Conflict });
+    }
+
+    /// Notes that a prepare has released the locks that it replaces.
+    pub(super) fn note_replaced(&mut self, partition: PartitionId) {
+        if let Some(reservation) = &mut self.reservation {
+            reservation.partitions.retain(|it| *it != partition);
+        }
+    }
+
     /// Releases the reservation in the partitions that the transaction does not use.
     pub(super) fn release_unused(&mut self, actions: &mut Vec<Action>) {
-        let Some(Reservation { id, partitions }) = self.reservation.take() else { return };
+        let Some(Reservation { id, priority, partitions }) = self.reservation.take() else {
+            return;
+        };
         let (used, unused) =
             partitions.into_iter().partition(|it| self.partitions().any(|used| used == *it));
-        self.reservation = Some(Reservation { id, partitions: used });
-        release(Reservation { id, partitions: unused }, actions);
+        self.reservation = Some(Reservation { id, priority, partitions: used });
+        release(Reservation { id, priority, partitions: unused }, actions);
     }
 }
 

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use futures_util::future::{TryFutureExt, join_all, try_join_all};
+use futures_util::future::{OptionFuture, TryFutureExt, join, join_all, try_join_all};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use placement::PartitionId;
 
 use super::{ATTEMPT_TIMEOUT, CallError, Cluster};
 use crate::ids::Version;
-use crate::partition::transaction::{Lock, TransactionId, Verdict};
+use crate::partition::transaction::{Holder, Lock, TransactionCommand, TransactionId, Verdict};
 use crate::partition::{Command, WriteOutcome};
 use crate::transaction::StepError;
 use crate::transaction::recovery::{self, FORGET_AFTER_MS};
@@ -59,6 +59,22 @@ pub async fn recover<C: Cluster>(cluster: &C, partition: PartitionId, lock: Lock
         return None;
     };
     Some(verdict != Verdict::Aborted)
+}
+
+/// Aborts a transaction whose locks in `partition` an older transaction waits for, and releases them.
+/// If this fails, the waiting step is sent again and repeats it.
+pub async fn wound<C: Cluster>(cluster: &C, partition: PartitionId, holder: Holder) {
+    let Holder { id, home, priority } = holder;
+    let abort = Command::Transaction(TransactionCommand::Abort { id });
+    let outcome = cluster.send(home, abort, deadline(cluster)).await;
+    // A committed intent is left to its coordinator, which needs the versions from the resolve.
+    if outcome.ok().and_then(recovery::verdict_of) == Some(Verdict::Aborted) {
+        cluster.observe(Observation::Wound);
+        forget_later(cluster, home, id);
+        let reported =
+            OptionFuture::from(priority.map(|it| cluster.report_wound(it.coordinator, id)));
+        join(release(cluster, partition, Verdict::Aborted.resolve(id, partition)), reported).await;
+    }
 }
 
 /// Makes a partition read-only for `millis` milliseconds, and recovers its writing intents. Returns

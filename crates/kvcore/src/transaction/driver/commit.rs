@@ -13,17 +13,23 @@ use futures_util::future::{BoxFuture, Either, FutureExt, join_all, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use placement::PartitionId;
 
-use super::{ATTEMPT_TIMEOUT, CallError, Cluster, LockWait, cleanup};
-use crate::partition::transaction::TransactionCommand;
+use super::latches::Latch;
+use super::{ATTEMPT_TIMEOUT, CallError, Cluster, LockWait, admission_deadline, cleanup};
+use crate::level::Level;
+use crate::partition::transaction::{Priority, TransactionCommand, TransactionId, lock_hash};
 use crate::partition::{Command, Write, WriteOutcome};
 use crate::transaction::recovery::LOCK_TTL;
-use crate::transaction::runtime::{Observation, cutoff, millis};
+use crate::transaction::runtime::{Observation, cutoff, millis, timeout_at};
 use crate::transaction::{
     Action, Coordinator, Outcome, Reservation, Setback, Step, StepError, Transaction,
 };
 
 /// The least time between two attempts of a step that a leader has not queued behind a lock.
 const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(20);
+/// What each partition adds to the timeout of a transaction's steps, which queue behind each other.
+const STEP_TIMEOUT_PER_PARTITION: Duration = Duration::from_millis(4);
+/// How often a waiting transaction renews its locks within their TTL.
+const RENEWALS_PER_TTL: u32 = 3;
 
 /// A coordinator's outcome, with the reservation that it has acquired.
 type Response<C> = Result<(Outcome, Option<ReservationGuard<C>>), <C as Cluster>::Error>;
@@ -92,6 +98,8 @@ async fn spawn<C: Cluster>(
             pending: FuturesUnordered::new(),
             errors: BTreeMap::new(),
             lock_wait: LockWait::default(),
+            latch: None,
+            preparing: None,
         };
         run.drive().await;
     }));
@@ -112,6 +120,9 @@ struct Run<'a, C: Cluster> {
     /// The last error of each partition.
     errors: BTreeMap<PartitionId, C::Error>,
     lock_wait: LockWait<C>,
+    latch: Option<Latch>,
+    /// The attempt that listens for the notice of a wound.
+    preparing: Option<TransactionId>,
 }
 
 /// The end of something that a transaction has waited for.
@@ -119,6 +130,7 @@ enum Completion<C: Cluster> {
     Response(Step, Result<WriteOutcome, C::Error>),
     /// The next attempt may begin, unless this partition's error ends the request.
     Paused(PartitionId, Result<(), C::Error>),
+    Wounded(TransactionId),
     Released,
 }
 
@@ -126,19 +138,72 @@ impl<C: Cluster> Run<'_, C> {
     async fn drive(&mut self) {
         let cluster = &**self.cluster;
         let partitions: Vec<_> = self.coordinator.partitions().collect();
-        match cluster.first_failing(&partitions).filter(|_| partitions.len() > 1) {
-            Some(partition) => self.wait_for_leader(partition),
-            None => self.begin(),
+        self.step_timeout += STEP_TIMEOUT_PER_PARTITION * partitions.len() as u32;
+        let cutoff = cutoff(cluster.now(), self.deadline);
+        if let Some(partition) = cluster.first_failing(&partitions).filter(|_| partitions.len() > 1)
+        {
+            self.wait_for_leader(partition);
+        } else if self.acquire_latch().await {
+            self.begin();
+        } else {
+            let locked = C::Error::new(partitions[0], StepError::Locked { is_overdue: false });
+            self.fail(partitions[0], locked);
         }
-        let mut timer = pin!(cluster.sleep_until(cutoff(cluster.now(), self.deadline)).fuse());
+        let next_timer = || {
+            let renewal = cluster.now() + cluster.scaled(LOCK_TTL) / RENEWALS_PER_TTL;
+            cluster.sleep_until(renewal.min(cutoff)).fuse()
+        };
+        let mut timer = pin!(next_timer());
         loop {
+            if !self.coordinator.is_preparing() {
+                self.stop_preparing();
+            }
             match select(self.pending.next(), timer.as_mut()).await {
                 Either::Left((Some(completion), _)) => self.complete(completion),
                 Either::Left((None, _)) => break,
-                Either::Right(_) => self.time_out(),
+                Either::Right(_) if cluster.now() >= cutoff => self.time_out(),
+                Either::Right(_) => {
+                    self.execute(self.coordinator.renew());
+                    timer.set(next_timer());
+                }
             }
         }
         assert!(self.coordinator.is_done(), "nothing is outstanding for an unfinished transaction");
+    }
+
+    /// Waits until the node's earlier transactions on the same keys have their locks. Returns `false`
+    /// if too little time remains.
+    async fn acquire_latch(&mut self) -> bool {
+        let cluster = &**self.cluster;
+        if !self.coordinator.has_several_participants() || cluster.level() < Level::WOUND_WAIT {
+            return true;
+        }
+        let keys = self.coordinator.keys_to_lock().map(lock_hash).collect();
+        let (latch, granted) = cluster.with_state(|state| state.latches.acquire(keys));
+        self.latch = Some(latch);
+        let Some(granted) = granted else { return true };
+        timeout_at(cluster, admission_deadline(cluster, self.deadline), granted).await.is_some()
+    }
+
+    fn stop_preparing(&mut self) {
+        if let Some(latch) = self.latch.take() {
+            self.cluster.with_state(|state| state.latches.release(latch));
+        }
+        if let Some(id) = self.preparing.take() {
+            self.cluster.with_state(|state| state.preparing.remove(&id));
+        }
+    }
+
+    fn listen_for_wound(&mut self, id: TransactionId) {
+        let ((sender, wounded), earlier) = (oneshot::channel(), self.preparing.replace(id));
+        self.cluster.with_state(|state| {
+            earlier.and_then(|earlier| state.preparing.remove(&earlier));
+            state.preparing.insert(id, sender);
+        });
+        self.pending.push(Box::pin(wounded.map(move |notice| match notice {
+            Ok(()) => Completion::Wounded(id),
+            Err(oneshot::Canceled) => Completion::Released,
+        })));
     }
 
     fn begin(&mut self) {
@@ -147,7 +212,17 @@ impl<C: Cluster> Run<'_, C> {
             return self.time_out();
         }
         let (now_ms, random) = (self.cluster.clock_ms(), self.cluster.random());
-        let id = self.cluster.with_state(|state| state.ids.next(now_ms, random));
+        let (id, sequence) = self.cluster.with_state(|state| {
+            state.sequence += 1;
+            (state.ids.next(now_ms, random), state.sequence)
+        });
+        if self.cluster.level() >= Level::WOUND_WAIT {
+            let coordinator = self.cluster.node();
+            self.coordinator.prioritize(Priority { timestamp_ms: now_ms, coordinator, sequence });
+            if self.coordinator.has_several_participants() {
+                self.listen_for_wound(id);
+            }
+        }
         let actions = self.coordinator.begin(id);
         self.execute(actions);
     }
@@ -176,6 +251,10 @@ impl<C: Cluster> Run<'_, C> {
             }
             Completion::Paused(_, Ok(())) => self.begin(),
             Completion::Paused(partition, Err(error)) => self.fail(partition, error),
+            Completion::Wounded(id) => {
+                let actions = self.coordinator.on_wounded(id);
+                self.execute(actions);
+            }
             Completion::Released => {}
         }
     }
@@ -200,7 +279,7 @@ impl<C: Cluster> Run<'_, C> {
         let (cluster, began) = (&**self.cluster, self.cluster.now());
         let step_deadline = self.deadline.min(began + self.step_timeout);
         let (deadline, may_wait) = match &command {
-            Command::Transaction(TransactionCommand::Prepare(it)) => (step_deadline, it.may_wait),
+            Command::Transaction(TransactionCommand::Prepare(it)) => (step_deadline, it.may_wait()),
             Command::Transaction(TransactionCommand::Commit(_)) => {
                 let may_time_out = self.coordinator.survives_lost_commit();
                 (if may_time_out { step_deadline } else { self.deadline }, true)

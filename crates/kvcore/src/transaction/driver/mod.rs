@@ -4,6 +4,7 @@
 //! leaders and carries the calls.
 //!
 //! - `commit`: two-phase commit and reservations.
+//! - `latches`: the queues in which transactions wait before they take locks.
 //! - `passes`: read-only transactions.
 //! - `lock_wait`: the retries of any request that has met a lock.
 //! - [`cleanup`]: the locks and decisions that coordinators have left behind.
@@ -12,14 +13,17 @@
 pub mod cleanup;
 mod commit;
 mod cut;
+mod latches;
 mod lock_wait;
 mod passes;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_channel::oneshot;
 use futures_util::future::BoxFuture;
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 
 pub use self::commit::{ReservationGuard, reserve};
 pub use self::cut::take_cut;
@@ -28,7 +32,7 @@ pub use self::passes::{Values, read};
 use super::reads::{SnapshotRequest, SnapshotResponse};
 use super::runtime::Runtime;
 use super::{IdSource, Outcome, StepError, Transaction};
-use crate::partition::transaction::Lock;
+use crate::partition::transaction::{Lock, TransactionId};
 use crate::partition::{Action, Command, StoredResult, Write, WriteOutcome, WriteResult};
 
 /// Initial timeout for one attempt of an idempotent call. Longer than the election timeout, so that
@@ -45,6 +49,8 @@ pub trait Cluster: Runtime {
     type Error: CallError;
     /// Memory of the node, which is released when the permit is dropped.
     type Permit: Send + Sync + 'static;
+
+    fn node(&self) -> NodeId;
 
     /// Returns the function that maps keys to partitions.
     fn partitioner(&self) -> Result<impl Fn(&[u8]) -> PartitionId + Send, Self::Error>;
@@ -89,6 +95,13 @@ pub trait Cluster: Runtime {
         deadline: Instant,
     ) -> impl Future<Output = Result<Vec<SnapshotResponse>, Self::Error>> + Send;
 
+    /// Calls [`DriverState::note_wounded`] on a node. Best effort.
+    fn report_wound(
+        &self,
+        coordinator: NodeId,
+        id: TransactionId,
+    ) -> impl Future<Output = ()> + Send;
+
     /// Lists a lock of each intent that writes, with a linearizable read. The list may be truncated.
     fn writing_locks(
         &self,
@@ -116,6 +129,24 @@ pub trait CallError: Send + Sync + 'static {
 pub struct DriverState {
     ids: IdSource,
     pub to_forget: cleanup::ForgetQueue,
+    latches: latches::Latches,
+    /// The attempts that are acquiring locks in several partitions.
+    preparing: BTreeMap<TransactionId, oneshot::Sender<()>>,
+    /// The number of priorities that were issued.
+    sequence: u64,
+}
+
+impl DriverState {
+    /// Restarts an attempt that was wounded, if it is still acquiring locks.
+    pub fn note_wounded(&mut self, id: TransactionId) {
+        let _ = self.preparing.remove(&id).map(|attempt| attempt.send(()));
+    }
+}
+
+/// Returns until when a request may wait in a queue of this node. With any later start, an overloaded
+/// node would spend its time on requests that miss their deadlines.
+fn admission_deadline(runtime: &impl Runtime, deadline: Instant) -> Instant {
+    deadline - deadline.saturating_duration_since(runtime.now()) / 4
 }
 
 /// Executes a transaction of at least one operation, in place of a reservation if there is one.

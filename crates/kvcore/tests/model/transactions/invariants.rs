@@ -133,7 +133,7 @@ fn is_deadlocked(state: &State) -> bool {
         let Sender::Coordinator(step) = message.sender else { continue };
         let locks = &state.partition(message.partition).decoded.locks;
         let may_wait = match &message.command {
-            Command::Transaction(TransactionCommand::Prepare(prepare)) => prepare.may_wait,
+            Command::Transaction(TransactionCommand::Prepare(prepare)) => prepare.may_wait(),
             _ => message.is_commit(),
         };
         if may_wait {

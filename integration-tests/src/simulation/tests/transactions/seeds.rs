@@ -14,7 +14,9 @@ fn contended_setup(seed: u64) -> Setup {
     let setup = Setup::of_seed(seed);
     let profile =
         Profile { burst_interval: 10 * MILLIS..130 * MILLIS, clients: 1, ..setup.profile };
-    Setup { profile, level: Level::NEWEST, shards: 1..3, ..setup }
+    // These runs upgrade, so transactions with and without priorities meet.
+    let level = if seed.is_multiple_of(4) { Level::TRANSACTIONS } else { Level::NEWEST };
+    Setup { profile, level, shards: 1..3, ..setup }
 }
 
 #[test]

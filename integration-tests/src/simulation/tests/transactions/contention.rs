@@ -1,0 +1,76 @@
+//! Transactions and reads that want the same keys.
+
+use super::*;
+
+/// Runs two transactions that each lock a key of the other first, and returns the time until both
+/// have committed. With `at_home`, the older one meets the lock with its commit.
+fn crossed(faults: Faults, at_home: bool) -> Result<u64, Violation> {
+    let (mut script, [a, b, _, home]) = Script::start(faults);
+    let began = script.world().now;
+    script.inject(1, if at_home { is_commit } else { is_prepare }, CallFault::Delay(100 * MILLIS));
+    let all = |value| vec![append(&a, value), append(&b, value), append(&home, value)];
+    let older = script.send(all("o")[..if at_home { 2 } else { 3 }].to_vec());
+    script.world().run_for(50 * MILLIS)?;
+    script.coordinator = (script.coordinator + 1) % 3;
+    let younger = script.send(all("y"));
+    for request in [older, younger] {
+        assert!(matches!(script.outcome(request)?, Outcome::Committed(_)));
+    }
+    let elapsed = script.world().now - began;
+    assert_eq!([script.get(&a)?, script.get(&b)?], ["oy", "oy"]);
+    script.finish().map(|()| elapsed)
+}
+
+#[test]
+fn an_older_prepare_or_commit_ends_a_deadlock_long_before_a_lock_is_overdue() -> TestResult {
+    for at_home in [false, true] {
+        assert!(crossed(Faults::NONE, at_home)? < 300 * MILLIS);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_deadlock_without_wounds_is_noticed() {
+    let violation = crossed(Faults { nobody_wounds: true, ..Faults::NONE }, false).unwrap_err();
+    assert!(violation.details.contains("an outcome"), "{violation}");
+}
+
+#[test]
+fn a_wounded_transaction_starts_again_while_the_older_one_is_still_running() -> TestResult {
+    let (mut script, [a, b, _, home]) = Script::start(Faults::NONE);
+    let writes = vec![append(&a, "x"), append(&b, "x"), append(&home, "x")];
+    script.inject(1, is_prepare, CallFault::Delay(100 * MILLIS));
+    script.inject(HOME, is_commit, CallFault::Delay(300 * MILLIS));
+    let older = script.send(writes.clone());
+    script.world().run_for(50 * MILLIS)?;
+    script.coordinator = (script.coordinator + 1) % 3;
+    script.send(writes);
+    script.wait_until("the restart", |world| world.counters.transaction_conflicts == 1)?;
+    assert!(!script.world().oracle.transactions.is_committed(older));
+    script.finish()
+}
+
+#[test]
+fn a_live_transaction_keeps_its_locks_beyond_their_ttl() -> TestResult {
+    let (mut script, [a, b, _, home]) = Script::start(Faults::NONE);
+    script.inject(1, is_prepare, CallFault::Delay(900 * MILLIS));
+    script.inject(HOME, is_commit, CallFault::Delay(900 * MILLIS));
+    script.send(vec![append(&a, "x"), append(&b, "x"), append(&home, "x")]);
+    script.world().run_for(SHORT_DELAY)?;
+    script.write(append(&a, "y"))?;
+    assert_eq!(script.get(&a)?, "xy");
+    script.finish()
+}
+
+#[test]
+fn a_transaction_behind_another_of_its_node_holds_no_locks() -> TestResult {
+    let (mut script, [a, b, c, home]) = Script::start(Faults::NONE);
+    script.inject(1, is_prepare, CallFault::Delay(300 * MILLIS));
+    script.send(vec![append(&a, "x"), append(&b, "x"), append(&home, "x")]);
+    let second = script.send(vec![append(&a, "y"), append(&c, "y"), append(&home, "y")]);
+    script.world().run_for(SHORT_DELAY)?;
+    script.write(append(&c, "plain "))?;
+    script.outcome(second)?;
+    assert_eq!([script.get(&a)?, script.get(&c)?], ["xy", "plain y"]);
+    script.finish()
+}
