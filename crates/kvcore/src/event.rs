@@ -12,6 +12,7 @@ use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, RecoveryInfo}
 use crate::faults::Hold;
 use crate::flow::log_space::DiskHeadroom;
 use crate::flow::{Load, Pressure};
+use crate::group::WriteDelay;
 use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
 use crate::message::{FreeSpace, InvalidMessage, PeerMessage, TransferFailure};
@@ -53,6 +54,8 @@ pub enum Event<R> {
     ConfirmSleeping { shard: ShardId, reply: R },
     /// Renews a partition's lease, which reads are using and which expires soon.
     RenewLease { partition: PartitionId },
+    /// Starts, extends or ends a reader's delay of writes. It may be lost.
+    DelayWrites { partition: PartitionId, delay: WriteDelay },
     /// A command for group 0.
     Cluster { command: ClusterCommand, reply: R },
     /// Everything written before this sync was requested is durable.

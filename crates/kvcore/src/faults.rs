@@ -98,6 +98,10 @@ faults! {
     floor_ignored: bool = false,
     /// All prepares of a transaction wait for locks at the same time.
     prepares_unordered: bool = false,
+    /// A home reports every transaction as uncommitted.
+    decisions_hidden: bool = false,
+    /// Leaders do not delay writes for readers.
+    writes_undelayed: bool = false,
     /// A step waits for a younger transaction without wounding it.
     nobody_wounds: bool = false,
     /// A partition is cut as soon as it is drained, without waiting for the other partitions.

@@ -156,6 +156,9 @@ impl Level {
 
     /// Transactions have priorities, prepare in parallel under contention, and renew their locks.
     pub const WOUND_WAIT: Self = Self(16);
+    /// Reads pass the locks of readers and of uncommitted transactions. Read-only transactions send
+    /// one request to each node, and can delay writes.
+    pub const NONBLOCKING_READS: Self = Self(16);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::WOUND_WAIT;

@@ -1,7 +1,7 @@
 //! The part of a [read gate](crate::read_gate) that describes a replica's locks.
 //!
-//! The gate errs on the side of caution. A lock, a removal or a touch is published before it is
-//! written to the store, and the release of a lock is published after that.
+//! The gate errs on the side of caution. A lock, a removal, a touch or a floor is published before it
+//! is written to the store, and the release of a lock is published after that.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -17,6 +17,7 @@ pub struct LockGate {
     lock_epoch: AtomicU64,
     intents: AtomicU64,
     decisions: AtomicU64,
+    floor_ms: AtomicU64,
     needs_cut: AtomicBool,
     /// The tickets that belong to no intent anymore. It changes whenever locks are released.
     ended_tickets: AtomicU64,
@@ -90,6 +91,12 @@ impl LockGate {
         self.decisions.load(Ordering::Relaxed)
     }
 
+    /// Returns at least the [floor](TransactionState::floor_ms) in the store.
+    #[must_use]
+    pub fn floor_ms(&self) -> u64 {
+        self.floor_ms.load(Ordering::SeqCst)
+    }
+
     /// Returns [`TransactionState::needs_cut`].
     #[must_use]
     pub fn needs_cut(&self) -> bool {
@@ -119,6 +126,12 @@ impl LockGate {
         self.lock_epoch.fetch_add(1, Ordering::SeqCst);
     }
 
+    pub(crate) fn note_floor(&self, state: &TransactionState) {
+        if state.floor_ms > self.floor_ms() {
+            self.floor_ms.store(state.floor_ms, Ordering::SeqCst);
+        }
+    }
+
     pub(crate) fn note_removal(&self, keys: LockMask, index: LogIndex) {
         self.last_removal.set(keys, index);
     }
@@ -131,6 +144,7 @@ impl LockGate {
     /// snapshot that is not written yet.
     pub(crate) fn note_replaced(&self, state: &TransactionState, index: LogIndex) {
         self.note_locked(state);
+        self.note_floor(state);
         self.note_removal(LockMask::ALL, index);
         self.note_touch(LockMask::ALL, index);
     }

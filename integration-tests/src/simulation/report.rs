@@ -245,6 +245,10 @@ counters! {
     two_pass_reads,
     /// Times that the two passes differed.
     two_pass_reads_repeated,
+    /// Reads that passed the lock of an uncommitted transaction.
+    locks_passed,
+    /// Read-only transactions that delayed writes.
+    reads_with_delays,
     /// Read-only transactions that took locks.
     reads_with_locks,
     /// Times that read-only mode had to wait for intents.

@@ -309,6 +309,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::RecoverGroup0 { reply, .. }
         | Event::TransferLeadership { reply, .. } => Some(reply),
         Event::Peer { .. }
+        | Event::DelayWrites { .. }
         | Event::RenewLease { .. }
         | Event::Synced { .. }
         | Event::EntriesFetched { .. }

@@ -50,6 +50,7 @@ use crate::observability::traffic::Traffic;
 use crate::rate_limits::Limiter;
 use crate::replica::scan::Scans;
 use crate::replica::scripts::Scripts;
+use crate::replica::serve::HomeQuery;
 use crate::replica::store::LocalStore;
 use crate::replica::transactions::TransactionQueues;
 use crate::router::Router;
@@ -190,6 +191,7 @@ impl Node {
         let cluster_clock = Arc::<ClusterClock>::default();
         let limiter = Limiter::default();
         let (recoveries, overdue_locks) = Recoveries::new();
+        let (home_queries, queued_queries) = tokio::sync::mpsc::channel(HomeQuery::QUEUED_MAX);
         let store = LocalStore {
             clock: Arc::clone(&cluster_clock),
             node: local.id(),
@@ -208,6 +210,7 @@ impl Node {
             transactions: TransactionQueues::new(memory.pool(Purpose::Transactions).clone()),
             scripts: Scripts::new(memory.pool(Purpose::Transactions)),
             recoveries: recoveries.clone(),
+            home_queries,
             event_reads: Default::default(),
             scans: Scans::new().map_err(StartError::Thread)?,
             closing: Arc::default(),
@@ -322,6 +325,7 @@ impl Node {
             tasks.spawn(maintain_credentials(credentials.clone(), alarms.clone(), view, router));
         }
         tasks.spawn(Arc::clone(&router).recover_locks(overdue_locks));
+        tasks.spawn(Arc::clone(&router).query_homes(queued_queries));
         tasks.spawn(Arc::clone(&router).sweep_locks(alarms.clone()));
         tasks.spawn(Arc::clone(&router).forget_decisions());
         tasks.spawn(Arc::clone(&router).sweep_decisions());

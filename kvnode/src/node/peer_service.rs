@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, Registration};
 use kvcore::message::PeerMessage;
 use kvcore::transaction::driver::Cluster;
+use kvcore::transaction::serve;
 use kvcore::{GroupId, Level, Rejection, Revision};
 use placement::{Epoch, NodeId};
 use tokio::time::timeout;
@@ -81,6 +82,26 @@ impl PeerService for PeerHandler {
                     let read = store.read_snapshot(partition, request, deadline).await;
                     to_response(read, PeerResponse::Snapshot)
                 });
+            }
+            PeerRequest::ReadSnapshots(requests) => {
+                self.respond_async(responder, async move |store| {
+                    to_response(
+                        store.read_snapshots(requests, deadline).await,
+                        PeerResponse::Snapshots,
+                    )
+                })
+            }
+            PeerRequest::ResumeWrites { reader, partitions } => {
+                self.router.store().resume_writes(reader, &partitions);
+                responder.respond(PeerResponse::Done);
+            }
+            PeerRequest::IsUncommitted(holder) => {
+                self.respond_async(responder, async move |store| {
+                    to_response(
+                        serve::is_uncommitted(&store, holder, deadline).await,
+                        PeerResponse::IsUncommitted,
+                    )
+                })
             }
             PeerRequest::TransactionStatus { partition, with_locks } => {
                 self.respond_async(responder, async move |store| {

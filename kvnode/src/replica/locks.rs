@@ -47,7 +47,7 @@ impl LocalStore {
         })
     }
 
-    /// Waits for the transactions that have locks in the local replica now.
+    /// Waits for the transactions that have locked keys of the local replica for writing.
     pub(crate) async fn wait_for_all_locks(
         &self,
         partition: PartitionId,
@@ -62,7 +62,9 @@ impl LocalStore {
             let mut holders = Holders::new();
             point.locks(data, LockRange::default(), until, |key, lock| {
                 let first = || (Bytes::copy_from_slice(key), lock);
-                holders.entry((partition, lock.holder)).or_insert_with(first);
+                if !lock.is_read_only {
+                    holders.entry((partition, lock.holder)).or_insert_with(first);
+                }
                 Ok(())
             })?;
             Ok(holders)

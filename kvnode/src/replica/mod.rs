@@ -13,7 +13,7 @@ mod resolved;
 pub(crate) mod scan;
 mod scan_locks;
 pub(crate) mod scripts;
-mod serve;
+pub(crate) mod serve;
 pub(crate) mod sizes;
 mod snapshot_read;
 mod staleness;

@@ -30,7 +30,11 @@ impl LocalStore {
     ) -> Result<Option<Vec<Reply>>, Rejection> {
         let key = |key: &Bytes| KeyRequest { key: key.clone(), with_value: with_values };
         let bytes_max = u32::try_from(REPLY_BYTES_MAX).unwrap_or(u32::MAX);
-        let request = SnapshotRequest { keys: keys.iter().map(key).collect(), bytes_max };
+        let request = SnapshotRequest {
+            keys: keys.iter().map(key).collect(),
+            bytes_max,
+            ..SnapshotRequest::default()
+        };
         let read = self.read_filtered(partition, (request, |it| !is_hash(it)), deadline).await?;
         let found = match read {
             SnapshotResponse::Read(read) => {

@@ -1,8 +1,8 @@
 //! Finds the transactions that a page of a scan must wait for.
 //!
-//! A scan waits for the locks that existed when it arrived, including those on keys that do not
-//! exist yet. It ignores later locks, so that it cannot starve, unless their record has expired: the
-//! holder may have extended its TTL.
+//! A scan waits for the writers' locks that existed when it arrived, including those on keys that do
+//! not exist yet. It ignores later locks, so that it cannot starve, and the locks of readers. But it
+//! waits for any lock whose record has expired.
 
 use bytes::Bytes;
 use kvcore::partition::transaction::Lock;
@@ -42,7 +42,8 @@ pub(super) fn holders_on_page(
             if !is_beyond(key)
                 && !is_ignored
                 && !holders.contains_key(&holder)
-                && (was_locked(arrival, part, key, &lock)? || has_expired(point, part, key)?)
+                && ((!lock.is_read_only && was_locked(arrival, part, key, &lock)?)
+                    || has_expired(point, part, key)?)
             {
                 holders.insert(holder, (Bytes::copy_from_slice(key), lock));
             }

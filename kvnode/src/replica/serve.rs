@@ -5,19 +5,34 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{FutureExt, OptionFuture};
-use kvcore::partition::transaction::Lock;
+use kvcore::group::WriteDelay;
+use kvcore::partition::transaction::{Holder, Lock};
 use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::transaction::runtime::{Observation, Runtime};
 use kvcore::transaction::serve::{Found, Query, Replica, Store};
-use kvcore::{Faults, Level, Rejection, Time};
+use kvcore::{Event, Faults, Level, Rejection, Time};
 use metrics::counter;
 use placement::PartitionId;
 use serde::de::DeserializeOwned;
 use storage::{ReadPoint, decode_system_row};
+use tokio::sync::oneshot;
 
 use super::store::LocalStore;
 use crate::core_handle::recoveries::Recovery;
 use crate::runtime::clock;
+
+/// A reader's request that the router ask a home whether a holder is uncommitted.
+#[derive(Debug)]
+pub(crate) struct HomeQuery {
+    pub holder: Holder,
+    pub deadline: Instant,
+    pub reply: oneshot::Sender<bool>,
+}
+
+impl HomeQuery {
+    /// With more queries than this in the queue, a read just waits for its lock.
+    pub const QUEUED_MAX: usize = 4096;
+}
 
 impl Runtime for LocalStore {
     fn now(&self) -> Instant {
@@ -44,16 +59,21 @@ impl Runtime for LocalStore {
         let retry = |cause: &'static str| {
             counter!("ringkv_transaction_retries_total", "cause" => cause).increment(1);
         };
+        let contended = |method: &'static str| {
+            counter!("ringkv_transaction_contended_reads_total", "method" => method).increment(1);
+        };
         match observation {
             Observation::Retry(setback) => retry(setback.name()),
             Observation::PassesCompared { are_equal: false } => retry("changed"),
+            Observation::DelayingRead => contended("delay"),
+            Observation::LockingRead => contended("lock"),
             Observation::Read { keys, is_leased } => {
                 let path = if is_leased { &self.counters.lease } else { &self.counters.round };
                 path.increment(keys as u64);
             }
             Observation::LockWait => self.counters.lock_waits.increment(1),
             Observation::PassesCompared { are_equal: true }
-            | Observation::LockingRead
+            | Observation::LockPassed
             | Observation::Wound
             | Observation::CutDrains
             | Observation::ReadOnlyDrains => {}
@@ -122,6 +142,16 @@ impl Store for LocalStore {
 
     fn next_unlock(&self, partition: PartitionId) -> impl Future<Output = ()> + Send {
         OptionFuture::from(self.replica(partition).map(|replica| replica.next_unlock())).map(drop)
+    }
+
+    fn delay_writes(&self, partition: PartitionId, delay: WriteDelay) {
+        self.core.try_deliver(Event::DelayWrites { partition, delay });
+    }
+
+    async fn query_home(&self, holder: Holder, deadline: Instant) -> bool {
+        let (reply, response) = oneshot::channel();
+        self.home_queries.try_send(HomeQuery { holder, deadline, reply }).is_ok()
+            && response.await == Ok(true)
     }
 
     fn request_recovery(&self, partition: PartitionId, lock: Lock) {

@@ -5,10 +5,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
+use kvcore::group::WriteDelay;
 use kvcore::partition::transaction::Lock;
 use kvcore::partition::{Limits, Need};
-use kvcore::transaction::reads::{KeyRead, KeyRequest, SnapshotRequest, SnapshotResponse};
-use kvcore::transaction::serve::{self, Filter, Found, Query, QueryError, Replica, Rows};
+use kvcore::transaction::reads::{
+    KeyRead, KeyRequest, ReaderId, SnapshotRequest, SnapshotResponse,
+};
+use kvcore::transaction::serve::{self, Filter, Found, Query, QueryError, Replica, Rows, Store};
 use kvcore::{Generation, GroupId, Rejection};
 use placement::PartitionId;
 use storage::{CacheLookup, ReadPoint, StorageError, decode_system_row};
@@ -30,6 +34,23 @@ impl LocalStore {
         deadline: Instant,
     ) -> Result<SnapshotResponse, Rejection> {
         self.read_filtered(partition, (request, |_| true), deadline).await
+    }
+
+    /// Calls [`LocalStore::read_snapshot`] for several partitions concurrently.
+    pub async fn read_snapshots(
+        &self,
+        requests: Vec<(PartitionId, SnapshotRequest)>,
+        deadline: Instant,
+    ) -> Result<Vec<Result<SnapshotResponse, Rejection>>, Rejection> {
+        if requests.len() > Limits::BATCH_MAX {
+            return Err(Rejection::Malformed);
+        }
+        let read = |(partition, request)| self.read_snapshot(partition, request, deadline);
+        Ok(join_all(requests.into_iter().map(read)).await)
+    }
+
+    pub fn resume_writes(&self, reader: ReaderId, partitions: &[PartitionId]) {
+        partitions.iter().for_each(|it| self.delay_writes(*it, WriteDelay::end(reader)));
     }
 
     /// Like [`LocalStore::read_snapshot`], but omits the values that the filter rejects.

@@ -15,13 +15,14 @@ use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Rejection, Reply};
 use placement::{NodeId, PartitionId};
 use storage::{CacheLookup, Database, StorageError, chain};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout_at;
 
 use super::counters::ServedCounters;
 use super::events::EventReads;
 use super::scan::Scans;
 use super::scripts::Scripts;
+use super::serve::HomeQuery;
 use super::transactions::TransactionQueues;
 use crate::core_handle::groups::{GroupTable, LocalReplica};
 use crate::core_handle::recoveries::Recoveries;
@@ -62,6 +63,7 @@ pub(crate) struct LocalStore {
     pub transactions: TransactionQueues,
     pub scripts: Scripts,
     pub recoveries: Recoveries,
+    pub home_queries: mpsc::Sender<HomeQuery>,
     /// Set during shutdown. The node then rejects client reads and writes.
     pub closing: Arc<AtomicBool>,
 }

@@ -4,10 +4,10 @@ use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use kvcore::partition::transaction::{Lock, TransactionId};
+use kvcore::partition::transaction::{Holder, Lock, TransactionId};
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, Cluster, DriverState};
-use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
+use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::{Observation, Runtime};
 use kvcore::{Faults, GroupId, Level};
 use placement::{NodeId, PartitionId};
@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 
 use super::outages::REQUEST_BYTES;
 use super::request::{Request, Write};
+use super::snapshots::IsUncommitted;
 use super::{RequestOptions, Router};
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::PeerRequest;
@@ -123,6 +124,14 @@ impl Cluster for Router {
         deadline: Instant,
     ) -> Result<Vec<SnapshotResponse>, RequestError> {
         self.route_snapshots(requests, deadline).await
+    }
+
+    async fn resume_writes(&self, reader: ReaderId, partitions: Vec<PartitionId>) {
+        self.route_resume(reader, partitions).await;
+    }
+
+    async fn is_uncommitted(&self, holder: Holder, deadline: Instant) -> bool {
+        self.call_leader(holder.home, IsUncommitted(holder), deadline).await == Ok(true)
     }
 
     async fn report_wound(&self, coordinator: NodeId, id: TransactionId) {

@@ -1,17 +1,27 @@
-//! Routes the passes of read-only transactions to their leaders.
+//! Routes the calls of read-only transactions. A pass takes one request for each node.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
-use futures_util::future::try_join_all;
-use kvcore::Rejection;
-use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
-use placement::PartitionId;
+use futures_util::future::{join_all, try_join_all};
+use kvcore::partition::transaction::Holder;
+use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, Cluster};
+use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
+use kvcore::transaction::runtime::Runtime;
+use kvcore::transaction::serve;
+use kvcore::{GroupId, Level, Rejection};
+use placement::{NodeId, PartitionId};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 use super::Router;
 use super::request::Request;
+use crate::replica::serve::HomeQuery;
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::transport::CallError;
 
 #[derive(Clone, Debug)]
 struct ReadSnapshot {
@@ -48,15 +58,129 @@ impl Request for ReadSnapshot {
     }
 }
 
+#[derive(Clone, Copy, Debug)]
+pub(super) struct IsUncommitted(pub Holder);
+
+impl Request for IsUncommitted {
+    type Response = bool;
+    const IS_READ: bool = true;
+
+    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<bool, Rejection> {
+        serve::is_uncommitted(store, self.0, deadline).await
+    }
+
+    fn to_peer(self) -> PeerRequest {
+        PeerRequest::IsUncommitted(self.0)
+    }
+
+    fn from_peer(response: PeerResponse) -> Result<bool, Rejection> {
+        match response {
+            PeerResponse::IsUncommitted(is_uncommitted) => Ok(is_uncommitted),
+            other => Err(other.into_rejection()),
+        }
+    }
+}
+
 impl Router {
+    /// Reads from the presumed leaders, and then routes each request that they have not served.
     pub(super) async fn route_snapshots(
         &self,
         requests: Vec<(PartitionId, SnapshotRequest)>,
         deadline: Instant,
     ) -> Result<Vec<SnapshotResponse>, RequestError> {
-        let read = |(partition, request)| {
-            Box::pin(self.call_leader(partition, ReadSnapshot { partition, request }, deadline))
-        };
-        try_join_all(requests.into_iter().map(read)).await
+        let mut responses = vec![None; requests.len()];
+        if requests.len() > 1 && self.level() >= Level::NONBLOCKING_READS {
+            let read = |(node, indexes): (NodeId, Vec<usize>)| {
+                let batch = indexes.iter().map(|index| requests[*index].clone()).collect();
+                async move { (indexes, self.read_on(node, batch, deadline).await) }
+            };
+            let batches = self.by_leader(requests.iter().map(|(partition, _)| *partition));
+            for (indexes, results) in join_all(batches.into_iter().map(read)).await {
+                for (index, result) in indexes.into_iter().zip(results?) {
+                    responses[index] = result.ok();
+                }
+            }
+        }
+        let mut routed = Vec::new();
+        for ((partition, request), response) in requests.into_iter().zip(&responses) {
+            if response.is_none() {
+                let request = ReadSnapshot { partition, request };
+                routed.push(Box::pin(self.call_leader(partition, request, deadline)));
+            }
+        }
+        let mut routed = try_join_all(routed).await?.into_iter();
+        Ok(responses.into_iter().filter_map(|it| it.or_else(|| routed.next())).collect())
+    }
+
+    pub(super) async fn route_resume(&self, reader: ReaderId, all: Vec<PartitionId>) {
+        let (deadline, mut calls) = (Instant::now() + self.scaled(ATTEMPT_TIMEOUT), Vec::new());
+        for (node, indexes) in self.by_leader(all.iter().copied()) {
+            let partitions: Vec<_> = indexes.into_iter().map(|index| all[index]).collect();
+            if node == self.node.id() {
+                self.store.resume_writes(reader, &partitions);
+            } else {
+                calls.push(self.peers.call(
+                    node,
+                    PeerRequest::ResumeWrites { reader, partitions },
+                    deadline,
+                ));
+            }
+        }
+        join_all(calls).await;
+    }
+
+    /// Serves the queries of the local replicas' readers. Runs until the node stops.
+    pub(crate) async fn query_homes(self: Arc<Self>, mut queries: mpsc::Receiver<HomeQuery>) {
+        let mut running = JoinSet::new();
+        while let Some(HomeQuery { holder, deadline, mut reply }) = queries.recv().await {
+            while running.try_join_next().is_some() {}
+            let router = Arc::clone(&self);
+            running.spawn(async move {
+                tokio::select! {
+                    () = reply.closed() => None,
+                    response = router.is_uncommitted(holder, deadline) => reply.send(response).ok(),
+                }
+            });
+        }
+    }
+
+    /// Groups the indexes of partitions by presumed leader, with this node last, so that the other
+    /// nodes work while it does. Omits the partitions that are failing.
+    fn by_leader(
+        &self,
+        partitions: impl Iterator<Item = PartitionId>,
+    ) -> Vec<(NodeId, Vec<usize>)> {
+        let Some(view) = self.view() else { return Vec::new() };
+        let mut batches: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        for (index, partition) in partitions.enumerate() {
+            let leader = self.choose(&view, GroupId::of_partition(partition), None, &[]);
+            if let Some(leader) = leader.filter(|_| self.first_failing(&[partition]).is_none()) {
+                batches.entry(leader).or_default().push(index);
+            }
+        }
+        let local = batches.remove_entry(&self.node.id());
+        batches.into_iter().chain(local).collect()
+    }
+
+    /// Makes one attempt on a node. Returns no results if the node has not responded.
+    async fn read_on(
+        &self,
+        node: NodeId,
+        batch: Vec<(PartitionId, SnapshotRequest)>,
+        deadline: Instant,
+    ) -> Result<Vec<Result<SnapshotResponse, Rejection>>, RequestError> {
+        let deadline = deadline.min(Instant::now() + self.scaled(ATTEMPT_TIMEOUT));
+        if node == self.node.id() {
+            return Ok(self.store.read_snapshots(batch, deadline).await.unwrap_or_default());
+        }
+        match self.peers.call(node, PeerRequest::ReadSnapshots(batch), deadline).await {
+            Ok(PeerResponse::Snapshots(results)) => return Ok(results),
+            Ok(PeerResponse::Rejected(Rejection::Overloaded)) => {
+                return Err(RequestError::Overloaded);
+            }
+            Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(node),
+            Ok(_) | Err(CallError::NotSent(_)) => {}
+        }
+        Ok(Vec::new())
     }
 }

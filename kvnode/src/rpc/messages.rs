@@ -11,10 +11,10 @@ use kvapi::Consistency;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Registration};
 use kvcore::identity::Fence;
 use kvcore::log_summary::Anchor;
-use kvcore::partition::transaction::{CutId, TransactionId};
+use kvcore::partition::transaction::{CutId, Holder, TransactionId};
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::report::NodeReport;
-use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
+use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Rejection, Revision, SnapshotId};
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
@@ -157,6 +157,13 @@ pub enum PeerRequest {
     RetainCut { cut: CutId, retention: CutRetention },
     /// An attempt that the receiver coordinates was wounded. Since feature level 16.
     Wounded(TransactionId),
+    /// Like [`PeerRequest::ReadSnapshot`] for each partition. Since feature level 16.
+    ReadSnapshots(Vec<(PartitionId, SnapshotRequest)>),
+    /// End a reader's delay of writes. Since feature level 16.
+    ResumeWrites { reader: ReaderId, partitions: Vec<PartitionId> },
+    /// Return whether an attempt has not committed so far. The receiver must lead its home. Since
+    /// feature level 16.
+    IsUncommitted(Holder),
 }
 
 /// The response to a [`PeerRequest`].
@@ -240,6 +247,10 @@ pub enum PeerResponse {
     Snapshot(SnapshotResponse),
     /// The report on a partition's transactions. Since feature level 15.
     TransactionStatus(TransactionStatus),
+    /// One result for each requested partition. Since feature level 16.
+    Snapshots(Vec<Result<SnapshotResponse, Rejection>>),
+    /// Whether the attempt has not committed so far. Since feature level 16.
+    IsUncommitted(bool),
 }
 
 /// A node's identity.
@@ -263,6 +274,9 @@ impl PeerRequest {
                 Self::Transact { partition: _, transaction } => transaction.size(),
                 Self::ReadKeys { partition: _, read } => read.size(),
                 Self::ReadSnapshot { partition: _, request } => request.size(),
+                Self::ReadSnapshots(requests) => {
+                    requests.iter().map(|(_, it)| 32 + it.size()).sum()
+                }
                 Self::AcceptBootstrap(state) => state_size(state),
                 Self::Identify
                 | Self::Register(_)
@@ -283,11 +297,12 @@ impl PeerRequest {
                 | Self::TransactionStatus { .. }
                 | Self::RetainCut { .. }
                 | Self::Wounded(_)
+                | Self::IsUncommitted(_)
                 | Self::SupportedLevel => 512,
                 Self::RecoverGroup0 { evicted } => 16 * evicted.len(),
-                Self::ReplaceData { partitions } | Self::FindLeaders { partitions } => {
-                    4 * partitions.len()
-                }
+                Self::ReplaceData { partitions }
+                | Self::FindLeaders { partitions }
+                | Self::ResumeWrites { partitions, reader: _ } => 4 * partitions.len(),
                 Self::Scan { partitions, range } => 4 * partitions.len() + range.size(),
                 Self::ScanRange { partitions, range } => 4 * partitions.len() + range.size(),
                 Self::Events { cursors } => 28 * cursors.len(),
@@ -349,8 +364,9 @@ impl PeerResponse {
                 Self::Replies(replies) => {
                     replies.iter().flatten().map(|reply| 16 + reply.value_bytes()).sum()
                 }
-                Self::Snapshot(SnapshotResponse::Read(read)) => {
-                    32 * read.keys.len() + read.record_bytes()
+                Self::Snapshot(response) => response.size(),
+                Self::Snapshots(results) => {
+                    results.iter().flatten().map(SnapshotResponse::size).sum()
                 }
                 Self::TransactionStatus(status) => 40 * status.writing_locks.len(),
                 Self::Script(text) => text.as_ref().map_or(0, Bytes::len),
@@ -383,7 +399,7 @@ impl PeerResponse {
                 | Self::Rejected(_)
                 | Self::Transferred
                 | Self::Done
-                | Self::Snapshot(SnapshotResponse::TooLarge | SnapshotResponse::Contended)
+                | Self::IsUncommitted(_)
                 | Self::ReadIndex(_)
                 | Self::Compaction(_)
                 | Self::Bootstrap(None)

@@ -46,6 +46,12 @@ impl<R> Parts<R> {
                     replica.renew_lease();
                 }
             }
+            Event::DelayWrites { partition, delay } => {
+                if let Some(replica) = self.touch(GroupId::of_partition(partition)) {
+                    replica.proposer.lock_queue.delay(delay);
+                    replica.proposer.release_unblocked(&replica.raft, turn);
+                }
+            }
             Event::Synced { sync } => self.synced(sync, turn),
             Event::EntriesFetched { group, low, entries } => {
                 self.host(group).entries_fetched(group, low, entries, turn);

@@ -31,6 +31,7 @@ impl Shards {
             Event::Fence => return to_all(&|| Event::Fence),
             Event::Write { partition, .. }
             | Event::Read { partition, .. }
+            | Event::DelayWrites { partition, .. }
             | Event::RenewLease { partition } => self.of(GroupId::of_partition(partition)),
             Event::Prefetched { ticket, .. } => self.of(GroupId::of_partition(ticket.partition)),
             Event::EntriesFetched { group, .. }

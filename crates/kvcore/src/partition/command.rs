@@ -187,10 +187,18 @@ impl Command {
 
     /// Returns the client keys that the command reads or writes, possibly with duplicates.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.accesses().map(|(key, _)| key)
+    }
+
+    /// Like [`Command::keys`], but also returns whether the command writes or locks each key.
+    pub fn accesses(&self) -> impl Iterator<Item = (&Bytes, bool)> {
         let restored = if let Self::Restore { records, .. } = self { &records[..] } else { &[] };
         let plain = self.key().filter(|_| matches!(self, Self::Put { .. } | Self::Delete { .. }));
-        let written = self.writes().iter().map(|write| &write.key);
-        plain.into_iter().chain(written).chain(restored.iter().map(|record| &record.key))
+        let stored = plain.into_iter().chain(restored.iter().map(|record| &record.key));
+        let locks = matches!(self, Self::Transaction(TransactionCommand::Prepare(_)));
+        let writes =
+            self.writes().iter().map(move |it| (&it.key, locks || it.action.changes_key()));
+        stored.map(|key| (key, true)).chain(writes)
     }
 
     /// Returns the approximate bytes that applying the command stores. The writes of a prepare are

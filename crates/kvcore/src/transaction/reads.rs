@@ -2,11 +2,12 @@
 //!
 //! A locked record may already be outdated, because its holder may have committed. So a
 //! linearizable read looks at the applied clock, then at the lock, then at the record, and asks
-//! [`must_wait`].
+//! [`must_wait`]. A live record was current after all if the holder's home then reports that it
+//! [has not committed](is_uncommitted).
 //!
-//! A read-only transaction takes no locks. It reads all keys, and once every response is in, it
-//! reads their versions again. If no key has changed in between, all had those values at the instant
-//! between the two passes.
+//! A read-only transaction takes no locks. It reads all keys in passes, and starts a pass only when
+//! every response of the last is in. If two passes agree, and the holders in the second were still
+//! uncommitted after the first, all keys had those values at the instant between the two.
 
 use bytes::Bytes;
 use placement::PartitionId;
@@ -14,13 +15,10 @@ use serde::{Deserialize, Serialize};
 
 use super::coordinator::Outcome;
 pub use super::part::Part;
-use crate::codec;
+use crate::codec::{self, Since};
 use crate::ids::LogIndex;
-use crate::partition::transaction::{Failure, Lock, TransactionId};
-use crate::partition::{Action, ClockOffset, RecordHead, Write, WriteResult};
-
-/// A read-only transaction takes locks after its passes have differed this often.
-pub const OPTIMISTIC_ATTEMPTS: usize = 2;
+use crate::partition::transaction::{Failure, Holder, Lock, TransactionId, Verdict};
+use crate::partition::{Action, ClockOffset, Condition, RecordHead, Write, WriteResult};
 
 /// Returns whether a read of one key must wait for a lock that it has found.
 ///
@@ -29,16 +27,44 @@ pub const OPTIMISTIC_ATTEMPTS: usize = 2;
 /// counts as expired only without a lock.
 #[must_use]
 pub fn must_wait(lock: &Lock, waited_for: Option<TransactionId>, is_expired: bool) -> bool {
-    is_expired || waited_for.is_none_or(|holder| holder == lock.holder)
+    lock.affects_read(is_expired)
+        && (is_expired || waited_for.is_none_or(|holder| holder == lock.holder))
 }
 
-/// A request to read keys of one partition from one snapshot, in which none of them is locked.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+/// Returns whether an attempt has not committed so far, given its home's decision, and the floor from
+/// after that was read. At or below the floor, a commit may have been forgotten.
+#[must_use]
+pub fn is_uncommitted(id: TransactionId, verdict: Option<&Verdict>, floor_ms: u64) -> bool {
+    verdict.map_or(id.timestamp_ms > floor_ms, |verdict| *verdict == Verdict::Aborted)
+}
+
+/// A request to read keys of one partition from one snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SnapshotRequest {
     pub keys: Vec<KeyRequest>,
     /// The limit on the size of the values.
     pub bytes_max: u32,
+    #[serde(with = "Since::<16>")]
+    pub locks: LockPolicy,
+    /// Asks the leader to [delay](crate::group::WriteDelay) writes to the keys for up to this many
+    /// milliseconds.
+    #[serde(with = "Since::<16>")]
+    pub delay: Option<(ReaderId, u64)>,
 }
+
+/// What a leader does about the transactions that have locked live records for writing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum LockPolicy {
+    /// It waits for those that may have committed, so the snapshot is current.
+    #[default]
+    Wait,
+    /// It waits for these, and reports the others.
+    Report { wait_for: Vec<TransactionId> },
+}
+
+/// Identifies a read-only transaction that delays writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ReaderId(pub u64);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KeyRequest {
@@ -53,7 +79,7 @@ pub enum SnapshotResponse {
     Read(SnapshotRead),
     /// The values exceed the request's limit.
     TooLarge,
-    /// Each attempt has met another lock. Read the keys through the log, which is fair.
+    /// Each attempt has met another lock.
     Contended,
 }
 
@@ -68,6 +94,9 @@ pub struct SnapshotRead {
     pub last_removal: LogIndex,
     pub last_touch: LogIndex,
     pub offset: ClockOffset,
+    /// The keys may be outdated if one of these attempts has committed.
+    #[serde(with = "Since::<16>")]
+    pub holders: Vec<Holder>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -80,10 +109,24 @@ pub struct KeyRead {
 }
 
 impl SnapshotRequest {
+    #[must_use]
+    pub fn has_values(&self) -> bool {
+        self.keys.iter().any(|key| key.with_value)
+    }
+
     /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.keys.iter().map(|it| 16 + it.key.len()).sum()
+    }
+}
+
+impl SnapshotResponse {
+    /// Returns the approximate encoded size in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let Self::Read(read) = self else { return 0 };
+        64 * (1 + read.holders.len()) + 32 * read.keys.len() + read.record_bytes()
     }
 }
 
@@ -128,8 +171,13 @@ impl ReadOnlyTransaction {
         &self.parts
     }
 
-    /// Returns the outcome, given the first pass over each part. A failed condition is final,
-    /// but a success needs the second pass.
+    #[must_use]
+    pub fn has_conditions(&self) -> bool {
+        self.parts.iter().flat_map(|part| &part.writes).any(|it| it.condition != Condition::Always)
+    }
+
+    /// Returns the outcome, given a pass over each part. It needs another pass to confirm it, unless
+    /// a condition has failed and no holder was reported.
     #[must_use]
     pub fn evaluate(&self, reads: &[SnapshotRead]) -> Outcome {
         let mut all: Vec<(u32, WriteResult)> = Vec::new();
@@ -155,21 +203,14 @@ impl ReadOnlyTransaction {
 }
 
 impl Part {
-    /// Returns the request of the first pass, whose values may have up to `bytes_max` bytes.
+    /// Returns the request for a pass, with the values of the gets whose index `needs_value` accepts.
     #[must_use]
-    pub fn first_pass(&self, bytes_max: usize) -> SnapshotRequest {
-        let bytes_max = u32::try_from(bytes_max).unwrap_or(u32::MAX);
-        let key = |write: &Write| KeyRequest {
+    pub fn request(&self, needs_value: impl Fn(usize) -> bool) -> SnapshotRequest {
+        let key = |(index, write): (usize, &Write)| KeyRequest {
             key: write.key.clone(),
-            with_value: write.action == Action::Read,
+            with_value: write.action == Action::Read && needs_value(index),
         };
-        SnapshotRequest { keys: self.writes.iter().map(key).collect(), bytes_max }
-    }
-
-    /// Returns the request of the second pass, which reads no values.
-    #[must_use]
-    pub fn second_pass(&self) -> SnapshotRequest {
-        let key = |write: &Write| KeyRequest { key: write.key.clone(), with_value: false };
-        SnapshotRequest { keys: self.writes.iter().map(key).collect(), bytes_max: 0 }
+        let keys = self.writes.iter().enumerate().map(key).collect();
+        SnapshotRequest { keys, ..SnapshotRequest::default() }
     }
 }

@@ -35,6 +35,8 @@ pub enum Observation {
     Wound,
     /// Two passes of a read-only transaction were compared.
     PassesCompared { are_equal: bool },
+    /// A read-only transaction starts to delay writes.
+    DelayingRead,
     /// A read-only transaction takes locks.
     LockingRead,
     /// A cut has to recover a partition's intents.
@@ -43,6 +45,8 @@ pub enum Observation {
     ReadOnlyDrains,
     /// A leader has read keys under its lease, or after confirming its leadership.
     Read { keys: usize, is_leased: bool },
+    /// A read has passed the locks of uncommitted transactions.
+    LockPassed,
     /// A read waits for a lock.
     LockWait,
 }

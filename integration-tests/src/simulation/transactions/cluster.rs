@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use futures_util::future::{BoxFuture, try_join_all};
-use kvcore::partition::transaction::{Lock, TransactionCommand, TransactionId};
+use futures_util::future::{BoxFuture, join_all, try_join_all};
+use kvcore::partition::transaction::{Holder, Lock, TransactionCommand, TransactionId};
 use kvcore::partition::{Command, WriteOutcome};
-use kvcore::transaction::driver::{CallError, Cluster, DriverState};
-use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
+use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, CallError, Cluster, DriverState};
+use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::{Observation, Runtime};
 use kvcore::transaction::{Setback, StepError};
 use kvcore::{Faults, Level};
@@ -75,6 +75,8 @@ impl Runtime for Task {
                 Observation::PassesCompared { .. } => &mut counters.two_pass_reads_repeated,
                 Observation::LockingRead => &mut counters.reads_with_locks,
                 Observation::Wound => &mut counters.wounds,
+                Observation::DelayingRead => &mut counters.reads_with_delays,
+                Observation::LockPassed => &mut counters.locks_passed,
                 Observation::CutDrains => &mut counters.backup_drains,
                 Observation::ReadOnlyDrains => &mut counters.read_only_drains,
                 Observation::LockWait => &mut counters.read_lock_waits,
@@ -158,6 +160,16 @@ impl Cluster for Task {
             }
         };
         try_join_all(requests.into_iter().map(read)).await
+    }
+
+    async fn resume_writes(&self, reader: ReaderId, partitions: Vec<PartitionId>) {
+        let resume = |it| self.route(it, Call::ResumeWrites(reader), self.now() + ATTEMPT_TIMEOUT);
+        join_all(partitions.into_iter().map(resume)).await;
+    }
+
+    async fn is_uncommitted(&self, holder: Holder, deadline: Instant) -> bool {
+        let served = self.route(holder.home, Call::IsUncommitted(holder), deadline).await;
+        matches!(served, Ok(Served::IsUncommitted(true)))
     }
 
     async fn report_wound(&self, coordinator: NodeId, id: TransactionId) {

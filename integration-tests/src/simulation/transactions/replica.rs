@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use kvcore::partition::transaction::{Intent, Lock};
+use kvcore::group::WriteDelay;
+use kvcore::partition::transaction::{Holder, Intent, Lock};
 use kvcore::partition::{Command, Need, RecordMap, WriteOutcome};
 use kvcore::read_gate::{ReadGate, ReadTicket};
+use kvcore::transaction::driver::Cluster;
 use kvcore::transaction::runtime::{Runtime, cutoff, timeout_at};
 use kvcore::transaction::serve::{self, Found, Query, QueryError, Replica, Rows, Store};
 use kvcore::{Event, GroupId, LogIndex, Rejection, Reply, Time, codec};
@@ -38,6 +40,13 @@ impl Task {
                 let request = Arc::new(request);
                 let read = serve::read_snapshot(self, partition, (&request, |_| true), deadline);
                 Served::Snapshot(read.await?)
+            }
+            Call::ResumeWrites(reader) => {
+                self.delay_writes(partition, WriteDelay::end(reader));
+                Served::ResumeWrites
+            }
+            Call::IsUncommitted(holder) => {
+                Served::IsUncommitted(serve::is_uncommitted(self, holder, deadline).await?)
             }
             Call::ReadIndex => {
                 let read = async |replica: Replica| Ok(replica.gate.applied());
@@ -170,6 +179,15 @@ impl Store for Task {
         let waiter = (partition, unlocked.clone());
         self.update(move |world| world.local(node).lock_waiters.push(waiter));
         unlocked.receive()
+    }
+
+    fn delay_writes(&self, partition: PartitionId, delay: WriteDelay) {
+        let node = self.node;
+        self.update(move |world| world.deliver(node, Event::DelayWrites { partition, delay }));
+    }
+
+    async fn query_home(&self, holder: Holder, deadline: Instant) -> bool {
+        self.is_uncommitted(holder, deadline).await
     }
 
     fn request_recovery(&self, partition: PartitionId, lock: Lock) {

@@ -3,11 +3,11 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use kvcore::partition::transaction::Lock;
+use kvcore::partition::transaction::{Holder, Lock};
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::transaction::StepError;
 use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, BACKOFF_MAX, BACKOFF_MIN, LockWait};
-use kvcore::transaction::reads::{SnapshotRequest, SnapshotResponse};
+use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::{Runtime, timeout_at};
 use kvcore::{GroupId, LogIndex, Rejection};
 use placement::PartitionId;
@@ -23,6 +23,8 @@ pub enum Call {
     Write(Command),
     Get(Bytes),
     Snapshot(SnapshotRequest),
+    ResumeWrites(ReaderId),
+    IsUncommitted(Holder),
     ReadIndex,
     /// Lists a lock of each intent that writes.
     WritingLocks,
@@ -34,6 +36,8 @@ pub(super) enum Served {
     Write(WriteOutcome),
     Get(Option<Bytes>),
     Snapshot(SnapshotResponse),
+    ResumeWrites,
+    IsUncommitted(bool),
     ReadIndex(LogIndex),
     WritingLocks(Vec<Lock>),
 }

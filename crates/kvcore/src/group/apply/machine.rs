@@ -167,6 +167,7 @@ impl StateMachine {
                 if state.transactions.last_ticket != last_ticket {
                     locks.note_locked(&state.transactions);
                 }
+                locks.note_floor(&state.transactions);
                 locks.note_removal(changes.removed, index);
                 locks.note_touch(changes.touched, index);
                 raft.raw.mut_store().progress.state = state;

@@ -1,4 +1,4 @@
-//! A leader's queue of the commands that wait for a lock or a hold.
+//! A leader's queue of the commands that wait for a lock, a hold or [a reader](super::delays).
 //!
 //! The queue affects only progress and fairness: every command is checked again when it is applied.
 //! Its commands are proposed directly behind the resolve that unblocks them, so a hot key changes
@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::delays::{Delays, WriteDelay};
 use super::proposals::Waiter;
 use crate::event::Reply;
 use crate::group::turn::Turn;
@@ -30,6 +31,7 @@ pub(crate) struct LockQueue<R> {
     /// The holder of each key hash, as far as the queue has seen locks or released prepares since it
     /// was last empty.
     locks: BTreeMap<u64, Holder>,
+    delays: Delays,
 }
 
 /// What the leader must do after a change of the queue.
@@ -44,7 +46,7 @@ pub(crate) struct Released<R> {
 struct Entry<R> {
     command: Command,
     waiter: Waiter<R>,
-    /// The hashes of the command's keys.
+    /// The hashes of the keys that the command waits for.
     keys: Vec<u64>,
     /// Whether the command waits for the end of a hold.
     is_held: bool,
@@ -63,13 +65,22 @@ enum Rank {
 
 impl<R> Default for LockQueue<R> {
     fn default() -> Self {
-        Self { entries: Vec::new(), locks: BTreeMap::new() }
+        Self { entries: Vec::new(), locks: BTreeMap::new(), delays: Delays::default() }
     }
 }
 
 impl<R> LockQueue<R> {
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.entries.is_empty() && self.delays.is_empty()
+    }
+
+    pub fn has_commands(&self) -> bool {
+        !self.entries.is_empty()
+    }
+
+    /// Starts, extends or ends a reader's delay. Call [`LockQueue::release`] next.
+    pub fn delay(&mut self, delay: WriteDelay) {
+        self.delays.set(delay);
     }
 
     /// Handles a new command. Returns it for proposing, unless it is known to be blocked. A resolve
@@ -91,7 +102,7 @@ impl<R> LockQueue<R> {
             released.commands.insert(0, (command, waiter));
             return released;
         }
-        let entry = Entry::new(command, waiter);
+        let mut entry = Entry::new(command, waiter);
         let is_locked = entry.keys.iter().any(|key| self.locks.contains_key(key));
         if matches!(&entry.command, Command::Transaction(step) if step.spans_partitions()) {
             self.insert(entry, turn);
@@ -99,7 +110,7 @@ impl<R> LockQueue<R> {
         }
         // Any other command neither wounds nor waits for claims, so it needs no pass over the queue.
         let mut released = Released { commands: Vec::new(), to_wound: BTreeSet::new() };
-        if !is_locked {
+        if !is_locked && !entry.is_delayed(&self.delays, turn) {
             released.commands.push((entry.command, entry.waiter));
         } else if entry.may_wait(turn) {
             self.insert(entry, turn);
@@ -149,6 +160,7 @@ impl<R> LockQueue<R> {
     /// another tick.
     pub fn release(&mut self, turn: &mut Turn<'_, R>) -> Released<R> {
         let mut released = Released { commands: Vec::new(), to_wound: BTreeSet::new() };
+        self.delays.expire(turn.now);
         // A prepare waits if one of its keys is claimed with a lower rank.
         let mut claims: BTreeMap<u64, Rank> = BTreeMap::new();
         for mut entry in std::mem::take(&mut self.entries) {
@@ -156,7 +168,11 @@ impl<R> LockQueue<R> {
             let holders = entry.keys.iter().filter_map(|key| self.locks.get(key).copied());
             let holders: Vec<_> = holders.filter(|holder| Some(*holder) != own).collect();
             let is_claimed = |key| claims.get(key).is_some_and(|claim| *claim < rank);
-            if holders.is_empty() && !entry.is_held && !entry.keys.iter().any(is_claimed) {
+            if holders.is_empty()
+                && !entry.is_held
+                && !entry.keys.iter().any(is_claimed)
+                && !entry.is_delayed(&self.delays, turn)
+            {
                 self.locks.extend(entry.keys.iter().filter_map(|key| Some((*key, own?))));
                 released.commands.push((entry.command, entry.waiter));
             } else if entry.may_wait(turn) {
@@ -195,7 +211,10 @@ impl<R> LockQueue<R> {
 
 impl<R> Entry<R> {
     fn new(command: Command, waiter: Waiter<R>) -> Self {
-        let keys = command.keys().map(|key| lock_hash(key)).collect();
+        // Only `apply` can tell whether a read must wait for a lock.
+        let accesses =
+            command.accesses().filter(|(_, is_exclusive)| *is_exclusive || waiter.was_blocked);
+        let keys = accesses.map(|(key, _)| lock_hash(key)).collect();
         Self { command, waiter, keys, is_held: false, wounded: Vec::new() }
     }
 
@@ -206,6 +225,12 @@ impl<R> Entry<R> {
 
     fn rank(&self) -> Rank {
         self.holder().map_or(Rank::First, Rank::of)
+    }
+
+    fn is_delayed(&mut self, delays: &Delays, turn: &Turn<'_, R>) -> bool {
+        // A reservation is delayed in place of the writes that will replace it.
+        prepare_of(&self.command).map_or_else(|| self.command.changes_keys(), Prepare::may_wait)
+            && delays.applies(&self.command, &self.keys, &mut self.waiter, turn)
     }
 
     fn may_wait(&self, turn: &Turn<'_, R>) -> bool {

@@ -5,6 +5,7 @@
 //! command.
 
 pub(super) mod clock;
+pub(super) mod delays;
 pub(super) mod event_retention;
 pub(super) mod expiry;
 pub(super) mod lock_queue;

@@ -27,14 +27,25 @@ pub(crate) struct Waiter<R> {
     pub reply: R,
     /// Until when the command may wait for a lock or a hold.
     pub wait_until: Time,
+    /// Until when readers may delay the command.
+    pub delay_until: Time,
+    /// The number of the newest reader when the command was first delayed.
+    pub last_reader: Option<u64>,
     /// Whether the command was applied without effect, because it was blocked.
     pub was_blocked: bool,
 }
 
 impl<R> Waiter<R> {
     pub fn new(reply: R, wait_until: Time, turn: &Turn<'_, R>) -> Self {
+        let halfway = turn.now + wait_until.since(turn.now) / 2;
         let wait_until = wait_until.min(turn.now + turn.settings.scaled(LOCK_WAIT_MAX));
-        Self { reply, wait_until, was_blocked: false }
+        Self {
+            reply,
+            wait_until,
+            delay_until: wait_until.min(halfway),
+            last_reader: None,
+            was_blocked: false,
+        }
     }
 
     pub fn reply_all(

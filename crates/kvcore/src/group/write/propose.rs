@@ -172,7 +172,7 @@ impl<R> Proposer<R> {
         let blocked =
             self.proposals.resolve(LogIndex(entry.index), Term(entry.term), outcomes, turn);
         let Outcomes::Partition(outcomes) = outcomes else { return };
-        if blocked.is_empty() && self.lock_queue.is_empty() {
+        if blocked.is_empty() && !self.lock_queue.has_commands() {
             return;
         }
         let payload = EntryPayload::decode_shared(&entry.data).expect("the entry was applied");

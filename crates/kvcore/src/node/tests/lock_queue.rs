@@ -1,5 +1,6 @@
 //! Commands that wait for locks and holds, and what a replica tells its driver about them.
 
+mod delays;
 mod wounds;
 
 use std::time::Duration;

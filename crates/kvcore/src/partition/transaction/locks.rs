@@ -49,6 +49,11 @@ impl LockMask {
         self.0 |= Self::bit(key);
     }
 
+    /// Returns the mask of the keys with these [hashes](lock_hash).
+    pub(crate) fn of_hashes(hashes: &[u64]) -> Self {
+        Self(hashes.iter().fold(0, |mask, hash| mask | (1 << (hash % u64::from(u64::BITS)))))
+    }
+
     /// Returns the positions of the bits that are set.
     pub(crate) fn positions(self) -> impl Iterator<Item = usize> {
         let next = |bits: &u64| Some(bits & bits.wrapping_sub(1));
@@ -57,7 +62,7 @@ impl LockMask {
     }
 
     fn bit(key: &[u8]) -> u64 {
-        1 << (lock_hash(key) % u64::from(u64::BITS))
+        Self::of_hashes(&[lock_hash(key)]).0
     }
 }
 
@@ -95,8 +100,10 @@ pub(in crate::partition) fn blocker<R: Records>(
     if state.transactions.locks.is_empty() {
         return Ok(None);
     }
-    for key in command.keys() {
-        if let Some(lock) = lock_of(state, records, key)? {
+    for (key, is_exclusive) in command.accesses() {
+        let Some(lock) = lock_of(state, records, key)? else { continue };
+        let is_expired = || Ok(records.head(key)?.is_some_and(|it| !it.is_live(state.clock_ms)));
+        if is_exclusive || !lock.is_read_only || is_expired()? {
             let is_overdue = lock.is_overdue(state.clock_ms);
             let (holder, key_hash) = (lock.into(), lock_hash(key));
             return Ok(Some(Blocker::Lock { holder, key_hash, is_overdue }));

@@ -4,7 +4,7 @@
 //! prepare. So resolving gives the results that the prepare has returned, and cannot fail. Only
 //! the versions differ: watches need versions in log order, so they are issued by the resolve.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -13,6 +13,7 @@ use super::rows::{Intent, Lock, Ticket, TransactionId};
 use super::{LockMask, Stop, execute_all};
 use crate::codec;
 use crate::ids::Version;
+use crate::level::Level;
 use crate::partition::execute::execute;
 use crate::partition::staged::Staged;
 use crate::partition::system::{Expiration, ExpiryTarget};
@@ -47,7 +48,7 @@ pub(super) fn prepare<R: Records>(
     let (since_ms, transactions) = (state.clock_ms, &mut state.transactions);
     let overdue_ms = since_ms.saturating_add(ttl_ms.min(TTL_MS_MAX));
     let intent = Intent {
-        lock: Lock { holder: id, home, since_ms, overdue_ms, priority },
+        lock: Lock { holder: id, home, since_ms, overdue_ms, priority, is_read_only: false },
         ticket: transactions.next_ticket(),
         offset: state.offset,
         writes: writes.into_iter().map(unconditional).collect(),
@@ -89,7 +90,7 @@ pub(super) fn resolve<R: Records>(
     let is_committed =
         ticket.is_some_and(|it| it == intent.ticket || records.faults().tickets_ignored());
     let results = is_committed.then(|| apply_writes(state, records, &intent)).transpose()?;
-    for key in locked_keys(records, &intent) {
+    for key in locks_of(records, &intent).into_keys() {
         records.delete_system(Lock::row(key));
         restore_expiry(state, records, key)?;
     }
@@ -106,12 +107,17 @@ pub(super) fn resolve<R: Records>(
 
 /// Stores an intent and its locks.
 fn store<R: Records>(mask: &mut LockMask, records: &mut R, intent: &Intent) {
-    let lock = Bytes::from(codec::encode(&intent.lock));
-    for key in locked_keys(records, intent) {
+    let level = if intent.lock.priority.is_some() { Level::WOUND_WAIT } else { Level::INITIAL };
+    for (key, lock) in locks_of(records, intent) {
         mask.insert(key);
-        records.put_system(Lock::row(key), lock.clone());
+        records
+            .put_system(Lock::row(key), codec::encode_from(level, &lock, size_of::<Lock>()).into());
     }
-    records.put_system(Intent::row(intent.lock.holder), codec::encode(intent).into());
+    let bytes = size_of::<Intent>() + intent.writes.iter().map(Write::size).sum::<usize>();
+    records.put_system(
+        Intent::row(intent.lock.holder),
+        codec::encode_from(level, intent, bytes).into(),
+    );
 }
 
 fn intent_of<R: Records>(
@@ -167,11 +173,10 @@ fn unconditional(write: Write) -> Write {
     Write { key: write.key, action, condition: Condition::Always, idempotency_key: None }
 }
 
-/// Returns every key of an intent, including the keys that it only reads.
-fn locked_keys<'a, R: Records>(records: &R, intent: &'a Intent) -> BTreeSet<&'a Bytes> {
-    let skips_reads = records.faults().read_keys_unlocked();
-    let locked = intent.writes.iter().filter(|write| write.action.changes_key() || !skips_reads);
-    locked.map(|write| &write.key).collect()
+fn locks_of<'a, R: Records>(records: &R, intent: &'a Intent) -> BTreeMap<&'a Bytes, Lock> {
+    let mut locks = intent.locks();
+    locks.retain(|_, lock| !(lock.is_read_only && records.faults().read_keys_unlocked()));
+    locks
 }
 
 /// Stores the expiry index row of a record that has expired while it was locked.

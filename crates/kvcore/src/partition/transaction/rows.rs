@@ -1,6 +1,7 @@
 //! The system rows of transactions: locks, intents and decisions. Their keys are described in
 //! [`crate::partition::system`].
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
@@ -53,7 +54,7 @@ counter! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CutId(pub u64);
 
-/// An exclusive lock on a key.
+/// A lock on a key. It excludes writes and other locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Lock {
     pub holder: TransactionId,
@@ -65,12 +66,15 @@ pub struct Lock {
     pub overdue_ms: u64,
     #[serde(with = "Since::<16>")]
     pub priority: Option<Priority>,
+    /// Whether the holder is known not to write the key.
+    #[serde(with = "Since::<16>")]
+    pub is_read_only: bool,
 }
 
 /// The prepared operations of a participant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
-    /// The lock on each key of `writes`. The writes take effect as of its `since_ms`.
+    /// What the locks on the keys of `writes` share. The writes take effect as of its `since_ms`.
     pub lock: Lock,
     pub ticket: Ticket,
     /// The partition's offset when the intent was stored.
@@ -145,6 +149,13 @@ impl Lock {
         [&Self::PREFIX[..], key].concat().into()
     }
 
+    /// Returns whether the lock can make a read of its key outdated. An expiry is a change of the key,
+    /// which must not show while any holder relies on the live record.
+    #[must_use]
+    pub fn affects_read(&self, is_expired: bool) -> bool {
+        is_expired || !self.is_read_only
+    }
+
     /// Returns whether the lock has outlived its TTL at partition time `clock_ms`.
     #[must_use]
     pub fn is_overdue(&self, clock_ms: u64) -> bool {
@@ -165,6 +176,18 @@ impl Intent {
     #[must_use]
     pub fn row(id: TransactionId) -> Bytes {
         id.row(INTENT)
+    }
+
+    /// Returns the lock on each key, including the keys that are only read.
+    #[must_use]
+    pub fn locks(&self) -> BTreeMap<&Bytes, Lock> {
+        let read_only = Lock { is_read_only: self.lock.priority.is_some(), ..self.lock };
+        let mut locks = BTreeMap::new();
+        for write in &self.writes {
+            locks.entry(&write.key).or_insert(read_only).is_read_only &=
+                !write.action.changes_key();
+        }
+        locks
     }
 
     /// Returns whether any of the operations may change a key.

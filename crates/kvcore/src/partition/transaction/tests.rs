@@ -4,7 +4,7 @@ mod home;
 mod participant;
 
 use bytes::Bytes;
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 
 use super::*;
 use crate::partition::{
@@ -121,6 +121,14 @@ impl From<Commit> for Input {
 
 fn id(number: u64) -> TransactionId {
     TransactionId { timestamp_ms: number, random: 9 }
+}
+
+const PRIORITY: Priority =
+    Priority { timestamp_ms: 2, coordinator: NodeId::from_u128(0), sequence: 3 };
+
+/// Returns a prepare of feature level 16.
+fn prioritized(number: u64, writes: Vec<Write>) -> Prepare {
+    Prepare { priority: Some(PRIORITY), ..prepare(number, writes) }
 }
 
 fn prepare(number: u64, writes: Vec<Write>) -> Prepare {

@@ -29,10 +29,10 @@ pub use self::commit::{ReservationGuard, reserve};
 pub use self::cut::take_cut;
 pub use self::lock_wait::LockWait;
 pub use self::passes::{Values, read};
-use super::reads::{SnapshotRequest, SnapshotResponse};
+use super::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use super::runtime::Runtime;
 use super::{IdSource, Outcome, StepError, Transaction};
-use crate::partition::transaction::{Lock, TransactionId};
+use crate::partition::transaction::{Holder, Lock, TransactionId};
 use crate::partition::{Action, Command, StoredResult, Write, WriteOutcome, WriteResult};
 
 /// Initial timeout for one attempt of an idempotent call. Longer than the election timeout, so that
@@ -95,6 +95,20 @@ pub trait Cluster: Runtime {
         deadline: Instant,
     ) -> impl Future<Output = Result<Vec<SnapshotResponse>, Self::Error>> + Send;
 
+    /// Ends a reader's delay of writes in these partitions. Best effort.
+    fn resume_writes(
+        &self,
+        reader: ReaderId,
+        partitions: Vec<PartitionId>,
+    ) -> impl Future<Output = ()> + Send;
+
+    /// Calls [`super::serve::is_uncommitted`] on the holder's home. Returns `false` after any error.
+    fn is_uncommitted(
+        &self,
+        holder: Holder,
+        deadline: Instant,
+    ) -> impl Future<Output = bool> + Send;
+
     /// Calls [`DriverState::note_wounded`] on a node. Best effort.
     fn report_wound(
         &self,
@@ -134,6 +148,8 @@ pub struct DriverState {
     preparing: BTreeMap<TransactionId, oneshot::Sender<()>>,
     /// The number of priorities that were issued.
     sequence: u64,
+    /// Cloned by the one read-only transaction that takes locks.
+    locking_reader: Arc<()>,
 }
 
 impl DriverState {

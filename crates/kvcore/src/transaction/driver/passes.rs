@@ -1,18 +1,33 @@
-//! Runs [read-only transactions](crate::transaction::reads) in two passes, without locks or log
-//! entries. If their keys keep changing, they take locks like any other transaction.
+//! Runs [read-only transactions](crate::transaction::reads).
+//!
+//! A transaction reads its keys in passes until two of them agree. If the keys keep changing, it asks
+//! their leaders to delay writes. As a last resort it takes locks, but only one transaction of a node
+//! does so at a time, so that readers never queue behind each other.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::{join, join_all};
 
-use super::{BACKOFF_MIN, CallError, Cluster, commit};
+use super::{BACKOFF_MAX, BACKOFF_MIN, CallError, Cluster, commit};
+use crate::level::Level;
+use crate::partition::transaction::Holder;
 use crate::partition::{Limits, Record, RecordHead, Write, WriteResult};
 use crate::transaction::reads::{
-    OPTIMISTIC_ATTEMPTS, Part, ReadOnlyTransaction, SnapshotRead, SnapshotResponse,
+    LockPolicy, ReadOnlyTransaction, ReaderId, SnapshotRead, SnapshotRequest, SnapshotResponse,
 };
-use crate::transaction::runtime::Observation;
-use crate::transaction::{Outcome, Transaction};
+use crate::transaction::runtime::{Observation, cutoff, millis};
+use crate::transaction::serve::lock_deadline;
+use crate::transaction::{Outcome, StepError, Transaction};
+
+/// A transaction delays writes after this many passes, or takes locks below feature level 16.
+const OPTIMISTIC_PASSES: u32 = 3;
+/// A transaction that delays writes takes locks after this many passes in total.
+const DELAYING_PASSES: u32 = 24;
+/// A delay lasts for this time plus two passes, unless the next pass extends it.
+const DELAY_MIN: Duration = Duration::from_millis(50);
 
 /// Whether the caller needs the values that a transaction reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,13 +37,6 @@ pub enum Values {
     Optional,
 }
 
-/// Why a pass has no result.
-enum PassError<E> {
-    TooLarge,
-    Contended,
-    Call(E),
-}
-
 /// Executes a transaction that only reads and checks keys.
 pub async fn read<C: Cluster>(
     cluster: &Arc<C>,
@@ -36,98 +44,229 @@ pub async fn read<C: Cluster>(
     values: Values,
     deadline: Instant,
 ) -> Result<Outcome, C::Error> {
-    let transaction = ReadOnlyTransaction::new(writes.clone(), cluster.partitioner()?);
-    loop {
-        for _ in 0..OPTIMISTIC_ATTEMPTS {
-            match read_twice(&**cluster, &transaction, values, deadline).await {
-                Ok(Some(outcome)) => return Ok(outcome),
-                Ok(None) => {}
-                Err(PassError::Contended) => break,
-                Err(PassError::TooLarge) => return Ok(Outcome::ReadLimit),
-                Err(PassError::Call(error)) => return Err(error),
-            }
-        }
-        cluster.observe(Observation::LockingRead);
-        let locking = Transaction { writes: writes.clone(), idempotency_key: None };
-        // A transaction without writes is never in doubt, and is worthless without its values.
-        match Box::pin(commit::coordinate(cluster, locking, None, deadline)).await {
-            Ok(Outcome::Committed(results)) if results.contains(&WriteResult::ReadSkipped) => {
-                return Err(C::Error::OVERLOADED);
-            }
-            Ok(Outcome::Unknown) => return Err(C::Error::OVERLOADED),
-            // Locks need disk space, but reads must work without it.
-            Err(error) if error.is_disk_full() && cluster.now() + BACKOFF_MIN < deadline => {}
-            outcome => return outcome,
-        }
-        cluster.sleep_until(cluster.now() + BACKOFF_MIN).await;
-    }
-}
-
-/// Makes both passes. Returns `None` if a key may have changed in between.
-async fn read_twice<C: Cluster>(
-    cluster: &C,
-    transaction: &ReadOnlyTransaction,
-    values: Values,
-    deadline: Instant,
-) -> Result<Option<Outcome>, PassError<C::Error>> {
-    let parts = transaction.parts();
-    let first = pass(cluster, parts, values, deadline).await?;
-    let first = if values == Values::Optional { with_empty_values(first) } else { first };
-    let outcome = transaction.evaluate(&first);
-    let is_failed = matches!(outcome, Outcome::Failed(_));
-    if parts.len() == 1 || is_failed || cluster.faults().reads_unvalidated() {
-        return Ok(Some(outcome));
-    }
-    let second = pass(cluster, parts, Values::Optional, deadline).await?;
-    let are_equal = first.iter().zip(&second).all(|(first, it)| first.is_unchanged_in(it));
-    cluster.observe(Observation::PassesCompared { are_equal });
-    Ok(are_equal.then_some(outcome))
-}
-
-/// Reads all parts in parallel, each within an equal share of the limit. The parts that need more
-/// then share what is left.
-async fn pass<C: Cluster>(
-    cluster: &C,
-    parts: &[Part],
-    values: Values,
-    deadline: Instant,
-) -> Result<Vec<SnapshotRead>, PassError<C::Error>> {
-    let (mut reads, mut missing) = (vec![None; parts.len()], Vec::from_iter(0..parts.len()));
-    while !missing.is_empty() {
-        let used = reads.iter().flatten().map(SnapshotRead::record_bytes).sum();
-        let share = Limits::BATCH_READ_BYTES_MAX.saturating_sub(used) / missing.len();
-        let request = |part: &Part| match values {
-            Values::Needed => (part.partition, part.first_pass(share)),
-            Values::Optional => (part.partition, part.second_pass()),
-        };
-        let requests = missing.iter().map(|index| request(&parts[*index])).collect();
-        let responses =
-            cluster.read_snapshots(requests, deadline).await.map_err(PassError::Call)?;
-        for (&index, response) in missing.iter().zip(responses) {
-            match response {
-                SnapshotResponse::Read(read) if read.keys.len() == parts[index].writes.len() => {
-                    reads[index] = Some(read);
-                }
-                SnapshotResponse::TooLarge => {}
-                SnapshotResponse::Read(_) | SnapshotResponse::Contended => {
-                    return Err(PassError::Contended);
-                }
-            }
-        }
-        if missing.extract_if(.., |index| reads[*index].is_some()).count() == 0 {
-            return Err(PassError::TooLarge);
-        }
-    }
-    Ok(reads.into_iter().flatten().collect())
-}
-
-/// Gives each live key a record without a value.
-fn with_empty_values(mut reads: Vec<SnapshotRead>) -> Vec<SnapshotRead> {
-    let empty = |RecordHead { version, expires_at_ms }| {
-        Record { version, expires_at_ms, content_type: None, value: Bytes::new() }.encode()
+    let mut reader = Reader {
+        cluster,
+        transaction: ReadOnlyTransaction::new(writes.clone(), cluster.partitioner()?),
+        values,
+        deadline,
+        is_nonblocking: cluster.level() >= Level::NONBLOCKING_READS,
+        previous: Vec::new(),
+        is_uncommitted: BTreeMap::new(),
+        delay: None,
     };
-    for key in reads.iter_mut().flat_map(|read| &mut read.keys) {
-        key.record = key.head.filter(|_| key.is_live).map(empty);
+    let (cutoff, mut passes, mut backoff) = (cutoff(cluster.now(), deadline), 0, BACKOFF_MIN);
+    loop {
+        let began = cluster.now();
+        match reader.next_pass().await {
+            Ok(Some(outcome)) => return Ok(outcome),
+            Ok(None) | Err(PassError::Contended) => passes += 1,
+            Err(PassError::TooLarge) => return Ok(Outcome::ReadLimit),
+            Err(PassError::Call(error)) => return Err(error),
+        }
+        if passes < OPTIMISTIC_PASSES {
+            continue;
+        }
+        if cluster.now() >= cutoff {
+            let partition = reader.transaction.parts()[0].partition;
+            return Err(C::Error::new(partition, StepError::Locked { is_overdue: false }));
+        }
+        if reader.is_nonblocking && passes < DELAYING_PASSES {
+            reader.delay_writes(DELAY_MIN + 2 * cluster.now().duration_since(began));
+            continue;
+        }
+        reader.resume_writes();
+        if let Some(outcome) = Box::pin(read_with_locks(cluster, &writes, deadline)).await? {
+            return Ok(outcome);
+        }
+        cluster.sleep_until(cutoff.min(cluster.now() + backoff)).await;
+        (passes, backoff) = (0, BACKOFF_MAX.min(2 * backoff));
     }
-    reads
+}
+
+/// Returns `None` if the transaction must continue without locks.
+async fn read_with_locks<C: Cluster>(
+    cluster: &Arc<C>,
+    writes: &[Write],
+    deadline: Instant,
+) -> Result<Option<Outcome>, C::Error> {
+    let permit = cluster.with_state(|state| {
+        (Arc::strong_count(&state.locking_reader) == 1).then(|| Arc::clone(&state.locking_reader))
+    });
+    let Some(_permit) = permit else { return Ok(None) };
+    cluster.observe(Observation::LockingRead);
+    let transaction = Transaction { writes: writes.to_vec(), idempotency_key: None };
+    match commit::coordinate(cluster, transaction, None, deadline).await {
+        // A transaction without writes is never in doubt, and is worthless without its values.
+        Ok(Outcome::Committed(results)) if results.contains(&WriteResult::ReadSkipped) => Ok(None),
+        Ok(Outcome::Unknown) => Ok(None),
+        // Locks need disk space, but reads must work without it.
+        Err(error) if error.is_disk_full() => Ok(None),
+        outcome => outcome.map(Some),
+    }
+}
+
+/// One read-only transaction in progress.
+struct Reader<'a, C: Cluster> {
+    cluster: &'a Arc<C>,
+    transaction: ReadOnlyTransaction,
+    values: Values,
+    deadline: Instant,
+    is_nonblocking: bool,
+    /// The last complete pass, if any. It lacks the values of the keys that it has found changed.
+    previous: Vec<SnapshotRead>,
+    /// What the homes have reported since the pass before that one.
+    is_uncommitted: BTreeMap<Holder, bool>,
+    delay: Option<(ReaderId, u64)>,
+}
+
+/// Why a pass has no result.
+enum PassError<E> {
+    TooLarge,
+    Contended,
+    Call(E),
+}
+
+impl<C: Cluster> Reader<'_, C> {
+    /// Makes a pass. Returns the outcome if that is now certain.
+    async fn next_pass(&mut self) -> Result<Option<Outcome>, PassError<C::Error>> {
+        // Asking the homes during the pass leaves the holders the least time to commit.
+        let known = holders(&self.previous).filter(|it| !self.may_have_committed(it)).collect();
+        let (reads, reported) = join(self.read_parts(), self.query_homes(known)).await;
+        let mut reads = reads?;
+        let previous = std::mem::take(&mut self.previous);
+        self.is_uncommitted = reported;
+        self.fill_in_values(&mut reads, &previous);
+        let is_certain = if previous.is_empty() {
+            let has_failed = || matches!(self.transaction.evaluate(&reads), Outcome::Failed(_));
+            reads.len() == 1
+                || self.cluster.faults().reads_unvalidated()
+                || (self.transaction.has_conditions()
+                    && holders(&reads).count() == 0
+                    && has_failed())
+        } else {
+            let are_equal =
+                previous.iter().zip(&reads).all(|(before, it)| before.is_unchanged_in(it))
+                    && self.are_holders_uncommitted(&reads).await;
+            self.cluster.observe(Observation::PassesCompared { are_equal });
+            are_equal
+        };
+        self.previous = reads;
+        Ok(is_certain.then(|| self.transaction.evaluate(&self.previous)))
+    }
+
+    async fn are_holders_uncommitted(&mut self, reads: &[SnapshotRead]) -> bool {
+        if holders(reads).any(|it| self.may_have_committed(&it)) {
+            return false;
+        }
+        let new = holders(reads).filter(|it| !self.is_uncommitted.contains_key(it)).collect();
+        let reported = self.query_homes(new).await;
+        self.is_uncommitted.extend(reported);
+        holders(reads).all(|it| self.is_uncommitted[&it])
+    }
+
+    fn may_have_committed(&self, holder: &Holder) -> bool {
+        self.is_uncommitted.get(holder) == Some(&false)
+    }
+
+    async fn query_homes(&self, holders: BTreeSet<Holder>) -> BTreeMap<Holder, bool> {
+        let (cluster, deadline) = (&**self.cluster, lock_deadline(&**self.cluster, self.deadline));
+        let query =
+            |holder| async move { (holder, cluster.is_uncommitted(holder, deadline).await) };
+        join_all(holders.into_iter().map(query)).await.into_iter().collect()
+    }
+
+    /// Reads all parts in parallel, each within an equal share of the limit. The parts that need more
+    /// then share what is left.
+    async fn read_parts(&self) -> Result<Vec<SnapshotRead>, PassError<C::Error>> {
+        let parts = self.transaction.parts();
+        let (mut reads, mut missing) = (vec![None; parts.len()], Vec::from_iter(0..parts.len()));
+        while !missing.is_empty() {
+            let held = reads.iter().flatten().chain(&self.previous);
+            let used = held.map(SnapshotRead::record_bytes).sum();
+            let mut requests: Vec<_> =
+                missing.iter().map(|it| (parts[*it].partition, self.request(*it))).collect();
+            let sharing = requests.iter().filter(|(_, it)| it.has_values()).count();
+            let share = Limits::BATCH_READ_BYTES_MAX.saturating_sub(used) / sharing.max(1);
+            for (_, request) in requests.iter_mut().filter(|(_, it)| it.has_values()) {
+                request.bytes_max = u32::try_from(share).unwrap_or(u32::MAX);
+            }
+            let responses = self.cluster.read_snapshots(requests, self.deadline).await;
+            for (&index, response) in missing.iter().zip(responses.map_err(PassError::Call)?) {
+                match response {
+                    SnapshotResponse::Read(read)
+                        if read.keys.len() == parts[index].writes.len() =>
+                    {
+                        reads[index] = Some(read);
+                    }
+                    SnapshotResponse::TooLarge => {}
+                    SnapshotResponse::Read(_) | SnapshotResponse::Contended => {
+                        return Err(PassError::Contended);
+                    }
+                }
+            }
+            if missing.extract_if(.., |index| reads[*index].is_some()).count() == 0 {
+                return Err(PassError::TooLarge);
+            }
+        }
+        Ok(reads.into_iter().flatten().collect())
+    }
+
+    /// Returns the next request for a part. It fetches only the values that the last pass lacks.
+    fn request(&self, part: usize) -> SnapshotRequest {
+        let (parts, previous) = (self.transaction.parts(), self.previous.get(part));
+        let needs_value = |index: usize| {
+            let before = previous.map(|read| &read.keys[index]);
+            self.values == Values::Needed
+                && before.is_none_or(|it| it.is_live && it.record.is_none())
+        };
+        let holders = previous.into_iter().flat_map(|read| &read.holders);
+        let wait_for = holders.filter(|it| self.may_have_committed(it)).map(|it| it.id).collect();
+        let locks = match self.is_nonblocking && parts.len() > 1 {
+            true => LockPolicy::Report { wait_for },
+            false => LockPolicy::Wait,
+        };
+        SnapshotRequest { locks, delay: self.delay, ..parts[part].request(needs_value) }
+    }
+
+    fn fill_in_values(&self, reads: &mut [SnapshotRead], previous: &[SnapshotRead]) {
+        let empty = |RecordHead { version, expires_at_ms }| {
+            Record { version, expires_at_ms, content_type: None, value: Bytes::new() }.encode()
+        };
+        let mut before = previous.iter().flat_map(|read| &read.keys);
+        for key in reads.iter_mut().flat_map(|read| &mut read.keys) {
+            let same = before.next().filter(|before| before.head == key.head);
+            if key.is_live && key.record.is_none() {
+                key.record = match self.values {
+                    Values::Needed => same.and_then(|it| it.record.clone()),
+                    Values::Optional => key.head.map(empty),
+                };
+            }
+        }
+    }
+
+    fn delay_writes(&mut self, time: Duration) {
+        let (_, delay_ms) = self.delay.get_or_insert_with(|| {
+            self.cluster.observe(Observation::DelayingRead);
+            (ReaderId(self.cluster.random()), 0)
+        });
+        *delay_ms = millis(time);
+    }
+
+    fn resume_writes(&mut self) {
+        let Some((reader, _)) = self.delay.take() else { return };
+        let partitions = self.transaction.parts().iter().map(|part| part.partition).collect();
+        let cluster = Arc::clone(self.cluster);
+        self.cluster
+            .spawn(Box::pin(async move { cluster.resume_writes(reader, partitions).await }));
+    }
+}
+
+impl<C: Cluster> Drop for Reader<'_, C> {
+    fn drop(&mut self) {
+        self.resume_writes();
+    }
+}
+
+fn holders(reads: &[SnapshotRead]) -> impl Iterator<Item = Holder> {
+    reads.iter().flat_map(|read| &read.holders).copied()
 }

@@ -5,8 +5,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use placement::PartitionId;
 
-use super::locks::{lock_of, wait_for_release};
-use super::{ATTEMPTS_MAX, Replica, Store, as_leader, lock_deadline};
+use super::locks::{lock_of, pass_or_wait};
+use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader, lock_deadline};
 use crate::ids::LogIndex;
 use crate::partition::RecordHead;
 use crate::partition::transaction::Lock;
@@ -17,6 +17,7 @@ use crate::transaction::reads::must_wait;
 pub struct Stored {
     /// The encoded record, unless it has expired according to the log.
     pub record: Option<Bytes>,
+    /// The lock, if it affects the read.
     pub lock: Option<Lock>,
     /// Whether there is a record that has expired according to the log.
     is_expired: bool,
@@ -31,7 +32,7 @@ pub fn expires_ms(record: &Bytes) -> u64 {
     RecordHead::decode(record).ok().and_then(|head| head.expires_at_ms).unwrap_or(u64::MAX)
 }
 
-/// Reads a key's record on the leader, and waits for a transaction that has locked the key.
+/// Reads a key's record on the leader, and waits for a transaction that may have changed it.
 pub async fn read_key<S: Store>(
     store: &S,
     partition: PartitionId,
@@ -44,7 +45,12 @@ pub async fn read_key<S: Store>(
         let Stored { record, lock, is_expired, needs_tick } =
             as_leader(store, partition, 1, deadline, |it| look_up(store, it, key)).await?;
         if let Some(lock) = lock.filter(|it| must_wait(it, waited_for, is_expired || needs_tick)) {
-            wait_for_release(store, partition, key, lock, wait_until).await?;
+            let holders = Holders::from([((partition, lock.holder), (key.clone(), lock))]);
+            if Box::pin(pass_or_wait(store, holders, !is_expired && !needs_tick, wait_until))
+                .await?
+            {
+                return Ok(record);
+            }
             waited_for = Some(lock.holder);
         } else if needs_tick && !has_ticked {
             store.commit_tick(partition, deadline).await?;
@@ -96,5 +102,6 @@ async fn look_up<S: Store>(store: &S, replica: Replica, key: &Bytes) -> Result<S
     let expires_ms = record.as_ref().map_or(u64::MAX, expires_ms);
     let is_expired = expires_ms <= logged_ms;
     let needs_tick = !is_expired && expires_ms <= replica.clock_ms(store);
+    let lock = lock.filter(|lock| lock.affects_read(is_expired || needs_tick));
     Ok(Stored { record: record.filter(|_| !is_expired), lock, is_expired, needs_tick })
 }

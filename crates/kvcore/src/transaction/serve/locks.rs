@@ -1,18 +1,26 @@
 //! Waits for locks, and starts the recovery of those that are overdue.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::future::pending;
+use std::pin::pin;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::{Either, join_all, select};
 use placement::PartitionId;
 
-use super::{Replica, Store};
+use super::{Replica, Store, as_leader};
 use crate::group::LOCK_WAIT_MAX;
+use crate::level::Level;
 use crate::partition::Command;
-use crate::partition::transaction::{Lock, TransactionId};
+use crate::partition::transaction::{Decision, Holder, Lock, TransactionId};
 use crate::read_gate::ReadGate;
 use crate::rejection::Rejection;
+use crate::transaction::reads;
 use crate::transaction::runtime::{Observation, Runtime, cutoff, timeout_at};
+
+/// A read asks a home only after this time, in which most uncontended locks are released.
+const QUERY_HOME_AFTER: Duration = Duration::from_millis(1);
 
 /// One locked key of each transaction that a read must wait for.
 pub type Holders = BTreeMap<(PartitionId, TransactionId), (Bytes, Lock)>;
@@ -52,10 +60,54 @@ pub fn reject_if_stuck(
     if mask.is_empty() {
         return result;
     }
-    for lock in command.keys().filter(|key| mask.may_contain(key)).filter_map(cached_lock) {
-        result = result.and(reject_if_overdue(store, partition, gate, lock));
+    for (key, is_exclusive) in command.accesses().filter(|(key, _)| mask.may_contain(key)) {
+        if let Some(lock) = cached_lock(key) {
+            let overdue = reject_if_overdue(store, partition, gate, lock);
+            if is_exclusive || !lock.is_read_only {
+                result = result.and(overdue);
+            }
+        }
     }
     result
+}
+
+/// Returns whether an attempt has not committed so far, on the leader of its home.
+pub async fn is_uncommitted<S: Store>(
+    store: &S,
+    Holder { id, home, .. }: Holder,
+    deadline: Instant,
+) -> Result<bool, Rejection> {
+    let read = |replica: Replica| async move {
+        let decision: Option<Decision> = store.system_row(&replica, Decision::row(id)).await?;
+        let verdict = decision.map(|it| it.verdict).filter(|_| !store.faults().decisions_hidden());
+        Ok(reads::is_uncommitted(id, verdict.as_ref(), replica.gate.locks().floor_ms()))
+    };
+    as_leader(store, home, 0, deadline, read).await
+}
+
+/// Waits for the holders of records that were just read. Returns `true` if the homes confirm that
+/// the records were current, and `false` once they can be read again.
+pub(super) async fn pass_or_wait<S: Store>(
+    store: &S,
+    holders: Holders,
+    are_live: bool,
+    until: Instant,
+) -> Result<bool, Rejection> {
+    let attempts: Vec<Holder> = holders.values().map(|(_, lock)| (*lock).into()).collect();
+    let confirmed = async {
+        if are_live && store.level() >= Level::NONBLOCKING_READS {
+            store.sleep_until(store.now() + QUERY_HOME_AFTER).await;
+            let queries = attempts.into_iter().map(|holder| store.query_home(holder, until));
+            if !join_all(queries).await.contains(&false) {
+                return store.observe(Observation::LockPassed);
+            }
+        }
+        pending().await
+    };
+    match select(pin!(wait_for_holders(store, holders, until)), pin!(confirmed)).await {
+        Either::Left((released, _)) => released.map(|()| false).map_err(|(_, rejection)| rejection),
+        Either::Right(_) => Ok(true),
+    }
 }
 
 pub(super) async fn lock_of<S: Store>(
@@ -73,7 +125,7 @@ pub(super) async fn lock_of<S: Store>(
 ///
 /// # Errors
 /// [`Rejection::Locked`] at `until`, or immediately if the lock is overdue.
-pub(super) async fn wait_for_release<S: Store>(
+async fn wait_for_release<S: Store>(
     store: &S,
     partition: PartitionId,
     key: &[u8],

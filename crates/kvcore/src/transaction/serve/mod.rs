@@ -19,11 +19,12 @@ use bytes::Bytes;
 use placement::PartitionId;
 
 pub use self::key::{Stored, expires_ms, read_as_follower, read_key, read_stored};
-pub use self::locks::{Holders, lock_deadline, reject_if_stuck, wait_for_holders};
+pub use self::locks::{Holders, is_uncommitted, lock_deadline, reject_if_stuck, wait_for_holders};
 pub use self::snapshot::{Filter, Found, Query, QueryError, Rows, read_snapshot};
 use super::runtime::{Observation, Runtime};
+use crate::group::WriteDelay;
 use crate::ids::Generation;
-use crate::partition::transaction::Lock;
+use crate::partition::transaction::{Holder, Lock};
 use crate::read_gate::{ReadGate, ReadTicket};
 use crate::rejection::Rejection;
 use crate::time::Time;
@@ -87,6 +88,12 @@ pub trait Store: Runtime {
     /// Returns a future that completes with the first [`Effect::Unlocked`](crate::Effect::Unlocked)
     /// after this call.
     fn next_unlock(&self, partition: PartitionId) -> impl Future<Output = ()> + Send;
+
+    /// Delivers [`Event::DelayWrites`](crate::Event::DelayWrites).
+    fn delay_writes(&self, partition: PartitionId, delay: WriteDelay);
+
+    /// Calls [`Cluster::is_uncommitted`](super::driver::Cluster::is_uncommitted).
+    fn query_home(&self, holder: Holder, deadline: Instant) -> impl Future<Output = bool> + Send;
 
     /// Starts to [recover](super::driver::cleanup::recover) a lock, unless that is in progress.
     fn request_recovery(&self, partition: PartitionId, lock: Lock);

@@ -1,22 +1,26 @@
 //! Reads several keys of a partition atomically, from one snapshot of the store that is taken while
-//! this node leads and in which none of the keys is locked.
+//! this node leads.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use placement::PartitionId;
 
-use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader, lock_deadline, wait_for_holders};
+use super::locks::pass_or_wait;
+use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader, lock_deadline};
+use crate::group::{LOCK_WAIT_MAX, WriteDelay};
 use crate::partition::transaction::{Lock, LockMask};
 use crate::partition::{Need, Record, RecordError, RecordHead};
 use crate::rejection::Rejection;
 use crate::transaction::reads::{
-    KeyRead, KeyRequest, SnapshotRead, SnapshotRequest, SnapshotResponse,
+    KeyRead, KeyRequest, LockPolicy, SnapshotRead, SnapshotRequest, SnapshotResponse,
 };
 
 /// A read gives up after it has waited for locks this often.
 const LOCK_WAITS_MAX: usize = 2;
+/// The size of the values that a read keeps while it asks the homes of its locks.
+const KEPT_BYTES_MAX: usize = 64 << 10;
 
 /// Decides whether a requested record is returned. Other records count as live, but have no value.
 pub type Filter = fn(&Record) -> bool;
@@ -58,7 +62,10 @@ pub enum QueryError {
 #[derive(Default)]
 pub struct Found {
     keys: Vec<KeyRead>,
-    holders: Holders,
+    /// The holders that the read must wait for in any case.
+    blocking: Holders,
+    /// The holders that matter only if they have committed.
+    writers: Holders,
     /// Whether a key has expired by the leader's clock, but not according to the log.
     needs_tick: bool,
 }
@@ -70,6 +77,12 @@ pub async fn read_snapshot<S: Store>(
     (request, filter): (&Arc<SnapshotRequest>, Filter),
     deadline: Instant,
 ) -> Result<SnapshotResponse, Rejection> {
+    if let Some((reader, millis)) = request.delay.filter(|_| !store.faults().writes_undelayed()) {
+        let until =
+            store.core_time() + Duration::from_millis(millis).min(store.scaled(LOCK_WAIT_MAX));
+        let keys = request.keys.iter().map(|it| &it.key[..]);
+        store.delay_writes(partition, WriteDelay::new(reader, keys, until));
+    }
     let (wait_until, mut has_ticked, mut lock_waits) = (lock_deadline(store, deadline), false, 0);
     for _ in 0..ATTEMPTS_MAX {
         let take = |replica: Replica| async move {
@@ -86,26 +99,47 @@ pub async fn read_snapshot<S: Store>(
         let (point, query, applied) =
             as_leader(store, partition, request.keys.len(), deadline, take).await?;
         let replica = query.replica.clone();
-        let Some(Found { keys, holders, needs_tick }) = store.run_query(point, query).await? else {
+        let Some(Found { keys, mut blocking, mut writers, needs_tick }) =
+            store.run_query(point, query).await?
+        else {
             return Ok(SnapshotResponse::TooLarge);
         };
-        if !holders.is_empty() {
+        let may_pass = blocking.is_empty();
+        if request.locks == LockPolicy::Wait {
+            blocking.append(&mut writers);
+        }
+        if !blocking.is_empty() {
             if lock_waits == LOCK_WAITS_MAX {
                 return Ok(SnapshotResponse::Contended);
             }
-            drop(keys);
-            let released = Box::pin(wait_for_holders(store, holders, wait_until));
-            released.await.map_err(|(_, rejection)| rejection)?;
             lock_waits += 1;
-        } else if needs_tick && !has_ticked {
+            // Large values are not kept while the read waits.
+            let bytes: usize = keys.iter().flat_map(|it| &it.record).map(Bytes::len).sum();
+            if !may_pass || bytes > KEPT_BYTES_MAX {
+                drop(keys);
+                Box::pin(pass_or_wait(store, blocking, false, wait_until)).await?;
+                continue;
+            }
+            if !Box::pin(pass_or_wait(store, blocking, true, wait_until)).await? {
+                continue;
+            }
+        }
+        if needs_tick && !has_ticked {
             drop(keys);
             store.commit_tick(partition, deadline).await?;
             has_ticked = true;
         } else {
             let (gate, requested) = (&replica.gate, request.keys.iter().map(|it| &it.key[..]));
             let (last_removal, last_touch) = gate.locks().last_changes(requested);
-            let read =
-                SnapshotRead { keys, applied, last_removal, last_touch, offset: gate.offset() };
+            let holders = writers.into_values().map(|(_, lock)| lock.into()).collect();
+            let read = SnapshotRead {
+                keys,
+                applied,
+                last_removal,
+                last_touch,
+                offset: gate.offset(),
+                holders,
+            };
             return Ok(SnapshotResponse::Read(read));
         }
     }
@@ -132,9 +166,13 @@ impl Query {
             let is_expired = head.is_some_and(|it| !it.is_live(logged_ms.max(self.clock_ms)));
             found.needs_tick |= is_live && is_expired;
             if self.locks.may_contain(key)
-                && let Some(lock) = rows.lock(key)?
+                && let Some(lock) = rows.lock(key)?.filter(|lock| lock.affects_read(is_expired))
             {
-                found.holders.insert((self.replica.partition, lock.holder), (key.clone(), lock));
+                let is_awaited = matches!(&self.request.locks,
+                    LockPolicy::Report { wait_for } if wait_for.contains(&lock.holder));
+                let blocks = is_expired || is_awaited || lock.is_overdue(self.clock_ms);
+                let holders = if blocks { &mut found.blocking } else { &mut found.writers };
+                holders.insert((self.replica.partition, lock.holder), (key.clone(), lock));
             }
             let row = row.filter(|_| is_live && *with_value);
             let record = row.clone().map(Record::decode).transpose().map_err(invalid)?;

@@ -1,14 +1,14 @@
 //! The invariants of transactions, numbered as in ARCHITECTURE.md. [`Partition`] checks the parts
 //! that concern one command.
 
-use kvcore::partition::transaction::{TransactionCommand, TransactionId, Verdict};
-use kvcore::partition::{Command, Write};
+use kvcore::partition::Write;
+use kvcore::partition::transaction::Verdict;
 use placement::PartitionId;
 
 use super::TransactionModel;
 use super::history::Response;
 use super::partition::{COORDINATORS_MAX, OpenIntent, Partition, partition_of};
-use super::state::{CutProgress, Sender, State};
+use super::state::{CutProgress, State};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Invariant {
@@ -46,7 +46,7 @@ impl TransactionModel {
                 Invariant::I18 => true,
                 Invariant::I19 => do_decisions_outlive_intents(state),
                 Invariant::I21 => coordinators.all(|number| self.is_whole_in_cut(state, number)),
-                Invariant::NoDeadlock => !is_deadlocked(state),
+                Invariant::NoDeadlock => !self.is_deadlocked(state),
             }
     }
 
@@ -123,23 +123,4 @@ fn do_decisions_outlive_intents(state: &State) -> bool {
             state.partition(lock.home).decoded.decisions.contains_key(&lock.holder)
         })
     })
-}
-
-/// Recovery would break a deadlock, but only after a lock's TTL. With two coordinators, a cycle has
-/// at most two attempts.
-fn is_deadlocked(state: &State) -> bool {
-    let mut waits: Vec<(TransactionId, TransactionId)> = Vec::new();
-    for message in &state.network {
-        let Sender::Coordinator(step) = message.sender else { continue };
-        let locks = &state.partition(message.partition).decoded.locks;
-        let may_wait = match &message.command {
-            Command::Transaction(TransactionCommand::Prepare(prepare)) => prepare.may_wait(),
-            _ => message.is_commit(),
-        };
-        if may_wait {
-            let holders = message.command.keys().filter_map(|key| Some(locks.get(key)?.holder));
-            waits.extend(holders.filter(|it| *it != step.id).map(|holder| (step.id, holder)));
-        }
-    }
-    waits.iter().any(|&(waiter, holder)| waits.contains(&(holder, waiter)))
 }

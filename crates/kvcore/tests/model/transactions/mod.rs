@@ -8,6 +8,7 @@
 //! - [`state`]: the full state and the possible actions.
 //! - [`partition`]: a partition, and a record of what it has done.
 //! - [`steps`]: the network, the coordinators, recovery and cleanup.
+//! - [`waits`]: which steps wait for which holders, and wound them.
 //! - [`readers`]: single-key reads and read-only transactions.
 //! - [`history`]: what clients were told, and the search for a serial order.
 //! - [`invariants`]: the invariants, numbered as in ARCHITECTURE.md.
@@ -32,6 +33,7 @@ pub mod scenarios;
 pub mod shared;
 pub mod state;
 pub mod steps;
+pub mod waits;
 
 #[cfg(test)]
 mod tests;

@@ -71,7 +71,7 @@ pub struct Decoded {
     pub decisions: BTreeMap<TransactionId, Verdict>,
     /// The expiry index rows that are due.
     pub due: Vec<Bytes>,
-    /// The values of the keys that are not locked.
+    /// The values of the keys whose locks, if any, do not affect reads.
     pub visible: Shared<Values>,
 }
 
@@ -79,7 +79,7 @@ pub struct Decoded {
 pub struct OpenIntent {
     pub lock: Lock,
     pub ticket: Ticket,
-    pub keys: Vec<Bytes>,
+    pub locks: BTreeMap<Bytes, Lock>,
     pub is_writing: bool,
 }
 
@@ -167,9 +167,9 @@ impl Partition {
             let is_released = matches!(
                 command,
                 Command::Transaction(TransactionCommand::Resolve { id, .. }) if *id == lock.holder
-            );
+            ) || matches!(command, Command::Transaction(it) if it.replaces() == Some(lock.holder));
             is_released
-                || (self.decoded.locks.get(key) == Some(lock)
+                || (self.decoded.locks.get(key).is_some_and(|it| it.holder == lock.holder)
                     && self.rows.records.get(key) == before.rows.records.get(key))
         };
         if !before.decoded.locks.iter().all(is_kept) || !self.do_locks_match_intents() {
@@ -184,10 +184,9 @@ impl Partition {
         let (Decoded { locks, intents, decisions, .. }, state) =
             (&self.decoded, &self.state.transactions);
         let has_locks =
-            |it: &OpenIntent| it.keys.iter().all(|key| locks.get(key) == Some(&it.lock));
-        let has_intent = |(key, lock): (&Bytes, &Lock)| {
-            intents.iter().any(|it| it.lock == *lock && it.keys.contains(key))
-        };
+            |it: &OpenIntent| it.locks.iter().all(|(key, lock)| locks.get(key) == Some(lock));
+        let has_intent =
+            |(key, lock): (&Bytes, &Lock)| intents.iter().any(|it| it.locks.get(key) == Some(lock));
         let writing = intents.iter().filter(|it| it.is_writing).count();
         intents.iter().all(has_locks)
             && locks.iter().all(has_intent)
@@ -205,14 +204,17 @@ impl Decoded {
         let intents = decode::<Intent>(rows, Intent::PREFIX).map(|(_, intent)| OpenIntent {
             lock: intent.lock,
             ticket: intent.ticket,
-            keys: intent.writes.iter().map(|write| write.key.clone()).collect(),
+            locks: intent.locks().into_iter().map(|(key, lock)| (key.clone(), lock)).collect(),
             is_writing: intent.is_writing(),
         });
         let decisions = decode::<Decision>(rows, Decision::PREFIX).map(|(row, decision)| {
             (TransactionId::of_row(row).expect("the row has an ID"), decision.verdict)
         });
         let mut visible = values(id, state, rows);
-        visible.retain(|key, _| !locks.contains_key(key.as_bytes()));
+        visible.retain(|key, value| {
+            let is_expired = value.is_none() && rows.records.contains_key(key.as_bytes());
+            locks.get(key.as_bytes()).is_none_or(|lock| !lock.affects_read(is_expired))
+        });
         Self {
             locks,
             intents: intents.collect(),

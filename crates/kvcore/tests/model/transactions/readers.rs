@@ -2,10 +2,12 @@
 
 use bytes::Bytes;
 use kvcore::LogIndex;
-use kvcore::partition::transaction::{Lock, TransactionId};
+use kvcore::partition::transaction::{Holder, Lock, TransactionId};
 use kvcore::partition::{RecordHead, Records, WriteResult};
 use kvcore::transaction::Outcome;
-use kvcore::transaction::reads::{KeyRead, KeyRequest, SnapshotRead, SnapshotRequest, must_wait};
+use kvcore::transaction::reads::{
+    KeyRead, KeyRequest, SnapshotRead, SnapshotRequest, is_uncommitted, must_wait,
+};
 
 use super::TransactionModel;
 use super::history::{Request, Response};
@@ -40,12 +42,14 @@ pub struct Passes {
     first: Vec<Option<SnapshotRead>>,
     /// The parts that the current pass has yet to read.
     unread: Vec<usize>,
+    /// The holders in the second pass whose homes have not responded.
+    holders: Vec<Holder>,
 }
 
 impl Passes {
     #[must_use]
     pub fn new(parts: usize) -> Self {
-        Self { first: vec![None; parts], unread: (0..parts).collect() }
+        Self { first: vec![None; parts], unread: (0..parts).collect(), holders: Vec::new() }
     }
 }
 
@@ -54,6 +58,7 @@ impl TransactionModel {
         let has_next = state.reader.completed < self.scenario.reader.len();
         actions.extend(has_next.then_some(Action::Read));
         actions.extend(state.passes.unread.iter().copied().map(Action::ReadPart));
+        actions.extend(state.passes.holders.last().map(|_| Action::QueryHome));
     }
 
     fn read_order(&self) -> [ReadStep; 3] {
@@ -77,14 +82,18 @@ impl TransactionModel {
         }
         state.begin(Request::Read(completed));
         let order = self.read_order();
+        let may_pass = state.reader.lock.is_some_and(|it| self.is_uncommitted(state, it.into()));
         let response = state.reader.update(|reader| {
-            match order[steps] {
-                ReadStep::Clock => reader.clock_ms = partition.state.clock_ms,
-                ReadStep::Lock => reader.lock = lock,
-                ReadStep::Record => reader.record = partition.rows.records.get(key).cloned(),
+            match order.get(steps) {
+                Some(ReadStep::Clock) => reader.clock_ms = partition.state.clock_ms,
+                Some(ReadStep::Lock) => reader.lock = lock,
+                Some(ReadStep::Record) => reader.record = partition.rows.records.get(key).cloned(),
+                None => {}
             }
             reader.steps += 1;
-            if reader.steps == order.len() { self.end_attempt(reader) } else { None }
+            // Asking the home of a lock takes another step.
+            let has_ended = reader.steps == order.len() + usize::from(reader.lock.is_some());
+            if has_ended { self.end_attempt(reader, may_pass) } else { None }
         });
         if let Some(response) = response {
             state.history.update(|history| history.end(Request::Read(completed), response));
@@ -93,17 +102,21 @@ impl TransactionModel {
     }
 
     /// Returns the response of a read that has taken all steps, unless it must wait.
-    fn end_attempt(&self, reader: &mut Reader) -> Option<Response> {
+    fn end_attempt(&self, reader: &mut Reader, may_pass: bool) -> Option<Response> {
         let Reader { completed, waited_for, clock_ms, lock, record, .. } = std::mem::take(reader);
         let head = record.as_deref().map(|row| RecordHead::decode(row).expect("a valid record"));
         let is_expired = head.is_some_and(|head| !head.is_live(clock_ms));
         if let Some(lock) = lock {
-            if must_wait(&lock, waited_for, is_expired && self.has(Rule::ExpiredReadsWait)) {
+            let is_expired = is_expired && self.has(Rule::ExpiredReadsWait);
+            if !must_wait(&lock, waited_for, is_expired) {
+                self.reach(Goal::ReadPassesLaterHolder);
+            } else if may_pass && !is_expired {
+                self.reach(Goal::ReadPassesUncommitted);
+            } else {
                 self.reach(Goal::ReadWaits);
                 (reader.completed, reader.waited_for) = (completed, Some(lock.holder));
                 return None;
             }
-            self.reach(Goal::ReadPassesLaterHolder);
         }
         if is_expired {
             self.reach(Goal::ReadFindsExpired);
@@ -112,11 +125,11 @@ impl TransactionModel {
         Some(Response::results(vec![WriteResult::Read(record.filter(|_| !is_expired))]))
     }
 
-    /// Reads one part of the read-only transaction. Returns `None` while one of its keys is locked.
+    /// Reads one part of the read-only transaction. Returns `None` while an expired key is locked.
     pub(super) fn read_part(&self, state: &mut State, index: usize) -> Option<()> {
         let part = &self.read_only.parts()[index];
         let is_first = state.passes.first[index].is_none();
-        let request = if is_first { part.first_pass(usize::MAX) } else { part.second_pass() };
+        let request = part.request(|_| is_first);
         let read = self.snapshot(state.partition(part.partition), &request)?;
         state.begin(Request::ReadOnly);
         let outcome = state.passes.update(|passes| {
@@ -126,21 +139,49 @@ impl TransactionModel {
                 *passes = Passes::new(0);
                 return None;
             }
-            if passes.unread.is_empty() { self.end_pass(passes, is_first) } else { None }
+            passes.holders.extend(read.holders.into_iter().filter(|_| !is_first));
+            self.end_pass(passes, is_first)
         });
+        self.end_read_only(state, outcome);
+        Some(())
+    }
+
+    pub(super) fn query_home(&self, state: &mut State) {
+        let holder = state.passes.update(|it| it.holders.pop()).expect("a holder was reported");
+        if !self.is_uncommitted(state, holder) {
+            return state.passes.update(|passes| *passes = Passes::new(0));
+        }
+        self.reach(Goal::ReadPassesUncommitted);
+        let outcome = state.passes.update(|passes| self.end_pass(passes, false));
+        self.end_read_only(state, outcome);
+    }
+
+    fn is_uncommitted(&self, state: &State, Holder { id, home, .. }: Holder) -> bool {
+        let Partition { decoded, state, .. } = &**state.partition(home);
+        let floor_ms =
+            if self.has(Rule::HomesCheckTheFloor) { state.transactions.floor_ms } else { 0 };
+        is_uncommitted(id, decoded.decisions.get(&id), floor_ms) || !self.has(Rule::ReadsAskTheHome)
+    }
+
+    fn end_read_only(&self, state: &mut State, outcome: Option<Outcome>) {
         if let Some(response) = outcome.and_then(|outcome| self.response_of(outcome)) {
             state.history.update(|history| history.end(Request::ReadOnly, response));
         }
-        Some(())
     }
 
     /// Returns the outcome after a pass, or starts the second pass.
     fn end_pass(&self, passes: &mut Passes, is_first: bool) -> Option<Outcome> {
+        if !passes.unread.is_empty() || !passes.holders.is_empty() {
+            return None;
+        }
         let first: Vec<_> = passes.first.iter().flatten().cloned().collect();
         let outcome = self.read_only.evaluate(&first);
         if !is_first {
             self.reach(Goal::PassesAgree);
-        } else if matches!(outcome, Outcome::Committed(_)) && self.has(Rule::ReadsAreValidated) {
+        } else if (matches!(outcome, Outcome::Committed(_))
+            || first.iter().any(|it| !it.holders.is_empty()))
+            && self.has(Rule::ReadsAreValidated)
+        {
             passes.unread = (0..first.len()).collect();
             return None;
         }
@@ -149,9 +190,16 @@ impl TransactionModel {
     }
 
     fn snapshot(&self, partition: &Partition, request: &SnapshotRequest) -> Option<SnapshotRead> {
-        let is_locked = |it: &KeyRequest| partition.lock_of(&it.key).is_some();
-        if self.has(Rule::ReadsWaitForLocks) && request.keys.iter().any(is_locked) {
-            return None;
+        let mut holders = Vec::new();
+        for KeyRequest { key, .. } in
+            request.keys.iter().filter(|_| self.has(Rule::ReadsWaitForLocks))
+        {
+            let Ok(head) = partition.rows.head(key);
+            let is_expired = head.is_some_and(|head| !head.is_live(partition.state.clock_ms));
+            match partition.lock_of(key).filter(|lock| lock.affects_read(is_expired)) {
+                Some(_) if is_expired => return None,
+                lock => holders.extend(lock.map(Holder::from)),
+            }
         }
         let read = |KeyRequest { key, with_value }: &KeyRequest| {
             let Ok(head) = partition.rows.head(key);
@@ -166,6 +214,7 @@ impl TransactionModel {
             last_removal: under(Rule::RemovalsFailValidation, partition.last_removal),
             last_touch: under(Rule::TouchesFailValidation, partition.last_touch),
             offset: partition.state.offset,
+            holders,
         })
     }
 }

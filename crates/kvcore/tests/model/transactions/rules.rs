@@ -15,6 +15,18 @@ pub enum Rule {
     ReadKeysAreLocked,
     /// Prepares that wait are sent one by one, in ascending order.
     PreparesAreOrdered,
+    /// A waiting prepare wounds a younger holder.
+    PreparesWound,
+    /// A waiting commit wounds a younger holder.
+    CommitsWound,
+    /// A holder without a priority counts as younger.
+    UnprioritizedAreWounded,
+    /// A wound releases locks only if the home has aborted their holder.
+    WoundsFollowTheVerdict,
+    /// A read passes a writer's lock only if the home has no committed decision.
+    ReadsAskTheHome,
+    /// An attempt without a decision counts as uncommitted only above the floor.
+    HomesCheckTheFloor,
     /// No partition is cut before all are held and drained.
     CutsWaitForAllDrains,
     /// After an unanswered commit, a coordinator does not abort on its own.
@@ -55,12 +67,15 @@ pub enum Goal {
     /// A committed transaction's resolve meets an intent with another ticket.
     DuplicateIntentDiscarded,
     OrphanForgotten,
+    Wounded,
+    LocksReplaced,
     BlockedByLock,
     BlockedByHold,
     LockedKeyExpires,
     ReadWaits,
     /// A read that has waited for one holder ignores the lock of the next.
     ReadPassesLaterHolder,
+    ReadPassesUncommitted,
     ReadFindsExpired,
     PassesAgree,
     PassesDiffer,
@@ -75,11 +90,14 @@ impl Rule {
     #[must_use]
     pub fn protects(self) -> Invariant {
         match self {
-            Self::TicketsMatch | Self::FloorRejectsCommits | Self::OnlyTheHomeDecides => {
-                Invariant::I16
-            }
+            Self::WoundsFollowTheVerdict
+            | Self::TicketsMatch
+            | Self::FloorRejectsCommits
+            | Self::OnlyTheHomeDecides => Invariant::I16,
             Self::ReadKeysAreLocked
             | Self::ReadsWaitForLocks
+            | Self::ReadsAskTheHome
+            | Self::HomesCheckTheFloor
             | Self::LockPrecedesRecord
             | Self::ClockPrecedesLock
             | Self::ExpiredReadsWait
@@ -88,7 +106,10 @@ impl Rule {
             | Self::TouchesFailValidation => Invariant::I17,
             Self::ResolvesPrecedeForget => Invariant::I19,
             Self::CutsWaitForAllDrains => Invariant::I21,
-            Self::PreparesAreOrdered => Invariant::NoDeadlock,
+            Self::PreparesAreOrdered
+            | Self::PreparesWound
+            | Self::CommitsWound
+            | Self::UnprioritizedAreWounded => Invariant::NoDeadlock,
         }
     }
 

@@ -20,6 +20,10 @@ pub struct Scenario {
     /// Whether the transactions are one request, sent to each coordinator with one idempotency key.
     pub is_one_request: bool,
     pub attempts_max: u8,
+    /// The number of coordinators, from the first, that are below feature level 16.
+    pub unprioritized: usize,
+    /// The keys that the first coordinator reserves before its transaction.
+    pub reserved: Vec<Write>,
     /// Single-key writes, one after another.
     pub writer: Vec<Write>,
     /// Single-key reads, one after another.
@@ -48,6 +52,8 @@ pub struct Budget {
     /// Recoveries other than those of a drain.
     pub recoveries: u8,
     pub cleanups: u8,
+    pub wounds: u8,
+    pub renewals: u8,
     pub clock_steps: u8,
 }
 
@@ -59,6 +65,8 @@ const NONE: Budget = Budget {
     kills: 0,
     recoveries: 0,
     cleanups: 0,
+    wounds: 0,
+    renewals: 0,
     clock_steps: 0,
 };
 
@@ -126,13 +134,61 @@ pub fn recovery() -> Scenario {
     }
 }
 
-/// Two transactions want the same keys in three partitions.
+/// Two transactions want the same keys in three partitions, below feature level 16.
 #[must_use]
 pub fn contention() -> Scenario {
     Scenario {
+        unprioritized: 2,
         attempts_max: 2,
         goals: vec![Goal::RetryAfterConflict, Goal::RetryBelowFloor, Goal::BlockedByLock],
         ..Scenario::new("contention", vec![increments("abc"), increments("cba")])
+    }
+}
+
+/// The same with priorities.
+#[must_use]
+pub fn wound_wait() -> Scenario {
+    Scenario {
+        name: "wound-wait",
+        unprioritized: 0,
+        budget: Budget { wounds: 1, ..NONE },
+        goals: vec![Goal::Wounded, Goal::LocksReplaced, Goal::Committed],
+        ..contention()
+    }
+}
+
+/// The same during an upgrade, when only one coordinator has a priority.
+#[must_use]
+pub fn mixed_levels() -> Scenario {
+    Scenario { name: "mixed levels", unprioritized: 1, goals: vec![Goal::Wounded], ..wound_wait() }
+}
+
+/// The older transaction meets the younger one's lock at its home.
+#[must_use]
+pub fn waiting_commit() -> Scenario {
+    let transactions = vec![increments("ab"), increments("abc")];
+    Scenario { name: "waiting commit", transactions, ..wound_wait() }
+}
+
+/// A reservation wounds a transaction on its keys or waits for it, and is then replaced.
+#[must_use]
+pub fn reservation() -> Scenario {
+    Scenario {
+        reserved: vec![get("a"), get("b")],
+        attempts_max: 2,
+        budget: Budget { wounds: 1, ..NONE },
+        goals: vec![Goal::LocksReplaced, Goal::Wounded, Goal::ConditionFailed],
+        ..Scenario::new("reservation", vec![vec![if_absent("a"), increment("b")], increments("ab")])
+    }
+}
+
+/// A lock is renewed before or after it is overdue, recovered or resolved.
+#[must_use]
+pub fn renewal() -> Scenario {
+    Scenario {
+        budget: Budget { renewals: 1, recoveries: 1, clock_steps: 1, ..NONE },
+        goals: vec![Goal::Committed, Goal::RecoveryLearnsCommit],
+        ..Scenario::new("renewal", vec![increments("abc")])
     }
 }
 
@@ -169,7 +225,7 @@ pub fn retried_request() -> Scenario {
 pub fn single_reads() -> Scenario {
     Scenario {
         reader: vec!["c", "a"],
-        goals: vec![Goal::ReadWaits, Goal::ReadPassesLaterHolder],
+        goals: vec![Goal::ReadWaits, Goal::ReadPassesLaterHolder, Goal::ReadPassesUncommitted],
         ..Scenario::new("single reads", vec![increments("ac"), increments("ab")])
     }
 }
@@ -196,7 +252,7 @@ pub fn two_passes() -> Scenario {
         writer: vec![increment("c")],
         read_only: vec![get("a"), get("c")],
         budget: Budget { clock_steps: 1, ..NONE },
-        goals: vec![Goal::PassesAgree, Goal::PassesDiffer],
+        goals: vec![Goal::PassesAgree, Goal::PassesDiffer, Goal::ReadPassesUncommitted],
         ..Scenario::new("two passes", vec![increments("ac")])
     }
 }
@@ -282,6 +338,16 @@ pub fn large() -> Vec<Scenario> {
             Scenario { attempts_max: 2, ..recovery() },
         ),
         larger("contention with a timeout", Budget { timeouts: 1, ..NONE }, contention()),
+        larger(
+            "wound-wait with a timeout",
+            Budget { wounds: 1, timeouts: 1, ..NONE },
+            waiting_commit(),
+        ),
+        larger(
+            "reservation with recovery",
+            Budget { wounds: 1, recoveries: 1, ..NONE },
+            reservation(),
+        ),
         larger("contention with recovery", Budget { recoveries: 1, ..NONE }, contention()),
         larger("write skew with a duplicate", Budget { duplicates: 1, ..late }, write_skew()),
         larger(

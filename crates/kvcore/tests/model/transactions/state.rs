@@ -21,6 +21,8 @@ pub struct State {
     pub network: Vec<Shared<Message>>,
     /// `None` once a coordinator has finished or died.
     pub coordinators: Vec<Option<Shared<Run>>>,
+    /// The attempt whose coordinator may be told of its wound.
+    pub wounded: Option<TransactionId>,
     pub cut: CutProgress,
     /// The number of plain writes that were applied.
     pub written: usize,
@@ -64,6 +66,8 @@ pub enum Sender {
     Cut,
     /// The recovery of this lock in this partition.
     Recovery(PartitionId, Lock),
+    /// The wound of this lock's holder, for a step in this partition.
+    Wound(PartitionId, Lock),
     /// The cleanup of this decision by this home.
     Cleanup(PartitionId, TransactionId),
 }
@@ -86,6 +90,12 @@ pub enum Action {
     KillCutCoordinator,
     /// Starts to recover a lock, whether or not it is overdue.
     Recover(PartitionId, Lock),
+    /// Starts to wound the holder of a lock that an older step waits for.
+    Wound(PartitionId, Lock),
+    /// Tells a coordinator that its attempt was aborted.
+    ReportWound(TransactionId),
+    /// Makes this coordinator renew its locks.
+    Renew(usize),
     /// Starts to remove a decision, whether or not it is orphaned.
     CleanUp(PartitionId, TransactionId),
     /// Lists a held partition's writing intents, and starts to recover them.
@@ -99,6 +109,8 @@ pub enum Action {
     Read,
     /// Reads this part of the read-only transaction, in its current pass.
     ReadPart(usize),
+    /// Asks the home of the next holder in the second pass.
+    QueryHome,
 }
 
 impl State {
@@ -180,6 +192,7 @@ impl fmt::Debug for Message {
             Sender::Coordinator(_) => "its coordinator",
             Sender::Cut => "the cut",
             Sender::Recovery(..) => "a recovery",
+            Sender::Wound(..) => "a wound",
             Sender::Cleanup(..) => "a cleanup",
         };
         write!(formatter, " in partition {} for {sender}", self.partition)

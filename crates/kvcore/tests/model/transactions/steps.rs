@@ -4,14 +4,14 @@
 use std::collections::VecDeque;
 
 use kvcore::partition::transaction::{
-    Blocker, CutId, Lock, TransactionCommand, TransactionId, TransactionOutcome, Verdict,
+    Blocker, CutId, Lock, Priority, TransactionCommand, TransactionId, TransactionOutcome, Verdict,
 };
 use kvcore::partition::{Command, IdempotencyKey, StoredResult, WriteOutcome, WriteResult};
 use kvcore::transaction::cut::{CutAction, CutCoordinator};
 use kvcore::transaction::{
     self, Coordinator, Outcome, Setback, Step, StepError, Transaction, recovery,
 };
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 
 use super::TransactionModel;
 use super::history::{Request, Response, Values};
@@ -26,6 +26,15 @@ use super::state::{Action, CutProgress, Message, Run, Sender, State};
 
 /// The response to a command.
 type Reply = Result<Shared<WriteOutcome>, StepError>;
+
+/// What happens to a coordinator.
+#[derive(Hash)]
+enum Input {
+    Response(Step, Reply),
+    Deadline,
+    Wounded(TransactionId),
+    Renewal,
+}
 
 /// What a coordinator does after one input.
 #[derive(Clone)]
@@ -43,6 +52,7 @@ impl TransactionModel {
             partitions: ids.map(|id| Shared::new(Partition::new(id))),
             network: Vec::new(),
             coordinators: vec![None; self.scenario.transactions.len()],
+            wounded: None,
             cut: CutProgress::Absent,
             written: 0,
             reader: Shared::new(Reader::default()),
@@ -62,7 +72,16 @@ impl TransactionModel {
         });
         for (number, writes) in self.scenario.transactions.iter().cloned().enumerate() {
             let transaction = Transaction { writes, idempotency_key: idempotency_key.clone() };
-            let coordinator = Coordinator::new(transaction, partition_of, TIMEOUT_MS, self.faults);
+            let mut coordinator = match number == 0 && !self.scenario.reserved.is_empty() {
+                true => {
+                    Coordinator::reserving(self.scenario.reserved.clone(), partition_of, TIMEOUT_MS)
+                }
+                false => Coordinator::new(transaction, partition_of, TIMEOUT_MS, self.faults),
+            };
+            if number >= self.scenario.unprioritized {
+                let (node, sequence) = (NodeId::from_u128(0), number as u64);
+                coordinator.prioritize(Priority { timestamp_ms: 0, coordinator: node, sequence });
+            }
             let mut run = Run { coordinator, attempts: 0 };
             let actions = self.next_attempt(&mut run, number, 0);
             self.record_reaction(&mut state, number, self.react(run, number, actions));
@@ -83,7 +102,13 @@ impl TransactionModel {
         for number in (0..state.coordinators.len()).filter(|it| state.coordinators[*it].is_some()) {
             actions.extend((remaining.deadlines > 0).then_some(Action::PassDeadline(number)));
             actions.extend((remaining.kills > 0).then_some(Action::KillCoordinator(number)));
+            actions.extend((remaining.renewals > 0).then_some(Action::Renew(number)));
         }
+        if remaining.wounds > 0 {
+            let wounding = self.waits(state).into_iter().filter(|wait| wait.wounds);
+            actions.extend(wounding.map(|wait| Action::Wound(wait.step.partition, wait.lock)));
+        }
+        actions.extend(state.wounded.map(Action::ReportWound));
         if let CutProgress::Running { is_draining, .. } = &state.cut {
             let draining = state.partitions.iter().filter(|it| is_draining[it.id.as_usize()]);
             actions.extend(draining.map(|partition| Action::Drain(partition.id)));
@@ -135,7 +160,7 @@ impl TransactionModel {
             Action::PassDeadline(number) => {
                 state.remaining.deadlines -= 1;
                 state.begin(self.scenario.request_of(number));
-                self.drive(state, number, None);
+                self.drive(state, number, &Input::Deadline);
             }
             Action::KillCoordinator(number) => {
                 state.remaining.kills -= 1;
@@ -152,6 +177,21 @@ impl TransactionModel {
                 state.remaining.recoveries -= 1;
                 recover(state, partition, lock);
             }
+            Action::Wound(partition, lock) => {
+                state.remaining.wounds -= 1;
+                state.send(
+                    Sender::Wound(partition, lock).message(lock.home, recovery::abort(&lock)),
+                );
+            }
+            Action::ReportWound(id) => {
+                state.wounded = None;
+                self.drive(state, id.random as usize, &Input::Wounded(id));
+            }
+            Action::Renew(number) => {
+                state.remaining.renewals -= 1;
+                self.drive(state, number, &Input::Renewal);
+            }
+            Action::QueryHome => self.query_home(state),
             Action::CleanUp(home, id) => self.clean_up(state, home, id),
             Action::Drain(partition) => self.drain(state, partition),
             Action::AdvanceClock(partition) => self.advance_clock(state, partition),
@@ -188,7 +228,7 @@ impl TransactionModel {
         self.begin_request(state, message.sender);
         match (message.sender, reply) {
             (Sender::Coordinator(step), reply) => {
-                self.drive(state, step.id.random as usize, Some((step, reply)));
+                self.drive(state, step.id.random as usize, &Input::Response(step, reply));
             }
             (Sender::Cut, reply) => {
                 let reply = reply.map(|outcome| WriteOutcome::clone(&outcome));
@@ -198,6 +238,17 @@ impl TransactionModel {
                 let resolve = recovery::resolve(&lock, partition, WriteOutcome::clone(&outcome));
                 resolve.into_iter().for_each(|it| state.send(sender.message(partition, it)));
             }
+            (Sender::Wound(partition, Lock { holder, priority, .. }), Ok(outcome)) => {
+                let verdict = recovery::verdict_of(WriteOutcome::clone(&outcome));
+                if verdict == Some(Verdict::Aborted) || !self.has(Rule::WoundsFollowTheVerdict) {
+                    self.reach(Goal::Wounded);
+                    state.send(
+                        Sender::Nobody
+                            .message(partition, Verdict::Aborted.resolve(holder, partition)),
+                    );
+                    state.wounded = priority.map(|_| holder);
+                }
+            }
             (sender @ Sender::Cleanup(home, id), Ok(outcome)) => {
                 assert!(recovery::is_resolved(&outcome), "a resolve cannot fail: {outcome:?}");
                 if !state.is_waiting(sender) {
@@ -205,7 +256,8 @@ impl TransactionModel {
                     state.send(forget(home, id));
                 }
             }
-            (Sender::Nobody, _) | (Sender::Recovery(..) | Sender::Cleanup(..), Err(_)) => {}
+            (Sender::Nobody, _)
+            | (Sender::Recovery(..) | Sender::Wound(..) | Sender::Cleanup(..), Err(_)) => {}
         }
     }
 
@@ -217,17 +269,19 @@ impl TransactionModel {
         }
     }
 
-    /// Gives a coordinator a response, or else tells it that its deadline has passed.
-    fn drive(&self, state: &mut State, number: usize, input: Option<(Step, Reply)>) {
-        let run = state.coordinators[number].as_ref().expect("a finished coordinator has no step");
-        let reaction = self.reactions.get((number, run, &input), || {
+    fn drive(&self, state: &mut State, number: usize, input: &Input) {
+        // The prepares of a wounded attempt can outlast their coordinator.
+        let Some(run) = state.coordinators[number].as_ref() else { return };
+        let reaction = self.reactions.get((number, run, input), || {
             let mut run = Run::clone(run);
-            let actions = match &input {
-                Some((step, reply)) => {
+            let actions = match input {
+                Input::Response(step, reply) => {
                     let reply = reply.clone().map(|outcome| WriteOutcome::clone(&outcome));
                     run.coordinator.on_response(*step, reply)
                 }
-                None => run.coordinator.time_out(),
+                Input::Deadline => run.coordinator.time_out(),
+                Input::Wounded(id) => run.coordinator.on_wounded(*id),
+                Input::Renewal => run.coordinator.renew(),
             };
             self.react(run, number, actions)
         });
@@ -256,7 +310,17 @@ impl TransactionModel {
                     goal.into_iter().for_each(|goal| self.reach(goal));
                     actions.extend(self.next_attempt(&mut run, number, floor_ms));
                 }
-                transaction::Action::Respond(outcome) => response = self.response_of(outcome),
+                transaction::Action::Respond(outcome) => match run.coordinator.take_reservation() {
+                    Some(reservation) => {
+                        let writes = self.scenario.transactions[number].clone();
+                        let transaction = Transaction { writes, idempotency_key: None };
+                        run.coordinator =
+                            Coordinator::new(transaction, partition_of, TIMEOUT_MS, self.faults)
+                                .replacing(reservation);
+                        actions.extend(self.next_attempt(&mut run, number, 0));
+                    }
+                    None => response = self.response_of(outcome),
+                },
             }
         }
         Reaction { run: (!run.coordinator.is_done()).then(|| Shared::new(run)), messages, response }
@@ -449,12 +513,16 @@ fn forget(home: PartitionId, id: TransactionId) -> Shared<Message> {
 fn goal_of(before: &Partition, message: &Message, outcome: &WriteOutcome) -> Option<Goal> {
     match outcome {
         WriteOutcome::Blocked(Blocker::Lock { .. }) => Some(Goal::BlockedByLock),
+        WriteOutcome::Transaction(TransactionOutcome::Prepared { .. }) => {
+            let Command::Transaction(step) = &message.command else { return None };
+            step.replaces().map(|_| Goal::LocksReplaced)
+        }
         WriteOutcome::Blocked(Blocker::Hold) => Some(Goal::BlockedByHold),
         WriteOutcome::Transaction(TransactionOutcome::Decided(Verdict::Committed { .. })) => {
             match message.sender {
                 Sender::Coordinator(_) => Some(Goal::CoordinatorLearnsCommit),
                 Sender::Recovery(..) => Some(Goal::RecoveryLearnsCommit),
-                Sender::Nobody | Sender::Cut | Sender::Cleanup(..) => None,
+                Sender::Nobody | Sender::Cut | Sender::Wound(..) | Sender::Cleanup(..) => None,
             }
         }
         WriteOutcome::Transaction(TransactionOutcome::Resolved(None)) => {

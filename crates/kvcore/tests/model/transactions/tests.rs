@@ -162,3 +162,47 @@ fn without_the_rule_on_removals_two_passes_see_a_state_that_never_existed() {
 fn without_the_rule_on_touches_two_passes_see_a_state_that_never_existed() {
     breaks_without(Rule::TouchesFailValidation, scenarios::touched_twice());
 }
+
+#[test]
+fn wound_wait_is_serializable_and_never_deadlocks() {
+    holds(scenarios::wound_wait());
+    holds(scenarios::waiting_commit());
+}
+
+#[test]
+fn transactions_with_and_without_priorities_never_deadlock() {
+    holds(scenarios::mixed_levels());
+}
+
+#[test]
+fn a_reservation_is_replaced_safely() {
+    holds(scenarios::reservation());
+}
+
+#[test]
+fn a_renewal_is_safe_at_any_time() {
+    holds(scenarios::renewal());
+}
+
+#[test]
+fn without_any_one_kind_of_wound_transactions_deadlock() {
+    breaks_without(Rule::PreparesWound, scenarios::wound_wait());
+    breaks_without(Rule::CommitsWound, scenarios::waiting_commit());
+    breaks_without(Rule::UnprioritizedAreWounded, scenarios::mixed_levels());
+}
+
+#[test]
+fn a_wound_that_ignores_the_verdict_splits_a_transaction() {
+    breaks_without(Rule::WoundsFollowTheVerdict, scenarios::wound_wait());
+}
+
+#[test]
+fn reads_that_do_not_ask_the_home_miss_a_committed_write() {
+    breaks_without(Rule::ReadsAskTheHome, scenarios::single_reads());
+    breaks_without(Rule::ReadsAskTheHome, scenarios::two_passes());
+}
+
+#[test]
+fn without_the_floor_a_read_takes_a_forgotten_commit_for_no_commit() {
+    breaks_without(Rule::HomesCheckTheFloor, scenarios::single_reads());
+}

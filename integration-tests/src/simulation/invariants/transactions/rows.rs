@@ -78,7 +78,12 @@ pub(super) fn i18_locks_match_intents(
     let intents: Vec<Intent> = rows_with_prefix(rows, Intent::PREFIX).map(|(_, it)| it).collect();
     let mut expected: Vec<(Bytes, Lock)> = Vec::new();
     for intent in &intents {
-        expected.extend(intent.writes.iter().map(|write| (Lock::row(&write.key), intent.lock)));
+        expected.extend(intent.writes.iter().map(|write| {
+            let is_written =
+                intent.writes.iter().any(|it| it.key == write.key && it.action.changes_key());
+            let is_read_only = intent.lock.priority.is_some() && !is_written;
+            (Lock::row(&write.key), Lock { is_read_only, ..intent.lock })
+        }));
     }
     expected.sort_by_key(|(row, lock)| (row.clone(), lock.holder));
     expected.dedup();

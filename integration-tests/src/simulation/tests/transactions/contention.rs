@@ -74,3 +74,59 @@ fn a_transaction_behind_another_of_its_node_holds_no_locks() -> TestResult {
     assert_eq!([script.get(&a)?, script.get(&c)?], ["xy", "plain y"]);
     script.finish()
 }
+
+#[test]
+fn no_read_waits_for_a_transaction_that_has_not_committed() -> TestResult {
+    let (mut script, [a, b, _, home]) = Script::start(Faults::NONE);
+    script.commit(vec![put(&a, "old"), put(&b, "old")])?;
+    script.inject(HOME, is_commit, CallFault::Delay(400 * MILLIS));
+    script.send(vec![put(&a, "new"), put(&b, "new"), put(&home, "new")]);
+    script.wait_until("the locks", |world| world.oracle.transactions.intents() == 2)?;
+    assert_eq!(script.get(&a)?, "old");
+    assert_eq!(values(&script.commit(vec![read(&a)])?), ["old"]);
+    assert_eq!(values(&script.commit(vec![read(&a), read(&b)])?), ["old", "old"]);
+    script.finish()
+}
+
+/// Reads beside a committed transaction that has written `a` and read `b`, and still locks both.
+fn reads_after_the_commit_point(faults: Faults) -> TestResult {
+    let (mut script, [a, b, c, home]) = Script::start(faults);
+    (0..2).for_each(|it| script.inject(it, is_resolve, CallFault::Delay(400 * MILLIS)));
+    let request = script.send(vec![put(&a, "new"), read(&b), put(&home, "new")]);
+    script.await_commit_point(request)?;
+    script.get(&b)?;
+    script.commit(vec![read(&b), read(&c)])?;
+    assert_eq!(script.world().oracle.transactions.intents(), 2);
+    assert_eq!(values(&script.commit(vec![read(&a), read(&home)])?), ["new", "new"]);
+    script.finish()
+}
+
+#[test]
+fn a_read_waits_only_for_the_keys_that_a_committed_transaction_writes() -> TestResult {
+    reads_after_the_commit_point(Faults::NONE)
+}
+
+#[test]
+fn a_read_that_passes_a_committed_transaction_is_noticed() {
+    let result = reads_after_the_commit_point(Faults { decisions_hidden: true, ..Faults::NONE });
+    noticed(result, "I17", "Committed");
+}
+
+#[test]
+fn a_reader_of_keys_that_keep_changing_needs_locks_only_if_writes_are_not_delayed() -> TestResult {
+    for writes_undelayed in [false, true] {
+        let (mut script, [a, b, ..]) = Script::start(Faults { writes_undelayed, ..Faults::NONE });
+        (0..30).for_each(|_| script.inject(0, is_snapshot, CallFault::Delay(20 * MILLIS)));
+        let (reader, mut writers) = (script.send(vec![read(&a), read(&b)]), Vec::new());
+        while !script.world().transactions.outcomes.contains_key(&reader) {
+            writers.push(script.send_to(0, Operation::Write(put(&a, "x"))));
+            script.world().run_for(5 * MILLIS)?;
+        }
+        assert_eq!(values(&script.outcome(reader)?), ["x", ""]);
+        assert_eq!(script.world().counters.reads_with_locks, u64::from(writes_undelayed));
+        script.world().run_for(SHORT_DELAY)?;
+        let outcomes = &script.world().transactions.outcomes;
+        assert!(writers.iter().all(|it| matches!(outcomes[it], Outcome::Committed(_))));
+    }
+    Ok(())
+}

@@ -31,7 +31,8 @@ fn every_invariant_holds_while_transactions_contend_for_keys() {
     }
     for (what, hits) in [
         ("attempts below the floor", counters.transactions_below_floor),
-        ("read-only transactions with locks", counters.reads_with_locks),
+        ("read-only transactions that delayed writes", counters.reads_with_delays),
+        ("reads that passed a lock", counters.locks_passed),
         ("drains for read-only mode", counters.read_only_drains),
         ("failed cuts", counters.backup_cuts_failed),
         ("unknown outcomes", counters.transactions_unknown),

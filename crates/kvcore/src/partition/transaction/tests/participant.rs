@@ -253,3 +253,16 @@ fn a_read_only_partition_rejects_only_the_steps_that_write() {
     assert_eq!(partition.step(commit(4, vec![get("other")])), committed);
     assert_eq!(partition.step(abort(5)), TransactionOutcome::Decided(Verdict::Aborted));
 }
+
+#[test]
+fn a_batch_may_read_a_key_that_its_holder_only_reads_until_it_expires() {
+    let mut partition = Partition::new();
+    partition.write(put_for("read", "v", Lifetime::Millis(100)));
+    partition.step(prioritized(1, vec![get("read"), get("written"), put("written", "v")]));
+    let is_blocked = |outcome| matches!(outcome, WriteOutcome::Blocked(_));
+    assert!(!is_blocked(partition.apply(Command::Batch(vec![get("read"), put("other", "v")]))));
+    assert!(is_blocked(partition.apply(Command::Batch(vec![get("written")]))));
+    assert!(is_blocked(partition.apply(Command::Batch(vec![get("read"), put("read", "v")]))));
+    assert!(is_blocked(partition.apply(prioritized(2, vec![get("read")]))));
+    assert!(is_blocked(partition.at(START_MS + 100).apply(Command::Batch(vec![get("read")]))));
+}
