@@ -249,6 +249,8 @@ counters! {
     locks_passed,
     /// Read-only transactions that delayed writes.
     reads_with_delays,
+    /// Times that a transaction reserved more memory for values.
+    read_admissions,
     /// Read-only transactions that took locks.
     reads_with_locks,
     /// Times that read-only mode had to wait for intents.

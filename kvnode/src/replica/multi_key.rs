@@ -8,6 +8,7 @@ use kvcore::partition::{
     Action, Command, Condition, Record, StoredResult, Write, WriteOutcome, WriteResult,
 };
 use kvcore::transaction::reads::{KeyRequest, SnapshotRequest, SnapshotResponse};
+use kvcore::transaction::serve::SharedLimit;
 use kvredis::Reply;
 use kvredis::hash::is_hash;
 use kvredis::multi_key::KeysRead;
@@ -35,7 +36,9 @@ impl LocalStore {
             bytes_max,
             ..SnapshotRequest::default()
         };
-        let read = self.read_filtered(partition, (request, |it| !is_hash(it)), deadline).await?;
+        let limit = SharedLimit::of([&request]);
+        let read =
+            self.read_filtered(partition, (request, |it| !is_hash(it)), &limit, deadline).await?;
         let found = match read {
             SnapshotResponse::Read(read) => {
                 read.keys.into_iter().map(|it| (it.is_live, it.record)).collect()

@@ -12,7 +12,9 @@ use kvcore::partition::{Limits, Need};
 use kvcore::transaction::reads::{
     KeyRead, KeyRequest, ReaderId, SnapshotRequest, SnapshotResponse,
 };
-use kvcore::transaction::serve::{self, Filter, Found, Query, QueryError, Replica, Rows, Store};
+use kvcore::transaction::serve::{
+    self, Filter, Found, Query, QueryError, Replica, Rows, SharedLimit, Store,
+};
 use kvcore::{Generation, GroupId, Rejection};
 use placement::PartitionId;
 use storage::{CacheLookup, ReadPoint, StorageError, decode_system_row};
@@ -21,6 +23,7 @@ use tokio::time::timeout_at;
 use super::sizes::check_key;
 use super::store::LocalStore;
 use crate::core_handle::groups::LocalReplica;
+use crate::runtime::clock;
 
 /// A larger read runs on a blocking thread, and takes enough permits for the largest response.
 const SMALL_BYTES_MAX: usize = 1 << 20;
@@ -33,10 +36,11 @@ impl LocalStore {
         request: SnapshotRequest,
         deadline: Instant,
     ) -> Result<SnapshotResponse, Rejection> {
-        self.read_filtered(partition, (request, |_| true), deadline).await
+        let limit = SharedLimit::of([&request]);
+        self.read_filtered(partition, (request, |_| true), &limit, deadline).await
     }
 
-    /// Calls [`LocalStore::read_snapshot`] for several partitions concurrently.
+    /// Calls [`LocalStore::read_snapshot`] for several partitions concurrently, and pools their limits.
     pub async fn read_snapshots(
         &self,
         requests: Vec<(PartitionId, SnapshotRequest)>,
@@ -45,7 +49,10 @@ impl LocalStore {
         if requests.len() > Limits::BATCH_MAX {
             return Err(Rejection::Malformed);
         }
-        let read = |(partition, request)| self.read_snapshot(partition, request, deadline);
+        let limit = SharedLimit::of(requests.iter().map(|(_, request)| request));
+        let read = |(partition, request)| {
+            self.read_filtered(partition, (request, |_| true), &limit, deadline)
+        };
         Ok(join_all(requests.into_iter().map(read)).await)
     }
 
@@ -58,12 +65,14 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         (request, filter): (SnapshotRequest, Filter),
+        limit: &SharedLimit,
         deadline: Instant,
     ) -> Result<SnapshotResponse, Rejection> {
         self.check_keys(partition, &request.keys)?;
         let replica = self.replica_to_read(partition, &request.keys[0].key)?;
         let request = Arc::new(request);
-        let response = serve::read_snapshot(self, partition, (&request, filter), deadline).await?;
+        let response =
+            serve::read_snapshot(self, partition, (&request, filter), limit, deadline).await?;
         if let SnapshotResponse::Read(read) = &response {
             self.count_reads(&replica, &request.keys, &read.keys);
         }
@@ -124,9 +133,8 @@ impl LocalStore {
     ) -> Result<Found, QueryError> {
         self.counters.disk.increment(1);
         let permit = self.disk_read_permit(bytes_max + self.value_bytes_max);
-        let permit = timeout_at(snapshot.1.deadline.into(), permit).await;
-        let permit =
-            permit.map_err(|_elapsed| QueryError::Rejected(Rejection::DeadlineExceeded))?;
+        let permit = timeout_at(clock::cutoff(snapshot.1.deadline).into(), permit).await;
+        let permit = permit.map_err(|_elapsed| QueryError::Rejected(Rejection::Overloaded))?;
         let (store, snapshot) = (self.clone(), Arc::clone(snapshot));
         let work = move || {
             let (point, query) = &*snapshot;

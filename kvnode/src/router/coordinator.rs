@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use kvcore::partition::transaction::Failure;
 use kvcore::partition::{StoredResult, WriteOutcome};
-use kvcore::transaction::driver::{self, ATTEMPT_TIMEOUT, DriverState, ReservationGuard};
+use kvcore::transaction::driver::{self, DriverState, ReservationGuard};
 use kvcore::transaction::{Outcome, Transaction};
 use metrics::{Counter, counter};
 
@@ -17,12 +17,15 @@ use crate::rpc::error::RequestError;
 #[derive(Debug)]
 pub(super) struct Coordination {
     pub state: Mutex<DriverState>,
+    /// Queues the transactions that wait for memory for their values.
+    pub admission: tokio::sync::Mutex<()>,
     committed: Counter,
 }
 
 impl Default for Coordination {
     fn default() -> Self {
-        Self { state: Mutex::default(), committed: transactions_total("committed") }
+        let (state, admission) = Default::default();
+        Self { state, admission, committed: transactions_total("committed") }
     }
 }
 
@@ -41,15 +44,9 @@ impl Router {
         transaction: Transaction,
         deadline: Instant,
     ) -> Result<Served<WriteOutcome>, RequestError> {
-        let is_short = deadline < Instant::now() + self.node.view().scaled(ATTEMPT_TIMEOUT);
-        let served = match self.execute_checked(transaction, deadline).await {
-            Err(RequestError::NoLeader { partition })
-                if is_short && self.first_unavailable(&[partition]).is_none() =>
-            {
-                Err(RequestError::TimedOut)
-            }
-            served => served,
-        };
+        let began = Instant::now();
+        let served = self.execute_checked(transaction, deadline).await;
+        let served = served.map_err(|error| self.blame_deadline(error, began, deadline));
         let outcome = match served.as_ref().map(|served| &served.value) {
             Ok(WriteOutcome::Completed { is_replay: true, .. }) => "replayed",
             Ok(WriteOutcome::Completed { stored_result: StoredResult::Batch(_), .. }) => {

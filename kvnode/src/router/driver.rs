@@ -22,6 +22,22 @@ use crate::rpc::messages::PeerRequest;
 use crate::runtime::memory::Permit;
 
 impl Router {
+    /// Replaces `NoLeader` for a call that had too little time to tell that from an overload.
+    pub(super) fn blame_deadline(
+        &self,
+        error: RequestError,
+        began: Instant,
+        deadline: Instant,
+    ) -> RequestError {
+        let RequestError::NoLeader { partition } = error else { return error };
+        let was_short = deadline < began + self.scaled(ATTEMPT_TIMEOUT);
+        if was_short && self.first_unavailable(&[partition]).is_none() {
+            RequestError::TimedOut
+        } else {
+            error
+        }
+    }
+
     /// Executes a request on a partition's leader, wherever that is.
     pub(super) async fn call_leader<Q: Request>(
         &self,
@@ -100,6 +116,16 @@ impl Cluster for Router {
         self.outages.waiting.try_reserve(REQUEST_BYTES + bytes)
     }
 
+    fn spare_memory(&self, bytes: usize) -> Option<Permit> {
+        let pool = self.store.transactions.pool();
+        (pool.used() + bytes <= pool.limit() / 4).then(|| pool.charge(bytes))
+    }
+
+    async fn reserve_memory(&self, bytes: usize) -> Permit {
+        let _first_in_line = self.coordination.admission.lock().await;
+        self.store.transactions.pool().reserve_large(bytes).await
+    }
+
     async fn wait_for_leader(
         &self,
         partition: PartitionId,
@@ -123,7 +149,9 @@ impl Cluster for Router {
         requests: Vec<(PartitionId, SnapshotRequest)>,
         deadline: Instant,
     ) -> Result<Vec<SnapshotResponse>, RequestError> {
-        self.route_snapshots(requests, deadline).await
+        let began = Instant::now();
+        let read = self.route_snapshots(requests, deadline).await;
+        read.map_err(|error| self.blame_deadline(error, began, deadline))
     }
 
     async fn resume_writes(&self, reader: ReaderId, partitions: Vec<PartitionId>) {

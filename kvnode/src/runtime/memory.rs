@@ -27,7 +27,7 @@ pub enum Purpose {
     Watches,
     /// Pages of scans and backups, and what is read ahead for them.
     Scans,
-    /// Redis transactions and scripts.
+    /// Redis transactions and scripts, and the values that any transaction is fetching.
     Transactions,
     /// Snapshot chunks that are being sent or installed.
     Transfers,
@@ -169,6 +169,14 @@ impl Pool {
             }
             released.await;
         }
+    }
+
+    /// Like [`Pool::reserve`], but waits for at most half of the pool, so that a stream of small
+    /// requests cannot starve a huge request.
+    pub async fn reserve_large(&self, bytes: usize) -> Permit {
+        let mut permit = self.reserve(bytes.min(self.limit() / 2)).await;
+        permit.resize(bytes);
+        permit
     }
 
     /// Counts bytes that are in memory already, even beyond the limit.

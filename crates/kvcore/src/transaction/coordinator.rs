@@ -43,6 +43,8 @@ pub struct Coordinator {
     id: TransactionId,
     priority: Option<Priority>,
     is_ordered: bool,
+    /// The size of the values that the driver has memory for.
+    read_bytes_max: usize,
     /// The limit on the reads of each prepare in progress.
     read_share: usize,
     phase: Phase,
@@ -134,6 +136,7 @@ impl Coordinator {
             faults,
             id: TransactionId::default(),
             priority: None,
+            read_bytes_max: Limits::BATCH_READ_BYTES_MAX,
             read_share: 0,
             failure: None,
             is_in_doubt: false,
@@ -178,6 +181,17 @@ impl Coordinator {
     pub fn keys_to_lock(&self) -> impl Iterator<Item = &[u8]> {
         let parts = self.participants.iter().filter(|_| self.reservation.is_none());
         parts.flat_map(|it| &it.part.writes).map(|write| &write.key[..])
+    }
+
+    #[must_use]
+    pub fn has_reads(&self) -> bool {
+        self.home.has_reads() || self.participants.iter().any(|it| it.part.has_reads())
+    }
+
+    /// Makes the next attempts end with [`Setback::NeedsMemory`] if they read more than this, unless
+    /// it is the limit for all transactions.
+    pub fn limit_reads(&mut self, bytes_max: usize) {
+        self.read_bytes_max = bytes_max;
     }
 
     /// Sets the priority between two attempts, unless the transaction has one. Needs feature level 16.
@@ -329,6 +343,10 @@ impl Coordinator {
         self.participants.iter().any(|it| matches!(it.progress, Progress::Prepared { .. }))
     }
 
+    fn may_read_more(&self) -> bool {
+        self.read_bytes_max < Limits::BATCH_READ_BYTES_MAX
+    }
+
     fn read_bytes_left(&self) -> usize {
         let read = |it: &Participant| {
             if let Progress::Prepared { results, .. } = &it.progress {
@@ -337,6 +355,6 @@ impl Coordinator {
                 0
             }
         };
-        Limits::BATCH_READ_BYTES_MAX.saturating_sub(self.participants.iter().map(read).sum())
+        self.read_bytes_max.saturating_sub(self.participants.iter().map(read).sum())
     }
 }

@@ -329,3 +329,16 @@ fn only_an_instant_cut_makes_a_single_key_write_wait() -> TestResult {
     }
     Ok(())
 }
+
+#[test]
+fn large_values_are_fetched_only_after_memory_is_reserved_for_them() -> TestResult {
+    let (mut script, [a, b, _, home]) = Script::start(Faults::NONE);
+    let large = &*"x".repeat(70_000).leak();
+    script.commit(vec![put(&a, large), put(&home, large), read(&b)])?;
+    let requests = [[read(&a), read(&b)], [read(&a), put(&b, "")], [read(&home), put(&b, "")]];
+    for (admissions, writes) in (1..).zip(requests) {
+        assert!(values(&script.commit(writes.to_vec())?)[0] == large);
+        assert_eq!(script.world().counters.read_admissions, admissions);
+    }
+    script.finish()
+}

@@ -119,6 +119,14 @@ impl Cluster for Task {
         None
     }
 
+    fn spare_memory(&self, _: usize) -> Option<()> {
+        None
+    }
+
+    async fn reserve_memory(&self, _: usize) {
+        self.update(|world| world.counters.read_admissions += 1);
+    }
+
     fn admit_waiting(&self, _: usize) -> Option<()> {
         Some(())
     }

@@ -37,8 +37,9 @@ impl Task {
             Call::Write(command) => Served::Write(self.write(partition, command, deadline).await?),
             Call::Get(key) => Served::Get(serve::read_key(self, partition, &key, deadline).await?),
             Call::Snapshot(request) => {
-                let request = Arc::new(request);
-                let read = serve::read_snapshot(self, partition, (&request, |_| true), deadline);
+                let (limit, request) = (serve::SharedLimit::of([&request]), Arc::new(request));
+                let read =
+                    serve::read_snapshot(self, partition, (&request, |_| true), &limit, deadline);
                 Served::Snapshot(read.await?)
             }
             Call::ResumeWrites(reader) => {

@@ -119,10 +119,10 @@ impl TransactionQueues {
     ) -> Result<MemoryPermits, Rejection> {
         let (pool, share) = (&self.0.pool, self.share_of(partition));
         let admitted = async {
-            let of_partition = reserve(&share, bytes).await;
+            let of_partition = share.reserve_large(bytes).await;
             match bytes <= SMALL_BYTES_MAX {
                 true => [of_partition, pool.charge(bytes)],
-                false => [of_partition, reserve(pool, bytes).await],
+                false => [of_partition, pool.reserve_large(bytes).await],
             }
         };
         let half = deadline.saturating_duration_since(Instant::now()) / 2;
@@ -224,14 +224,6 @@ impl TransactionQueues {
     fn lock(&self) -> MutexGuard<'_, HashMap<Bytes, Queue>> {
         self.0.by_tag.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Reserves `bytes`, but waits for at most half of the pool, so that a stream of small transactions
-/// cannot starve a huge transaction.
-async fn reserve(pool: &Pool, bytes: usize) -> Permit {
-    let mut permit = pool.reserve(bytes.min(pool.limit() / 2)).await;
-    permit.resize(bytes);
-    permit
 }
 
 #[cfg(test)]

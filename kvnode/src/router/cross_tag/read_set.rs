@@ -63,11 +63,9 @@ impl ReadSet {
         let bytes = 2 * self.bytes;
         self.clear();
         self.memory.resize(0);
-        // A stream of small transactions would starve one that waits for the whole pool.
-        let reserved = self.pool.reserve(bytes.min(self.pool.limit() / 2));
+        let reserved = self.pool.reserve_large(bytes);
         self.memory =
             timeout_at(deadline.into(), reserved).await.map_err(|_| RequestError::Overloaded)?;
-        self.memory.resize(bytes);
         Ok(())
     }
 

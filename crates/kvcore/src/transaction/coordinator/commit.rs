@@ -31,11 +31,14 @@ impl Coordinator {
             }
         }
         let count = self.home.count_before(self.failure.as_ref());
+        // After a failure, the home returns no values, but must reach an earlier failure.
+        let read_bytes_max =
+            if self.failure.is_some() { usize::MAX } else { self.read_bytes_left() };
         let commit = Commit {
             id: self.id,
             writes: self.home.writes[..count].to_vec(),
             positions: self.home.positions[..count].to_vec(),
-            read_bytes_max: u32::try_from(self.read_bytes_left()).unwrap_or(u32::MAX),
+            read_bytes_max: u32::try_from(read_bytes_max).unwrap_or(u32::MAX),
             priority: self.priority.filter(|_| !tickets.is_empty()),
             tickets,
             failure: self.failure.clone(),
@@ -57,6 +60,10 @@ impl Coordinator {
             Ok(TransactionOutcome::Decided(verdict)) => return self.follow(verdict, actions),
             Ok(TransactionOutcome::BelowFloor { floor_ms }) => {
                 return self.retry(home, Setback::BelowFloor { floor_ms }, actions);
+            }
+            Ok(TransactionOutcome::ReadLimit) if self.may_read_more() => {
+                actions.extend(self.has_tickets().then_some(Action::Forget { home, id: self.id }));
+                return self.retry(home, Setback::NeedsMemory, actions);
             }
             Ok(
                 TransactionOutcome::ReadLimit

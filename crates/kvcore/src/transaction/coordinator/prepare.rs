@@ -102,6 +102,9 @@ impl Coordinator {
             self.read_share = share;
             return over_limit.into_iter().for_each(|index| self.prepare(index, actions));
         }
+        if self.may_read_more() {
+            return self.retry(self.home.partition, Setback::NeedsMemory, actions);
+        }
         if self.idempotency.is_none() {
             return self.finish(Outcome::ReadLimit, actions);
         }

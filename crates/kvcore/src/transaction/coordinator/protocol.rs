@@ -55,6 +55,8 @@ pub enum Setback {
     OverdueLock,
     /// The partition did not respond. For the same reason, wait until it has a leader.
     Unavailable,
+    /// The values need more memory than was reserved. Reserve more, and raise the limit.
+    NeedsMemory,
 }
 
 /// The outcome of a transaction.
@@ -103,6 +105,7 @@ impl Setback {
             Self::BelowFloor { .. } => "too_old",
             Self::OverdueLock => "overdue_lock",
             Self::Unavailable => "unavailable",
+            Self::NeedsMemory => "large_values",
         }
     }
 }

@@ -14,6 +14,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use placement::PartitionId;
 
 use super::latches::Latch;
+use super::read_budget::ReadBudget;
 use super::{ATTEMPT_TIMEOUT, CallError, Cluster, LockWait, admission_deadline, cleanup};
 use crate::level::Level;
 use crate::partition::transaction::{Priority, TransactionCommand, TransactionId, lock_hash};
@@ -90,6 +91,7 @@ async fn spawn<C: Cluster>(
     cluster.spawn(Box::pin(async move {
         let mut run = Run {
             cluster: &owned,
+            budget: ReadBudget::new(&*owned, coordinator.has_reads(), deadline),
             coordinator,
             client: Some(client),
             deadline,
@@ -120,6 +122,7 @@ struct Run<'a, C: Cluster> {
     /// The last error of each partition.
     errors: BTreeMap<PartitionId, C::Error>,
     lock_wait: LockWait<C>,
+    budget: ReadBudget<C>,
     latch: Option<Latch>,
     /// The attempt that listens for the notice of a wound.
     preparing: Option<TransactionId>,
@@ -130,6 +133,7 @@ enum Completion<C: Cluster> {
     Response(Step, Result<WriteOutcome, C::Error>),
     /// The next attempt may begin, unless this partition's error ends the request.
     Paused(PartitionId, Result<(), C::Error>),
+    Admitted(ReadBudget<C>),
     Wounded(TransactionId),
     Released,
 }
@@ -223,6 +227,7 @@ impl<C: Cluster> Run<'_, C> {
                 self.listen_for_wound(id);
             }
         }
+        self.coordinator.limit_reads(self.budget.bytes);
         let actions = self.coordinator.begin(id);
         self.execute(actions);
     }
@@ -254,6 +259,10 @@ impl<C: Cluster> Run<'_, C> {
             Completion::Wounded(id) => {
                 let actions = self.coordinator.on_wounded(id);
                 self.execute(actions);
+            }
+            Completion::Admitted(budget) => {
+                self.budget = budget;
+                self.begin();
             }
             Completion::Released => {}
         }
@@ -319,6 +328,13 @@ impl<C: Cluster> Run<'_, C> {
                     }
                     Err(error) => self.fail(partition, error),
                 }
+            }
+            Setback::NeedsMemory => {
+                let grown = self.budget.grow(cluster, 16 * self.budget.bytes);
+                self.pending.push(Box::pin(grown.map(move |grown| match grown {
+                    Ok(budget) => Completion::Admitted(budget),
+                    Err(error) => Completion::Paused(partition, Err(error)),
+                })));
             }
             Setback::Unavailable => {
                 let remaining = deadline.saturating_duration_since(cluster.now());

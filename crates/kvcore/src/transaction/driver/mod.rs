@@ -6,6 +6,7 @@
 //! - `commit`: two-phase commit and reservations.
 //! - `latches`: the queues in which transactions wait before they take locks.
 //! - `passes`: read-only transactions.
+//! - `read_budget`: the memory for the values that either kind reads.
 //! - `lock_wait`: the retries of any request that has met a lock.
 //! - [`cleanup`]: the locks and decisions that coordinators have left behind.
 //! - `cut`: the cut of a backup.
@@ -16,6 +17,7 @@ mod cut;
 mod latches;
 mod lock_wait;
 mod passes;
+mod read_budget;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,6 +74,12 @@ pub trait Cluster: Runtime {
     /// Reserves memory for a request of `bytes` bytes that waits for an unavailable partition.
     fn admit_waiting(&self, bytes: usize) -> Option<Self::Permit>;
 
+    /// Reserves memory for values if plenty is free.
+    fn spare_memory(&self, bytes: usize) -> Option<Self::Permit>;
+
+    /// Waits for memory for values, behind earlier requests.
+    fn reserve_memory(&self, bytes: usize) -> impl Future<Output = Self::Permit> + Send;
+
     /// Waits until a partition has a leader, for a request of `bytes` bytes.
     fn wait_for_leader(
         &self,
@@ -89,6 +97,7 @@ pub trait Cluster: Runtime {
     ) -> impl Future<Output = Result<WriteOutcome, Self::Error>> + Send;
 
     /// Reads a snapshot of each partition concurrently. Returns the responses in the same order.
+    /// Requests to one node may pool their limits.
     fn read_snapshots(
         &self,
         requests: Vec<(PartitionId, SnapshotRequest)>,

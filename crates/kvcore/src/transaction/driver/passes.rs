@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 
+use super::read_budget::ReadBudget;
 use super::{BACKOFF_MAX, BACKOFF_MIN, CallError, Cluster, commit};
 use crate::level::Level;
 use crate::partition::transaction::Holder;
-use crate::partition::{Limits, Record, RecordHead, Write, WriteResult};
+use crate::partition::{Record, RecordHead, Write, WriteResult};
 use crate::transaction::reads::{
     LockPolicy, ReadOnlyTransaction, ReaderId, SnapshotRead, SnapshotRequest, SnapshotResponse,
 };
@@ -53,6 +54,7 @@ pub async fn read<C: Cluster>(
         previous: Vec::new(),
         is_uncommitted: BTreeMap::new(),
         delay: None,
+        budget: ReadBudget::new(&**cluster, values == Values::Needed, deadline),
     };
     let (cutoff, mut passes, mut backoff) = (cutoff(cluster.now(), deadline), 0, BACKOFF_MIN);
     loop {
@@ -60,7 +62,13 @@ pub async fn read<C: Cluster>(
         match reader.next_pass().await {
             Ok(Some(outcome)) => return Ok(outcome),
             Ok(None) | Err(PassError::Contended) => passes += 1,
-            Err(PassError::TooLarge) => return Ok(Outcome::ReadLimit),
+            Err(PassError::TooLarge(bytes)) if reader.budget.can_grow() => {
+                reader.resume_writes();
+                reader.previous.clear();
+                reader.budget = Box::pin(reader.budget.grow(cluster, bytes)).await?;
+                continue;
+            }
+            Err(PassError::TooLarge(_)) => return Ok(Outcome::ReadLimit),
             Err(PassError::Call(error)) => return Err(error),
         }
         if passes < OPTIMISTIC_PASSES {
@@ -75,6 +83,8 @@ pub async fn read<C: Cluster>(
             continue;
         }
         reader.resume_writes();
+        reader.previous.clear();
+        reader.budget = ReadBudget::new(&**cluster, false, deadline);
         if let Some(outcome) = Box::pin(read_with_locks(cluster, &writes, deadline)).await? {
             return Ok(outcome);
         }
@@ -117,11 +127,13 @@ struct Reader<'a, C: Cluster> {
     /// What the homes have reported since the pass before that one.
     is_uncommitted: BTreeMap<Holder, bool>,
     delay: Option<(ReaderId, u64)>,
+    budget: ReadBudget<C>,
 }
 
 /// Why a pass has no result.
 enum PassError<E> {
-    TooLarge,
+    /// The values exceed the budget, and are expected to have this size.
+    TooLarge(usize),
     Contended,
     Call(E),
 }
@@ -186,7 +198,7 @@ impl<C: Cluster> Reader<'_, C> {
             let mut requests: Vec<_> =
                 missing.iter().map(|it| (parts[*it].partition, self.request(*it))).collect();
             let sharing = requests.iter().filter(|(_, it)| it.has_values()).count();
-            let share = Limits::BATCH_READ_BYTES_MAX.saturating_sub(used) / sharing.max(1);
+            let share = self.budget.bytes.saturating_sub(used) / sharing.max(1);
             for (_, request) in requests.iter_mut().filter(|(_, it)| it.has_values()) {
                 request.bytes_max = u32::try_from(share).unwrap_or(u32::MAX);
             }
@@ -204,11 +216,26 @@ impl<C: Cluster> Reader<'_, C> {
                     }
                 }
             }
-            if missing.extract_if(.., |index| reads[*index].is_some()).count() == 0 {
-                return Err(PassError::TooLarge);
+            let has_progressed =
+                missing.extract_if(.., |index| reads[*index].is_some()).count() > 0;
+            if !missing.is_empty() {
+                let expected = self.expected_bytes(&reads);
+                if !has_progressed || (expected > self.budget.bytes && self.budget.can_grow()) {
+                    return Err(PassError::TooLarge(expected));
+                }
             }
         }
         Ok(reads.into_iter().flatten().collect())
+    }
+
+    /// Estimates the size of all values from the parts that were read, with a margin.
+    fn expected_bytes(&self, reads: &[Option<SnapshotRead>]) -> usize {
+        let keys: usize = self.transaction.parts().iter().map(|part| part.writes.len()).sum();
+        let keys_read: usize = reads.iter().flatten().map(|read| read.keys.len()).sum();
+        let bytes_read: usize = reads.iter().flatten().map(SnapshotRead::record_bytes).sum();
+        (bytes_read + bytes_read / 4)
+            .checked_div(keys_read)
+            .map_or(16 * self.budget.bytes, |it| it * keys)
     }
 
     /// Returns the next request for a part. It fetches only the values that the last pass lacks.

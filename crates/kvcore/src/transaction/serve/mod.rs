@@ -20,7 +20,7 @@ use placement::PartitionId;
 
 pub use self::key::{Stored, expires_ms, read_as_follower, read_key, read_stored};
 pub use self::locks::{Holders, is_uncommitted, lock_deadline, reject_if_stuck, wait_for_holders};
-pub use self::snapshot::{Filter, Found, Query, QueryError, Rows, read_snapshot};
+pub use self::snapshot::{Filter, Found, Query, QueryError, Rows, SharedLimit, read_snapshot};
 use super::runtime::{Observation, Runtime};
 use crate::group::WriteDelay;
 use crate::ids::Generation;

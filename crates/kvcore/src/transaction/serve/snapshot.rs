@@ -2,6 +2,7 @@
 //! this node leads.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -35,12 +36,29 @@ pub trait Rows {
     fn logged_ms(&self) -> Result<u64, QueryError>;
 }
 
+/// The size of the values that some concurrent requests may still return. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct SharedLimit(Arc<AtomicUsize>);
+
+impl SharedLimit {
+    pub fn of<'a>(requests: impl IntoIterator<Item = &'a SnapshotRequest>) -> Self {
+        Self(Arc::new(AtomicUsize::new(requests.into_iter().map(|it| it.bytes_max as usize).sum())))
+    }
+
+    /// Returns whether the bytes fit. If not, nothing remains, so that the other requests stop early.
+    fn take(&self, bytes: usize) -> bool {
+        let rest = |left: usize| Some(left.saturating_sub(bytes));
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest).is_ok_and(|it| bytes <= it)
+    }
+}
+
 /// What to read from a snapshot.
 pub struct Query {
     pub replica: Replica,
     pub deadline: Instant,
     request: Arc<SnapshotRequest>,
     filter: Filter,
+    limit: SharedLimit,
     /// The partition's time according to its log, from just before the snapshot was taken. It is
     /// `None` after a tick, when only the time in the snapshot decides expiry.
     logged_ms: Option<u64>,
@@ -62,6 +80,8 @@ pub enum QueryError {
 #[derive(Default)]
 pub struct Found {
     keys: Vec<KeyRead>,
+    /// The size of the values.
+    bytes: usize,
     /// The holders that the read must wait for in any case.
     blocking: Holders,
     /// The holders that matter only if they have committed.
@@ -75,6 +95,7 @@ pub async fn read_snapshot<S: Store>(
     store: &S,
     partition: PartitionId,
     (request, filter): (&Arc<SnapshotRequest>, Filter),
+    limit: &SharedLimit,
     deadline: Instant,
 ) -> Result<SnapshotResponse, Rejection> {
     if let Some((reader, millis)) = request.delay.filter(|_| !store.faults().writes_undelayed()) {
@@ -93,15 +114,18 @@ pub async fn read_snapshot<S: Store>(
             let point = store.read_point(&replica).await;
             let (locks, clock_ms) = (gate.locks().mask_since(probe), replica.clock_ms(store));
             let locks = if store.faults().locks_ignored() { LockMask::default() } else { locks };
-            let query = Query { replica, deadline, request, filter, logged_ms, clock_ms, locks };
+            let limit = limit.clone();
+            let query =
+                Query { replica, deadline, request, filter, limit, logged_ms, clock_ms, locks };
             Ok((point, query, applied))
         };
         let (point, query, applied) =
             as_leader(store, partition, request.keys.len(), deadline, take).await?;
         let replica = query.replica.clone();
-        let Some(Found { keys, mut blocking, mut writers, needs_tick }) =
+        let Some(Found { keys, bytes, mut blocking, mut writers, needs_tick }) =
             store.run_query(point, query).await?
         else {
+            limit.take(usize::MAX);
             return Ok(SnapshotResponse::TooLarge);
         };
         let may_pass = blocking.is_empty();
@@ -114,7 +138,6 @@ pub async fn read_snapshot<S: Store>(
             }
             lock_waits += 1;
             // Large values are not kept while the read waits.
-            let bytes: usize = keys.iter().flat_map(|it| &it.record).map(Bytes::len).sum();
             if !may_pass || bytes > KEPT_BYTES_MAX {
                 drop(keys);
                 Box::pin(pass_or_wait(store, blocking, false, wait_until)).await?;
@@ -128,6 +151,8 @@ pub async fn read_snapshot<S: Store>(
             drop(keys);
             store.commit_tick(partition, deadline).await?;
             has_ticked = true;
+        } else if !limit.take(bytes) {
+            return Ok(SnapshotResponse::TooLarge);
         } else {
             let (gate, requested) = (&replica.gate, request.keys.iter().map(|it| &it.key[..]));
             let (last_removal, last_touch) = gate.locks().last_changes(requested);
@@ -150,7 +175,7 @@ impl Query {
     /// Returns the limit on the size of the values.
     #[must_use]
     pub fn bytes_max(&self) -> usize {
-        self.request.bytes_max as usize
+        self.limit.0.load(Ordering::Relaxed)
     }
 
     /// Reads the keys, unless their values exceed `bytes_max` or the query's own limit.
@@ -158,7 +183,10 @@ impl Query {
         let invalid =
             |it: RecordError| QueryError::Rejected(Rejection::Storage { reason: it.to_string() });
         let logged_ms = self.logged_ms.map_or_else(|| rows.logged_ms(), Ok)?;
-        let (mut found, mut bytes) = (Found::default(), 0);
+        if self.bytes_max() == 0 && self.request.bytes_max > 0 {
+            return Err(QueryError::TooLarge);
+        }
+        let mut found = Found::default();
         for KeyRequest { key, with_value } in &self.request.keys {
             let row = rows.record(key, if *with_value { Need::Whole } else { Need::Head })?;
             let head = row.as_deref().map(RecordHead::decode).transpose().map_err(invalid)?;
@@ -177,8 +205,8 @@ impl Query {
             let row = row.filter(|_| is_live && *with_value);
             let record = row.clone().map(Record::decode).transpose().map_err(invalid)?;
             let record = record.filter(self.filter);
-            bytes += record.as_ref().map_or(0, |record| record.value.len());
-            if bytes > bytes_max.min(self.bytes_max()) {
+            found.bytes += record.as_ref().map_or(0, |record| record.value.len());
+            if found.bytes > bytes_max.min(self.bytes_max()) {
                 return Err(QueryError::TooLarge);
             }
             found.keys.push(KeyRead { head, is_live, record: record.and(row) });

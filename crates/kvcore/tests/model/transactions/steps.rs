@@ -305,7 +305,7 @@ impl TransactionModel {
                         Setback::Aborted => (Some(Goal::RetryAfterAbort), 0),
                         Setback::BelowFloor { floor_ms } => (Some(Goal::RetryBelowFloor), floor_ms),
                         Setback::OverdueLock => (Some(Goal::RetryAfterOverdueLock), 0),
-                        Setback::Unavailable => (None, 0),
+                        Setback::Unavailable | Setback::NeedsMemory => (None, 0),
                     };
                     goal.into_iter().for_each(|goal| self.reach(goal));
                     actions.extend(self.next_attempt(&mut run, number, floor_ms));
