@@ -52,6 +52,19 @@ groups:
           summary: Keys stay locked and unavailable, because their transactions cannot be decided.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvlocksstuck
 
+      # The counter appears with the first rejection, which `increase` alone would miss.
+      - alert: RingkvIdempotencyLimitReached
+        expr: >-
+          sum by (cluster, job) (
+            increase(ringkv_idempotency_limit_rejections_total[10m]) > 0
+            or ringkv_idempotency_limit_rejections_total unless ringkv_idempotency_limit_rejections_total offset 10m
+          ) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: A partition rejects writes, because it holds too many idempotency keys.
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvidempotencylimitreached
+
       # Counts only errors that clients did not cause. Five minutes covers a failover or a load spike. Fewer than one
       # error in ten seconds does not page.
       - alert: RingkvRequestsFail

@@ -226,6 +226,20 @@ tests:
               summary: Keys stay locked and unavailable, because their transactions cannot be decided.
               runbook_url: https://ringkv.example/docs/runbooks.md#ringkvlocksstuck
 
+  - name: one burst of rejections at the idempotency limit alerts for ten minutes
+    interval: 1m
+    input_series:
+      - { series: 'ringkv_idempotency_limit_rejections_total{job="ringkv", cluster="full"}', values: '7x20' }
+    alert_rule_test:
+      - alertname: RingkvIdempotencyLimitReached
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: ringkv, cluster: full }
+            exp_annotations:
+              summary: A partition rejects writes, because it holds too many idempotency keys.
+              runbook_url: https://ringkv.example/docs/runbooks.md#ringkvidempotencylimitreached
+      - { alertname: RingkvIdempotencyLimitReached, eval_time: 15m, exp_alerts: [] }
+
   - name: a disk is told of before it is full, a large one that is half empty is not
     interval: 1m
     input_series:

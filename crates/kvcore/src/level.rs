@@ -159,6 +159,8 @@ impl Level {
     /// Reads pass the locks of readers and of uncommitted transactions. Read-only transactions send
     /// one request to each node, and can delay writes.
     pub const NONBLOCKING_READS: Self = Self(16);
+    /// The idempotency records of batches and transactions are packed, and keep what was read.
+    pub const PACKED_RESULTS: Self = Self(16);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::WOUND_WAIT;

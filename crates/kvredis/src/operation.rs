@@ -445,7 +445,8 @@ impl Operation {
             | WriteResult::Touched(_)
             | WriteResult::Read(_)
             | WriteResult::Checked
-            | WriteResult::ReadSkipped => return unexpected_result(),
+            | WriteResult::ReadSkipped
+            | WriteResult::ReadOmitted(_) => return unexpected_result(),
         };
         Effect::Reply(Reply::error(text))
     }

@@ -302,7 +302,13 @@ impl World {
         process.core.view().filter(|view| view.level >= Level::TTL_AND_BATCHES)?;
         let received_ms = process.clock.unix_ms(self.nodes[node].clock.local(self.now));
         let text = format!("r{}", attempt.request);
-        Some(IdempotencyKey { text, position: 0, received_ms, window_ms: IDEMPOTENCY_WINDOW_MS })
+        Some(IdempotencyKey {
+            text,
+            position: 0,
+            received_ms,
+            window_ms: IDEMPOTENCY_WINDOW_MS,
+            is_packed: false,
+        })
     }
 
     /// Handles a core's reply to a client's attempt.

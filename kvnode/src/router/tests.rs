@@ -432,8 +432,13 @@ async fn a_local_proposal_that_times_out_has_an_unknown_outcome() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idempotent_write_does_not_wait_for_a_hung_leader() {
     let idempotent = |key: &Bytes| {
-        let idempotent =
-            IdempotencyKey { text: "n".to_owned(), position: 0, received_ms: 0, window_ms: 1000 };
+        let idempotent = IdempotencyKey {
+            text: "n".to_owned(),
+            position: 0,
+            received_ms: 0,
+            window_ms: 1000,
+            is_packed: false,
+        };
         let (key, condition) = (key.clone(), Condition::Always);
         Command::Write(Write {
             key,

@@ -410,6 +410,9 @@ impl Command {
             |idempotency_key: &IdempotencyKey| idempotency_key.as_sent() != idempotency_key.text;
         match self {
             Self::Transaction(step) => step.since(),
+            _ if self.writes().iter().flat_map(|it| &it.idempotency_key).any(|it| it.is_packed) => {
+                Level::PACKED_RESULTS
+            }
             _ if self.writes().iter().any(|write| write.action == Action::DeleteIfPresent) => {
                 Level::MULTI_KEY_COMMANDS
             }

@@ -10,15 +10,21 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::command::{Condition, Limits};
 use super::execute::execute_batch_write;
 use super::outcome::WriteOutcome;
+use super::packed::{self, KEPT_BYTES_MAX, PackedResults};
 use super::rows::Records;
 use super::state::PartitionState;
 use super::system::{Expiration, ExpiryTarget, IdempotencyRecord, idempotency_row};
 use super::write::{Action, IdempotencyError, IdempotencyKey, StoredResult, Write, WriteResult};
 use crate::codec;
 
-/// The maximum number of writes with an idempotency record per partition. Each takes about 100
-/// bytes on disk. Records are never evicted early.
+/// The maximum [weight](IdempotencyRecord::weight) of a partition's records, which are never evicted
+/// early.
 pub(super) const IDEMPOTENCY_RECORDS_MAX: u64 = 1_000_000;
+/// Batches and transactions are rejected from this weight, which leaves a share for single writes.
+const BATCHES_MAX: u64 = IDEMPOTENCY_RECORDS_MAX / 10 * 9;
+/// From this weight, new records keep only the versions that were read, so that values never cause
+/// rejections on their own.
+const VALUES_MAX: u64 = IDEMPOTENCY_RECORDS_MAX / 2;
 
 /// Executes the writes with `execute`, unless they are a retry. `row` is the key of their
 /// idempotency record.
@@ -34,6 +40,7 @@ pub(super) fn apply<R: Records>(
         return Ok(WriteOutcome::Completed { stored_result, is_replay: false });
     };
     let (fingerprint, window_ms) = (fingerprint(&writes), idempotency_key.window_ms);
+    let is_packed = idempotency_key.is_packed;
     match look_up(state, records, &row, idempotency_key, fingerprint)? {
         Err(error) => Ok(WriteOutcome::Rejected(error)),
         Ok(Some(stored_result)) => {
@@ -42,7 +49,7 @@ pub(super) fn apply<R: Records>(
         }
         Ok(None) => {
             let stored_result = execute(state, records, writes)?;
-            store(state, records, row, (fingerprint, window_ms), &stored_result);
+            store(state, records, row, (fingerprint, window_ms, is_packed), &stored_result);
             Ok(WriteOutcome::Completed { stored_result, is_replay: false })
         }
     }
@@ -63,12 +70,13 @@ pub(super) fn look_up<R: Records>(
         if record.until_ms <= state.clock_ms {
             remove(state, records, row.clone(), &record);
         } else if record.fingerprint == fingerprint {
-            return Ok(Ok(Some(record.stored_result)));
+            return Ok(Ok(Some(record.into_replay())));
         } else {
             return Ok(Err(IdempotencyError::KeyReused));
         }
     }
-    let is_full = state.idempotency_records >= IDEMPOTENCY_RECORDS_MAX;
+    let weight_max = if idempotency_key.is_packed { BATCHES_MAX } else { IDEMPOTENCY_RECORDS_MAX };
+    let is_full = state.idempotency_records >= weight_max;
     Ok(if is_full { Err(IdempotencyError::Full) } else { Ok(None) })
 }
 
@@ -77,12 +85,18 @@ pub(super) fn store<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     row: Bytes,
-    (fingerprint, window_ms): (u64, u64),
+    (fingerprint, window_ms, is_packed): (u64, u64, bool),
     stored_result: &StoredResult,
 ) {
     let until_ms = state.clock_ms.saturating_add(window_ms);
-    let record =
-        IdempotencyRecord { fingerprint, until_ms, stored_result: without_values(stored_result) };
+    let (stored_result, packed) = if is_packed && let StoredResult::Batch(results) = stored_result {
+        let (mut results, keeps_values) = (results.clone(), state.idempotency_records < VALUES_MAX);
+        packed::omit_values(&mut results, if keeps_values { KEPT_BYTES_MAX } else { 0 });
+        (StoredResult::Batch(Vec::new()), Some(PackedResults::new(results)))
+    } else {
+        (without_values(stored_result), None)
+    };
+    let record = IdempotencyRecord { fingerprint, until_ms, stored_result, packed };
     state.idempotency_records += record.weight();
     let expiration =
         Expiration { at_ms: until_ms, target: ExpiryTarget::IdempotencyRecord(row.clone()) };
@@ -159,7 +173,7 @@ pub(crate) fn fingerprint(writes: &[Write]) -> u64 {
     xxh3_64(&codec::encode(&parts))
 }
 
-/// Strips the values that were read, which idempotency records do not store.
+/// Strips the values that were read, which only packed results keep.
 fn without_values(stored_result: &StoredResult) -> StoredResult {
     let without = |result: &WriteResult| match result {
         WriteResult::Read(_) => WriteResult::Read(None),
@@ -172,7 +186,7 @@ fn without_values(stored_result: &StoredResult) -> StoredResult {
     }
 }
 
-/// Executes the reads of a retried batch again, so they return the current values.
+/// Reads the values that the record of a retried batch omits, as far as they are unchanged.
 fn read_again<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -182,10 +196,13 @@ fn read_again<R: Records>(
     let StoredResult::Batch(mut results) = stored_result else { return Ok(stored_result) };
     let mut read_budget = Limits::BATCH_READ_BYTES_MAX;
     for (result, write) in results.iter_mut().zip(writes) {
-        if write.action == Action::Read {
+        if write.action == Action::Read && matches!(result, WriteResult::ReadOmitted(_)) {
             let read =
                 Write { idempotency_key: None, condition: Condition::Always, ..write.clone() };
-            *result = execute_batch_write(state, records, read, &mut read_budget)?;
+            packed::restore_value(
+                result,
+                execute_batch_write(state, records, read, &mut read_budget)?,
+            );
         }
     }
     Ok(StoredResult::Batch(results))

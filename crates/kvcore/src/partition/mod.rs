@@ -13,6 +13,7 @@ mod execute;
 mod idempotency;
 mod map;
 mod outcome;
+pub mod packed;
 mod reads;
 mod record;
 mod rows;

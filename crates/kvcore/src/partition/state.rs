@@ -19,8 +19,7 @@ pub struct PartitionState {
     /// The number of records with an expiry time.
     #[serde(with = "Since::<3>")]
     pub expiring: u64,
-    /// The number of writes that have an idempotency record. A successful batch counts once per
-    /// write.
+    /// The total [weight](super::system::IdempotencyRecord::weight) of the idempotency records.
     #[serde(with = "Since::<3>")]
     pub idempotency_records: u64,
     /// Which events are retained for watches.

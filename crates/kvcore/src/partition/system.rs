@@ -17,8 +17,9 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
+use super::packed::{PackedResults, mark_reads_unknown};
 use super::write::{IdempotencyKey, StoredResult};
-use crate::codec::{self, DecodeError};
+use crate::codec::{self, DecodeError, Since};
 
 const EXPIRY: u8 = 1;
 const IDEMPOTENCY: u8 = 2;
@@ -27,6 +28,8 @@ pub(super) const LOCK: u8 = 4;
 pub(super) const INTENT: u8 = 5;
 pub(super) const DECISION: u8 = 6;
 const OF_RECORD: u8 = 0;
+/// The approximate size of a single write's idempotency record on disk.
+const SINGLE_RECORD_BYTES: usize = 100;
 
 /// The stored result of a write with an idempotency key, which is returned to retries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,17 +38,31 @@ pub struct IdempotencyRecord {
     pub fingerprint: u64,
     /// When the record expires, in Unix milliseconds of partition time.
     pub until_ms: u64,
+    /// Has every read as absent. It is an empty batch if the results are packed.
     pub stored_result: StoredResult,
+    #[serde(with = "Since::<16>")]
+    pub packed: Option<PackedResults>,
 }
 
 impl IdempotencyRecord {
-    /// Returns how many writes the record counts as toward the partition's limit.
+    /// Returns how many single writes the record counts as toward the partition's limit.
     #[must_use]
     pub fn weight(&self) -> u64 {
+        if let Some(packed) = &self.packed {
+            return 1 + (packed.bytes.len() / SINGLE_RECORD_BYTES) as u64;
+        }
         match &self.stored_result {
             StoredResult::Single(_) | StoredResult::BatchAborted { .. } => 1,
             StoredResult::Batch(results) => results.len() as u64,
         }
+    }
+
+    /// Returns the result for a retry.
+    pub(super) fn into_replay(mut self) -> StoredResult {
+        if let StoredResult::Batch(results) = &mut self.stored_result {
+            mark_reads_unknown(results);
+        }
+        self.packed.map_or(self.stored_result, |packed| StoredResult::Batch(packed.results))
     }
 
     #[must_use]

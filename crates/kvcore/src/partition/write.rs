@@ -6,8 +6,10 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::command::{Condition, SpaceNeed};
-use crate::codec;
+use super::record::RecordHead;
+use crate::codec::{self, Since};
 use crate::ids::Version;
+use crate::level::Level;
 
 /// One write to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -94,6 +96,9 @@ pub struct IdempotencyKey {
     pub received_ms: u64,
     /// How long the write's idempotency record is kept.
     pub window_ms: u64,
+    /// Whether a batch or transaction stores [packed results](super::packed), with what it has read.
+    #[serde(with = "Since::<16>")]
+    pub is_packed: bool,
 }
 
 /// The result of a [`Write`].
@@ -109,7 +114,8 @@ pub enum WriteResult {
     Touched(Version),
     /// The encoded record, or `None` if the key is absent.
     Read(Option<Bytes>),
-    /// The value was not returned, because the batch's reads exceeded their byte limit.
+    /// The value was not returned, because the batch's reads exceeded their byte limit, or because the
+    /// result was not stored.
     ReadSkipped,
     /// The condition failed. Holds the key's version at that point in the log, if the key was
     /// present.
@@ -129,9 +135,17 @@ pub enum WriteResult {
     /// Nothing changed: the condition of an [`Action::Check`] holds, or [`Action::DeleteIfPresent`]
     /// found no key. Since feature level 11.
     Checked,
+    /// A replayed read has found this record, but its value is not available. Since feature level 16.
+    ReadOmitted(RecordHead),
 }
 
 impl WriteResult {
+    /// Returns the size of the record that was read.
+    #[must_use]
+    pub fn read_bytes(&self) -> usize {
+        if let Self::Read(Some(record)) = self { record.len() } else { 0 }
+    }
+
     /// Returns whether the write succeeded. A failed write aborts an atomic batch.
     #[must_use]
     pub fn is_success(&self) -> bool {
@@ -142,6 +156,7 @@ impl WriteResult {
             | Self::Touched(_)
             | Self::Read(_)
             | Self::ReadSkipped
+            | Self::ReadOmitted(_)
             | Self::Checked => true,
             Self::ConditionFailed(_)
             | Self::Absent
@@ -196,6 +211,14 @@ impl IdempotencyKey {
     pub fn in_any_spelling(mut self) -> Self {
         self.text.push(Self::ANY_SPELLING);
         self
+    }
+
+    /// Returns the key of an atomic batch or a transaction.
+    #[must_use]
+    pub fn for_batch(self, level: Level) -> Self {
+        // Nodes below feature level 4 would look the record up under another position.
+        let position = if level >= Level::WRITE_SERIES { Self::WHOLE_BATCH } else { self.position };
+        Self { position, is_packed: level >= Level::PACKED_RESULTS, ..self }
     }
 
     /// Returns the key as the client sent it.

@@ -63,10 +63,7 @@ impl Part {
 
 /// Returns the size of the records that were read.
 pub(super) fn read_bytes(results: &[WriteResult]) -> usize {
-    let bytes = |result: &WriteResult| {
-        if let WriteResult::Read(Some(record)) = result { record.len() } else { 0 }
-    };
-    results.iter().map(bytes).sum()
+    results.iter().map(WriteResult::read_bytes).sum()
 }
 
 /// Replaces the provisional versions in a prepare's results by those that the resolve has issued,
@@ -107,6 +104,7 @@ fn version_of(result: &mut WriteResult) -> Option<&mut Version> {
         | WriteResult::Overflow(version) => Some(version),
         WriteResult::Read(_)
         | WriteResult::ReadSkipped
+        | WriteResult::ReadOmitted(_)
         | WriteResult::ConditionFailed(None)
         | WriteResult::Absent
         | WriteResult::TooLong { .. }

@@ -171,7 +171,8 @@ fn incremented(version: u64) -> WriteResult {
 
 fn keyed(writes: Vec<Write>) -> Transaction {
     let (text, position) = ("key".to_owned(), IdempotencyKey::WHOLE_BATCH);
-    let key = IdempotencyKey { text, position, received_ms: START_MS, window_ms: 1000 };
+    let key =
+        IdempotencyKey { text, position, received_ms: START_MS, window_ms: 1000, is_packed: false };
     Transaction { writes, idempotency_key: Some(key) }
 }
 

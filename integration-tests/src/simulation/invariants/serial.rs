@@ -182,6 +182,9 @@ impl SerialStore {
                 Record::decode(row.clone())
                     .is_ok_and(|it| it.value == value.bytes && has_version(value.write, it.version))
             }
+            (Expected::Read(Some(value)), WriteResult::ReadOmitted(head)) => {
+                has_version(value.write, head.version)
+            }
             (Expected::Deleted, WriteResult::Deleted(_))
             | (Expected::Checked, WriteResult::Checked)
             | (Expected::Read(None), WriteResult::Read(None))

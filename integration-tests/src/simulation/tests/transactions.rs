@@ -6,7 +6,7 @@ mod script;
 mod seeds;
 
 use kvcore::Faults;
-use kvcore::partition::{Action, Condition, Lifetime};
+use kvcore::partition::{Action, Condition, Lifetime, StoredResult, WriteResult};
 use kvcore::transaction::Outcome;
 
 use self::script::{
@@ -340,5 +340,24 @@ fn large_values_are_fetched_only_after_memory_is_reserved_for_them() -> TestResu
         assert!(values(&script.commit(writes.to_vec())?)[0] == large);
         assert_eq!(script.world().counters.read_admissions, admissions);
     }
+    script.finish()
+}
+
+#[test]
+fn a_replay_returns_what_was_read_or_says_that_the_value_is_missing() -> TestResult {
+    let (mut script, [a, b, c, home]) = Script::start(Faults::NONE);
+    let large = &*"x".repeat(5000).leak();
+    script.commit(vec![put(&a, "job"), put(&b, large), put(&c, large)])?;
+    let mut writes = [&a, &b, &c, &home].map(read).to_vec();
+    writes.extend([&a, &c, &home].map(|key| put(key, "later")));
+    let request = script.send_to(0, Operation::Transaction { writes, has_idempotency_key: true });
+    let Outcome::Committed(first) = script.outcome(request)? else { panic!("not committed") };
+    script.world().transactions.outcomes.clear();
+    script.send_again(request);
+    let Outcome::Replayed(StoredResult::Batch(again)) = script.outcome(request)? else {
+        panic!("not replayed")
+    };
+    assert_eq!([0, 1, 3].map(|it| &again[it]), [0, 1, 3].map(|it| &first[it]));
+    assert!(matches!(again[2], WriteResult::ReadOmitted(_)));
     script.finish()
 }

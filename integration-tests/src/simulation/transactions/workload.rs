@@ -15,6 +15,7 @@ use kvcore::partition::{
 };
 use kvcore::transaction::cut::HOLD_TIMEOUT;
 use kvcore::transaction::driver::{self, Cluster, cleanup};
+use kvcore::transaction::runtime::Runtime;
 use kvcore::transaction::{Outcome, StepError, Transaction, serve};
 
 use super::cluster::Error;
@@ -268,8 +269,10 @@ impl Task {
                     position: IdempotencyKey::WHOLE_BATCH,
                     received_ms: self.clock_ms(),
                     window_ms: IDEMPOTENCY_WINDOW_MS,
+                    is_packed: false,
                 };
-                let idempotency_key = has_idempotency_key.then_some(idempotency_key);
+                let idempotency_key =
+                    has_idempotency_key.then(|| idempotency_key.for_batch(self.level()));
                 let transaction = Transaction { writes, idempotency_key };
                 let outcome = driver::execute(self, transaction, None, deadline).await;
                 return outcome.unwrap_or(Outcome::NotApplied(partition));

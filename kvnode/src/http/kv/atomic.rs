@@ -6,10 +6,11 @@ use http::HeaderValue;
 use kvapi::batch::{ATOMIC_BYTES_MAX, BatchAnswer, OpResult};
 use kvapi::headers::KV_IDEMPOTENT_REPLAY;
 use kvapi::{Problem, ProblemCode};
-use kvcore::partition::{StoredResult, Write, WriteOutcome, WriteResult};
+use kvcore::Level;
+use kvcore::partition::{IdempotencyKey, StoredResult, Write, WriteOutcome, WriteResult};
 
 use super::operations::{failure, op_result, request_problem, unexpected_outcome};
-use super::writes::{idempotency_problem, problem_of};
+use super::writes::{idempotency_problem, problem_of, value_missing};
 use crate::frontend::quotas::Share;
 use crate::frontend::rejection::{ApiError, reject, response_buffer_full};
 use crate::http::server::app::App;
@@ -89,10 +90,8 @@ impl Atomic {
         share: &mut Share,
     ) -> Vec<OpResult> {
         let convert = |(result, (_, is_written)): (WriteResult, &(Bytes, bool))| {
-            if self.kind == Kind::Transaction && result == WriteResult::ReadSkipped {
-                let detail = "the transaction is committed, but the value that it read is not \
-                    available: read the key again";
-                return failure(Problem::new(ProblemCode::NoLeader, detail));
+            if (self.kind == Kind::Transaction || is_replay) && result == WriteResult::ReadSkipped {
+                return failure(value_missing());
             }
             let op_result = op_result(result, is_replay);
             if *is_written { op_result } else { charge_response(op_result, share) }
@@ -116,6 +115,11 @@ impl Atomic {
         let detail = format!("operation {index}: {}", problem.detail);
         Problem { detail, operation: Some(index), ..problem }
     }
+}
+
+/// Returns the idempotency key for operations that take effect together.
+pub(super) fn batch_key(app: &App, key: IdempotencyKey) -> IdempotencyKey {
+    key.for_batch(app.service().view().map_or(Level::NEWEST, |view| view.state.level))
 }
 
 /// Charges a read's value to the response buffer. Returns an `overloaded` result instead if the

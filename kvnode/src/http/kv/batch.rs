@@ -15,14 +15,13 @@ use kvapi::txn::TXN_PATH;
 use kvapi::{Consistency, Problem, ProblemCode};
 use kvcore::Level;
 use kvcore::partition::{
-    Action, Command, IdempotencyKey, Lifetime, Limits, Record, StoredResult, Write, WriteOutcome,
-    WriteResult,
+    Action, Command, Lifetime, Limits, Record, StoredResult, Write, WriteOutcome, WriteResult,
 };
 use placement::share_tag;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-use super::atomic::{Atomic, Kind};
+use super::atomic::{Atomic, Kind, batch_key};
 use super::key_params::{TimeoutHeader, WriteHeaders};
 use super::operations::{
     Operations, failure, op_result, parse_all, read_result, request_problem, unexpected_outcome,
@@ -96,12 +95,7 @@ async fn execute_atomically(
     let Some(first) = writes.first_mut() else {
         return Ok(responses::document(app, BatchAnswer::default(), share).await);
     };
-    // Nodes below feature level 4 would look the idempotency record up under another index.
-    if let Some(idempotency_key) =
-        first.idempotency_key.as_mut().filter(|_| supports_write_series(app))
-    {
-        idempotency_key.position = IdempotencyKey::WHOLE_BATCH;
-    }
+    first.idempotency_key = first.idempotency_key.take().map(|it| batch_key(app, it));
     let first = &writes[0];
     if let Some(index) = writes.iter().position(|write| !share_tag(&first.key, &write.key)) {
         let detail = format!(

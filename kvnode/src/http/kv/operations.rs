@@ -174,6 +174,9 @@ pub(super) fn op_result(result: WriteResult, replayed: bool) -> OpResult {
         ..OpResult::default()
     };
     match (problem_of(&result), result) {
+        (Some(problem), WriteResult::ReadOmitted(head)) => {
+            OpResult { version: known_version(head.version), ..failure(problem) }
+        }
         (Some(problem), _) => OpResult { replayed, ..failure(problem) },
         (None, WriteResult::Put(version) | WriteResult::Touched(version)) => {
             of(StatusCode::NO_CONTENT, Some(version))

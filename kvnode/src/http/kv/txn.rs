@@ -8,10 +8,10 @@ use http::{Extensions, HeaderMap};
 use kvapi::batch::BatchAnswer;
 use kvapi::txn::{TXN_PATH, TxnRequest};
 use kvcore::Level;
-use kvcore::partition::{IdempotencyKey, Write};
+use kvcore::partition::Write;
 use kvcore::transaction::Transaction;
 
-use super::atomic::{Atomic, Kind};
+use super::atomic::{Atomic, Kind, batch_key};
 use super::key_params::{TimeoutHeader, WriteHeaders};
 use super::operations::{Operations, in_operation, parse_all};
 use crate::frontend::auth::Caller;
@@ -57,8 +57,7 @@ pub async fn txn(
     }
     body.shrink_to(writes.iter().map(Write::size).sum());
     let atomic = Atomic::new(Kind::Transaction, &writes, idempotency_key.is_some())?;
-    let idempotency_key =
-        idempotency_key.map(|it| IdempotencyKey { position: IdempotencyKey::WHOLE_BATCH, ..it });
+    let idempotency_key = idempotency_key.map(|it| batch_key(&app, it));
     let served =
         app.service().execute_transaction(Transaction { writes, idempotency_key }, deadline);
     atomic.respond(&app, served.await, share).await

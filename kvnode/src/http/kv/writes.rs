@@ -56,8 +56,13 @@ pub fn parse_idempotency_key(
     let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix('"'));
     let name = unquoted.filter(|_| name.len() > IdempotencyKey::BYTES_MAX).unwrap_or(name);
     let (text, window_ms) = (name.to_owned(), window * 1000);
-    let idempotency_key =
-        IdempotencyKey { text, position: 0, received_ms: app.service().clock_ms(), window_ms };
+    let idempotency_key = IdempotencyKey {
+        text,
+        position: 0,
+        received_ms: app.service().clock_ms(),
+        window_ms,
+        is_packed: false,
+    };
     if !idempotency_key.is_valid() || idempotency_key.as_sent() != idempotency_key.text {
         let max = IdempotencyKey::BYTES_MAX;
         let detail = format!("`{IDEMPOTENCY_KEY}` must be 1 to {max} visible ASCII characters");
@@ -131,6 +136,7 @@ pub fn problem_of(result: &WriteResult) -> Option<Problem> {
         | WriteResult::Touched(_)
         | WriteResult::Read(_)
         | WriteResult::Checked => None,
+        WriteResult::ReadOmitted(_) => Some(value_missing()),
         WriteResult::ReadSkipped => {
             let detail = "the value does not fit in the batch response: read the key separately";
             problem(ProblemCode::ValueTooLarge, detail.to_owned())
@@ -175,8 +181,15 @@ pub fn idempotency_problem(rejection: IdempotencyError) -> Problem {
             problem.with_outcome(Outcome::Unknown, Retry::ReadFirst)
         }
         IdempotencyError::Full => {
+            metrics::counter!("ringkv_idempotency_limit_rejections_total").increment(1);
             let detail = "the partition has reached its limit of idempotency keys: retry later";
             Problem::new(ProblemCode::Overloaded, detail)
         }
     }
+}
+
+/// Describes a read whose result was lost, in a transaction or an atomic batch that took effect.
+pub(super) fn value_missing() -> Problem {
+    let detail = "the operations are committed, but the value that this one read is not available";
+    Problem::new(ProblemCode::NoLeader, detail)
 }

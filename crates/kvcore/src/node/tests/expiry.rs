@@ -45,7 +45,8 @@ fn expired_keys_are_hidden_from_readers_and_then_removed_from_every_replica() {
     let mut last = 0;
     for number in 0..crate::group::EXPIRED_ROWS_MAX + 10 {
         let text = format!("w{number}");
-        let idempotency_key = IdempotencyKey { text, position: 0, received_ms, window_ms: 19_000 };
+        let idempotency_key =
+            IdempotencyKey { text, position: 0, received_ms, window_ms: 19_000, is_packed: false };
         let command = put(&number.to_string(), 20_000, Some(idempotency_key));
         last = trio.send(leader, |reply| Event::write(PARTITION, command, reply));
     }
@@ -64,8 +65,13 @@ fn expired_keys_are_hidden_from_readers_and_then_removed_from_every_replica() {
 fn a_new_leader_removes_expired_keys_and_keeps_idempotency_records() {
     let (mut trio, leader) = with_leader(0);
     let received_ms = trio.cluster_ms(leader);
-    let idempotency_key =
-        IdempotencyKey { text: "w".to_owned(), position: 0, received_ms, window_ms: 3000 };
+    let idempotency_key = IdempotencyKey {
+        text: "w".to_owned(),
+        position: 0,
+        received_ms,
+        window_ms: 3000,
+        is_packed: false,
+    };
     let expected = |is_replay| {
         let result = StoredResult::Single(WriteResult::Put(Version(1)));
         Reply::Written(WriteOutcome::Completed { stored_result: result, is_replay })
@@ -152,8 +158,13 @@ fn after_most_clocks_were_ahead_writes_are_still_deduplicated() {
     let (mut trio, leader) = after_clocks_were_ahead();
     let received_ms = trio.cluster_ms(leader);
     assert!(received_ms < HOUR_MS);
-    let idempotency_key =
-        IdempotencyKey { text: "w".to_owned(), position: 0, received_ms, window_ms: 3000 };
+    let idempotency_key = IdempotencyKey {
+        text: "w".to_owned(),
+        position: 0,
+        received_ms,
+        window_ms: 3000,
+        is_packed: false,
+    };
     for is_replay in [false, true] {
         let result = StoredResult::Single(WriteResult::Put(Version(3)));
         let expected = Reply::Written(WriteOutcome::Completed { stored_result: result, is_replay });

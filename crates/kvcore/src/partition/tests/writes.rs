@@ -84,7 +84,13 @@ fn increment(by: i64) -> Action {
 }
 
 fn idempotency_key(name: &str, received_ms: u64) -> Option<IdempotencyKey> {
-    Some(IdempotencyKey { text: name.to_owned(), position: 0, received_ms, window_ms: 1000 })
+    Some(IdempotencyKey {
+        text: name.to_owned(),
+        position: 0,
+        received_ms,
+        window_ms: 1000,
+        is_packed: false,
+    })
 }
 
 #[test]

@@ -95,7 +95,7 @@ pub struct CommitIdempotency {
     pub scope: Bytes,
     /// The fingerprint of all operations of the transaction.
     pub fingerprint: u64,
-    /// The participants' results with their positions, without values and new versions.
+    /// The participants' results with their positions, as far as the record keeps them.
     pub results: Vec<(u32, WriteResult)>,
 }
 
@@ -119,7 +119,7 @@ pub enum TransactionOutcome {
     /// The transaction is committed. Holds the results of the home's operations.
     Committed(Vec<WriteResult>),
     /// An earlier request had the same idempotency key, so this attempt is aborted. Holds that
-    /// request's results, without values.
+    /// request's stored results.
     Replayed(StoredResult),
     /// The commit was rejected because of its idempotency key.
     Rejected(IdempotencyError),
@@ -278,7 +278,9 @@ impl TransactionCommand {
         let rest = match self {
             Self::Commit(commit) => {
                 let idempotency = commit.idempotency.as_ref().map_or(0, |it| {
-                    it.key.text.len() + it.scope.len() + ITEM_BYTES * it.results.len()
+                    let results =
+                        it.results.iter().map(|(_, result)| ITEM_BYTES + result.read_bytes());
+                    it.key.text.len() + it.scope.len() + results.sum::<usize>()
                 });
                 idempotency + ITEM_BYTES * commit.tickets.len()
             }

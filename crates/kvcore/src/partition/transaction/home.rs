@@ -122,7 +122,7 @@ fn execute_once<R: Records>(
     } else {
         return Ok(outcome);
     };
-    let record = (request.fingerprint, request.key.window_ms);
+    let record = (request.fingerprint, request.key.window_ms, request.key.is_packed);
     idempotency::store(state, records, row, record, &stored_result);
     Ok(outcome)
 }

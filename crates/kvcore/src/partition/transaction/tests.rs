@@ -2,6 +2,7 @@ mod encoding;
 mod hold;
 mod home;
 mod participant;
+mod replays;
 
 use bytes::Bytes;
 use placement::{NodeId, PartitionId};

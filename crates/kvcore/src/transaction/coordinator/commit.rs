@@ -2,9 +2,9 @@
 
 use super::{Action, Coordinator, Outcome, Participant, Phase, Progress, Setback, StepError};
 use crate::partition::transaction::{
-    Commit, Failure, TransactionCommand, TransactionOutcome, Verdict,
+    Commit, CommitIdempotency, Failure, TransactionCommand, TransactionOutcome, Verdict,
 };
-use crate::partition::{StoredResult, WriteResult};
+use crate::partition::{StoredResult, WriteResult, packed};
 use crate::transaction::part::with_final_versions;
 
 impl Coordinator {
@@ -21,14 +21,17 @@ impl Coordinator {
             let Progress::Prepared { ticket, results } = progress else { continue };
             tickets.push((part.partition, *ticket));
             if let Some(idempotency) = &mut idempotency {
-                let without_value = |result: &WriteResult| match result {
-                    WriteResult::Read(_) => WriteResult::Read(None),
+                let to_store = |result: &WriteResult| match result {
+                    WriteResult::Read(_) if !idempotency.key.is_packed => WriteResult::Read(None),
                     _ => result.clone(),
                 };
-                let results =
-                    with_final_versions(results.iter().map(without_value).collect(), None);
+                let results = with_final_versions(results.iter().map(to_store).collect(), None);
                 idempotency.results.extend(part.positions.iter().copied().zip(results));
             }
+        }
+        if let Some(CommitIdempotency { results, .. }) = &mut idempotency {
+            results.sort_by_key(|(position, _)| *position);
+            packed::omit_values(results.iter_mut().map(|(_, it)| it), packed::KEPT_BYTES_MAX);
         }
         let count = self.home.count_before(self.failure.as_ref());
         // After a failure, the home returns no values, but must reach an earlier failure.
@@ -75,6 +78,13 @@ impl Coordinator {
             ) => Outcome::ReadLimit,
             Ok(TransactionOutcome::Failed(failure)) => Outcome::Failed(failure),
             Ok(TransactionOutcome::Rejected(error)) => Outcome::Rejected(error),
+            // A home that runs an earlier release returns its record as it is.
+            Ok(TransactionOutcome::Replayed(StoredResult::Batch(mut results)))
+                if self.idempotency.as_ref().is_some_and(|it| !it.key.is_packed) =>
+            {
+                packed::mark_reads_unknown(&mut results);
+                Outcome::Replayed(StoredResult::Batch(results))
+            }
             Ok(TransactionOutcome::Replayed(stored_result)) => Outcome::Replayed(stored_result),
             Err(StepError::Locked { is_overdue: false }) if !self.has_timed_out => {
                 return self.commit(actions);

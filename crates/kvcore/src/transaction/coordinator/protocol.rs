@@ -68,8 +68,8 @@ pub enum Outcome {
     Committed(Vec<WriteResult>),
     /// Nothing changed, because this operation failed.
     Failed(Failure),
-    /// An earlier request had the same idempotency key. Holds its results, without the values that
-    /// it read and without the participants' new versions.
+    /// An earlier request had the same idempotency key. Holds its results, without the participants'
+    /// new versions. A read may be [`WriteResult::ReadOmitted`] or [`WriteResult::ReadSkipped`].
     Replayed(StoredResult),
     /// Nothing changed, because of the idempotency key.
     Rejected(IdempotencyError),

@@ -35,7 +35,9 @@ use super::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use super::runtime::Runtime;
 use super::{IdSource, Outcome, StepError, Transaction};
 use crate::partition::transaction::{Holder, Lock, TransactionId};
-use crate::partition::{Action, Command, StoredResult, Write, WriteOutcome, WriteResult};
+use crate::partition::{
+    Action, Command, Condition, StoredResult, Write, WriteOutcome, WriteResult, packed,
+};
 
 /// Initial timeout for one attempt of an idempotent call. Longer than the election timeout, so that
 /// a hung leader can be replaced meanwhile. Scaled with the election timeout.
@@ -189,7 +191,9 @@ pub async fn execute<C: Cluster>(
     }
     let writes = transaction.writes.iter().enumerate();
     let reads = writes.filter(|(_, it)| it.action == Action::Read);
-    let reads = reads.map(|(position, it)| (position, it.clone())).collect();
+    let reads = reads
+        .map(|(position, it)| (position, Write { condition: Condition::Always, ..it.clone() }))
+        .collect();
     let mut outcome = commit::coordinate(cluster, transaction, reservation, deadline).await?;
     if let Outcome::Replayed(StoredResult::Batch(results)) = &mut outcome {
         Box::pin(read_again(cluster, reads, results, deadline)).await;
@@ -197,24 +201,21 @@ pub async fn execute<C: Cluster>(
     Ok(outcome)
 }
 
-/// Puts the current values into the results of a replay, whose record has none.
+/// Reads the values that the record of a replay omits, as far as they are unchanged.
 async fn read_again<C: Cluster>(
     cluster: &Arc<C>,
     reads: Vec<(usize, Write)>,
     results: &mut [WriteResult],
     deadline: Instant,
 ) {
-    let (positions, reads): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
-    if reads.is_empty() {
-        return;
-    }
-    let mut values = match read(cluster, reads, Values::Needed, deadline).await {
-        Ok(Outcome::Committed(values)) => values.into_iter(),
-        Ok(_) | Err(_) => Vec::new().into_iter(),
-    };
-    for position in positions {
-        if let Some(result) = results.get_mut(position) {
-            *result = values.next().unwrap_or(WriteResult::ReadSkipped);
+    let is_omitted =
+        |(it, _): &(usize, Write)| matches!(results.get(*it), Some(WriteResult::ReadOmitted(_)));
+    let (positions, reads): (Vec<_>, Vec<_>) = reads.into_iter().filter(is_omitted).unzip();
+    if !reads.is_empty()
+        && let Ok(Outcome::Committed(values)) = read(cluster, reads, Values::Needed, deadline).await
+    {
+        for (position, current) in positions.into_iter().zip(values) {
+            packed::restore_value(&mut results[position], current);
         }
     }
 }

@@ -221,6 +221,7 @@ fn without_version(mut result: WriteResult) -> WriteResult {
             *row = encode_without_version(Record::decode(row.clone()).expect("a valid record"));
         }
         WriteResult::Read(None)
+        | WriteResult::ReadOmitted(_)
         | WriteResult::ReadSkipped
         | WriteResult::ConditionFailed(None)
         | WriteResult::Absent

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use kvcore::partition::transaction::{
     Blocker, CutId, Lock, Priority, TransactionCommand, TransactionId, TransactionOutcome, Verdict,
 };
-use kvcore::partition::{Command, IdempotencyKey, StoredResult, WriteOutcome, WriteResult};
+use kvcore::partition::{Command, IdempotencyKey, WriteOutcome, WriteResult};
 use kvcore::transaction::cut::{CutAction, CutCoordinator};
 use kvcore::transaction::{
     self, Coordinator, Outcome, Setback, Step, StepError, Transaction, recovery,
@@ -69,6 +69,7 @@ impl TransactionModel {
             position: IdempotencyKey::WHOLE_BATCH,
             received_ms: START_MS,
             window_ms: 2 * LATE_MS,
+            is_packed: true,
         });
         for (number, writes) in self.scenario.transactions.iter().cloned().enumerate() {
             let transaction = Transaction { writes, idempotency_key: idempotency_key.clone() };
@@ -355,11 +356,7 @@ impl TransactionModel {
         let (goal, response) = match outcome {
             Outcome::Committed(results) => (Goal::Committed, Some(Response::results(results))),
             Outcome::Failed(failure) => (Goal::ConditionFailed, Some(Response::failed(failure))),
-            Outcome::Replayed(mut stored_result) => {
-                if let StoredResult::Batch(results) = &mut stored_result {
-                    let reads = results.iter_mut().filter(|it| **it == WriteResult::Read(None));
-                    reads.for_each(|read| *read = WriteResult::ReadSkipped);
-                }
+            Outcome::Replayed(stored_result) => {
                 (Goal::Replayed, Some(Response::new(stored_result)))
             }
             // The other coordinator of the same request may still commit.

@@ -57,11 +57,15 @@ impl TransactionOracle {
                 at_commit,
             ) => {
                 let Some(at_commit) = at_commit else { return violation("I16") };
-                // An idempotency record has no values.
+                // An idempotency record may lack what was read, but never has anything else.
                 let is_replay = matches!(outcome, Outcome::Replayed(_));
                 results.len() == at_commit.len()
                     && at_commit.iter().zip(results).all(|(expected, result)| {
-                        (is_replay && matches!(expected, Expected::Read(_)))
+                        (is_replay
+                            && matches!(
+                                (expected, result),
+                                (Expected::Read(_), WriteResult::ReadSkipped)
+                            ))
                             || store.matches(expected, result, at_commit)
                     })
             }

@@ -35,7 +35,13 @@ fn check_golden<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, 
 #[test]
 fn golden_command_bytes() {
     let delete = || vec![on("k", Action::Delete)];
-    let key = IdempotencyKey { text: "i".to_owned(), position: 2, received_ms: 3, window_ms: 4 };
+    let key = IdempotencyKey {
+        text: "i".to_owned(),
+        position: 2,
+        received_ms: 3,
+        window_ms: 4,
+        is_packed: false,
+    };
     let (scope, results) = ("s".into(), vec![(0, WriteResult::Checked)]);
     let commit = Commit {
         read_bytes_max: 64,

@@ -20,7 +20,13 @@ fn forget(numbers: &[u64]) -> TransactionCommand {
 
 fn keyed(fingerprint: u64, commit: Commit) -> Commit {
     let (text, position) = ("key".to_owned(), IdempotencyKey::WHOLE_BATCH);
-    let key = IdempotencyKey { text, position, received_ms: START_MS, window_ms: WINDOW_MS };
+    let key = IdempotencyKey {
+        text,
+        position,
+        received_ms: START_MS,
+        window_ms: WINDOW_MS,
+        is_packed: false,
+    };
     let (scope, results) = ("tag".into(), vec![(0, PARTICIPANT_RESULT)]);
     Commit { idempotency: Some(CommitIdempotency { key, scope, fingerprint, results }), ..commit }
 }

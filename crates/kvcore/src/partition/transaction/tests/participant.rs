@@ -101,7 +101,13 @@ fn a_lock_is_overdue_after_its_ttl_and_still_blocks() {
 fn a_blocked_write_does_not_use_up_its_idempotency_key() {
     let mut partition = Partition::new();
     let text = "key".to_owned();
-    let key = IdempotencyKey { text, position: 0, received_ms: START_MS, window_ms: 1000 };
+    let key = IdempotencyKey {
+        text,
+        position: 0,
+        received_ms: START_MS,
+        window_ms: 1000,
+        is_packed: false,
+    };
     let write = Write { idempotency_key: Some(key), ..increment("n") };
     let ticket = partition.lock(1, vec![increment("n")]);
     let blocked = partition.apply_without_effect(Command::Write(write.clone()));
