@@ -154,7 +154,8 @@ impl Level {
     /// Clients can send many key requests in one stream.
     pub const MULTIPLEXING: Self = Self(15);
 
-    /// Transactions have priorities, prepare in parallel under contention, and renew their locks.
+    /// Transactions have priorities, prepare in parallel under contention, and renew their locks. They
+    /// take effect at the time of their commit.
     pub const WOUND_WAIT: Self = Self(16);
     /// Reads pass the locks of readers and of uncommitted transactions. Read-only transactions send
     /// one request to each node, and can delay writes.

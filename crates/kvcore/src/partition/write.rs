@@ -63,6 +63,20 @@ pub enum Action {
 }
 
 impl Action {
+    #[must_use]
+    pub fn lifetime(&self) -> Option<Lifetime> {
+        match *self {
+            Self::Put { lifetime, .. }
+            | Self::Increment { lifetime, .. }
+            | Self::Touch { lifetime } => Some(lifetime),
+            Self::Delete
+            | Self::DeleteIfPresent
+            | Self::Append { .. }
+            | Self::Read
+            | Self::Check => None,
+        }
+    }
+
     /// Returns whether the action may change its key.
     #[must_use]
     pub fn changes_key(&self) -> bool {
@@ -257,16 +271,7 @@ impl Write {
     /// Returns whether the write sets an absolute expiry time.
     #[must_use]
     pub fn has_absolute_expiry(&self) -> bool {
-        match self.action {
-            Action::Put { lifetime, .. }
-            | Action::Increment { lifetime, .. }
-            | Action::Touch { lifetime } => matches!(lifetime, Lifetime::Until(_)),
-            Action::Delete
-            | Action::DeleteIfPresent
-            | Action::Append { .. }
-            | Action::Read
-            | Action::Check => false,
-        }
+        matches!(self.action.lifetime(), Some(Lifetime::Until(_)))
     }
 
     /// Returns whether the write uses the action or the condition with which transactions validate

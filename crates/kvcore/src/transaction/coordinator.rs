@@ -74,6 +74,7 @@ enum Progress {
     Preparing,
     Prepared {
         ticket: Ticket,
+        valid_until_ms: Option<u64>,
         results: Vec<WriteResult>,
     },
     /// One of its operations has failed.

@@ -65,19 +65,18 @@ impl SerialStore {
         self.states[first..].iter().map(|(_, state)| state)
     }
 
-    /// Executes operations atomically, each at the partition time that `clock_ms` returns for its
-    /// key. If one fails, it has the last result, and nothing changes.
+    /// Executes operations atomically. `expiry_ms` returns the expiry time for a key and a TTL. If an
+    /// operation fails, it has the last result, and nothing changes.
     pub fn execute(
         &mut self,
         writes: &[Write],
-        clock_ms: impl Fn(&Bytes) -> u64,
+        expiry_ms: impl Fn(&Bytes, u64) -> u64,
         now: u64,
     ) -> Vec<Expected> {
         let (mut state, mut results) = (self.current().clone(), Vec::new());
         for write in writes {
             let result = self.evaluate(&state, write);
-            let result =
-                result.unwrap_or_else(|| self.change(&mut state, write, clock_ms(&write.key)));
+            let result = result.unwrap_or_else(|| self.change(&mut state, write, &expiry_ms));
             results.push(result);
             if results.last().is_some_and(Expected::is_failure) {
                 return results;
@@ -109,10 +108,15 @@ impl SerialStore {
         }
     }
 
-    fn change(&mut self, state: &mut State, write: &Write, clock_ms: u64) -> Expected {
+    fn change(
+        &mut self,
+        state: &mut State,
+        write: &Write,
+        expiry_ms: impl Fn(&Bytes, u64) -> u64,
+    ) -> Expected {
         let expiry = |lifetime: &Lifetime| match lifetime {
             Lifetime::Unlimited => None,
-            Lifetime::Millis(millis) => Some(clock_ms + millis),
+            Lifetime::Millis(millis) => Some(expiry_ms(&write.key, *millis)),
             Lifetime::Kept | Lifetime::Until(_) => panic!("simulated clients send only TTLs"),
         };
         let (bytes, expires_at_ms) = match (&write.action, state.remove(&write.key)) {

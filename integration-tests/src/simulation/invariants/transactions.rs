@@ -11,6 +11,7 @@
 
 mod outcomes;
 mod rows;
+mod time;
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,8 @@ use kvcore::partition::transaction::{
     Commit, CutId, Decision, Ticket, TransactionCommand, TransactionId, TransactionOutcome, Verdict,
 };
 use kvcore::partition::{
-    Command, PartitionState, Record, RecordMap, StoredResult, Write, WriteOutcome, WriteResult,
+    ClockOffset, Command, PartitionState, Record, RecordMap, StoredResult, Write, WriteOutcome,
+    WriteResult,
 };
 use placement::PartitionId;
 
@@ -87,6 +89,7 @@ struct OpenIntent {
     ticket: Ticket,
     home: PartitionId,
     since_ms: u64,
+    offset: ClockOffset,
     /// The stored record of each key when it was locked.
     records: BTreeMap<Bytes, Option<Bytes>>,
     is_committed: bool,
@@ -200,7 +203,8 @@ impl TransactionOracle {
                 WriteOutcome::Completed { stored_result: StoredResult::Single(result), .. },
             ) => {
                 let writes = std::slice::from_ref(write);
-                let expected = self.store.execute(writes, |_| state.clock_ms, now).remove(0);
+                let expected =
+                    self.store.execute(writes, |_, ttl_ms| state.clock_ms + ttl_ms, now).remove(0);
                 self.writes.push((now, write.clone(), result.clone()));
                 write_result = Some((expected, result));
             }
@@ -232,11 +236,12 @@ impl TransactionOracle {
                     ticket: *ticket,
                     home: prepare.home,
                     since_ms: state.clock_ms,
+                    offset: state.offset,
                     records: prepare.writes.iter().map(record).collect(),
                     is_committed: false,
                 });
             }
-            (Step::Commit(commit), Outcome::Committed(_)) => self.note_commit(commit, applied)?,
+            (Step::Commit(commit), Outcome::Committed(..)) => self.note_commit(commit, applied)?,
             (Step::Commit(commit), Outcome::Decided(verdict)) => {
                 self.i16_one_decision(commit.id, *verdict != Verdict::Aborted)?;
             }
@@ -286,19 +291,27 @@ impl TransactionOracle {
         self.i16_one_decision(commit.id, true)?;
         let request = &mut self.requests[self.attempts[&commit.id]];
         let writes = request.operation.writes();
-        let mut clocks = BTreeMap::from([(applied.partition, applied.state.clock_ms)]);
+        let mut clocks = BTreeMap::from([(applied.partition, [applied.state.clock_ms; 2])]);
         for (partition, ticket) in &commit.tickets {
             let intent = self.intents.get_mut(&(commit.id, *partition));
             if let Some(intent) = intent.filter(|it| it.ticket == *ticket) {
                 intent.is_committed = true;
-                clocks.insert(*partition, intent.since_ms);
+                let start_ms = match commit.priority {
+                    Some(_) => intent.i22_commits_at(applied.state.wall_ms(), &writes)?,
+                    None => intent.since_ms,
+                };
+                clocks.insert(*partition, [intent.since_ms, start_ms]);
             }
         }
         if !writes.iter().all(|write| clocks.contains_key(&self.keys[&write.key])) {
             let details = format!("{} commits without its locks: {request:?}", commit.id);
             return Err(Violation::new("I16", details));
         }
-        let results = self.store.execute(&writes, |key| clocks[&self.keys[key]], applied.now);
+        let expiry_ms = |key: &Bytes, ttl_ms: u64| {
+            let [evaluated_ms, start_ms] = clocks[&self.keys[key]];
+            (start_ms + ttl_ms).max(evaluated_ms + 1)
+        };
+        let results = self.store.execute(&writes, expiry_ms, applied.now);
         if results.iter().any(Expected::is_failure) {
             return Err(Violation::new("I17", format!("{request:?} commits despite {results:?}")));
         }

@@ -8,6 +8,7 @@ mod seeds;
 use kvcore::Faults;
 use kvcore::partition::{Action, Condition, Lifetime, StoredResult, WriteResult};
 use kvcore::transaction::Outcome;
+use kvcore::transaction::serve::expires_ms;
 
 use self::script::{
     HOME, Script, append, check, is_commit, is_cut, is_hold, is_prepare, is_resolve, is_snapshot,
@@ -359,5 +360,47 @@ fn a_replay_returns_what_was_read_or_says_that_the_value_is_missing() -> TestRes
     };
     assert_eq!([0, 1, 3].map(|it| &again[it]), [0, 1, 3].map(|it| &first[it]));
     assert!(matches!(again[2], WriteResult::ReadOmitted(_)));
+    script.finish()
+}
+
+#[test]
+fn a_lease_that_expires_between_its_check_and_the_commit_fails_the_transaction() -> TestResult {
+    let (mut script, [a, _, _, home]) = Script::start(Faults::NONE);
+    let version = script.write(put_for(&a, "x", Lifetime::Millis(200)))?;
+    script.inject(HOME, is_commit, CallFault::Delay(300 * MILLIS));
+    let request = script.send(vec![check(&a, Condition::Version(version)), put(&home, "x")]);
+    assert!(matches!(script.outcome(request)?, Outcome::Failed(failure) if failure.position == 0));
+    script.finish()
+}
+
+#[test]
+fn equal_ttls_get_one_expiry_time_in_results_replays_and_recovered_intents() -> TestResult {
+    let (mut script, [a, b, _, home]) = Script::start(Faults::NONE);
+    script.inject(1, is_prepare, CallFault::Delay(200 * MILLIS));
+    script.inject(HOME, is_commit, CallFault::Delay(200 * MILLIS));
+    (0..3).for_each(|_| script.inject(0, is_resolve, CallFault::LoseRequest));
+    let reads = [&a, &b, &home].map(read);
+    let writes =
+        [[&a, &b, &home].map(|it| put_for(it, "x", Lifetime::Millis(60_000))), reads.clone()]
+            .concat();
+    let request = script.send_to(0, Operation::Transaction { writes, has_idempotency_key: true });
+    let mut outcomes = vec![script.outcome(request)?, script.commit(reads.to_vec())?];
+    script.world().transactions.outcomes.clear();
+    script.send_again(request);
+    outcomes.push(script.outcome(request)?);
+    let mut times = Vec::new();
+    for outcome in outcomes {
+        let (Outcome::Committed(results) | Outcome::Replayed(StoredResult::Batch(results))) =
+            outcome
+        else {
+            panic!("{outcome:?}")
+        };
+        for result in results {
+            let WriteResult::Read(Some(record)) = result else { continue };
+            times.push(expires_ms(&record));
+        }
+    }
+    assert_eq!(times, [times[0]; 9]);
+    assert_eq!(script.world().counters.locks_recovered_as_committed, 1);
     script.finish()
 }

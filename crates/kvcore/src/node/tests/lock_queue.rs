@@ -147,7 +147,7 @@ fn prepare_with(number: u64, keys: &[&str], change: impl FnOnce(&mut Prepare)) -
 }
 
 fn resolve(number: u64, ticket: Option<Ticket>) -> Command {
-    Command::Transaction(TransactionCommand::Resolve { id: id(number), ticket })
+    Command::Transaction(TransactionCommand::Resolve { id: id(number), ticket, committed_ms: None })
 }
 
 fn cut(ticket: Ticket) -> Command {
@@ -345,7 +345,7 @@ fn only_the_steps_with_client_operations_need_admission() {
     cluster.send(put("other", "v"));
     let rejected = cluster.send(prepare(2, &["free"]));
     let steps = [
-        TransactionCommand::Resolve { id: id(1), ticket: Some(ticket) },
+        TransactionCommand::Resolve { id: id(1), ticket: Some(ticket), committed_ms: None },
         TransactionCommand::Abort { id: id(3) },
         TransactionCommand::Forget { ids: vec![id(3)] },
         TransactionCommand::Hold { millis: 1, is_instant: false },

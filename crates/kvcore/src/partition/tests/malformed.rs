@@ -77,6 +77,8 @@ fn any_step() -> impl Strategy<Value = TransactionCommand> {
                 priority: None,
                 replaces: None,
                 read_bytes_max,
+                valid_until_ms: None,
+                starts_ttls: true,
                 tickets: ticket.map(|ticket| (partition, ticket)).into_iter().collect(),
                 failure: has_failed.then_some(Failure { position: 1, result: WriteResult::Absent }),
                 idempotency: key.map(|key| CommitIdempotency {
@@ -102,8 +104,9 @@ fn any_step() -> impl Strategy<Value = TransactionCommand> {
 }
 
 fn any_command_or_resolve() -> impl Strategy<Value = Command> {
-    let resolve = (any_id(), proptest::option::of(any_ticket()))
-        .prop_map(|(id, ticket)| Command::Transaction(TransactionCommand::Resolve { id, ticket }));
+    let resolve = (any_id(), proptest::option::of(any_ticket())).prop_map(|(id, ticket)| {
+        Command::Transaction(TransactionCommand::Resolve { id, ticket, committed_ms: None })
+    });
     prop_oneof![4 => any_command(), 1 => resolve]
 }
 

@@ -22,6 +22,9 @@ pub enum TransactionCommand {
         id: TransactionId,
         /// The participant's ticket in the decision, or `None` if the transaction is aborted.
         ticket: Option<Ticket>,
+        /// The wall time at which the TTLs start. Without it, they start at the prepare.
+        #[serde(with = "Since::<16>")]
+        committed_ms: Option<u64>,
     },
     /// Aborts a transaction at its home, unless it is already decided.
     Abort { id: TransactionId },
@@ -59,7 +62,7 @@ pub struct Prepare {
     /// A [reservation](crate::transaction::Reservation) or an aborted attempt, whose locks are
     /// released first.
     pub replaces: Option<TransactionId>,
-    /// Set from feature level 16.
+    /// Set from feature level 16. It also selects read-only locks and the time of the commit.
     #[serde(with = "Since::<16>")]
     pub priority: Option<Priority>,
 }
@@ -84,6 +87,12 @@ pub struct Commit {
     /// Set from feature level 16, if the transaction holds locks.
     #[serde(with = "Since::<16>")]
     pub priority: Option<Priority>,
+    /// From this wall time, the attempt is aborted, because a record in a participant has expired.
+    #[serde(with = "Since::<16>")]
+    pub valid_until_ms: Option<u64>,
+    /// Whether the participants have TTLs that start at the time of the commit.
+    #[serde(with = "Since::<16>")]
+    pub starts_ttls: bool,
 }
 
 /// What a home needs to deduplicate a transaction.
@@ -111,13 +120,20 @@ pub struct Failure {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TransactionOutcome {
     /// The keys are locked. New versions in the results are provisional.
-    Prepared { ticket: Ticket, results: Vec<WriteResult> },
+    Prepared {
+        ticket: Ticket,
+        results: Vec<WriteResult>,
+        /// See [`Commit::valid_until_ms`].
+        #[serde(with = "Since::<16>")]
+        valid_until_ms: Option<u64>,
+    },
     /// An operation of a prepare or commit failed.
     Failed(Failure),
     /// The operations of a prepare or commit read more than their limit.
     ReadLimit,
-    /// The transaction is committed. Holds the results of the home's operations.
-    Committed(Vec<WriteResult>),
+    /// The transaction is committed. Holds the results of the home's operations, and its wall time if
+    /// the commit [starts TTLs](Commit::starts_ttls).
+    Committed(Vec<WriteResult>, #[serde(with = "Since::<16>")] Option<u64>),
     /// An earlier request had the same idempotency key, so this attempt is aborted. Holds that
     /// request's stored results.
     Replayed(StoredResult),

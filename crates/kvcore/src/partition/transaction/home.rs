@@ -4,7 +4,7 @@
 
 use super::command::{Commit, Failure, TransactionOutcome};
 use super::rows::{Decision, TransactionId, Verdict};
-use super::{Stop, execute_all};
+use super::{Stop, execute_all, set_expiry_times};
 use crate::codec;
 use crate::partition::staged::Staged;
 use crate::partition::{PartitionState, Records, StoredResult, WriteResult, idempotency};
@@ -33,15 +33,22 @@ pub(super) fn commit<R: Records>(
     mut commit: Commit,
 ) -> Result<TransactionOutcome, R::Error> {
     let (id, needs_decision) = (commit.id, commit.needs_decision());
+    if commit.valid_until_ms.is_some_and(|until_ms| until_ms <= state.wall_ms()) {
+        return Ok(abort(state, records, id));
+    }
     let is_writing = commit.writes.iter().any(|write| write.action.changes_key());
     let tickets = std::mem::take(&mut commit.tickets);
     let outcome = execute_once(state, records, commit)?;
     if !needs_decision {
         return Ok(outcome);
     }
-    let verdict = if let TransactionOutcome::Committed(results) = &outcome {
+    let verdict = if let TransactionOutcome::Committed(results, committed_ms) = &outcome {
         state.transactions.needs_cut |= is_writing;
-        Verdict::Committed { tickets, results: without_large_values(results) }
+        Verdict::Committed {
+            tickets,
+            results: without_large_values(results),
+            committed_ms: *committed_ms,
+        }
     } else {
         Verdict::Aborted
     };
@@ -112,8 +119,11 @@ fn execute_once<R: Records>(
     }
     let positions = commit.positions.clone();
     let outcome = execute_operations(state, records, commit)?;
-    let stored_result = if let TransactionOutcome::Committed(results) = &outcome {
+    let stored_result = if let TransactionOutcome::Committed(results, committed_ms) = &outcome {
         let mut all = request.results;
+        if let Some(committed_ms) = *committed_ms {
+            set_expiry_times(all.iter_mut().map(|(_, result)| result), committed_ms);
+        }
         all.extend(positions.into_iter().zip(results.iter().cloned()));
         all.sort_by_key(|(position, _)| *position);
         StoredResult::Batch(all.into_iter().map(|(_, result)| result).collect())
@@ -131,7 +141,7 @@ fn execute_once<R: Records>(
 fn execute_operations<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
-    Commit { writes, positions, read_bytes_max, failure, .. }: Commit,
+    Commit { writes, positions, read_bytes_max, failure, starts_ttls, .. }: Commit,
 ) -> Result<TransactionOutcome, R::Error> {
     let (mut after, mut staged) = (*state, Staged::new(records));
     Ok(match (execute_all(&mut after, &mut staged, writes, read_bytes_max)?, failure) {
@@ -144,7 +154,7 @@ fn execute_operations<R: Records>(
         (Ok(results), None) => {
             staged.commit();
             *state = after;
-            TransactionOutcome::Committed(results)
+            TransactionOutcome::Committed(results, starts_ttls.then(|| state.wall_ms()))
         }
     })
 }

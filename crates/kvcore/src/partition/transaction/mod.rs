@@ -17,6 +17,7 @@ mod locks;
 mod participant;
 mod rows;
 mod state;
+mod time;
 
 pub use command::{
     Commit, CommitIdempotency, Failure, Prepare, TransactionCommand, TransactionOutcome,
@@ -25,6 +26,7 @@ pub use locks::{Blocker, LockMask, lock_hash};
 pub(super) use locks::{blocker, lock_of};
 pub use rows::{CutId, Decision, Holder, Intent, Lock, Priority, Ticket, TransactionId, Verdict};
 pub use state::TransactionState;
+pub(crate) use time::{has_ttl, set_expiry_times};
 
 use super::execute::execute_batch_write;
 use super::{PartitionState, Records, Write, WriteResult};
@@ -35,7 +37,8 @@ pub(super) fn release_reservation<R: Records>(
     records: &mut R,
     step: &TransactionCommand,
 ) -> Result<(), R::Error> {
-    step.replaces().map_or(Ok(()), |id| participant::resolve(state, records, id, None).map(drop))
+    step.replaces()
+        .map_or(Ok(()), |id| participant::resolve(state, records, id, None, None).map(drop))
 }
 
 /// Returns the outcome of a step that must not be executed, because it or its transaction's
@@ -70,8 +73,8 @@ pub(super) fn apply<R: Records>(
     match step {
         TransactionCommand::Prepare(prepare) => participant::prepare(state, records, *prepare),
         TransactionCommand::Commit(commit) => home::commit(state, records, *commit),
-        TransactionCommand::Resolve { id, ticket } => {
-            participant::resolve(state, records, id, ticket)
+        TransactionCommand::Resolve { id, ticket, committed_ms } => {
+            participant::resolve(state, records, id, ticket, committed_ms)
         }
         TransactionCommand::Abort { id } => Ok(home::abort(state, records, id)),
         TransactionCommand::Forget { ids } => home::forget(state, records, &ids),

@@ -2,7 +2,8 @@
 //!
 //! A locked record never changes, and an intent's writes are executed as of the time of its
 //! prepare. So resolving gives the results that the prepare has returned, and cannot fail. Only
-//! the versions differ: watches need versions in log order, so they are issued by the resolve.
+//! the [expiry times](time) and the versions differ: watches need versions in log order, so they are
+//! issued by the resolve.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use bytes::Bytes;
 
 use super::command::{Failure, Prepare, TransactionOutcome};
 use super::rows::{Intent, Lock, Ticket, TransactionId};
-use super::{LockMask, Stop, execute_all};
+use super::{LockMask, Stop, execute_all, time};
 use crate::codec;
 use crate::ids::Version;
 use crate::level::Level;
@@ -22,6 +23,9 @@ use crate::partition::{Action, Condition, Events, PartitionState, Records, Write
 /// The longest TTL of a lock, whatever a prepare asks for.
 const TTL_MS_MAX: u64 = 60_000;
 
+/// The results of a prepare, and until when they are valid.
+type Evaluated = (Vec<WriteResult>, Option<u64>);
+
 /// Returns the outcome of a prepare whose intent already exists.
 pub(super) fn repeat<R: Records>(
     state: &PartitionState,
@@ -30,7 +34,9 @@ pub(super) fn repeat<R: Records>(
 ) -> Result<Option<TransactionOutcome>, R::Error> {
     let Some(intent) = intent_of(state, records, prepare.id)? else { return Ok(None) };
     Ok(Some(match dry_run(&as_of(state, &intent), records, prepare)? {
-        Ok(results) => TransactionOutcome::Prepared { ticket: intent.ticket, results },
+        Ok((results, valid_until_ms)) => {
+            TransactionOutcome::Prepared { ticket: intent.ticket, results, valid_until_ms }
+        }
         Err(outcome) => outcome,
     }))
 }
@@ -40,8 +46,8 @@ pub(super) fn prepare<R: Records>(
     records: &mut R,
     prepare: Prepare,
 ) -> Result<TransactionOutcome, R::Error> {
-    let results = match dry_run(state, records, &prepare)? {
-        Ok(results) => results,
+    let (results, valid_until_ms) = match dry_run(state, records, &prepare)? {
+        Ok(evaluated) => evaluated,
         Err(outcome) => return Ok(outcome),
     };
     let Prepare { id, home, writes, ttl_ms, priority, .. } = prepare;
@@ -57,7 +63,7 @@ pub(super) fn prepare<R: Records>(
     transactions.intents += 1;
     transactions.writing_intents += u64::from(intent.is_writing());
     transactions.needs_cut |= intent.is_writing();
-    Ok(TransactionOutcome::Prepared { ticket: intent.ticket, results })
+    Ok(TransactionOutcome::Prepared { ticket: intent.ticket, results, valid_until_ms })
 }
 
 pub(super) fn renew<R: Records>(
@@ -81,6 +87,7 @@ pub(super) fn resolve<R: Records>(
     records: &mut R,
     id: TransactionId,
     ticket: Option<Ticket>,
+    committed_ms: Option<u64>,
 ) -> Result<TransactionOutcome, R::Error> {
     let Some(intent) = intent_of(state, records, id)? else {
         return Ok(TransactionOutcome::Resolved(None));
@@ -89,7 +96,8 @@ pub(super) fn resolve<R: Records>(
     // committed intent was resolved.
     let is_committed =
         ticket.is_some_and(|it| it == intent.ticket || records.faults().tickets_ignored());
-    let results = is_committed.then(|| apply_writes(state, records, &intent)).transpose()?;
+    let results =
+        is_committed.then(|| apply_writes(state, records, &intent, committed_ms)).transpose()?;
     for key in locks_of(records, &intent).into_keys() {
         records.delete_system(Lock::row(key));
         restore_expiry(state, records, key)?;
@@ -142,12 +150,16 @@ fn dry_run<R: Records>(
     state: &PartitionState,
     records: &mut R,
     prepare: &Prepare,
-) -> Result<Result<Vec<WriteResult>, TransactionOutcome>, R::Error> {
+) -> Result<Result<Evaluated, TransactionOutcome>, R::Error> {
+    let has_one_time = prepare.priority.is_some();
+    let valid_until_ms =
+        if has_one_time { time::valid_until(state, records, &prepare.writes)? } else { None };
     let mut state =
         PartitionState { version: Version::PROVISIONAL, events: Events::default(), ..*state };
     let (mut staged, writes) = (Staged::new(records), prepare.writes.iter().cloned());
+    let writes = writes.map(|it| if has_one_time { time::with_provisional_expiry(it) } else { it });
     let results = execute_all(&mut state, &mut staged, writes, prepare.read_bytes_max)?;
-    Ok(results.map_err(|stop| match stop {
+    Ok(results.map(|results| (results, valid_until_ms)).map_err(|stop| match stop {
         Stop::Failed(index, result) => {
             let position = u32::try_from(index).unwrap_or(u32::MAX);
             TransactionOutcome::Failed(Failure { position, result })
@@ -160,9 +172,14 @@ fn apply_writes<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     intent: &Intent,
+    committed_ms: Option<u64>,
 ) -> Result<Vec<WriteResult>, R::Error> {
     let mut earlier = as_of(state, intent);
-    let results = intent.writes.iter().map(|write| execute(&mut earlier, records, write.clone()));
+    let writes = intent.writes.iter().cloned().map(|write| match committed_ms {
+        Some(committed_ms) => time::with_ttl_from(committed_ms, intent, write),
+        None => write,
+    });
+    let results = writes.map(|write| execute(&mut earlier, records, write));
     let results = results.collect::<Result<_, _>>()?;
     *state = PartitionState { clock_ms: state.clock_ms, offset: state.offset, ..earlier };
     Ok(results)

@@ -101,6 +101,9 @@ pub enum Verdict {
         /// The results of the home's operations, for a coordinator that has missed the response.
         /// Large values are replaced by [`WriteResult::ReadSkipped`].
         results: Vec<WriteResult>,
+        /// The wall time at which the TTLs in the participants start.
+        #[serde(with = "Since::<16>")]
+        committed_ms: Option<u64>,
     },
 }
 
@@ -218,13 +221,15 @@ impl Verdict {
     #[must_use]
     pub fn resolve(&self, id: TransactionId, participant: PartitionId) -> Command {
         let ticket = self.tickets().iter().find(|(it, _)| *it == participant).map(|(_, it)| *it);
-        Command::Transaction(TransactionCommand::Resolve { id, ticket })
+        let committed_ms =
+            if let Self::Committed { committed_ms, .. } = self { *committed_ms } else { None };
+        Command::Transaction(TransactionCommand::Resolve { id, ticket, committed_ms })
     }
 
     fn tickets(&self) -> &[(PartitionId, Ticket)] {
         match self {
             Self::Aborted => &[],
-            Self::Committed { tickets, results: _ } => tickets,
+            Self::Committed { tickets, .. } => tickets,
         }
     }
 }

@@ -74,7 +74,7 @@ impl Partition {
     }
 
     fn resolve(&mut self, number: u64, ticket: Option<Ticket>) -> TransactionOutcome {
-        self.step(TransactionCommand::Resolve { id: id(number), ticket })
+        self.step(TransactionCommand::Resolve { id: id(number), ticket, committed_ms: None })
     }
 
     fn record(&self, key: &str) -> Option<Record> {
@@ -156,6 +156,8 @@ fn commit(number: u64, writes: Vec<Write>) -> Commit {
         tickets: vec![(PARTICIPANT, Ticket(5))],
         failure: None,
         idempotency: None,
+        valid_until_ms: None,
+        starts_ttls: false,
         replaces: None,
         priority: None,
     }

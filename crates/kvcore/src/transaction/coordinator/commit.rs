@@ -2,7 +2,8 @@
 
 use super::{Action, Coordinator, Outcome, Participant, Phase, Progress, Setback, StepError};
 use crate::partition::transaction::{
-    Commit, CommitIdempotency, Failure, TransactionCommand, TransactionOutcome, Verdict,
+    Commit, CommitIdempotency, Failure, TransactionCommand, TransactionOutcome, Verdict, has_ttl,
+    set_expiry_times,
 };
 use crate::partition::{StoredResult, WriteResult, packed};
 use crate::transaction::part::with_final_versions;
@@ -17,8 +18,11 @@ impl Coordinator {
             self.release(actions);
         }
         let (mut tickets, mut idempotency) = (Vec::new(), self.idempotency.clone());
+        let (mut expiry_times, mut starts_ttls) = (Vec::new(), false);
         for Participant { part, progress } in &self.participants {
-            let Progress::Prepared { ticket, results } = progress else { continue };
+            let Progress::Prepared { ticket, results, valid_until_ms } = progress else { continue };
+            expiry_times.extend(*valid_until_ms);
+            starts_ttls |= self.priority.is_some() && part.writes.iter().any(has_ttl);
             tickets.push((part.partition, *ticket));
             if let Some(idempotency) = &mut idempotency {
                 let to_store = |result: &WriteResult| match result {
@@ -46,6 +50,8 @@ impl Coordinator {
             tickets,
             failure: self.failure.clone(),
             idempotency,
+            valid_until_ms: expiry_times.into_iter().min(),
+            starts_ttls,
             replaces: self.replaced_in(self.home.partition),
         };
         self.phase = Phase::Committing;
@@ -59,7 +65,9 @@ impl Coordinator {
     ) {
         let home = self.home.partition;
         let outcome = match response {
-            Ok(TransactionOutcome::Committed(results)) => return self.resolve(results, actions),
+            Ok(TransactionOutcome::Committed(results, committed_ms)) => {
+                return self.resolve(results, committed_ms, actions);
+            }
             Ok(TransactionOutcome::Decided(verdict)) => return self.follow(verdict, actions),
             Ok(TransactionOutcome::BelowFloor { floor_ms }) => {
                 return self.retry(home, Setback::BelowFloor { floor_ms }, actions);
@@ -136,7 +144,9 @@ impl Coordinator {
     /// Continues by a decision that the home had stored before.
     fn follow(&mut self, verdict: Verdict, actions: &mut Vec<Action>) {
         match verdict {
-            Verdict::Committed { results, tickets: _ } => self.resolve(results, actions),
+            Verdict::Committed { results, committed_ms, tickets: _ } => {
+                self.resolve(results, committed_ms, actions)
+            }
             Verdict::Aborted => {
                 actions.push(Action::Forget { home: self.home.partition, id: self.id });
                 match self.priority.is_some() && self.phase == Phase::Committing {
@@ -147,12 +157,21 @@ impl Coordinator {
         }
     }
 
-    fn resolve(&mut self, home_results: Vec<WriteResult>, actions: &mut Vec<Action>) {
+    fn resolve(
+        &mut self,
+        home_results: Vec<WriteResult>,
+        committed_ms: Option<u64>,
+        actions: &mut Vec<Action>,
+    ) {
         self.phase = Phase::Resolving(home_results);
         for index in 0..self.participants.len() {
             let Participant { part, progress } = &mut self.participants[index];
-            let Progress::Prepared { ticket, results } = progress else { continue };
-            let step = TransactionCommand::Resolve { id: self.id, ticket: Some(*ticket) };
+            let Progress::Prepared { ticket, results, .. } = progress else { continue };
+            let step =
+                TransactionCommand::Resolve { id: self.id, ticket: Some(*ticket), committed_ms };
+            if let Some(committed_ms) = committed_ms {
+                set_expiry_times(results.iter_mut(), committed_ms);
+            }
             *progress = Progress::Resolving { results: std::mem::take(results) };
             let partition = part.partition;
             actions.push(self.send(partition, step));

@@ -21,10 +21,10 @@ impl Coordinator {
         }
         let part = &self.participants[index].part;
         let progress = match response {
-            Ok(TransactionOutcome::Prepared { ticket, results })
+            Ok(TransactionOutcome::Prepared { ticket, results, valid_until_ms })
                 if results.len() == part.writes.len() =>
             {
-                Progress::Prepared { ticket, results }
+                Progress::Prepared { ticket, results, valid_until_ms }
             }
             Ok(TransactionOutcome::Failed(Failure { position: index, result })) => {
                 let position = part.positions.get(index as usize).copied().unwrap_or(u32::MAX);

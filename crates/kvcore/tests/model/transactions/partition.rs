@@ -142,7 +142,7 @@ impl Partition {
 
     fn record(&mut self, step: &TransactionCommand, outcome: &TransactionOutcome) {
         match (step, outcome) {
-            (TransactionCommand::Commit(commit), TransactionOutcome::Committed(_)) => {
+            (TransactionCommand::Commit(commit), TransactionOutcome::Committed(..)) => {
                 self.executions[commit.id.random as usize] += 1;
             }
             (TransactionCommand::Resolve { id, .. }, TransactionOutcome::Resolved(Some(_))) => {

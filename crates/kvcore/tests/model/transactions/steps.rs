@@ -523,7 +523,7 @@ fn goal_of(before: &Partition, message: &Message, outcome: &WriteOutcome) -> Opt
             }
         }
         WriteOutcome::Transaction(TransactionOutcome::Resolved(None)) => {
-            let Command::Transaction(TransactionCommand::Resolve { id, ticket: Some(_) }) =
+            let Command::Transaction(TransactionCommand::Resolve { id, ticket: Some(_), .. }) =
                 message.command
             else {
                 return None;

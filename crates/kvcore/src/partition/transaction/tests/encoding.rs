@@ -65,7 +65,8 @@ fn golden_command_bytes() {
             ),
         ),
         (
-            TransactionCommand::Resolve { id: id(1), ticket: Some(ticket) }.into(),
+            TransactionCommand::Resolve { id: id(1), ticket: Some(ticket), committed_ms: None }
+                .into(),
             format!("4:2 {ID} 1:1 8:5"),
         ),
         (abort(1).into(), format!("4:3 {ID}")),
@@ -142,4 +143,36 @@ fn the_digest_covers_transactions_only_in_a_partition_that_has_seen_one() {
     partition.step(TransactionCommand::Forget { ids: vec![id(1)] });
     assert!(partition.rows.is_empty());
     assert_ne!(digest(&partition), older);
+}
+
+#[test]
+fn golden_bytes_at_feature_level_16() {
+    const PRIORITIZED: &str = "1:1 8:2 8:16 8:0 8:0 8:3";
+    let prepare = Prepare { read_bytes_max: 64, ..prioritized(1, vec![get("k")]) };
+    let read = "8:1 1:107 4:5 4:0 1:0";
+    check_golden(&prepare, &format!("1:16 {ID} 4:7  8:1 {read}  4:64 8:500 1:1 1:0 {PRIORITIZED}"));
+    let commit = Commit {
+        read_bytes_max: 64,
+        priority: Some(PRIORITY),
+        valid_until_ms: Some(2000),
+        starts_ttls: true,
+        ..commit(1, Vec::new())
+    };
+    let older = "8:0 8:0 4:64  8:1 4:3 8:5  1:0 1:0 1:0";
+    check_golden(&commit, &format!("1:16 {ID} {older} {PRIORITIZED} 1:1 8:2000 1:1"));
+    let steps = [
+        TransactionCommand::Resolve { id: id(1), ticket: None, committed_ms: Some(4) },
+        TransactionCommand::Renew { id: id(1), ttl_ms: 5 },
+    ];
+    check_golden(&steps, &format!("1:16 4:2 {ID} 1:0 1:1 8:4  4:8 {ID} 8:5"));
+    let mut partition = Partition::new();
+    partition.step(prepare);
+    partition.step(commit);
+    let lock = format!("1:16 {ID} 4:7 8:1000 8:1500 {PRIORITIZED}");
+    let golden = [
+        bytes(&format!("{lock} 1:1")),
+        bytes(&format!("{lock} 1:0  8:1  8:0 8:0  8:1 8:1 1:107 4:6 4:0 1:0")),
+        bytes("1:16 8:1000 4:1  8:1 4:3 8:5  8:0  1:1 8:1000"),
+    ];
+    assert_eq!(partition.rows.system.into_values().collect::<Vec<_>>(), golden);
 }

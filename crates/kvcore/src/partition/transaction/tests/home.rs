@@ -11,7 +11,7 @@ const PARTICIPANT_RESULT: WriteResult = WriteResult::Put(Version::MISSING);
 
 fn committed(results: Vec<WriteResult>) -> TransactionOutcome {
     let tickets = vec![(PARTICIPANT, Ticket(5))];
-    TransactionOutcome::Decided(Verdict::Committed { tickets, results })
+    TransactionOutcome::Decided(Verdict::Committed { tickets, results, committed_ms: None })
 }
 
 fn forget(numbers: &[u64]) -> TransactionCommand {
@@ -42,7 +42,7 @@ fn a_commit_writes_without_locks_and_its_decision_answers_later_steps() {
     let mut home = Partition::new();
     let results = vec![WriteResult::Incremented { version: Version(1), number: 1 }];
     let outcome = home.step(commit(1, vec![increment("n")]));
-    assert_eq!(outcome, TransactionOutcome::Committed(results.clone()));
+    assert_eq!(outcome, TransactionOutcome::Committed(results.clone(), None));
     assert_eq!((home.state.transactions.decisions, home.rows.system.len()), (1, 1));
     // Neither a lock nor read-only mode may hide the decision.
     home.lock(2, vec![get("n")]);
@@ -96,7 +96,7 @@ fn a_commit_without_participants_stores_no_decision_and_ignores_the_floor() {
     home.step(forget(&[5]));
     assert_eq!(
         home.step(alone(1)),
-        TransactionOutcome::Committed(vec![WriteResult::Put(Version(2))])
+        TransactionOutcome::Committed(vec![WriteResult::Put(Version(2))], None)
     );
     assert!(home.rows.system.is_empty());
 }
@@ -109,7 +109,7 @@ fn a_decision_keeps_small_values_only() {
     let read = |key| WriteResult::Read(Some(home.record(key).unwrap().encode()));
     let (large, small) = (read("large"), read("small"));
     let outcome = home.step(commit(1, vec![get("large"), get("small")]));
-    assert_eq!(outcome, TransactionOutcome::Committed(vec![large, small.clone()]));
+    assert_eq!(outcome, TransactionOutcome::Committed(vec![large, small.clone()], None));
     assert_eq!(home.step(abort(1)), committed(vec![WriteResult::ReadSkipped, small]));
 }
 
@@ -128,14 +128,17 @@ fn forgetting_raises_the_floor_which_rejects_only_undecided_transactions() {
         assert_eq!(home.apply_without_effect(abort(number)), below);
     }
     assert_eq!(home.step(abort(20)), ABORTED);
-    assert!(matches!(home.step(commit(31, vec![put("k", "v")])), TransactionOutcome::Committed(_)));
+    assert!(matches!(
+        home.step(commit(31, vec![put("k", "v")])),
+        TransactionOutcome::Committed(..)
+    ));
 }
 
 #[test]
 fn a_retry_is_aborted_and_replays_all_results_without_values() {
     let mut home = Partition::new();
     let attempt = |number| keyed(1, commit(number, vec![increment("n"), get("n")]));
-    assert!(matches!(home.step(attempt(1)), TransactionOutcome::Committed(_)));
+    assert!(matches!(home.step(attempt(1)), TransactionOutcome::Committed(..)));
     let incremented = WriteResult::Incremented { version: Version(1), number: 1 };
     let results = vec![PARTICIPANT_RESULT, incremented, WriteResult::Read(None)];
     let replayed = TransactionOutcome::Replayed(StoredResult::Batch(results));
@@ -176,7 +179,7 @@ fn aborts_locks_and_the_read_limit_are_not_remembered() {
     let limited = Commit { read_bytes_max: 99, ..attempt(3) };
     assert_eq!(home.step(limited), TransactionOutcome::ReadLimit);
     assert_eq!(home.state.idempotency_records, 0);
-    assert!(matches!(home.step(attempt(4)), TransactionOutcome::Committed(_)));
+    assert!(matches!(home.step(attempt(4)), TransactionOutcome::Committed(..)));
 }
 
 #[test]

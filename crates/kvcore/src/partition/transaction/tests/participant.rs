@@ -27,7 +27,10 @@ fn a_prepare_returns_results_and_changes_no_record() {
         WriteResult::Incremented { version, number: 42 },
         WriteResult::Read(None),
     ];
-    assert_eq!(outcome, TransactionOutcome::Prepared { ticket: Ticket(1), results });
+    assert_eq!(
+        outcome,
+        TransactionOutcome::Prepared { ticket: Ticket(1), results, valid_until_ms: None }
+    );
     assert_eq!((&partition.rows.records, partition.state.version), (&records, Version(1)));
     let transactions = partition.state.transactions;
     assert_eq!((transactions.intents, transactions.writing_intents), (1, 1));
@@ -255,7 +258,7 @@ fn a_read_only_partition_rejects_only_the_steps_that_write() {
     assert_eq!(partition.apply_without_effect(prepare(1, vec![put("k", "v")])), rejected);
     assert_eq!(partition.apply_without_effect(commit(2, vec![put("k", "v")])), rejected);
     partition.lock(3, vec![get("k")]);
-    let committed = TransactionOutcome::Committed(vec![WriteResult::Read(None)]);
+    let committed = TransactionOutcome::Committed(vec![WriteResult::Read(None)], None);
     assert_eq!(partition.step(commit(4, vec![get("other")])), committed);
     assert_eq!(partition.step(abort(5)), TransactionOutcome::Decided(Verdict::Aborted));
 }
@@ -271,4 +274,19 @@ fn a_batch_may_read_a_key_that_its_holder_only_reads_until_it_expires() {
     assert!(is_blocked(partition.apply(Command::Batch(vec![get("read"), put("read", "v")]))));
     assert!(is_blocked(partition.apply(prioritized(2, vec![get("read")]))));
     assert!(is_blocked(partition.at(START_MS + 100).apply(Command::Batch(vec![get("read")]))));
+}
+
+#[test]
+fn the_time_of_a_commit_starts_ttls_if_it_is_plausible_and_never_moves_the_clock() {
+    for (committed_ms, expires_at_ms) in [(1300, 1400), (950, 1050), (500, 1001), (3_600_000, 1100)]
+    {
+        let mut partition = Partition::new();
+        partition
+            .step(prioritized(1, vec![put_for("k", "7", Lifetime::Millis(100)), increment("k")]));
+        let (ticket, committed_ms) = (Some(Ticket(1)), Some(committed_ms));
+        partition.step(TransactionCommand::Resolve { id: id(1), ticket, committed_ms });
+        let record = partition.record("k").unwrap();
+        assert_eq!((record.value, record.expires_at_ms), ("8".into(), Some(expires_at_ms)));
+        assert_eq!(partition.state.clock_ms, START_MS);
+    }
 }
