@@ -100,6 +100,18 @@ impl Transaction {
         keys
     }
 
+    /// Returns the keys that the commands name. A script may use others.
+    #[must_use]
+    pub fn named_keys(&self, now_ms: u64) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        for Step { database, words } in &self.steps {
+            if let Ok(call) = parse(words, Origin { now_ms, database: *database }) {
+                keys.extend(call.key_uses().into_iter().map(|it| it.key.clone()));
+            }
+        }
+        keys
+    }
+
     /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {

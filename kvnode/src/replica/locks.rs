@@ -39,12 +39,22 @@ impl LocalStore {
         command: &Command,
     ) -> Result<(), Rejection> {
         // The core handles a row that is not in memory, or unreadable.
-        serve::reject_if_stuck(self, partition, gate, command, |key| {
-            let generation = gate.generation();
-            let row = self.database.get_cached(partition, generation.system(), &Lock::row(key));
-            let Ok(CacheLookup::Hit(row)) = row else { return None };
-            decode_lock((partition, generation), key, row).ok()?
+        serve::reject_if_stuck(self, partition, gate, command, |it| {
+            self.cached_lock(partition, gate, it)
         })
+    }
+
+    /// Returns the lock on a key, if it can be read from memory.
+    pub(super) fn cached_lock(
+        &self,
+        partition: PartitionId,
+        gate: &ReadGate,
+        key: &[u8],
+    ) -> Option<Lock> {
+        let generation = gate.generation();
+        let row = self.database.get_cached(partition, generation.system(), &Lock::row(key));
+        let Ok(CacheLookup::Hit(row)) = row else { return None };
+        decode_lock((partition, generation), key, row).ok()?
     }
 
     /// Waits for the transactions that have locked keys of the local replica for writing.

@@ -59,7 +59,8 @@ impl LocalStore {
         self.replica_to_read(partition, key)?;
         let (record, staleness_ms) = match consistency {
             Consistency::Linearizable => {
-                (serve::read_key(self, partition, key, deadline).await?, None)
+                let wait_until = serve::lock_deadline(self, deadline);
+                (serve::read_key(self, partition, key, wait_until, deadline).await?, None)
             }
             Consistency::Stale => {
                 let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
@@ -75,6 +76,18 @@ impl LocalStore {
         let record =
             self.finish_read(&self.replica(partition).ok_or_else(no_replica)?, key, record);
         Ok(ReadResponse { record, staleness_ms })
+    }
+
+    /// Performs a linearizable read that fails instead of waiting for a lock.
+    pub(super) async fn read_unless_locked(
+        &self,
+        partition: PartitionId,
+        key: &Bytes,
+        deadline: Instant,
+    ) -> Result<ReadResponse, Rejection> {
+        let replica = self.replica_to_read(partition, key)?;
+        let record = serve::read_key(self, partition, key, Instant::now(), deadline).await?;
+        Ok(ReadResponse { record: self.finish_read(&replica, key, record), staleness_ms: None })
     }
 
     /// Reads a key's record without blocking. Returns `None` if the read needs the core or the

@@ -11,6 +11,7 @@
 //! losing to them returns to its node, which runs it with locks.
 
 mod evaluation;
+mod locked;
 mod queues;
 
 use std::cell::Cell;
@@ -55,6 +56,8 @@ const CONFLICTS_MAX: u32 = 3;
 struct Prepared {
     ran: Vec<(QueuedTransaction, RunResult)>,
     batch: Vec<Write>,
+    /// The transactions that need a locked key, each with that key.
+    locked: Vec<(Bytes, QueuedTransaction)>,
     /// The transactions left for the next round.
     rest: VecDeque<QueuedTransaction>,
 }
@@ -124,10 +127,13 @@ impl LocalStore {
         let (store, runtime) = (self.clone(), Handle::current());
         let prepare = move || {
             let read = |key: &Bytes| store.read_blocking(&runtime, partition, key, deadline);
-            store.prepare(waiting, interpreter, read_bytes_max, read)
+            store.prepare(partition, waiting, interpreter, read_bytes_max, read)
         };
-        let Prepared { ran, batch, mut rest } =
+        let Prepared { ran, batch, locked, mut rest } =
             tokio::task::spawn_blocking(prepare).await.unwrap_or_default();
+        for (key, waiting) in locked {
+            self.requeue_after_release(partition, tag.clone(), key, waiting);
+        }
         let reply_bytes: usize = ran.iter().map(|(_, ran)| ran.verdict.size()).sum();
         let batch_bytes: usize = batch.iter().map(Write::size).sum();
         let _memory = self.transactions.charge(reply_bytes + batch_bytes);
@@ -158,6 +164,7 @@ impl LocalStore {
 
     fn prepare(
         &self,
+        partition: PartitionId,
         mut rest: VecDeque<QueuedTransaction>,
         mut interpreter: PooledInterpreter,
         read_bytes_max: usize,
@@ -166,18 +173,22 @@ impl LocalStore {
         let (failure, read_bytes) = (Cell::new(None), Cell::new(0_usize));
         let mut source = |key: &Bytes| -> Result<Option<Record>, Unreadable> {
             let record = read(key).map_err(|rejection| {
-                failure.set(Some(rejection));
+                failure.set(Some((key.clone(), rejection)));
                 Unreadable
             })?;
             read_bytes.set(read_bytes.get() + record.as_ref().map_or(0, |it| it.value.len()));
             if read_bytes.get() > read_bytes_max { Err(Unreadable) } else { Ok(record) }
         };
         let (mut round, began) = (Round::new(self.context(), &mut source), Instant::now());
-        let mut ran = Vec::with_capacity(rest.len());
+        let (mut ran, mut locked) = (Vec::with_capacity(rest.len()), Vec::new());
         // The earliest cutoff among the transactions that have run. Later transactions must leave
         // them time to commit.
         let mut commit_by: Option<Instant> = None;
         while let Some(mut waiting) = rest.pop_front() {
+            if let Some(key) = self.locked_key(partition, &waiting.transaction) {
+                locked.push((key, waiting));
+                continue;
+            }
             let until = commit_by.map_or(waiting.cutoff, |it| it.min(waiting.cutoff));
             let is_large = Cell::new(false);
             let guard = |extra_bytes: usize| {
@@ -204,9 +215,12 @@ impl LocalStore {
                 Err(NotRun::Interrupted) if Instant::now() >= waiting.cutoff => {
                     waiting.respond(Ok(timed_out()));
                 }
-                Err(NotRun::Unreadable) => {
-                    waiting.respond(Err(failure.take().unwrap_or(Rejection::NotNow)));
-                }
+                Err(NotRun::Unreadable) => match failure.take() {
+                    Some((key, Rejection::Locked { .. })) => locked.push((key, waiting)),
+                    failure => {
+                        waiting.respond(Err(failure.map_or(Rejection::NotNow, |(_, it)| it)))
+                    }
+                },
                 Err(NotRun::Full | NotRun::Interrupted) => {
                     rest.push_front(waiting);
                     break;
@@ -217,7 +231,7 @@ impl LocalStore {
             }
         }
         rejections::note_in_scripts(round.rejected());
-        Prepared { ran, batch: round.into_batch(), rest }
+        Prepared { ran, batch: round.into_batch(), locked, rest }
     }
 
     fn context(&self) -> Context {
@@ -242,7 +256,7 @@ impl LocalStore {
             // Unlike `block_on`, a task does not panic if the runtime stops.
             let (store, key, (sender, receiver)) = (self.clone(), key.clone(), mpsc::channel());
             runtime.spawn(async move {
-                sender.send(store.read(partition, &key, consistency, deadline).await)
+                sender.send(store.read_unless_locked(partition, &key, deadline).await)
             });
             receiver.recv().unwrap_or(Err(Rejection::ShuttingDown))
         });

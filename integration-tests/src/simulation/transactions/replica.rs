@@ -35,7 +35,10 @@ impl Task {
     ) -> Result<Served, Rejection> {
         Ok(match call {
             Call::Write(command) => Served::Write(self.write(partition, command, deadline).await?),
-            Call::Get(key) => Served::Get(serve::read_key(self, partition, &key, deadline).await?),
+            Call::Get(key) => {
+                let wait_until = serve::lock_deadline(self, deadline);
+                Served::Get(serve::read_key(self, partition, &key, wait_until, deadline).await?)
+            }
             Call::Snapshot(request) => {
                 let (limit, request) = (serve::SharedLimit::of([&request]), Arc::new(request));
                 let read =

@@ -75,7 +75,7 @@ pub(super) struct QueuedTransaction {
     pub cutoff: Instant,
     /// Whether the transaction has exceeded the allowance of an ordinary round.
     pub is_large: bool,
-    /// The number of its rounds whose conditions have failed.
+    /// The number of its rounds that have met a lock, or whose conditions have failed.
     pub conflicts: u32,
     reply: VerdictSender,
     _memory: MemoryPermits,
@@ -160,8 +160,6 @@ impl TransactionQueues {
         reply: VerdictSender,
         memory: MemoryPermits,
     ) -> bool {
-        let mut queues = self.lock();
-        let before = queues.len();
         let cutoff = cutoff(deadline);
         let waiting = QueuedTransaction {
             transaction,
@@ -172,6 +170,13 @@ impl TransactionQueues {
             reply,
             _memory: memory,
         };
+        self.requeue(tag, waiting)
+    }
+
+    /// Like [`TransactionQueues::push`], for a transaction that has left its queue.
+    pub(super) fn requeue(&self, tag: &Bytes, waiting: QueuedTransaction) -> bool {
+        let mut queues = self.lock();
+        let before = queues.len();
         queues.entry(tag.clone()).or_default().waiting.push_back(waiting);
         self.0.count.store(queues.len(), Ordering::Relaxed);
         queues.len() > before

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use placement::PartitionId;
 
 use super::locks::{lock_of, pass_or_wait};
-use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader, lock_deadline};
+use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader};
 use crate::ids::LogIndex;
 use crate::partition::RecordHead;
 use crate::partition::transaction::Lock;
@@ -32,14 +32,15 @@ pub fn expires_ms(record: &Bytes) -> u64 {
     RecordHead::decode(record).ok().and_then(|head| head.expires_at_ms).unwrap_or(u64::MAX)
 }
 
-/// Reads a key's record on the leader, and waits for a transaction that may have changed it.
+/// Reads a key's record on the leader. Until `wait_until`, waits for a transaction that may have
+/// changed it.
 pub async fn read_key<S: Store>(
     store: &S,
     partition: PartitionId,
     key: &Bytes,
+    wait_until: Instant,
     deadline: Instant,
 ) -> Result<Option<Bytes>, Rejection> {
-    let wait_until = lock_deadline(store, deadline);
     let (mut waited_for, mut has_ticked) = (None, false);
     loop {
         let Stored { record, lock, is_expired, needs_tick } =

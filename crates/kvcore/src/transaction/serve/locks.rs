@@ -46,6 +46,19 @@ pub async fn wait_for_holders<S: Store>(
     result
 }
 
+/// Waits until the current holder of a key, if any, has released it.
+pub async fn wait_for_key<S: Store>(
+    store: &S,
+    partition: PartitionId,
+    key: &[u8],
+    deadline: Instant,
+) -> Result<(), Rejection> {
+    let Some(lock) = lock_of(store, &Replica::of(store, partition)?, key).await? else {
+        return Ok(());
+    };
+    wait_for_release(store, partition, key, lock, lock_deadline(store, deadline)).await
+}
+
 /// Rejects a command that would meet an overdue lock, and starts that lock's recovery. The command's
 /// retries then stay out of the log for as long as the lock's home is unavailable. `cached_lock` may
 /// miss locks.

@@ -19,7 +19,9 @@ use bytes::Bytes;
 use placement::PartitionId;
 
 pub use self::key::{Stored, expires_ms, read_as_follower, read_key, read_stored};
-pub use self::locks::{Holders, is_uncommitted, lock_deadline, reject_if_stuck, wait_for_holders};
+pub use self::locks::{
+    Holders, is_uncommitted, lock_deadline, reject_if_stuck, wait_for_holders, wait_for_key,
+};
 pub use self::snapshot::{Filter, Found, Query, QueryError, Rows, SharedLimit, read_snapshot};
 use super::runtime::{Observation, Runtime};
 use crate::group::WriteDelay;
