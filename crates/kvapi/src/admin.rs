@@ -168,6 +168,7 @@ pub struct ReplicaInfo {
 #[serde(deny_unknown_fields)]
 pub struct InitRequest {
     /// Peer addresses of the initial nodes, including the node that receives the request.
+    #[serde(deserialize_with = "crate::bounded::list")]
     #[schema(min_items = 1, max_items = 1024)]
     pub founders: Vec<String>,
     /// Number of partitions, a power of two. It cannot be changed later.

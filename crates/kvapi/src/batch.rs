@@ -9,6 +9,7 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
+use crate::bounded::{NotText, Scalar, not_text};
 use crate::paths::encode_key64;
 use crate::problem::{Outcome, Problem};
 use crate::schemas::{Base64, TimeToLive, VersionTag};
@@ -51,14 +52,21 @@ pub struct BatchRequest {
     /// Without it, a batch promises nothing across keys, even within a tag: no order, no
     /// all-or-nothing, and no snapshot for reads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(deserialize_with = "not_text")]
     pub atomic: bool,
 }
 
 /// Deserializes at most [`BATCH_OPS_MAX`] operations. Stops early, because a small operation takes
 /// many times its JSON size in memory.
 pub(crate) fn deserialize_ops<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<BatchOp>, D::Error> {
-    struct Ops;
-    impl<'de> Visitor<'de> for Ops {
+    struct Ops(Vec<BatchOp>);
+    impl<'de> Deserialize<'de> for Ops {
+        fn deserialize<D: Deserializer<'de>>(ops: D) -> Result<Self, D::Error> {
+            ops.deserialize_seq(OpsVisitor).map(Self)
+        }
+    }
+    struct OpsVisitor;
+    impl<'de> Visitor<'de> for OpsVisitor {
         type Value = Vec<BatchOp>;
 
         fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -67,7 +75,7 @@ pub(crate) fn deserialize_ops<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<B
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
             let mut ops = Vec::new();
-            while let Some(op) = items.next_element()? {
+            while let Some(NotText(op)) = items.next_element()? {
                 if ops.len() == BATCH_OPS_MAX {
                     let detail =
                         format!("a batch or transaction has at most {BATCH_OPS_MAX} operations");
@@ -78,7 +86,7 @@ pub(crate) fn deserialize_ops<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<B
             Ok(ops)
         }
     }
-    ops.deserialize_seq(Ops)
+    not_text(ops).map(|Ops(ops)| ops)
 }
 
 /// The operation type.
@@ -146,6 +154,7 @@ pub struct BatchOp {
     pub ttl: Option<TtlField>,
     /// For `incr`: the amount to add (default: 1).
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "not_text")]
     pub by: Option<i64>,
     /// Apply only if the key has this version. `*` matches any version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -157,6 +166,7 @@ pub struct BatchOp {
     /// With a version in `if_match`: apply only if the key also expires at this time, in Unix
     /// milliseconds. 0 means that the key must not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "not_text")]
     pub if_expires_at_ms: Option<u64>,
 }
 
@@ -272,8 +282,8 @@ impl BatchOp {
 }
 
 /// A time to live: a number of seconds, or a keyword.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(untagged, expecting = "invalid ttl: expected a number of seconds, \"keep\" or \"none\"")]
+#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
+#[serde(untagged)]
 pub enum TtlField {
     /// Seconds.
     Seconds(f64),
@@ -282,15 +292,37 @@ pub enum TtlField {
     Text(String),
 }
 
+impl<'de> Deserialize<'de> for TtlField {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let message = "invalid ttl: expected a number of seconds, \"keep\" or \"none\"";
+        Ok(match Scalar::parse(input, message)? {
+            Scalar::Unsigned(seconds) => Self::Seconds(seconds as f64),
+            Scalar::Float(seconds) => Self::Seconds(seconds),
+            Scalar::Text(text) => Self::Text(text),
+        })
+    }
+}
+
 /// A version: a number, an `ETag` with its quotes such as `"7"`, or `*`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(untagged, expecting = "invalid version: expected a number, an ETag or \"*\"")]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(untagged)]
 pub enum VersionField {
     /// The number.
     Number(u64),
     /// The text.
     #[schema(value_type = VersionTag)]
     Text(String),
+}
+
+impl<'de> Deserialize<'de> for VersionField {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let message = "invalid version: expected a number, an ETag or \"*\"";
+        match Scalar::parse(input, message)? {
+            Scalar::Unsigned(number) => Ok(Self::Number(number)),
+            Scalar::Float(_) => Err(D::Error::custom(message)),
+            Scalar::Text(text) => Ok(Self::Text(text)),
+        }
+    }
 }
 
 /// The response to a batch.

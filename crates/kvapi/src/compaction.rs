@@ -17,6 +17,7 @@ pub const COMPACTION_PATH: &str = "/v1/admin/compaction";
 pub struct CompactionRequest {
     /// The nodes to compact; all nodes if empty.
     #[serde(default)]
+    #[serde(deserialize_with = "crate::bounded::node_set")]
     #[schema(value_type = Vec<Name>)]
     pub nodes: Vec<NodeName>,
 }

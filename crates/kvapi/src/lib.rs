@@ -12,6 +12,7 @@
 
 pub mod admin;
 pub mod batch;
+mod bounded;
 pub mod bulk;
 pub mod claim;
 pub mod client;

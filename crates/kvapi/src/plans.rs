@@ -100,6 +100,7 @@ pub enum ChangeRequest {
 #[serde(deny_unknown_fields)]
 pub struct StageRequest {
     /// The changes.
+    #[serde(deserialize_with = "crate::bounded::flat_list")]
     #[schema(min_items = 1)]
     pub changes: Vec<ChangeRequest>,
 }

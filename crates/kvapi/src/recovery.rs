@@ -62,6 +62,7 @@ pub struct RecoveryRequest {
 #[serde(deny_unknown_fields)]
 pub struct RestartingRecoveryRequest {
     /// The nodes to evict, as they were reviewed. They must never serve again.
+    #[serde(deserialize_with = "crate::bounded::node_set")]
     #[schema(value_type = Vec<Name>)]
     pub gone: Vec<NodeName>,
     /// Partitions without a replica that restart with no keys. Needs feature level 8.

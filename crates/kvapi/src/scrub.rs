@@ -54,6 +54,7 @@ pub struct ScrubRequest {}
 #[serde(deny_unknown_fields)]
 pub struct RepairCopiesRequest {
     /// The nodes whose replicas are wrong.
+    #[serde(deserialize_with = "crate::bounded::node_set")]
     #[schema(value_type = Vec<Name>)]
     pub nodes: Vec<NodeName>,
 }

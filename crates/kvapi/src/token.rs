@@ -86,10 +86,12 @@ impl fmt::Debug for Token {
 pub struct Scopes {
     /// Read access to keys with any of these prefixes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "crate::bounded::list")]
     #[schema(max_items = 16)]
     pub read: Vec<String>,
     /// Write access to keys with any of these prefixes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "crate::bounded::list")]
     #[schema(max_items = 16)]
     pub write: Vec<String>,
     /// Access to `/metrics`.
