@@ -11,6 +11,9 @@ use crate::status;
 use crate::status::plans;
 use crate::view::View;
 
+/// Limit on any rejection's detail, which may quote the request. It fits a list of many nodes.
+const DETAIL_BYTES_MAX: usize = 8 << 10;
+
 /// A rejected request. Boxed because a `Problem` is large and rejections are rare.
 #[derive(Clone, Debug)]
 pub struct ApiError(Box<Problem>);
@@ -23,7 +26,8 @@ impl ApiError {
 }
 
 impl From<Problem> for ApiError {
-    fn from(problem: Problem) -> Self {
+    fn from(mut problem: Problem) -> Self {
+        problem.detail = shorten(problem.detail, DETAIL_BYTES_MAX);
         Self(Box::new(problem))
     }
 }
@@ -40,6 +44,19 @@ impl Deref for ApiError {
 #[must_use]
 pub fn reject(code: ProblemCode, detail: impl Into<String>) -> ApiError {
     Problem::new(code, detail).into()
+}
+
+/// Replaces the middle of a text that exceeds `bytes_max` with `...`. A message says what is wrong
+/// before it quotes the input, and what was expected after it.
+#[must_use]
+pub fn shorten(text: String, bytes_max: usize) -> String {
+    if text.len() <= bytes_max {
+        return text;
+    }
+    let boundary = |from| (from..text.len()).find(|index| text.is_char_boundary(*index));
+    let [head, tail] = [bytes_max / 4, text.len() - bytes_max * 2 / 3]
+        .map(|index| boundary(index).unwrap_or(text.len()));
+    format!("{}...{}", &text[..head], &text[tail..])
 }
 
 /// Returns the rejection for a request that arrives before the cluster is bootstrapped.

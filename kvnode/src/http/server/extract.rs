@@ -22,11 +22,15 @@ use super::app::App;
 use super::body::read;
 use crate::frontend::limits::{ClientLimits, JSON_BYTES_MAX};
 use crate::frontend::quotas::Share;
-use crate::frontend::rejection::{ApiError, body_rejection, reject};
+use crate::frontend::rejection::{ApiError, body_rejection, reject, shorten};
 use crate::runtime::clock::parse_duration;
 
 /// Time reserved for the response to reach the client.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
+/// Limit on a parser's message, which may quote the input. It fits the list of expected fields.
+const REASON_BYTES_MAX: usize = 400;
+/// Limit on the path of an invalid field, which may end in an unknown name.
+const FIELD_PATH_BYTES_MAX: usize = 100;
 
 /// The query parameters of a request. Unknown parameters are rejected, never ignored.
 #[derive(Debug)]
@@ -57,6 +61,7 @@ pub fn parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
         Err(rejection) => {
             let text = rejection.body_text();
             let reason = text.strip_prefix("Failed to deserialize query string: ").unwrap_or(&text);
+            let reason = shorten(reason.to_owned(), REASON_BYTES_MAX);
             let detail = format!("invalid query parameters: {reason}");
             Err(reject(ProblemCode::MalformedRequest, detail))
         }
@@ -165,8 +170,11 @@ fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
         return Err(reject(ProblemCode::MalformedRequest, "the body must be a JSON object"));
     }
     serde_json::from_slice::<T>(bytes).map_err(|error| {
-        let path = if error.is_data() { error_path::<T>(bytes) } else { String::new() };
-        let detail = format!("invalid request body: {path}{error}");
+        let (is_data, reason) = (error.is_data(), shorten(error.to_string(), REASON_BYTES_MAX));
+        // The error can be as large as the body, and the second pass creates it again.
+        drop(error);
+        let path = if is_data { error_path::<T>(bytes) } else { String::new() };
+        let detail = format!("invalid request body: {path}{reason}");
         reject(ProblemCode::MalformedRequest, detail)
     })
 }
@@ -176,7 +184,9 @@ fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
 fn error_path<T: DeserializeOwned>(document: &[u8]) -> String {
     let mut reader = serde_json::Deserializer::from_slice(document);
     match serde_path_to_error::deserialize::<_, T>(&mut reader) {
-        Err(error) if error.path().iter().next().is_some() => format!("`{}`: ", error.path()),
+        Err(error) if error.path().iter().next().is_some() => {
+            format!("`{}`: ", shorten(error.path().to_string(), FIELD_PATH_BYTES_MAX))
+        }
         Ok(_) | Err(_) => String::new(),
     }
 }
@@ -195,4 +205,29 @@ fn is_json(headers: &HeaderMap) -> bool {
     };
     let essence = text.split(';').next().unwrap_or_default().trim();
     essence.eq_ignore_ascii_case("application/json")
+}
+
+#[cfg(test)]
+mod tests {
+    use kvapi::batch::BatchRequest;
+
+    use super::*;
+
+    #[test]
+    fn errors_shorten_the_input_but_keep_what_was_expected() {
+        let long = "€".repeat(10_000);
+        let parse = |op: String| {
+            parse_json::<BatchRequest>(format!(r#"{{"ops":[{op}]}}"#).as_bytes()).unwrap_err()
+        };
+        let uri = format!("/?{}=1", "a".repeat(10_000)).parse().unwrap();
+        let rows = [
+            (parse(format!(r#"{{"{long}":1}}"#)), "expected one of `op`"),
+            (parse(format!(r#"{{"op":"{long}"}}"#)), "expected one of `put`"),
+            (parameters::<NoParams>(&uri).unwrap_err(), "there are no fields"),
+        ];
+        for (error, expected) in rows {
+            assert!(error.detail.len() < 600 && error.detail.contains(expected), "{error:?}");
+        }
+        assert!(reject(ProblemCode::NoSuchToken, long).detail.len() < 10_000);
+    }
 }
