@@ -113,9 +113,14 @@ pub fn open(path: &Path) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure>
     Ok((Box::new(file), length))
 }
 
+/// Returns the name by which messages refer to an input file.
+pub fn name_of(path: &Path) -> String {
+    if path.as_os_str() == "-" { "standard input".to_owned() } else { path.display().to_string() }
+}
+
 /// The failure for a file that cannot be read or has an invalid record.
 pub fn unreadable(path: &Path, error: impl Into<kvinput::Error>) -> Failure {
-    let name = if path.as_os_str() == "-" { Path::new("standard input") } else { path }.display();
+    let name = name_of(path);
     Failure::usage(match error.into() {
         kvinput::Error::Invalid { line, reason } => format!("line {line} of {name}: {reason}"),
         kvinput::Error::Io(error) => format!("cannot read {name}: {error}"),

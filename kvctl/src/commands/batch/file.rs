@@ -2,6 +2,7 @@
 //! of it is executed, and the checked operations wait in a temporary file if they do not fit in one
 //! batch.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Lines, Seek, Write};
 use std::path::Path;
@@ -17,7 +18,8 @@ use kvinput::{Error, value};
 use serde_json::{Map, Value};
 
 use crate::exit::{Exit, Failure};
-use crate::input::{open, unreadable};
+use crate::input::{name_of, open, unreadable};
+use crate::output;
 
 /// The body of `POST /v1/batch`.
 const BODY: Envelope = Envelope { list: "ops", others: &["atomic"] };
@@ -34,12 +36,13 @@ pub struct Operations {
 }
 
 impl Operations {
-    /// Reads and checks a file.
+    /// Reads and checks a file. Warns about nulls that look like mistakes.
     pub fn check(path: &Path, mut is_atomic: bool) -> Result<Self, Failure> {
         let failed = |error: Error| unreadable(path, error);
         let text = Text::new(open(path)?.0).map_err(|error| failed(error.into()))?;
         let mut items = Items::new(text, BODY);
         let (mut batches, mut count) = (Batches::default(), 0);
+        let mut nulls = Nulls::default();
         while let Some(item) = items.read().map_err(failed)? {
             if item.field.is_some() {
                 let invalid =
@@ -47,7 +50,8 @@ impl Operations {
                 is_atomic |= value::boolean(item.text.trim_matches('"')).map_err(invalid)?;
                 continue;
             }
-            batches.push(parse(&item).map_err(failed)?, item.text.len()).map_err(spool_failure)?;
+            let op = parse(&item, &mut nulls).map_err(failed)?;
+            batches.push(op, item.text.len()).map_err(spool_failure)?;
             count += 1;
         }
         if is_atomic && count > BATCH_OPS_MAX {
@@ -57,6 +61,9 @@ impl Operations {
             return Err(Failure::usage(message));
         }
         let (first, rest) = batches.finish().map_err(spool_failure)?;
+        for warning in nulls.warnings(&name_of(path)) {
+            output::note(&warning);
+        }
         Ok(Self { count, is_atomic, first, rest })
     }
 
@@ -75,6 +82,44 @@ impl Operations {
 fn spool_failure(error: io::Error) -> Failure {
     Failure::new(Exit::CheckFailed, format!("cannot use a temporary file: {error}"))
         .with_hint("set TMPDIR to a writable directory with enough space")
+}
+
+/// The nulls that select a default. A script that lacks a value often writes them by mistake.
+#[derive(Default)]
+struct Nulls {
+    /// The first line and the number of operations, by field and effect.
+    found: BTreeMap<(String, &'static str), (u64, u64)>,
+}
+
+impl Nulls {
+    fn record(&mut self, line: u64, op: &BatchOp, null_fields: Vec<String>) {
+        let is_unconditional =
+            op.op.is_write() && op.if_match.is_none() && op.if_none_match.is_none();
+        for field in null_fields {
+            let effect = match (field.as_str(), op.op) {
+                ("by", OpKind::Incr) => "the operation adds 1",
+                ("if_match" | "if_none_match", _) if is_unconditional => {
+                    "the write is unconditional"
+                }
+                ("if_expires_at_ms", _) if op.if_match.is_some() => "the expiry is not checked",
+                ("ttl", OpKind::Put) => "the key never expires",
+                ("ttl", OpKind::Incr) => "a new counter never expires",
+                _ => continue,
+            };
+            self.found.entry((field, effect)).or_insert((line, 0)).1 += 1;
+        }
+    }
+
+    /// Returns one warning for each field and effect, however long the file is.
+    fn warnings(&self, file: &str) -> impl Iterator<Item = String> {
+        self.found.iter().map(move |((field, effect), (line, count))| {
+            let others = match count - 1 {
+                0 => String::new(),
+                others => format!(" (also in {})", output::count(others, "later operation")),
+            };
+            format!("warning: line {line} of {file}: `{field}` is null, so {effect}{others}")
+        })
+    }
 }
 
 /// Splits operations into batches.
@@ -121,7 +166,7 @@ impl Batches {
 
 /// Parses an operation as the API does, but also accepts integers that are quoted or have a decimal
 /// point, and non-string values.
-fn parse(item: &Item) -> Result<BatchOp, Error> {
+fn parse(item: &Item, nulls: &mut Nulls) -> Result<BatchOp, Error> {
     let invalid =
         |error| Error::at(item.line, format!("invalid operation: {}", json::reason(&error)));
     let mut fields = Map::new();
@@ -140,7 +185,10 @@ fn parse(item: &Item) -> Result<BatchOp, Error> {
         let reason = "missing field `op`: to store keys and values without one, use `kvctl import`";
         return Err(Error::at(item.line, reason));
     }
+    let null_fields: Vec<String> =
+        fields.iter().filter(|(_, value)| value.is_null()).map(|(name, _)| name.clone()).collect();
     let op = serde_json::from_value(Value::Object(fields)).map_err(invalid)?;
+    nulls.record(item.line, &op, null_fields);
     checked(op).map_err(|reason| Error::at(item.line, format!("invalid operation: {reason}")))
 }
 
@@ -173,4 +221,30 @@ fn checked(mut op: BatchOp) -> Result<BatchOp, String> {
     let ttl =
         ttl.ok_or("`ttl` must be 1ms to ten years, `keep` for a put, or `none` for a touch")?;
     Ok(BatchOp { ttl: Some(TtlField::Text(ttl.to_string())), ..op })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_nulls_that_have_an_effect_are_reported() {
+        let lines = [
+            r#"{"op":"get","key":"k","by":null,"if_match":null,"ttl":null}"#,
+            r#"{"op":"incr","key":"k","if_match":null,"if_none_match":"*"}"#,
+            r#"{"op":"incr","key":"k","by":null}"#,
+            r#"{"op":"delete","key":"k","if_match":null}"#,
+            r#"{"op":"put","key":"k","value":"null","if_match": null}"#,
+        ];
+        let mut nulls = Nulls::default();
+        for (line, text) in (1..).zip(lines) {
+            parse(&Item { line, field: None, text: text.to_owned() }, &mut nulls).unwrap();
+        }
+        let expected = [
+            "warning: line 3 of ops.json: `by` is null, so the operation adds 1",
+            "warning: line 4 of ops.json: `if_match` is null, so the write is unconditional \
+             (also in 1 later operation)",
+        ];
+        assert_eq!(nulls.warnings("ops.json").collect::<Vec<_>>(), expected);
+    }
 }
