@@ -1,5 +1,6 @@
-//! The parts `large` (more data than memory), `scale` (moving data, many partitions), `cpu` and
-//! `transactions`. Their cases compare measurements with targets, which the output calls "bars".
+//! The parts `large` (more data than memory), `scale` (moving data, many partitions), `cpu`,
+//! `transactions` and `zipfian`. Their cases compare measurements with targets, which the output
+//! calls "bars".
 //!
 //! Each case starts its own clusters. The cases share [`bulk`] to load data, [`writes`] to send
 //! measured writes, and [`observe`] to watch the servers.
@@ -22,6 +23,7 @@ mod slow_reads;
 mod transactions;
 mod writes;
 mod written;
+mod zipfian;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -80,6 +82,8 @@ pub struct Sizes {
     listed_keys: u64,
     /// Bytes of values in `backup`.
     backup_bytes: u64,
+    /// Length of one measured load in the part `zipfian`.
+    contention: Duration,
 }
 
 impl Sizes {
@@ -100,6 +104,7 @@ impl Sizes {
         after_move: Duration::from_secs(60),
         listed_keys: 1_000_000,
         backup_bytes: 1 << 30,
+        contention: Duration::from_secs(10),
     };
     /// Small sizes for a smoke test.
     pub const QUICK: Self = Self {
@@ -118,6 +123,7 @@ impl Sizes {
         after_move: Duration::from_secs(3),
         listed_keys: 50_000,
         backup_bytes: 64 << 20,
+        contention: Duration::from_secs(4),
     };
 }
 
@@ -151,6 +157,10 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::CoordinatorKilled => transactions::kill::run(&mut run),
         Case::Hold => transactions::hold::default_partitions(&mut run),
         Case::HoldManyPartitions => transactions::hold::many_partitions(&mut run),
+        Case::Cache => zipfian::cache::against_split(&mut run, zipfian::Delay::None),
+        Case::CacheZones => zipfian::cache::against_split(&mut run, zipfian::Delay::Zones),
+        Case::ManyReaders => zipfian::cache::many_readers(&mut run),
+        Case::Wide => zipfian::wide::run(&mut run),
     };
     // Record the error as a missed target. Otherwise a case that stopped early could appear to
     // pass.

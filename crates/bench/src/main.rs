@@ -39,14 +39,14 @@ use crate::temp_dir::TempDir;
 /// charts.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Parts to run [default: all but large, scale, cpu and transactions].
+    /// Parts to run [default: all but large, scale, cpu, transactions and zipfian].
     #[arg(value_enum)]
     parts: Vec<Part>,
     /// Measure less: a few minutes instead of half an hour.
     #[arg(long)]
     quick: bool,
-    /// Cases of the parts `large`, `scale`, `cpu` and `transactions` to run, separated by commas
-    /// [default: all].
+    /// Cases of the parts `large`, `scale`, `cpu`, `transactions` and `zipfian` to run, separated
+    /// by commas [default: all].
     #[arg(
         long = "case",
         value_enum,
@@ -55,12 +55,12 @@ struct Args {
         requires = "parts"
     )]
     cases: Vec<Case>,
-    /// Rounds of the comparison and of the parts `scale`, `cpu` and `transactions` [default: 5, or
-    /// 3 with --quick].
+    /// Rounds of the comparison, of the parts `scale`, `cpu` and `transactions`, and of the case
+    /// `wide` [default: 5, or 3 with --quick].
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: Option<u8>,
-    /// Duration of each load, except in the parts `changes`, `large` and `scale` [default: 3, or 1
-    /// with --quick].
+    /// Duration of each load, except in the parts `changes`, `large`, `scale` and `zipfian`
+    /// [default: 3, or 1 with --quick].
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
     duration: Option<u64>,
     /// Transactions per second in the case `beside-transactions`.
@@ -182,7 +182,7 @@ fn measure(args: &Args) -> Result<Session> {
             Part::Partitions => run_part(&mut session, "numbers of partitions", sweep::partitions),
             Part::Cache => run_part(&mut session, "sizes of the cache", sweep::caches),
             Part::Changes => run_part(&mut session, "changes of the cluster", changes::run),
-            Part::Large | Part::Scale | Part::Cpu | Part::Transactions => {
+            Part::Large | Part::Scale | Part::Cpu | Part::Transactions | Part::Zipfian => {
                 run_cases(&mut session, part, args)
             }
         }

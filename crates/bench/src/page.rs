@@ -14,7 +14,7 @@ use studies::{Cell, Sheet, Study, in_bytes};
 
 use crate::cluster::System;
 use crate::results::{Part, Results, Sample, Spread};
-use cases::{cpu, large, scale, transactions};
+use cases::{cpu, large, scale, transactions, zipfian};
 use changes::changes;
 use sweeps::{caches, clients, partitions, value_sizes};
 
@@ -32,6 +32,7 @@ pub fn page(results: &Results) -> String {
         scale(results),
         cpu(results),
         transactions(results),
+        zipfian(results),
         Some(method(results)),
     ];
     let studies: Vec<Study> = parts.into_iter().chain(sweeps).chain(rest).flatten().collect();

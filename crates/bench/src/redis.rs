@@ -1,10 +1,12 @@
-//! A Redis Cluster client that sends each command to the master of its key's slot.
+//! A Redis Cluster client that sends each command to the master of its key's slot, and blocking
+//! clients for one server.
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use loadgen::{Client, Completion, Kind, Operation, Plan, Watchdog};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -77,6 +79,50 @@ impl Client for RedisClient {
                 (completion, 0)
             }
         }
+    }
+}
+
+/// A blocking connection to a local server. It is opened on first use, and again after an error.
+pub struct Connection {
+    port: u16,
+    stream: Option<BufReader<std::net::TcpStream>>,
+}
+
+impl Connection {
+    pub fn new(port: u16) -> Self {
+        Self { port, stream: None }
+    }
+
+    /// Sends a command, and fails unless the command succeeds.
+    pub fn call(&mut self, arguments: &[Vec<u8>]) -> Result<()> {
+        let mut stream = match self.stream.take() {
+            Some(stream) => stream,
+            None => {
+                let stream = std::net::TcpStream::connect((Ipv4Addr::LOCALHOST, self.port))?;
+                stream.set_nodelay(true)?;
+                stream.set_read_timeout(Some(crate::http::TIMEOUT))?;
+                BufReader::new(stream)
+            }
+        };
+        let mut command = Vec::new();
+        write_command(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>(), &mut command);
+        stream.get_mut().write_all(&command)?;
+        skip_reply(&mut stream)?;
+        self.stream = Some(stream);
+        Ok(())
+    }
+}
+
+/// Reads one reply. Fails at the first error in it.
+fn skip_reply(stream: &mut impl BufRead) -> Result<()> {
+    let mut line = String::new();
+    stream.read_line(&mut line)?;
+    match line.trim_end().split_at_checked(1) {
+        Some(("+" | ":", _) | ("$", "-1")) => Ok(()),
+        Some(("$", length)) => Ok(stream.read_exact(&mut vec![0; length.parse::<usize>()? + 2])?),
+        Some(("*", count)) => (0..count.parse::<usize>()?).try_for_each(|_| skip_reply(stream)),
+        Some((_, error)) => bail!("{error}"),
+        None => bail!("the connection was closed"),
     }
 }
 
@@ -186,6 +232,15 @@ mod tests {
         for (key, slot) in [("foo", 12182), ("bar", 5061), ("hello", 866), ("", 0)] {
             assert_eq!(slot_of(key.as_bytes()), slot, "{key}");
         }
+    }
+
+    #[test]
+    fn a_reply_is_read_to_its_end_or_its_first_error() {
+        let mut replies = &b"*2\r\n$3\r\n\r\n-\r\n$-1\r\n:1\r\n*2\r\n+OK\r\n-ERR busy\r\n"[..];
+        skip_reply(&mut replies).unwrap();
+        skip_reply(&mut replies).unwrap();
+        assert_eq!(skip_reply(&mut replies).unwrap_err().to_string(), "ERR busy");
+        assert!(skip_reply(&mut replies).is_err());
     }
 
     #[test]

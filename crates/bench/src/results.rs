@@ -37,6 +37,8 @@ pub enum Part {
     /// Transactions over several partitions, and the hold of a backup. Runs only if named; see
     /// --case.
     Transactions,
+    /// Commands and transactions that contend for popular keys. Runs only if named; see --case.
+    Zipfian,
 }
 
 impl Part {
@@ -46,7 +48,7 @@ impl Part {
     }
 }
 
-/// A case of the parts `large`, `scale`, `cpu` and `transactions`.
+/// A case of the parts `large`, `scale`, `cpu`, `transactions` and `zipfian`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Case {
@@ -100,6 +102,14 @@ pub enum Case {
     Hold,
     /// How long a backup holds writes at 4,096 partitions.
     HoldManyPartitions,
+    /// MGET, MSET and DEL of zipfian keys, compared with `--redis-cross-tag split`.
+    Cache,
+    /// Like `cache`, with 5 ms between zones.
+    CacheZones,
+    /// The rate of 200 MGET clients before, during and after SETs.
+    ManyReaders,
+    /// Transactions of 1,000 keys, alone and beside transfers.
+    Wide,
 }
 
 impl Case {
@@ -121,6 +131,7 @@ impl Case {
             | Self::CoordinatorKilled
             | Self::Hold
             | Self::HoldManyPartitions => Part::Transactions,
+            Self::Cache | Self::CacheZones | Self::ManyReaders | Self::Wide => Part::Zipfian,
             Self::SlowReads
             | Self::Gets
             | Self::Listing
@@ -157,6 +168,10 @@ impl Case {
             Self::CoordinatorKilled => "The coordinator is killed",
             Self::Hold => "A backup's hold at 256 partitions",
             Self::HoldManyPartitions => "A backup's hold at 4,096 partitions",
+            Self::Cache => "A cache with zipfian keys",
+            Self::CacheZones => "A cache with zipfian keys, 5 ms between zones",
+            Self::ManyReaders => "200 readers before, during and after writes",
+            Self::Wide => "Transactions of 1,000 keys beside transfers",
         }
     }
 }

@@ -1,9 +1,11 @@
 // An LD_PRELOAD library that delays pread, and counts the reads and opens of the thread named "core".
+// It can also delay syncs, and redirect loopback connections to other ports.
 //
 // All nodes map the control file that RINGKV_READS_CONTROL names. shim.rs reads and writes the same layout.
 #undef _FORTIFY_SOURCE
 #define _GNU_SOURCE
 #include <fcntl.h>
+#include <netinet/in.h>
 #include <stdarg.h>
 #include <stdatomic.h>
 #include <stdint.h>
@@ -11,11 +13,15 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
+#include <sys/socket.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#define REDIRECTS 3
+
 struct control {
   _Atomic uint64_t delay_micros, reads, core_reads, core_read_opens, core_write_opens;
+  _Atomic uint64_t sync_delay_micros, from_ports[REDIRECTS], to_ports[REDIRECTS];
 };
 
 // Calls made before the constructor has run are counted in a private copy.
@@ -47,6 +53,29 @@ ssize_t pread64(int file, void *buffer, size_t bytes, off64_t offset) {
 
 ssize_t pread(int file, void *buffer, size_t bytes, off_t offset) {
   return pread64(file, buffer, bytes, offset);
+}
+
+static int delayed_sync(long call, int file) {
+  uint64_t delay = control->sync_delay_micros;
+  if (delay) usleep(delay);
+  return syscall(call, file);
+}
+
+int fsync(int file) { return delayed_sync(SYS_fsync, file); }
+int fdatasync(int file) { return delayed_sync(SYS_fdatasync, file); }
+
+int connect(int file, const struct sockaddr *address, socklen_t length) {
+  struct sockaddr_in target;
+  if (length == sizeof target && address->sa_family == AF_INET) {
+    memcpy(&target, address, sizeof target);
+    int is_loopback = target.sin_addr.s_addr == htonl(INADDR_LOOPBACK);
+    for (int index = 0; is_loopback && index < REDIRECTS; index++) {
+      if (ntohs(target.sin_port) != control->from_ports[index]) continue;
+      target.sin_port = htons(control->to_ports[index]);
+      return syscall(SYS_connect, file, &target, length);
+    }
+  }
+  return syscall(SYS_connect, file, address, length);
 }
 
 static int counted_open(int directory, const char *path, int flags, mode_t mode) {

@@ -1,4 +1,5 @@
-//! Compiles and controls `shim.c`, which makes the nodes' disk reads slow and counts them.
+//! Compiles and controls `shim.c`, which makes the nodes' disk reads slow and counts them. It can
+//! also delay their syncs, and redirect their connections.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -10,8 +11,13 @@ use anyhow::{Context, Result, ensure};
 
 use crate::temp_dir::TempDir;
 
-/// The fields of `struct control`: the delay, then the counters.
+/// The first fields of `struct control`: the delay of reads, then the counters.
 const FIELDS: usize = 5;
+/// Byte offsets of the other fields.
+const SYNC_DELAY_OFFSET: u64 = 8 * FIELDS as u64;
+const PORTS_OFFSET: u64 = SYNC_DELAY_OFFSET + 8;
+/// Number of ports that can be redirected.
+const REDIRECTS: usize = 3;
 
 /// The compiled library and its control file.
 pub struct Shim {
@@ -46,7 +52,7 @@ impl Shim {
         let errors = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "shim.c does not compile: {errors}");
         let control = File::create_new(dir.path().join("control"))?;
-        control.set_len(8 * FIELDS as u64)?;
+        control.set_len(PORTS_OFFSET + 2 * 8 * REDIRECTS as u64)?;
         Ok(Self { dir, control })
     }
 
@@ -54,6 +60,18 @@ impl Shim {
     pub fn environment(&self) -> Vec<(&'static str, PathBuf)> {
         let path = |name| self.dir.path().join(name);
         vec![("LD_PRELOAD", path("shim.so")), ("RINGKV_READS_CONTROL", path("control"))]
+    }
+
+    /// Adds a delay to each `fsync` and `fdatasync`.
+    pub fn delay_syncs(&self, delay: Duration) -> Result<()> {
+        let micros = u64::try_from(delay.as_micros())?;
+        Ok(self.control.write_all_at(&micros.to_ne_bytes(), SYNC_DELAY_OFFSET)?)
+    }
+
+    /// Redirects new connections from each loopback port in `from` to its counterpart in `to`.
+    pub fn redirect(&self, from: [u16; REDIRECTS], to: [u16; REDIRECTS]) -> Result<()> {
+        let fields = [from, to].map(|ports| ports.map(|port| u64::from(port).to_ne_bytes()));
+        Ok(self.control.write_all_at(fields.as_flattened().as_flattened(), PORTS_OFFSET)?)
     }
 
     /// Adds a delay to each `pread`, and resets the counters.

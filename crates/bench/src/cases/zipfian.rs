@@ -1,0 +1,79 @@
+//! The part `zipfian`: commands and transactions that contend for popular keys.
+//!
+//! This file has the clusters that the cases share, and [`clients`] runs their loads.
+
+pub mod cache;
+mod clients;
+mod proxy;
+pub mod wide;
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use self::proxy::Proxy;
+use super::shim::Shim;
+use super::{Run, cpu};
+use crate::cluster::{Cluster, ClusterConfig};
+
+/// One-way delay between nodes, each of which has its own zone.
+const ZONE_DELAY: Duration = Duration::from_millis(5);
+const SYNC_DELAY: Duration = Duration::from_millis(20);
+/// The nodes' client ports, relative to the first. `kvctl dev up` chooses them.
+const NODE_OFFSETS: [u16; 3] = [0, 10, 20];
+/// A node's other ports, relative to its client port.
+const PEER_OFFSET: u16 = 1;
+const REDIS_OFFSET: u16 = 2;
+const PROXY_OFFSET: u16 = 3;
+
+/// The latency that is added to a cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Delay {
+    None,
+    Zones,
+    Syncs,
+}
+
+impl Delay {
+    fn name(self) -> String {
+        match self {
+            Self::None => "no delay".to_owned(),
+            Self::Zones => format!("{} ms between zones", ZONE_DELAY.as_millis()),
+            Self::Syncs => format!("{} ms syncs", SYNC_DELAY.as_millis()),
+        }
+    }
+}
+
+/// A cluster that serves the Redis protocol, and what delays it.
+struct Setup {
+    cluster: Cluster,
+    redis_ports: [u16; 3],
+    _proxies: Vec<Proxy>,
+    _shim: Shim,
+}
+
+impl Setup {
+    /// Starts a cluster. Clusters that run at the same time need different indexes.
+    fn start(run: &Run, index: u16, delay: Delay, node_arguments: &[&str]) -> Result<Self> {
+        let config = run.session.config.clone();
+        let (port, dir) = (config.port + 100 * index, config.dir.join(format!("zipfian-{index}")));
+        let ports = |offset: u16| NODE_OFFSETS.map(|node| port + node + offset);
+        std::fs::create_dir_all(&dir)?;
+        let (shim, mut proxies) = (Shim::build(&dir)?, Vec::new());
+        if delay == Delay::Zones {
+            for (proxy, peer) in ports(PROXY_OFFSET).into_iter().zip(ports(PEER_OFFSET)) {
+                proxies.push(Proxy::start(proxy, peer, ZONE_DELAY)?);
+            }
+            shim.redirect(ports(PEER_OFFSET), ports(PROXY_OFFSET))?;
+        }
+        let config = ClusterConfig { port, dir, environment: shim.environment(), ..config };
+        let arguments = [&["--partitions", "256", "--redis", "--"], node_arguments].concat();
+        let cluster = cpu::start(&config, "ringkv", &arguments)?;
+        match delay {
+            Delay::None => {}
+            Delay::Zones => ensure!(proxies.iter().any(Proxy::is_used), "no link is delayed"),
+            Delay::Syncs => shim.delay_syncs(SYNC_DELAY)?,
+        }
+        Ok(Self { cluster, redis_ports: ports(REDIS_OFFSET), _proxies: proxies, _shim: shim })
+    }
+}
