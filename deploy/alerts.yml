@@ -52,13 +52,8 @@ groups:
           summary: Keys stay locked and unavailable, because their transactions cannot be decided.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvlocksstuck
 
-      # The counter appears with the first rejection, which `increase` alone would miss.
       - alert: RingkvIdempotencyLimitReached
-        expr: >-
-          sum by (cluster, job) (
-            increase(ringkv_idempotency_limit_rejections_total[10m]) > 0
-            or ringkv_idempotency_limit_rejections_total unless ringkv_idempotency_limit_rejections_total offset 10m
-          ) > 0
+        expr: sum by (cluster, job) (increase(ringkv_idempotency_limit_rejections_total[10m])) > 0
         for: 1m
         labels: { severity: warning }
         annotations:

@@ -229,7 +229,7 @@ tests:
   - name: one burst of rejections at the idempotency limit alerts for ten minutes
     interval: 1m
     input_series:
-      - { series: 'ringkv_idempotency_limit_rejections_total{job="ringkv", cluster="full"}', values: '7x20' }
+      - { series: 'ringkv_idempotency_limit_rejections_total{job="ringkv", cluster="full"}', values: '0 7x20' }
     alert_rule_test:
       - alertname: RingkvIdempotencyLimitReached
         eval_time: 3m

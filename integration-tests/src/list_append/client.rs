@@ -150,7 +150,10 @@ impl ListClient {
         let returned = self.clock.now();
         if is_idempotent && outcome == Outcome::Committed && self.random.random() {
             // If this duplicate takes effect, a later read has an element twice.
-            self.send(&request).await?;
+            if let Attempt::Applied(reply) = self.send(&request).await? {
+                record_reads(endpoint, &mut steps, &reply)
+                    .with_context(|| format!("the replay of {request:?} returned {reply}"))?;
+            }
         }
         Ok(Transaction { steps, outcome, called, returned })
     }
@@ -216,17 +219,15 @@ fn record_reads(endpoint: Endpoint, steps: &mut [Step], reply: &Reply) -> anyhow
         }
     };
     ensure!(results.len() == steps.len(), "{} results for {} steps", results.len(), steps.len());
-    let is_replay = reply.header("kv-idempotent-replay").is_some();
     for (step, (status, value)) in steps.iter_mut().zip(results) {
         match (step, status) {
             (Step::Append { .. }, 204) => {}
-            // A replay reads again, after its transaction has taken effect.
-            (Step::Read { .. }, _) if is_replay => {}
-            (Step::Read { list, key: _ }, 200) => {
-                let elements = value.split_whitespace().map(str::parse::<u64>);
-                *list = Some(elements.collect::<Result<_, _>>()?);
+            (Step::Read { list, key }, 200 | 404) => {
+                let elements = value.split_whitespace().filter(|_| status == 200);
+                let found: Vec<u64> = elements.map(str::parse).collect::<Result<_, _>>()?;
+                let first = list.get_or_insert_with(|| found.clone());
+                ensure!(*first == found, "the first response had {first:?} for {key}");
             }
-            (Step::Read { list, key: _ }, 404) => *list = Some(Vec::new()),
             // The transaction is committed, but the value is not available.
             (Step::Read { .. }, 503) => {}
             (step, status) => bail!("status {status} is invalid for {step:?}"),

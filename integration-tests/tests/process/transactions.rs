@@ -30,6 +30,7 @@ async fn a_transaction_has_the_results_errors_and_replays_of_an_atomic_batch() -
     operations::check_expiry(&cluster).await.context("expiry")?;
     operations::check_batches_need_one_tag(&cluster).await.context("an atomic batch")?;
     idempotency::check_replay(&cluster).await.context("a replay")?;
+    idempotency::check_replayed_reads(&cluster).await.context("the reads of a replay")?;
     idempotency::check_failed_replay(&cluster).await.context("the replay of a failure")?;
     idempotency::check_concurrent_duplicates(&cluster).await.context("concurrent duplicates")?;
     limits::check_operation_limit(&cluster).await.context("the number of operations")?;
@@ -54,6 +55,7 @@ async fn locks_are_released_under_contention_and_when_clients_or_coordinators_di
 -> anyhow::Result<()> {
     let cluster = Cluster::start(options()).await?;
     contention::check_hot_keys(&cluster).await.context("hot keys")?;
+    contention::check_readers(&cluster).await.context("readers of hot keys")?;
     contention::check_disconnects(&cluster).await.context("clients that disconnect")?;
     contention::check_stalled_clients(&cluster).await.context("clients that stall")?;
     contention::check_read_only_mode(&cluster).await.context("read-only mode")?;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
@@ -20,9 +21,10 @@ use kvcore::Level;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use serde::Deserialize;
+use serde_json::json;
 
 use crate::identities::{EXIT_FENCED, check_fenced};
-use crate::transactions::session::{Session, increments, key, txn};
+use crate::transactions::session::{Session, get, increments, key, txn};
 
 /// Time for a graceful shutdown.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
@@ -147,7 +149,31 @@ async fn check_mixed_bootstrap(old: PathBuf) -> anyhow::Result<()> {
     } else {
         wait_hint(&cluster, &format!("on n3; {} on n1, n2", env!("CARGO_PKG_VERSION"))).await?;
     }
+    if old_level >= Level::TRANSACTIONS.get() {
+        check_transactions_keep_replicas_equal(&cluster).await?;
+    }
     cluster.finish()
+}
+
+/// Runs conflicting transactions with reads, TTLs and idempotency keys through all nodes, and compares
+/// the digests of the replicas.
+async fn check_transactions_keep_replicas_equal(cluster: &Cluster) -> anyhow::Result<()> {
+    let keys: Vec<_> = (0..8).map(|number| format!("mixed/{number}")).collect();
+    let expiring =
+        |key| json!({"op": "put", "key": format!("{key}/ttl"), "value": "v", "ttl": 600});
+    let mut ops = increments(&keys);
+    ops.extend(keys.iter().flat_map(|key| [get(key), expiring(key)]));
+    let client = async |node| {
+        let mut session = Session::new(cluster, node);
+        for _ in 0..5 {
+            session.commit(&ops).await?;
+            let counters = session.counters(&keys).await?;
+            ensure!(counters.iter().all(|it| *it == counters[0]), "{counters:?}");
+        }
+        Ok(())
+    };
+    try_join_all(cluster.running().into_iter().map(client)).await?;
+    kvctl_ok(cluster, &["scrub"]).await.map(drop)
 }
 
 async fn restart_with(cluster: &mut Cluster, node: usize, binary: &Path) -> anyhow::Result<()> {

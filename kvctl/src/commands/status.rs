@@ -194,7 +194,10 @@ fn cluster_lines(status: &ClusterStatus) -> String {
         Some(until_ms) => entry("read-only", &format!("until {}", output::utc(until_ms))),
     };
     let upgrade = match status.upgrade.as_ref().map(|it| it.waiting_for.as_slice()) {
-        None => mixed_versions(status),
+        None => {
+            let infos = status.nodes.iter().filter_map(|node| node.info.as_ref());
+            mixed_versions(infos.map(|it| (it.name.as_str(), it.version.as_str())))
+        }
         Some([]) => entry("upgrade", "all nodes are upgraded: `kvctl upgrade finish`"),
         Some(nodes) => entry(
             "upgrade",
@@ -215,10 +218,10 @@ fn cluster_lines(status: &ClusterStatus) -> String {
 
 /// Lists the nodes of each version, if there are several. Releases can share a feature level, and
 /// the cluster then reports no upgrade.
-fn mixed_versions(status: &ClusterStatus) -> String {
+fn mixed_versions<'a>(versions: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for info in status.nodes.iter().filter_map(|node| node.info.as_ref()) {
-        nodes.entry(&info.version).or_default().push(info.name.as_str());
+    for (name, version) in versions {
+        nodes.entry(version).or_default().push(name);
     }
     let parts: Vec<_> =
         nodes.iter().map(|(version, names)| format!("{version} on {}", names.join(", "))).collect();
@@ -392,4 +395,16 @@ pub fn find_node<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a NodeSt
     found.ok_or_else(|| {
         Failure::new(Exit::NotFound, format!("node {name} not found")).with_hint("kvctl node ls")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_are_listed_only_if_they_differ() {
+        assert_eq!(mixed_versions([("n1", "0.4.0"), ("n2", "0.4.0")]), "");
+        let line = mixed_versions([("n1", "0.4.1"), ("n2", "0.4.0"), ("n3", "0.4.1")]);
+        assert!(line.contains("0.4.0 on n2; 0.4.1 on n1, n3"), "{line}");
+    }
 }

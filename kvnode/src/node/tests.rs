@@ -2,6 +2,7 @@
 
 mod plans;
 mod reads;
+mod scripts;
 mod transfers;
 
 use std::collections::BTreeMap;

@@ -4,11 +4,11 @@ mod reservation;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 
 use super::recovery::{self, FORGET_AFTER_MS};
 use super::*;
-use crate::partition::transaction::{Failure, Intent, TransactionId};
+use crate::partition::transaction::{Failure, Intent, Priority, TransactionId};
 use crate::partition::{
     self, Command, Condition, IdempotencyError, Lifetime, PartitionState, Record, RecordMap,
     Records, StoredResult, WriteOutcome, WriteResult,
@@ -88,7 +88,13 @@ impl Cluster {
 
     /// Runs a transaction to its end, and loses a half of the step with the given number.
     fn run(&mut self, transaction: Transaction, loss: Option<(usize, Loss)>) -> Outcome {
-        self.drive(&mut Coordinator::new(transaction, partition_of, 1000, Faults::NONE), loss)
+        let mut coordinator = Coordinator::new(transaction, partition_of, 1000, Faults::NONE);
+        coordinator.prioritize(Priority {
+            timestamp_ms: 0,
+            coordinator: NodeId::from_u128(0),
+            sequence: 0,
+        });
+        self.drive(&mut coordinator, loss)
     }
 
     fn drive(&mut self, coordinator: &mut Coordinator, loss: Option<(usize, Loss)>) -> Outcome {
@@ -277,13 +283,13 @@ fn the_read_limit_applies_to_the_whole_transaction() {
         assert_eq!((cluster.value("e"), cluster.value("h")), (None, None));
         assert!(!cluster.has_transaction_rows());
     }
-    // One participant needs more than an equal share, so the prepares are repeated in turn.
+    // One participant needs more than an equal share, so only its prepare is repeated.
     let read = |key| WriteResult::Read(cluster.record(key).map(|record| record.encode()));
     let results = vec![read("a"), read("b"), incremented(2)];
     assert!(
         cluster.execute(vec![get("a"), get("b"), increment("h")]) == Outcome::Committed(results)
     );
-    assert_eq!(cluster.setbacks, [Setback::Conflict]);
+    assert_eq!((cluster.setbacks, cluster.steps), (Vec::new(), 6));
 }
 
 #[test]

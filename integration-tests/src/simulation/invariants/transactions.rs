@@ -193,6 +193,8 @@ impl TransactionOracle {
             let details = format!("{partition:?} replaces a committed intent of {id}");
             return Err(Violation::new("I16", details));
         }
+        // A key that has expired under the replaced locks is absent for this command.
+        self.note_time(partition, state.clock_ms, now);
         let mut write_result = None;
         match (command, outcome) {
             (Command::Transaction(step), WriteOutcome::Transaction(outcome)) => {

@@ -7,13 +7,14 @@ use anyhow::{Context, ensure};
 use futures_util::future::try_join_all;
 use integration_tests::cluster::{Cluster, READY_DEADLINE};
 use integration_tests::list_append::wait_no_intents;
+use integration_tests::metrics::total;
 use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::{Connection, Request};
 use kvapi::upkeep::{READ_ONLY_PATH, ReadOnlyAnswer};
 use kvapi::{ProblemCode, VALUE_BYTES_MAX_DEFAULT};
 use serde_json::json;
 
-use super::session::{Session, Writer, get, increments, key, numbers, put, txn};
+use super::session::{PARTITIONS, Session, Writer, get, increments, key, numbers, put, txn};
 
 /// The partitions of a writer's keys: two participants and the home.
 const SPREAD: [u32; 3] = [1, 6, 11];
@@ -77,6 +78,29 @@ pub async fn check_hot_keys(cluster: &Cluster) -> anyhow::Result<()> {
     let expected: Vec<u64> = hot.iter().map(|key| commits(key) + PLAIN_WRITES).collect();
     let counters = session.counters(&hot).await?;
     ensure!(counters == expected, "{counters:?}, not {expected:?}");
+    Ok(())
+}
+
+/// Runs many readers beside writers of the same keys in all partitions. No reader may need locks.
+pub async fn check_readers(cluster: &Cluster) -> anyhow::Result<()> {
+    let hot: Vec<_> = (0..PARTITIONS).map(|partition| key(partition, "popular")).collect();
+    let writers = [(); 6].map(|()| Writer::new(hot.clone()));
+    let read = async |node| {
+        let mut session = Session::new(cluster, node);
+        for _ in 0..10 {
+            let counters = session.counters(&hot).await?;
+            ensure!(counters.iter().all(|it| *it == counters[0]), "a reader saw {counters:?}");
+        }
+        Ok(())
+    };
+    beside_writers(cluster, &writers, async {
+        try_join_all(cluster.running().into_iter().cycle().take(12).map(read)).await?;
+        Writer::wait_commits(&writers, 1).await
+    })
+    .await?;
+    let locking =
+        total(cluster, "ringkv_transaction_contended_reads_total{method=\"lock\"}").await?;
+    ensure!(locking == 0.0, "{locking} readers took locks");
     Ok(())
 }
 

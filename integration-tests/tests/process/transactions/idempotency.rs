@@ -5,6 +5,7 @@ use futures_util::future::try_join_all;
 use integration_tests::cluster::Cluster;
 use integration_tests::wire::{Reply, Request};
 use kvapi::ProblemCode;
+use kvapi::batch::BATCH_PATH;
 use serde_json::json;
 
 use super::session::{Session, get, idempotent, increments, key, numbers, put, results_of, txn};
@@ -27,8 +28,7 @@ pub async fn check_replay(cluster: &Cluster) -> anyhow::Result<()> {
     for node in cluster.running() {
         let reply = Session::new(cluster, node).call(&request).await?;
         let again = results_of(&reply)?;
-        // The increments have their original results, and the get reads again.
-        ensure!(is_replay(&reply) && numbers(&again)? == [1, 1, 1], "{reply}");
+        ensure!(is_replay(&reply) && numbers(&again)? == [1, 0, 1], "{reply}");
         ensure!((again[0].version, again[2].version) == (None, home_version), "{reply}");
     }
     // Only an operation of a participant differs, which the home does not execute.
@@ -75,5 +75,24 @@ pub async fn check_concurrent_duplicates(cluster: &Cluster) -> anyhow::Result<()
     }
     let counters = sessions[0].counters(&keys).await?;
     ensure!(counters == [10; 3], "{counters:?}");
+    Ok(())
+}
+
+/// Checks that a worker who takes jobs gets them again in a replay, or learns that they are missing.
+pub async fn check_replayed_reads(cluster: &Cluster) -> anyhow::Result<()> {
+    let (mut session, large) = (Session::new(cluster, 0), "x".repeat(5000));
+    for partitions in [[1, 5], [3, 3]] {
+        let jobs = [key(partitions[0], "job/small"), key(partitions[1], "job/large")];
+        session.commit(&[put(&jobs[0], "payload"), put(&jobs[1], &large)]).await?;
+        let take = |job: &String| [get(job), json!({"op": "delete", "key": job, "if_match": "*"})];
+        let ops: Vec<_> = jobs.iter().flat_map(take).collect();
+        let request = idempotent(match partitions[0] == partitions[1] {
+            true => Request::post_json(BATCH_PATH, &json!({"ops": ops, "atomic": true})),
+            false => txn(&ops),
+        });
+        let (first, again) = (session.results(&request).await?, session.results(&request).await?);
+        ensure!(again[0].value.as_deref() == Some("payload"), "{again:?}");
+        ensure!((again[2].status, again[2].version) == (503, first[2].version), "{again:?}");
+    }
     Ok(())
 }

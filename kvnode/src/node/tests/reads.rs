@@ -15,7 +15,7 @@ use crate::rpc::events::EventCursor;
 use crate::runtime::clock;
 use crate::watch::{Notification, Position, Subscription, WatchHandle};
 
-async fn single_node(dir: &TempDir) -> Node {
+pub(super) async fn single_node(dir: &TempDir) -> Node {
     let node = Node::start(config("n1", dir.path())).await.unwrap();
     node.init(vec![address(&node)], options()).await.unwrap();
     ready(&[&node]).await;

@@ -18,6 +18,10 @@ const COUNTERS: &[(&str, &str)] = &[
     ("ringkv_disk_syncs_total", "Syncs of the write-ahead log."),
     ("ringkv_forwarded_requests_total", "Client requests forwarded to another node."),
     (
+        "ringkv_idempotency_limit_rejections_total",
+        "Writes rejected at a partition's limit of idempotency keys.",
+    ),
+    (
         "ringkv_misrouted_requests_total",
         "Client requests first sent to a node that was not the leader.",
     ),
@@ -50,6 +54,10 @@ const COUNTERS: &[(&str, &str)] = &[
     ("ringkv_snapshot_sent_bytes_total", "Snapshot bytes sent."),
     ("ringkv_snapshots_dropped_total", "Idle snapshots dropped to reclaim disk space."),
     ("ringkv_store_background_errors_total", "RocksDB background errors."),
+    (
+        "ringkv_transaction_contended_reads_total",
+        "Read-only transactions whose keys kept changing, by how they stopped the writes.",
+    ),
     ("ringkv_transaction_retries_total", "Attempts of transactions that were repeated, by cause."),
     (
         "ringkv_transactions_recovered_total",
@@ -128,6 +136,7 @@ const HISTOGRAMS: &[(&str, &str)] = &[
 /// Counters of rare events. They are initialized to 0 because a rate needs a sample from before the
 /// first event.
 const RARE: &[&str] = &[
+    "ringkv_idempotency_limit_rejections_total",
     "ringkv_alarms_total",
     "ringkv_copy_damaged_chunks_total",
     "ringkv_peer_connections_refused_total",
@@ -142,6 +151,7 @@ const RARE: &[&str] = &[
 /// Counters with a label, and the values with which they are initialized, for the same reason as
 /// [`RARE`].
 const RARE_BY_LABEL: &[(&str, &str, &[&str])] = &[
+    ("ringkv_transaction_contended_reads_total", "method", &["delay", "lock"]),
     ("ringkv_backup_cuts_total", "outcome", &["taken", "failed"]),
     ("ringkv_peer_connections_lost_total", "channel", &["messages", "requests"]),
     (

@@ -2,13 +2,14 @@
 //! partition.
 
 use bytes::Bytes;
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 use proptest::prelude::*;
 
 use super::writes::any_write;
 use crate::ids::Version;
 use crate::partition::transaction::{
-    Commit, CommitIdempotency, CutId, Failure, Prepare, Ticket, TransactionCommand, TransactionId,
+    Commit, CommitIdempotency, CutId, Failure, Prepare, Priority, Ticket, TransactionCommand,
+    TransactionId,
 };
 use crate::partition::{
     Action, Command, Condition, EntryPayload, IdempotencyKey, KeyEvent, Lifetime, PartitionState,
@@ -63,7 +64,11 @@ fn any_step() -> impl Strategy<Value = TransactionCommand> {
         read_bytes_max,
         ttl_ms: 50,
         is_ordered: true,
-        priority: None,
+        priority: (read_bytes_max % 2 == 0).then_some(Priority {
+            timestamp_ms: 0,
+            coordinator: NodeId::from_u128(0),
+            sequence: 0,
+        }),
         replaces: None,
     });
     let commit = (operations(), proptest::option::of(any_ticket()), any::<bool>()).prop_map(
@@ -93,6 +98,7 @@ fn any_step() -> impl Strategy<Value = TransactionCommand> {
     prop_oneof![
         3 => prepare.prop_map(|prepare| TransactionCommand::Prepare(Box::new(prepare))),
         3 => commit.prop_map(|commit| TransactionCommand::Commit(Box::new(commit))),
+        1 => (any_id(), any::<u64>()).prop_map(|(id, ttl_ms)| TransactionCommand::Renew { id, ttl_ms }),
         1 => any_id().prop_map(|id| TransactionCommand::Abort { id }),
         1 => proptest::collection::vec(any_id(), 0..3)
             .prop_map(|ids| TransactionCommand::Forget { ids }),
@@ -104,9 +110,11 @@ fn any_step() -> impl Strategy<Value = TransactionCommand> {
 }
 
 fn any_command_or_resolve() -> impl Strategy<Value = Command> {
-    let resolve = (any_id(), proptest::option::of(any_ticket())).prop_map(|(id, ticket)| {
-        Command::Transaction(TransactionCommand::Resolve { id, ticket, committed_ms: None })
-    });
+    let resolve = (any_id(), proptest::option::of(any_ticket()), any::<Option<u64>>()).prop_map(
+        |(id, ticket, committed_ms)| {
+            Command::Transaction(TransactionCommand::Resolve { id, ticket, committed_ms })
+        },
+    );
     prop_oneof![4 => any_command(), 1 => resolve]
 }
 

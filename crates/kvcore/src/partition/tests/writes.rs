@@ -319,7 +319,7 @@ fn a_failed_condition_is_also_stored_for_retries() {
 }
 
 #[test]
-fn a_retried_batch_changes_nothing_and_reads_current_values() {
+fn a_retried_batch_changes_nothing_and_never_returns_later_values() {
     let mut partition = Partition::default();
     let batch = || {
         let mut writes = vec![write("n", increment(1)), write("other", Action::Read)];
@@ -338,7 +338,7 @@ fn a_retried_batch_changes_nothing_and_reads_current_values() {
         panic!("expected a retry")
     };
     assert_eq!(results[0], WriteResult::Incremented { version: Version(1), number: 1 });
-    assert!(matches!(results[1], WriteResult::Read(Some(_))));
+    assert_eq!(results[1], WriteResult::ReadSkipped);
     assert_eq!(partition.value("n").as_deref(), Some("1"));
     partition.at(1000).sweep();
     assert_eq!(partition.state.idempotency_records, 0);
@@ -438,8 +438,8 @@ fn quotes_around_an_idempotency_key_are_ignored_across_the_upgrade() {
 fn a_retried_batch_has_the_same_read_limit() {
     let mut partition = Partition::default();
     partition.write("long", put(&"x".repeat(1 << 20), Lifetime::Unlimited));
-    let reads =
-        vec![Write { idempotency_key: idempotency_key("b", 0), ..write("long", Action::Read) }; 40];
+    let idempotency_key = idempotency_key("b", 0).map(|it| it.for_batch(crate::Level::NEWEST));
+    let reads = vec![Write { idempotency_key, ..write("long", Action::Read) }; 40];
     for repeated in [false, true] {
         let outcome = partition.apply(Command::Batch(reads.clone()));
         let WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_replay } =

@@ -47,6 +47,7 @@ fn a_wounded_transaction_starts_again_while_the_older_one_is_still_running() -> 
     script.send(writes);
     script.wait_until("the restart", |world| world.counters.transaction_conflicts == 1)?;
     assert!(!script.world().oracle.transactions.is_committed(older));
+    script.outcome(older)?;
     script.finish()
 }
 

@@ -140,7 +140,7 @@ fn a_retry_is_aborted_and_replays_all_results_without_values() {
     let attempt = |number| keyed(1, commit(number, vec![increment("n"), get("n")]));
     assert!(matches!(home.step(attempt(1)), TransactionOutcome::Committed(..)));
     let incremented = WriteResult::Incremented { version: Version(1), number: 1 };
-    let results = vec![PARTICIPANT_RESULT, incremented, WriteResult::Read(None)];
+    let results = vec![PARTICIPANT_RESULT, incremented, WriteResult::ReadSkipped];
     let replayed = TransactionOutcome::Replayed(StoredResult::Batch(results));
     assert_eq!(home.step(attempt(2)), replayed);
     assert_eq!(home.step(abort(2)), ABORTED);
