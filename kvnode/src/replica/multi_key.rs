@@ -44,7 +44,9 @@ impl LocalStore {
                 read.keys.into_iter().map(|it| (it.is_live, it.record)).collect()
             }
             SnapshotResponse::TooLarge => return Ok(None),
-            SnapshotResponse::Contended => self.read_through_log(partition, keys, deadline).await?,
+            SnapshotResponse::Contended | SnapshotResponse::Unchanged => {
+                self.read_through_log(partition, keys, deadline).await?
+            }
         };
         let reply = |(is_live, row): Found| {
             Ok(match row.map(Record::decode).transpose()? {

@@ -8,10 +8,15 @@ use kvcore::partition::{StoredResult, WriteOutcome};
 use kvcore::transaction::driver::{self, DriverState, ReservationGuard};
 use kvcore::transaction::{Outcome, Transaction};
 use metrics::{Counter, counter};
+use tokio::runtime::Handle;
 
 use super::{Router, Served};
 use crate::replica::sizes::check_write;
 use crate::rpc::error::RequestError;
+use crate::runtime::memory::Pool;
+
+/// About as many keys as a thread reads during a round trip between zones.
+const CONTENDED_KEYS_PER_WORKER: usize = 1000;
 
 /// What the transactions of a node share.
 #[derive(Debug)]
@@ -19,13 +24,17 @@ pub(super) struct Coordination {
     pub state: Mutex<DriverState>,
     /// Queues the transactions that wait for memory for their values.
     pub admission: tokio::sync::Mutex<()>,
+    /// Counts the keys of the readers that repeat their passes. The mutex queues them.
+    pub contended_keys: tokio::sync::Mutex<Pool>,
     committed: Counter,
 }
 
 impl Default for Coordination {
     fn default() -> Self {
         let (state, admission) = Default::default();
-        Self { state, admission, committed: transactions_total("committed") }
+        let workers = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
+        let contended_keys = Pool::new(workers * CONTENDED_KEYS_PER_WORKER).into();
+        Self { state, admission, contended_keys, committed: transactions_total("committed") }
     }
 }
 

@@ -126,6 +126,14 @@ impl Cluster for Router {
         self.store.transactions.pool().reserve_large(bytes).await
     }
 
+    async fn admit_contended(&self, keys: usize) -> Permit {
+        /// The requests of a pass cost about as much as this many keys.
+        const OVERHEAD: usize = 16;
+        let pool = self.coordination.contended_keys.lock().await;
+        // The widest reader leaves room for others.
+        pool.reserve((OVERHEAD + keys).min(pool.limit() / 2)).await
+    }
+
     async fn wait_for_leader(
         &self,
         partition: PartitionId,

@@ -50,6 +50,17 @@ pub struct SnapshotRequest {
     /// milliseconds.
     #[serde(with = "Since::<16>")]
     pub delay: Option<(ReaderId, u64)>,
+    /// What the last pass has found, if [`SnapshotResponse::Unchanged`] would be enough.
+    #[serde(with = "Since::<16>")]
+    pub known: Option<KnownState>,
+}
+
+/// The conditions under which a [`SnapshotRead`] would have the same result again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct KnownState {
+    pub applied: LogIndex,
+    /// The partition time at which the first live key expires.
+    pub expires_ms: u64,
 }
 
 /// What a leader does about the transactions that have locked live records for writing.
@@ -81,6 +92,8 @@ pub enum SnapshotResponse {
     TooLarge,
     /// Each attempt has met another lock.
     Contended,
+    /// The partition is still in the request's known state. Since feature level 16.
+    Unchanged,
 }
 
 /// The keys of one partition, as of one instant.
@@ -131,6 +144,13 @@ impl SnapshotResponse {
 }
 
 impl SnapshotRead {
+    #[must_use]
+    pub fn known_state(&self) -> KnownState {
+        let times =
+            self.keys.iter().filter(|it| it.is_live).filter_map(|it| it.head?.expires_at_ms);
+        KnownState { applied: self.applied, expires_ms: times.min().unwrap_or(u64::MAX) }
+    }
+
     /// Returns the size of the records.
     #[must_use]
     pub fn record_bytes(&self) -> usize {

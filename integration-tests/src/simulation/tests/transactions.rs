@@ -404,3 +404,16 @@ fn equal_ttls_get_one_expiry_time_in_results_replays_and_recovered_intents() -> 
     assert_eq!(script.world().counters.locks_recovered_as_committed, 1);
     script.finish()
 }
+
+#[test]
+fn a_snapshot_has_both_or_neither_of_two_keys_that_expire_between_its_reads() -> TestResult {
+    let (mut script, [a, b, ..]) = Script::start(Faults::NONE);
+    // One of these reads starts just before the keys expire, and ends before a leader removes them.
+    for ttl_ms in (100..200).step_by(10) {
+        script.commit([&a, &b].map(|it| put_for(it, "x", Lifetime::Millis(ttl_ms))).to_vec())?;
+        script.world().run_for((ttl_ms - 30) * MILLIS)?;
+        script.inject(1, is_snapshot, CallFault::Delay(35 * MILLIS));
+        assert_eq!(values(&script.commit(vec![read(&a), read(&b)])?), ["", ""]);
+    }
+    script.finish()
+}

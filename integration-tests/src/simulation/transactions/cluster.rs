@@ -127,6 +127,8 @@ impl Cluster for Task {
         self.update(|world| world.counters.read_admissions += 1);
     }
 
+    async fn admit_contended(&self, _: usize) {}
+
     fn admit_waiting(&self, _: usize) -> Option<()> {
         Some(())
     }

@@ -51,7 +51,7 @@ pub const BACKOFF_MAX: Duration = Duration::from_millis(80);
 /// as long as that is safe.
 pub trait Cluster: Runtime {
     type Error: CallError;
-    /// Memory of the node, which is released when the permit is dropped.
+    /// Memory or a slot, which is released when the permit is dropped.
     type Permit: Send + Sync + 'static;
 
     fn node(&self) -> NodeId;
@@ -81,6 +81,9 @@ pub trait Cluster: Runtime {
 
     /// Waits for memory for values, behind earlier requests.
     fn reserve_memory(&self, bytes: usize) -> impl Future<Output = Self::Permit> + Send;
+
+    /// Waits for a slot in which to repeat the passes over this many keys, behind earlier requests.
+    fn admit_contended(&self, keys: usize) -> impl Future<Output = Self::Permit> + Send;
 
     /// Waits until a partition has a leader, for a request of `bytes` bytes.
     fn wait_for_leader(

@@ -2,9 +2,13 @@
 //!
 //! A transaction reads its keys in passes until two of them agree. If the keys keep changing, it asks
 //! their leaders to delay writes. As a last resort it takes locks, but only one transaction of a node
-//! does so at a time, so that readers never queue behind each other.
+//! does so at a time, while the others keep reading.
+//!
+//! Passes after the second need a slot. Too many of them would saturate the node, which makes each
+//! pass longer and more likely to fail, and starves the writers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,19 +16,21 @@ use bytes::Bytes;
 use futures_util::future::{join, join_all};
 
 use super::read_budget::ReadBudget;
-use super::{BACKOFF_MAX, BACKOFF_MIN, CallError, Cluster, commit};
+use super::{BACKOFF_MAX, BACKOFF_MIN, CallError, Cluster, admission_deadline, commit};
+use crate::group::LOCK_WAIT_MAX;
 use crate::level::Level;
 use crate::partition::transaction::Holder;
 use crate::partition::{Record, RecordHead, Write, WriteResult};
 use crate::transaction::reads::{
     LockPolicy, ReadOnlyTransaction, ReaderId, SnapshotRead, SnapshotRequest, SnapshotResponse,
 };
-use crate::transaction::runtime::{Observation, cutoff, millis};
+use crate::transaction::runtime::{Observation, cutoff, millis, timeout_at};
 use crate::transaction::serve::lock_deadline;
 use crate::transaction::{Outcome, StepError, Transaction};
 
-/// A transaction delays writes after this many passes, or takes locks below feature level 16.
-const OPTIMISTIC_PASSES: u32 = 3;
+/// A transaction delays writes after this many passes, or takes locks below feature level 16. It
+/// takes four to notice a commit, wait for its writes, and confirm them.
+const OPTIMISTIC_PASSES: u32 = 4;
 /// A transaction that delays writes takes locks after this many passes in total.
 const DELAYING_PASSES: u32 = 24;
 /// A delay lasts for this time plus two passes, unless the next pass extends it.
@@ -57,19 +63,27 @@ pub async fn read<C: Cluster>(
         budget: ReadBudget::new(&**cluster, values == Values::Needed, deadline),
     };
     let (cutoff, mut passes, mut backoff) = (cutoff(cluster.now(), deadline), 0, BACKOFF_MIN);
+    let (admit_until, mut slot) = (admission_deadline(&**cluster, deadline), None);
     loop {
         let began = cluster.now();
-        match reader.next_pass().await {
+        let passed = release_if_slow(&**cluster, &mut slot, pin!(reader.next_pass())).await;
+        match passed {
             Ok(Some(outcome)) => return Ok(outcome),
             Ok(None) | Err(PassError::Contended) => passes += 1,
             Err(PassError::TooLarge(bytes)) if reader.budget.can_grow() => {
                 reader.resume_writes();
+                slot = None;
                 reader.previous.clear();
                 reader.budget = Box::pin(reader.budget.grow(cluster, bytes)).await?;
                 continue;
             }
             Err(PassError::TooLarge(_)) => return Ok(Outcome::ReadLimit),
             Err(PassError::Call(error)) => return Err(error),
+        }
+        if passes == 2 && slot.is_none() {
+            let admitted =
+                timeout_at(&**cluster, admit_until, cluster.admit_contended(writes.len()));
+            slot = Some(Box::pin(admitted).await.ok_or(C::Error::OVERLOADED)?);
         }
         if passes < OPTIMISTIC_PASSES {
             continue;
@@ -83,6 +97,7 @@ pub async fn read<C: Cluster>(
             continue;
         }
         reader.resume_writes();
+        slot = None;
         reader.previous.clear();
         reader.budget = ReadBudget::new(&**cluster, false, deadline);
         if let Some(outcome) = Box::pin(read_with_locks(cluster, &writes, deadline)).await? {
@@ -91,6 +106,22 @@ pub async fn read<C: Cluster>(
         cluster.sleep_until(cutoff.min(cluster.now() + backoff)).await;
         (passes, backoff) = (0, BACKOFF_MAX.min(2 * backoff));
     }
+}
+
+/// Runs a pass. Gives up the slot if the pass waits for a stuck lock or a sick partition.
+async fn release_if_slow<C: Cluster, T>(
+    cluster: &C,
+    slot: &mut Option<C::Permit>,
+    mut pass: impl Future<Output = T> + Unpin,
+) -> T {
+    if slot.is_some() {
+        let until = cluster.now() + cluster.scaled(LOCK_WAIT_MAX);
+        if let Some(result) = timeout_at(cluster, until, &mut pass).await {
+            return result;
+        }
+        *slot = None;
+    }
+    pass.await
 }
 
 /// Returns `None` if the transaction must continue without locks.
@@ -191,9 +222,13 @@ impl<C: Cluster> Reader<'_, C> {
     /// then share what is left.
     async fn read_parts(&self) -> Result<Vec<SnapshotRead>, PassError<C::Error>> {
         let parts = self.transaction.parts();
-        let (mut reads, mut missing) = (vec![None; parts.len()], Vec::from_iter(0..parts.len()));
+        let (mut reads, mut missing) =
+            (vec![None::<SnapshotRead>; parts.len()], Vec::from_iter(0..parts.len()));
         while !missing.is_empty() {
-            let held = reads.iter().flatten().chain(&self.previous);
+            let held = reads
+                .iter()
+                .enumerate()
+                .filter_map(|(index, it)| it.as_ref().or(self.previous.get(index)));
             let used = held.map(SnapshotRead::record_bytes).sum();
             let mut requests: Vec<_> =
                 missing.iter().map(|it| (parts[*it].partition, self.request(*it))).collect();
@@ -210,6 +245,7 @@ impl<C: Cluster> Reader<'_, C> {
                     {
                         reads[index] = Some(read);
                     }
+                    SnapshotResponse::Unchanged => reads[index] = self.previous.get(index).cloned(),
                     SnapshotResponse::TooLarge => {}
                     SnapshotResponse::Read(_) | SnapshotResponse::Contended => {
                         return Err(PassError::Contended);
@@ -247,12 +283,15 @@ impl<C: Cluster> Reader<'_, C> {
                 && before.is_none_or(|it| it.is_live && it.record.is_none())
         };
         let holders = previous.into_iter().flat_map(|read| &read.holders);
-        let wait_for = holders.filter(|it| self.may_have_committed(it)).map(|it| it.id).collect();
-        let locks = match self.is_nonblocking && parts.len() > 1 {
-            true => LockPolicy::Report { wait_for },
-            false => LockPolicy::Wait,
-        };
-        SnapshotRequest { locks, delay: self.delay, ..parts[part].request(needs_value) }
+        let wait_for: Vec<_> =
+            holders.filter(|it| self.may_have_committed(it)).map(|it| it.id).collect();
+        let mut request = SnapshotRequest { delay: self.delay, ..parts[part].request(needs_value) };
+        if self.is_nonblocking && parts.len() > 1 {
+            let is_complete = wait_for.is_empty() && !request.has_values();
+            request.known = previous.filter(|_| is_complete).map(SnapshotRead::known_state);
+            request.locks = LockPolicy::Report { wait_for };
+        }
+        request
     }
 
     fn fill_in_values(&self, reads: &mut [SnapshotRead], previous: &[SnapshotRead]) {

@@ -15,7 +15,7 @@ use crate::partition::transaction::{Lock, LockMask};
 use crate::partition::{Need, Record, RecordError, RecordHead};
 use crate::rejection::Rejection;
 use crate::transaction::reads::{
-    KeyRead, KeyRequest, LockPolicy, SnapshotRead, SnapshotRequest, SnapshotResponse,
+    KeyRead, KeyRequest, KnownState, LockPolicy, SnapshotRead, SnapshotRequest, SnapshotResponse,
 };
 
 /// A read gives up after it has waited for locks this often.
@@ -104,6 +104,11 @@ pub async fn read_snapshot<S: Store>(
         let keys = request.keys.iter().map(|it| &it.key[..]);
         store.delay_writes(partition, WriteDelay::new(reader, keys, until));
     }
+    if let Some(known) = request.known
+        && is_unchanged(store, partition, known)?
+    {
+        return Ok(SnapshotResponse::Unchanged);
+    }
     let (wait_until, mut has_ticked, mut lock_waits) = (lock_deadline(store, deadline), false, 0);
     for _ in 0..ATTEMPTS_MAX {
         let take = |replica: Replica| async move {
@@ -169,6 +174,20 @@ pub async fn read_snapshot<S: Store>(
         }
     }
     Err(Rejection::Overloaded)
+}
+
+/// Returns whether the lease proves a partition to be in a known state, without reading the store.
+fn is_unchanged(
+    store: &impl Store,
+    partition: PartitionId,
+    known: KnownState,
+) -> Result<bool, Rejection> {
+    let gate = store.gate(partition)?;
+    let Some(ticket) = store.begin_lease_read(&gate, partition) else { return Ok(false) };
+    let (applied, now) = (gate.applied(), store.core_time());
+    Ok(applied == known.applied
+        && gate.clock_ms(now) < known.expires_ms
+        && gate.is_lease_still_valid(&ticket, now))
 }
 
 impl Query {
