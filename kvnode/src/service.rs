@@ -21,6 +21,7 @@ use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::partition::transaction::CutId;
 use kvcore::partition::{Command, Record, RestoredRecord, WriteOutcome};
 use kvcore::report::NodeReport;
+use kvcore::transaction::driver::{Allowance, ResponseBuffer};
 use kvcore::{Level, Version};
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
@@ -96,7 +97,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     fn execute_transaction(
         &self,
         transaction: kvcore::transaction::Transaction,
-        deadline: Instant,
+        allowance: Allowance,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>>;
 
     /// Reads a key, waiting at most until the deadline.
@@ -156,6 +157,7 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         &self,
         read: KeysRead,
         options: RequestOptions,
+        response: Option<Arc<dyn ResponseBuffer>>,
     ) -> BoxFuture<'_, Result<Option<Vec<Reply>>, RequestError>>;
 
     /// Caches a script on this node, if it compiles.

@@ -8,4 +8,5 @@ pub(crate) mod quotas;
 pub(crate) mod reading;
 pub mod rejection;
 pub(crate) mod response_memory;
+pub mod response_reservation;
 pub mod state;

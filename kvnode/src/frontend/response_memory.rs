@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 use super::limits::{ClientLimits, LARGE_RESPONSE_BYTES};
 use super::quotas::{Quota, Share};
+use super::response_reservation::ResponseReservation;
 
 /// Maximum number of retries of a read when another node has no memory to send the value.
 const RETRIES_MAX: usize = 4;
@@ -97,6 +98,19 @@ impl<'a> ResponseMemory<'a> {
                 return None;
             }
         }
+    }
+
+    /// Adds the only value of a response, for which `share` was reserved. Returns whether it fits.
+    pub fn adopt(&self, share: Share, bytes: usize) -> bool {
+        self.lock().share = Some(share).filter(|share| share.count() > 0);
+        let fits = self.try_add(bytes);
+        self.lock().share.take_if(|_| !fits);
+        fits
+    }
+
+    /// Returns a reservation for [`ResponseMemory::adopt`], if the response has only one value.
+    pub fn reservation(&self) -> Option<Arc<ResponseReservation>> {
+        (self.values == 1).then(|| ResponseReservation::new(self.quota))
     }
 
     /// Returns the total size of the values read so far.

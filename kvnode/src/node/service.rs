@@ -16,6 +16,7 @@ use kvcore::partition::transaction::CutId;
 use kvcore::partition::{Command, Record, RestoredRecord, WriteOutcome};
 use kvcore::report::NodeReport;
 use kvcore::transaction::Transaction;
+use kvcore::transaction::driver::Allowance;
 use kvcore::{Level, Version};
 use placement::{NodeId, NodeName, PartitionId};
 
@@ -89,11 +90,11 @@ impl KeyService for NodeService {
     fn execute_transaction(
         &self,
         transaction: Transaction,
-        deadline: Instant,
+        allowance: Allowance,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
         Box::pin(async move {
             self.node.limiter().admit_writes(&transaction.writes)?;
-            self.node.router.execute_transaction(transaction, deadline).await
+            self.node.router.execute_transaction(transaction, &allowance).await
         })
     }
 

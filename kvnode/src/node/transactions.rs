@@ -1,8 +1,10 @@
 //! Implements `TransactionService`, which runs transactions and scripts, for a node.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
+use kvcore::transaction::driver::ResponseBuffer;
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
 use kvredis::script::{Script, ScriptId};
@@ -40,10 +42,11 @@ impl TransactionService for Node {
         &self,
         read: KeysRead,
         options: RequestOptions,
+        response: Option<Arc<dyn ResponseBuffer>>,
     ) -> BoxFuture<'_, Result<Option<Vec<Reply>>, RequestError>> {
         Box::pin(async move {
             self.limiter().admit(read.keys.iter().map(|key| (&key[..], Access::Read)))?;
-            self.router().read_keys(read, options).await
+            self.router().read_keys(read, options, response).await
         })
     }
 

@@ -146,7 +146,7 @@ impl<'a> Keys<'a> {
         }
         let transaction = Transaction { writes, idempotency_key: None };
         let served =
-            self.frontend.service().execute_transaction(transaction, self.options.deadline);
+            self.frontend.service().execute_transaction(transaction, self.options.deadline.into());
         Ok(served.await.map_err(|error| request_error_reply(self.frontend, error))?.value)
     }
 

@@ -1,10 +1,14 @@
 //! `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK`: executes the atomic [parts](kvredis::multi_key)
 //! of a command.
 
+use std::sync::Arc;
+
 use futures_util::{StreamExt, stream};
 use kvapi::batch::BATCH_BYTES_MAX;
+use kvcore::transaction::driver::ResponseBuffer;
 use kvredis::multi_key::{Part, PartRequest, across_tags, deleted, split};
 use kvredis::{Combine, Event, Operation, Reply};
+use placement::share_tag;
 
 use super::errors::{is_retryable, request_error_reply, unexpected_result};
 use super::keys::{Keys, read_within};
@@ -93,11 +97,8 @@ impl MultiKey<'_> {
         memory: &ResponseMemory<'_>,
     ) -> Result<(Part, Vec<Reply>), Reply> {
         let replies = match is_write {
-            true => self.request(&part).await?,
-            false => {
-                let size = |replies: &Vec<Reply>| part.reply_bytes(replies);
-                read_within(memory, || self.read(&part, memory), size).await?
-            }
+            true => self.request(&part, None).await?,
+            false => self.read_admitted(&part, memory).await?,
         };
         if replies.len() == part.positions.len() {
             Ok((part, replies))
@@ -106,19 +107,48 @@ impl MultiKey<'_> {
         }
     }
 
-    async fn read(&self, part: &Part, memory: &ResponseMemory<'_>) -> Result<Vec<Reply>, Reply> {
-        let replies = self.request(part).await?;
+    async fn read_admitted(
+        &self,
+        part: &Part,
+        memory: &ResponseMemory<'_>,
+    ) -> Result<Vec<Reply>, Reply> {
+        let size = |replies: &Vec<Reply>| part.reply_bytes(replies);
+        // A transaction waits for memory before it fetches large values.
+        if let PartRequest::Read(read) = &part.request
+            && !read.keys.iter().all(|key| share_tag(&read.keys[0], key))
+            && let Some(reserved) = memory.reservation()
+        {
+            let replies = self.read(part, memory, Some(reserved.clone())).await?;
+            if memory.adopt(reserved.take(), size(&replies)) {
+                return Ok(replies);
+            }
+        }
+        read_within(memory, || self.read(part, memory, None), size).await
+    }
+
+    async fn read(
+        &self,
+        part: &Part,
+        memory: &ResponseMemory<'_>,
+        response: Option<Arc<dyn ResponseBuffer>>,
+    ) -> Result<Vec<Reply>, Reply> {
+        let replies = self.request(part, response).await?;
         let fits = memory.bytes() + part.reply_bytes(&replies) <= BATCH_BYTES_MAX;
         if fits { Ok(replies) } else { Err(Reply::too_large()) }
     }
 
-    async fn request(&self, part: &Part) -> Result<Vec<Reply>, Reply> {
+    async fn request(
+        &self,
+        part: &Part,
+        response: Option<Arc<dyn ResponseBuffer>>,
+    ) -> Result<Vec<Reply>, Reply> {
         match &part.request {
             PartRequest::One(operation) => {
                 Ok(vec![self.keys.execute_unchecked(operation.clone()).await?])
             }
             PartRequest::Read(read) => {
-                let replies = self.server.transactions.read_keys(read.clone(), self.keys.options);
+                let replies =
+                    self.server.transactions.read_keys(read.clone(), self.keys.options, response);
                 let replies = replies
                     .await
                     .map_err(|error| request_error_reply(self.keys.frontend, error))?;

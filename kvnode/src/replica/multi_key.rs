@@ -43,7 +43,7 @@ impl LocalStore {
             SnapshotResponse::Read(read) => {
                 read.keys.into_iter().map(|it| (it.is_live, it.record)).collect()
             }
-            SnapshotResponse::TooLarge => return Ok(None),
+            SnapshotResponse::TooLarge | SnapshotResponse::TooLargeWith { .. } => return Ok(None),
             SnapshotResponse::Contended | SnapshotResponse::Unchanged => {
                 self.read_through_log(partition, keys, deadline).await?
             }

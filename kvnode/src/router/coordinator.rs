@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use kvcore::partition::transaction::Failure;
 use kvcore::partition::{StoredResult, WriteOutcome};
-use kvcore::transaction::driver::{self, DriverState, ReservationGuard};
+use kvcore::transaction::driver::{self, Allowance, DriverState, ReservationGuard};
 use kvcore::transaction::{Outcome, Transaction};
 use metrics::{Counter, counter};
 use tokio::runtime::Handle;
@@ -51,11 +51,11 @@ impl Router {
     pub async fn execute_transaction(
         self: &Arc<Self>,
         transaction: Transaction,
-        deadline: Instant,
+        allowance: &Allowance,
     ) -> Result<Served<WriteOutcome>, RequestError> {
         let began = Instant::now();
-        let served = self.execute_checked(transaction, deadline).await;
-        let served = served.map_err(|error| self.blame_deadline(error, began, deadline));
+        let served = self.execute_checked(transaction, allowance).await;
+        let served = served.map_err(|error| self.blame_deadline(error, began, allowance.deadline));
         let outcome = match served.as_ref().map(|served| &served.value) {
             Ok(WriteOutcome::Completed { is_replay: true, .. }) => "replayed",
             Ok(WriteOutcome::Completed { stored_result: StoredResult::Batch(_), .. }) => {
@@ -78,7 +78,7 @@ impl Router {
         deadline: Instant,
     ) -> Result<Outcome, RequestError> {
         let is_read_only = transaction.is_read_only();
-        let outcome = driver::execute(self, transaction, reservation, deadline).await;
+        let outcome = driver::execute(self, transaction, reservation, &deadline.into()).await;
         match outcome {
             Ok(Outcome::Committed(_)) => self.coordination.committed.increment(1),
             Ok(Outcome::Failed(_)) => {}
@@ -92,11 +92,11 @@ impl Router {
     async fn execute_checked(
         self: &Arc<Self>,
         transaction: Transaction,
-        deadline: Instant,
+        allowance: &Allowance,
     ) -> Result<Served<WriteOutcome>, RequestError> {
         let writes = transaction.writes.clone();
         writes.iter().try_for_each(|write| check_write(write, self.store.value_bytes_max))?;
-        let outcome = driver::execute(self, transaction, None, deadline).await?;
+        let outcome = driver::execute(self, transaction, None, allowance).await?;
         let completed =
             |stored_result, is_replay| WriteOutcome::Completed { stored_result, is_replay };
         let outcome = match outcome {

@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use kvcore::partition::{Action, Condition, Record, Write, WriteResult};
 use kvcore::transaction::Outcome;
-use kvcore::transaction::driver::{self, Values};
+use kvcore::transaction::driver::{self, Allowance, ResponseBuffer, Values};
 use kvcore::{GroupId, Rejection};
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
@@ -60,10 +60,12 @@ impl Router {
         self: &Arc<Self>,
         read: KeysRead,
         options: RequestOptions,
+        response: Option<Arc<dyn ResponseBuffer>>,
     ) -> Result<Option<Vec<Reply>>, RequestError> {
         let key = read.keys.first().ok_or(RequestError::KeyLength { bytes: 0 })?;
         if !read.keys.iter().all(|other| share_tag(key, other)) {
-            return Box::pin(self.read_across_tags(&read, options.deadline)).await;
+            let allowance = Allowance { deadline: options.deadline, response };
+            return Box::pin(self.read_across_tags(&read, &allowance)).await;
         }
         let partition = self.partition_of(key)?;
         let request = ReadKeys { partition, read };
@@ -73,7 +75,7 @@ impl Router {
     async fn read_across_tags(
         self: &Arc<Self>,
         read: &KeysRead,
-        deadline: Instant,
+        allowance: &Allowance,
     ) -> Result<Option<Vec<Reply>>, RequestError> {
         let (action, condition) = (Action::Read, Condition::Always);
         let get = |key: &Bytes| Write {
@@ -84,7 +86,7 @@ impl Router {
         };
         let values = if read.with_values { Values::Needed } else { Values::Optional };
         let reads = read.keys.iter().map(get).collect();
-        let results = match driver::read(self, reads, values, deadline).await? {
+        let results = match driver::read(self, reads, values, allowance).await? {
             Outcome::Committed(results) => results,
             Outcome::ReadLimit => return Ok(None),
             _ => return Err(RequestError::Overloaded),

@@ -96,7 +96,7 @@ impl Router {
             };
             let batches = self.by_leader(requests.iter().map(|(partition, _)| *partition));
             for (indexes, results) in join_all(batches.into_iter().map(read)).await {
-                for (index, result) in indexes.into_iter().zip(results?) {
+                for (index, result) in indexes.into_iter().zip(results) {
                     responses[index] = result.ok();
                 }
             }
@@ -162,25 +162,22 @@ impl Router {
         batches.into_iter().chain(local).collect()
     }
 
-    /// Makes one attempt on a node. Returns no results if the node has not responded.
+    /// Makes one attempt on a node. Returns no results if the node has not served the batch.
     async fn read_on(
         &self,
         node: NodeId,
         batch: Vec<(PartitionId, SnapshotRequest)>,
         deadline: Instant,
-    ) -> Result<Vec<Result<SnapshotResponse, Rejection>>, RequestError> {
+    ) -> Vec<Result<SnapshotResponse, Rejection>> {
         let deadline = deadline.min(Instant::now() + self.scaled(ATTEMPT_TIMEOUT));
         if node == self.node.id() {
-            return Ok(self.store.read_snapshots(batch, deadline).await.unwrap_or_default());
+            return self.store.read_snapshots(batch, deadline).await.unwrap_or_default();
         }
         match self.peers.call(node, PeerRequest::ReadSnapshots(batch), deadline).await {
-            Ok(PeerResponse::Snapshots(results)) => return Ok(results),
-            Ok(PeerResponse::Rejected(Rejection::Overloaded)) => {
-                return Err(RequestError::Overloaded);
-            }
+            Ok(PeerResponse::Snapshots(results)) => return results,
             Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(node),
             Ok(_) | Err(CallError::NotSent(_)) => {}
         }
-        Ok(Vec::new())
+        Vec::new()
     }
 }

@@ -94,6 +94,11 @@ pub enum SnapshotResponse {
     Contended,
     /// The partition is still in the request's known state. Since feature level 16.
     Unchanged,
+    /// Like `TooLarge`, with the average size of the values that the leader has seen. Since feature
+    /// level 16.
+    TooLargeWith {
+        value_bytes: u32,
+    },
 }
 
 /// The keys of one partition, as of one instant.

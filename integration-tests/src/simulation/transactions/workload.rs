@@ -250,7 +250,7 @@ impl Task {
         let (_, reservation) = driver::reserve(self, reads, deadline).await?;
         self.sleep(self.random() % (5 * MILLIS)).await;
         let transaction = Transaction { writes, idempotency_key: None };
-        driver::execute(self, transaction, reservation, deadline).await
+        driver::execute(self, transaction, reservation, &deadline.into()).await
     }
 
     /// Executes a request. A single-key request has the outcome of the equivalent transaction.
@@ -274,7 +274,7 @@ impl Task {
                 let idempotency_key =
                     has_idempotency_key.then(|| idempotency_key.for_batch(self.level()));
                 let transaction = Transaction { writes, idempotency_key };
-                let outcome = driver::execute(self, transaction, None, deadline).await;
+                let outcome = driver::execute(self, transaction, None, &deadline.into()).await;
                 return outcome.unwrap_or(Outcome::NotApplied(partition));
             }
             Operation::Reserved(writes) => {

@@ -89,12 +89,13 @@ impl Atomic {
         is_replay: bool,
         share: &mut Share,
     ) -> Vec<OpResult> {
+        let mut charged = 0;
         let convert = |(result, (_, is_written)): (WriteResult, &(Bytes, bool))| {
             if (self.kind == Kind::Transaction || is_replay) && result == WriteResult::ReadSkipped {
                 return failure(value_missing());
             }
             let op_result = op_result(result, is_replay);
-            if *is_written { op_result } else { charge_response(op_result, share) }
+            if *is_written { op_result } else { charge_response(op_result, &mut charged, share) }
         };
         results.into_iter().zip(&self.keys).map(convert).collect()
     }
@@ -124,10 +125,11 @@ pub(super) fn batch_key(app: &App, key: IdempotencyKey) -> IdempotencyKey {
 
 /// Charges a read's value to the response buffer. Returns an `overloaded` result instead if the
 /// value does not fit.
-fn charge_response(read: OpResult, response_quota: &mut Share) -> OpResult {
+fn charge_response(read: OpResult, charged: &mut usize, response_quota: &mut Share) -> OpResult {
     let bytes: usize = [&read.value, &read.value_b64].into_iter().flatten().map(String::len).sum();
-    let total = response_quota.count() + bytes;
-    if response_quota.overdraw_to(total) {
+    let total = *charged + bytes;
+    if total <= response_quota.count() || response_quota.overdraw_to(total) {
+        *charged = total;
         read
     } else {
         failure(response_buffer_full().into_problem())

@@ -10,12 +10,14 @@ use kvapi::txn::{TXN_PATH, TxnRequest};
 use kvcore::Level;
 use kvcore::partition::Write;
 use kvcore::transaction::Transaction;
+use kvcore::transaction::driver::Allowance;
 
 use super::atomic::{Atomic, Kind, batch_key};
 use super::key_params::{TimeoutHeader, WriteHeaders};
 use super::operations::{Operations, in_operation, parse_all};
 use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{ApiError, request_rejection};
+use crate::frontend::response_reservation::ResponseReservation;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, NoParams, Params};
 use crate::http::server::responses;
@@ -51,14 +53,15 @@ pub async fn txn(
         check_write(write, app.limits().value_bytes_max)
             .map_err(|error| in_operation(index, request_rejection(error, None)))?;
     }
-    let share = app.quotas_of(&extensions).responses.empty_share();
+    let reserved = ResponseReservation::new(&app.quotas_of(&extensions).responses);
     if writes.is_empty() {
-        return Ok(responses::document(&app, BatchAnswer::default(), share).await);
+        return Ok(responses::document(&app, BatchAnswer::default(), reserved.take()).await);
     }
     body.shrink_to(writes.iter().map(Write::size).sum());
     let atomic = Atomic::new(Kind::Transaction, &writes, idempotency_key.is_some())?;
     let idempotency_key = idempotency_key.map(|it| batch_key(&app, it));
+    let allowance = Allowance { deadline, response: Some(reserved.clone()) };
     let served =
-        app.service().execute_transaction(Transaction { writes, idempotency_key }, deadline);
-    atomic.respond(&app, served.await, share).await
+        app.service().execute_transaction(Transaction { writes, idempotency_key }, allowance);
+    atomic.respond(&app, served.await, reserved.take()).await
 }

@@ -16,6 +16,7 @@ use kvcore::decisions::bootstrap::{BootstrapOptions, InitError};
 use kvcore::decisions::bootstrap::{BootstrapStart, BootstrapSummary};
 use kvcore::partition::{Command, PartitionState, Record, RecordMap, RestoredRecord, WriteOutcome};
 use kvcore::report::{NodeReport, RaftReport, RaftRole, ReplicaReport};
+use kvcore::transaction::driver::Allowance;
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Version};
 use placement::{
     NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
@@ -205,11 +206,14 @@ impl KeyService for FakeNode {
     fn execute_transaction(
         &self,
         Transaction { mut writes, idempotency_key }: Transaction,
-        deadline: Instant,
+        allowance: Allowance,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
         // The fake has only one store, in which a batch is a transaction.
         writes[0].idempotency_key = idempotency_key;
-        self.write(Command::Batch(writes), RequestOptions { direct: false, deadline })
+        self.write(
+            Command::Batch(writes),
+            RequestOptions { direct: false, deadline: allowance.deadline },
+        )
     }
 
     fn read(

@@ -152,7 +152,7 @@ async fn a_read_of_several_keys_hides_an_expired_value_although_nothing_was_logg
             true => vec![Reply::Null, Reply::text("v")],
             false => vec![Reply::flag(false), Reply::flag(true)],
         };
-        assert_eq!(node.router().read_keys(read, within(TIMEOUT)).await, Ok(Some(expected)));
+        assert_eq!(node.router().read_keys(read, within(TIMEOUT), None).await, Ok(Some(expected)));
     }
     node.stop().await;
 }

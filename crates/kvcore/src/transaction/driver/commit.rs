@@ -15,7 +15,9 @@ use placement::PartitionId;
 
 use super::latches::Latch;
 use super::read_budget::ReadBudget;
-use super::{ATTEMPT_TIMEOUT, CallError, Cluster, LockWait, admission_deadline, cleanup};
+use super::{
+    ATTEMPT_TIMEOUT, Allowance, CallError, Cluster, LockWait, admission_deadline, cleanup,
+};
 use crate::level::Level;
 use crate::partition::transaction::{Priority, TransactionCommand, TransactionId, lock_hash};
 use crate::partition::{Command, Write, WriteOutcome};
@@ -60,7 +62,7 @@ pub async fn reserve<C: Cluster>(
 ) -> Response<C> {
     let (bytes, ttl_ms) = (reads.iter().map(Write::size).sum(), millis(cluster.scaled(LOCK_TTL)));
     let coordinator = Coordinator::reserving(reads, cluster.partitioner()?, ttl_ms);
-    spawn(cluster, coordinator, bytes, deadline).await
+    spawn(cluster, coordinator, bytes, deadline.into()).await
 }
 
 /// Runs two-phase commit. A partition that does not serve the transaction yields its error.
@@ -68,7 +70,7 @@ pub(super) async fn coordinate<C: Cluster>(
     cluster: &Arc<C>,
     transaction: Transaction,
     reservation: Option<ReservationGuard<C>>,
-    deadline: Instant,
+    allowance: &Allowance,
 ) -> Result<Outcome, C::Error> {
     let bytes = transaction.writes.iter().map(Write::size).sum();
     let ttl_ms = millis(cluster.scaled(LOCK_TTL));
@@ -77,7 +79,7 @@ pub(super) async fn coordinate<C: Cluster>(
     if let Some(reservation) = reservation.and_then(|mut guard| guard.reservation.take()) {
         coordinator = coordinator.replacing(reservation);
     }
-    Ok(spawn(cluster, coordinator, bytes, deadline).await?.0)
+    Ok(spawn(cluster, coordinator, bytes, allowance.clone()).await?.0)
 }
 
 /// Drives a coordinator whose operations have `bytes` bytes, and waits for its response.
@@ -85,16 +87,16 @@ async fn spawn<C: Cluster>(
     cluster: &Arc<C>,
     coordinator: Coordinator,
     bytes: usize,
-    deadline: Instant,
+    allowance: Allowance,
 ) -> Response<C> {
     let (owned, (client, response)) = (Arc::clone(cluster), oneshot::channel());
     cluster.spawn(Box::pin(async move {
         let mut run = Run {
             cluster: &owned,
-            budget: ReadBudget::new(&*owned, coordinator.has_reads(), deadline),
+            budget: ReadBudget::new(&*owned, coordinator.has_reads(), &allowance),
             coordinator,
             client: Some(client),
-            deadline,
+            deadline: allowance.deadline,
             bytes,
             step_timeout: owned.scaled(ATTEMPT_TIMEOUT),
             pending: FuturesUnordered::new(),

@@ -31,6 +31,7 @@ pub use self::commit::{ReservationGuard, reserve};
 pub use self::cut::take_cut;
 pub use self::lock_wait::LockWait;
 pub use self::passes::{Values, read};
+pub use self::read_budget::{Allowance, ResponseBuffer};
 use super::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use super::runtime::Runtime;
 use super::{IdSource, Outcome, StepError, Transaction};
@@ -187,19 +188,19 @@ pub async fn execute<C: Cluster>(
     cluster: &Arc<C>,
     transaction: Transaction,
     reservation: Option<ReservationGuard<C>>,
-    deadline: Instant,
+    allowance: &Allowance,
 ) -> Result<Outcome, C::Error> {
     if reservation.is_none() && transaction.is_read_only() {
-        return read(cluster, transaction.writes, Values::Needed, deadline).await;
+        return read(cluster, transaction.writes, Values::Needed, allowance).await;
     }
     let writes = transaction.writes.iter().enumerate();
     let reads = writes.filter(|(_, it)| it.action == Action::Read);
     let reads = reads
         .map(|(position, it)| (position, Write { condition: Condition::Always, ..it.clone() }))
         .collect();
-    let mut outcome = commit::coordinate(cluster, transaction, reservation, deadline).await?;
+    let mut outcome = commit::coordinate(cluster, transaction, reservation, allowance).await?;
     if let Outcome::Replayed(StoredResult::Batch(results)) = &mut outcome {
-        Box::pin(read_again(cluster, reads, results, deadline)).await;
+        Box::pin(read_again(cluster, reads, results, allowance)).await;
     }
     Ok(outcome)
 }
@@ -209,13 +210,14 @@ async fn read_again<C: Cluster>(
     cluster: &Arc<C>,
     reads: Vec<(usize, Write)>,
     results: &mut [WriteResult],
-    deadline: Instant,
+    allowance: &Allowance,
 ) {
     let is_omitted =
         |(it, _): &(usize, Write)| matches!(results.get(*it), Some(WriteResult::ReadOmitted(_)));
     let (positions, reads): (Vec<_>, Vec<_>) = reads.into_iter().filter(is_omitted).unzip();
     if !reads.is_empty()
-        && let Ok(Outcome::Committed(values)) = read(cluster, reads, Values::Needed, deadline).await
+        && let Ok(Outcome::Committed(values)) =
+            read(cluster, reads, Values::Needed, allowance).await
     {
         for (position, current) in positions.into_iter().zip(values) {
             packed::restore_value(&mut results[position], current);

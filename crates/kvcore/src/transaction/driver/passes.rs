@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::future::{join, join_all};
 
 use super::read_budget::ReadBudget;
-use super::{BACKOFF_MAX, BACKOFF_MIN, CallError, Cluster, admission_deadline, commit};
+use super::{Allowance, BACKOFF_MAX, BACKOFF_MIN, CallError, Cluster, admission_deadline, commit};
 use crate::group::LOCK_WAIT_MAX;
 use crate::level::Level;
 use crate::partition::transaction::Holder;
@@ -49,8 +49,9 @@ pub async fn read<C: Cluster>(
     cluster: &Arc<C>,
     writes: Vec<Write>,
     values: Values,
-    deadline: Instant,
+    allowance: &Allowance,
 ) -> Result<Outcome, C::Error> {
+    let deadline = allowance.deadline;
     let mut reader = Reader {
         cluster,
         transaction: ReadOnlyTransaction::new(writes.clone(), cluster.partitioner()?),
@@ -60,7 +61,7 @@ pub async fn read<C: Cluster>(
         previous: Vec::new(),
         is_uncommitted: BTreeMap::new(),
         delay: None,
-        budget: ReadBudget::new(&**cluster, values == Values::Needed, deadline),
+        budget: ReadBudget::new(&**cluster, values == Values::Needed, allowance),
     };
     let (cutoff, mut passes, mut backoff) = (cutoff(cluster.now(), deadline), 0, BACKOFF_MIN);
     let (admit_until, mut slot) = (admission_deadline(&**cluster, deadline), None);
@@ -99,8 +100,8 @@ pub async fn read<C: Cluster>(
         reader.resume_writes();
         slot = None;
         reader.previous.clear();
-        reader.budget = ReadBudget::new(&**cluster, false, deadline);
-        if let Some(outcome) = Box::pin(read_with_locks(cluster, &writes, deadline)).await? {
+        reader.budget = ReadBudget::new(&**cluster, false, allowance);
+        if let Some(outcome) = Box::pin(read_with_locks(cluster, &writes, allowance)).await? {
             return Ok(outcome);
         }
         cluster.sleep_until(cutoff.min(cluster.now() + backoff)).await;
@@ -128,7 +129,7 @@ async fn release_if_slow<C: Cluster, T>(
 async fn read_with_locks<C: Cluster>(
     cluster: &Arc<C>,
     writes: &[Write],
-    deadline: Instant,
+    allowance: &Allowance,
 ) -> Result<Option<Outcome>, C::Error> {
     let permit = cluster.with_state(|state| {
         (Arc::strong_count(&state.locking_reader) == 1).then(|| Arc::clone(&state.locking_reader))
@@ -136,7 +137,7 @@ async fn read_with_locks<C: Cluster>(
     let Some(_permit) = permit else { return Ok(None) };
     cluster.observe(Observation::LockingRead);
     let transaction = Transaction { writes: writes.to_vec(), idempotency_key: None };
-    match commit::coordinate(cluster, transaction, None, deadline).await {
+    match commit::coordinate(cluster, transaction, None, allowance).await {
         // A transaction without writes is never in doubt, and is worthless without its values.
         Ok(Outcome::Committed(results)) if results.contains(&WriteResult::ReadSkipped) => Ok(None),
         Ok(Outcome::Unknown) => Ok(None),
@@ -237,6 +238,7 @@ impl<C: Cluster> Reader<'_, C> {
             for (_, request) in requests.iter_mut().filter(|(_, it)| it.has_values()) {
                 request.bytes_max = u32::try_from(share).unwrap_or(u32::MAX);
             }
+            let mut sample = 0;
             let responses = self.cluster.read_snapshots(requests, self.deadline).await;
             for (&index, response) in missing.iter().zip(responses.map_err(PassError::Call)?) {
                 match response {
@@ -247,6 +249,9 @@ impl<C: Cluster> Reader<'_, C> {
                     }
                     SnapshotResponse::Unchanged => reads[index] = self.previous.get(index).cloned(),
                     SnapshotResponse::TooLarge => {}
+                    SnapshotResponse::TooLargeWith { value_bytes } => {
+                        sample = sample.max(value_bytes as usize)
+                    }
                     SnapshotResponse::Read(_) | SnapshotResponse::Contended => {
                         return Err(PassError::Contended);
                     }
@@ -255,7 +260,7 @@ impl<C: Cluster> Reader<'_, C> {
             let has_progressed =
                 missing.extract_if(.., |index| reads[*index].is_some()).count() > 0;
             if !missing.is_empty() {
-                let expected = self.expected_bytes(&reads);
+                let expected = self.expected_bytes(&reads, sample);
                 if !has_progressed || (expected > self.budget.bytes && self.budget.can_grow()) {
                     return Err(PassError::TooLarge(expected));
                 }
@@ -264,14 +269,14 @@ impl<C: Cluster> Reader<'_, C> {
         Ok(reads.into_iter().flatten().collect())
     }
 
-    /// Estimates the size of all values from the parts that were read, with a margin.
-    fn expected_bytes(&self, reads: &[Option<SnapshotRead>]) -> usize {
+    /// Estimates the size of all values from the parts that were read, and the size of one
+    /// more value if that is known.
+    fn expected_bytes(&self, reads: &[Option<SnapshotRead>], sample: usize) -> usize {
         let keys: usize = self.transaction.parts().iter().map(|part| part.writes.len()).sum();
         let keys_read: usize = reads.iter().flatten().map(|read| read.keys.len()).sum();
         let bytes_read: usize = reads.iter().flatten().map(SnapshotRead::record_bytes).sum();
-        (bytes_read + bytes_read / 4)
-            .checked_div(keys_read)
-            .map_or(16 * self.budget.bytes, |it| it * keys)
+        let average = (bytes_read + sample).checked_div(keys_read + usize::from(sample > 0));
+        average.map_or(16 * self.budget.bytes, |bytes| (bytes + bytes / 4) * keys)
     }
 
     /// Returns the next request for a part. It fetches only the values that the last pass lacks.

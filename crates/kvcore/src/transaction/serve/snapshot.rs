@@ -38,17 +38,41 @@ pub trait Rows {
 
 /// The size of the values that some concurrent requests may still return. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct SharedLimit(Arc<AtomicUsize>);
+pub struct SharedLimit(Arc<LimitState>);
+
+#[derive(Debug)]
+struct LimitState {
+    left: AtomicUsize,
+    /// The average size of the values in the last query that was too large.
+    value_bytes: AtomicUsize,
+}
 
 impl SharedLimit {
     pub fn of<'a>(requests: impl IntoIterator<Item = &'a SnapshotRequest>) -> Self {
-        Self(Arc::new(AtomicUsize::new(requests.into_iter().map(|it| it.bytes_max as usize).sum())))
+        let left = requests.into_iter().map(|it| it.bytes_max as usize).sum();
+        Self(Arc::new(LimitState {
+            left: AtomicUsize::new(left),
+            value_bytes: AtomicUsize::new(0),
+        }))
+    }
+
+    fn exceeded_by(&self, request: &SnapshotRequest) -> SnapshotResponse {
+        self.0.left.store(0, Ordering::Relaxed);
+        let value_bytes = self.0.value_bytes.load(Ordering::Relaxed).try_into().unwrap_or(u32::MAX);
+        match request.locks {
+            // The sender may be below feature level 16.
+            LockPolicy::Wait => SnapshotResponse::TooLarge,
+            LockPolicy::Report { .. } => SnapshotResponse::TooLargeWith { value_bytes },
+        }
     }
 
     /// Returns whether the bytes fit. If not, nothing remains, so that the other requests stop early.
     fn take(&self, bytes: usize) -> bool {
         let rest = |left: usize| Some(left.saturating_sub(bytes));
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest).is_ok_and(|it| bytes <= it)
+        self.0
+            .left
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest)
+            .is_ok_and(|it| bytes <= it)
     }
 }
 
@@ -130,8 +154,7 @@ pub async fn read_snapshot<S: Store>(
         let Some(Found { keys, bytes, mut blocking, mut writers, needs_tick }) =
             store.run_query(point, query).await?
         else {
-            limit.take(usize::MAX);
-            return Ok(SnapshotResponse::TooLarge);
+            return Ok(limit.exceeded_by(request));
         };
         let may_pass = blocking.is_empty();
         if request.locks == LockPolicy::Wait {
@@ -157,7 +180,7 @@ pub async fn read_snapshot<S: Store>(
             store.commit_tick(partition, deadline).await?;
             has_ticked = true;
         } else if !limit.take(bytes) {
-            return Ok(SnapshotResponse::TooLarge);
+            return Ok(limit.exceeded_by(request));
         } else {
             let (gate, requested) = (&replica.gate, request.keys.iter().map(|it| &it.key[..]));
             let (last_removal, last_touch) = gate.locks().last_changes(requested);
@@ -194,7 +217,7 @@ impl Query {
     /// Returns the limit on the size of the values.
     #[must_use]
     pub fn bytes_max(&self) -> usize {
-        self.limit.0.load(Ordering::Relaxed)
+        self.limit.0.left.load(Ordering::Relaxed)
     }
 
     /// Reads the keys, unless their values exceed `bytes_max` or the query's own limit.
@@ -226,6 +249,10 @@ impl Query {
             let record = record.filter(self.filter);
             found.bytes += record.as_ref().map_or(0, |record| record.value.len());
             if found.bytes > bytes_max.min(self.bytes_max()) {
+                self.limit
+                    .0
+                    .value_bytes
+                    .store(found.bytes / (found.keys.len() + 1), Ordering::Relaxed);
                 return Err(QueryError::TooLarge);
             }
             found.keys.push(KeyRead { head, is_live, record: record.and(row) });

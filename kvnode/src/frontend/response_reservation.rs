@@ -1,0 +1,41 @@
+//! Lets a transaction reserve its share of the response buffer before it fetches large values.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
+
+use futures_util::future::BoxFuture;
+use kvcore::transaction::driver::ResponseBuffer;
+
+use super::quotas::{Quota, Share};
+
+#[derive(Debug)]
+pub struct ResponseReservation {
+    quota: Arc<Quota>,
+    share: Mutex<Option<Share>>,
+}
+
+impl ResponseReservation {
+    pub fn new(quota: &Arc<Quota>) -> Arc<Self> {
+        Arc::new(Self { quota: Arc::clone(quota), share: Mutex::default() })
+    }
+
+    /// Returns what the transaction has reserved, which is nothing if its values are small.
+    pub fn take(&self) -> Share {
+        self.replace(None).unwrap_or_else(|| self.quota.empty_share())
+    }
+
+    fn replace(&self, share: Option<Share>) -> Option<Share> {
+        std::mem::replace(&mut self.share.lock().unwrap_or_else(PoisonError::into_inner), share)
+    }
+}
+
+impl ResponseBuffer for ResponseReservation {
+    fn reserve(&self, bytes: usize, until: Instant) -> BoxFuture<'_, bool> {
+        self.replace(None);
+        Box::pin(async move {
+            let Some(share) = self.quota.reserve(bytes, until).await else { return false };
+            self.replace(Some(share));
+            true
+        })
+    }
+}
