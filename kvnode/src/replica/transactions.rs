@@ -7,8 +7,8 @@
 //!    failed.
 //!
 //! Plain writes are held back only so that they cannot starve transactions. Safety depends on the
-//! batch's conditions. Transactions on several tags cannot be held back, so a transaction that keeps
-//! losing to them returns to its node, which runs it with locks.
+//! batch's conditions. Transactions on several tags cannot be held back, so a round that keeps losing
+//! to them [reserves](locked) its keys.
 
 mod evaluation;
 mod locked;
@@ -16,11 +16,12 @@ mod queues;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvapi::Consistency;
+use kvcore::partition::transaction::{Failure, TransactionId, TransactionOutcome};
 use kvcore::partition::{Command, Record, StoredResult, Write, WriteOutcome, WriteResult};
 use kvcore::{Level, Rejection, Reply};
 use kvredis::Context;
@@ -47,9 +48,6 @@ const ROUND_TIME_MAX: Duration = Duration::from_millis(20);
 /// The longest that a round's thread waits for a majority to confirm a read. Scaled with the
 /// election timeout.
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// A transaction is [contended](Verdict::Contended) after this many conflicts.
-const CONFLICTS_MAX: u32 = 3;
 
 /// A round that has run, but is not committed yet.
 #[derive(Default)]
@@ -114,6 +112,7 @@ impl LocalStore {
         mut waiting: VecDeque<QueuedTransaction>,
     ) -> VecDeque<QueuedTransaction> {
         let deadline = waiting.iter().map(|it| it.deadline).max().unwrap_or_else(Instant::now);
+        let reservation = self.reserve_contended(partition, &waiting, deadline).await;
         let is_large = waiting.iter().any(|it| it.is_large);
         let has_script = waiting.iter().any(|it| it.transaction.has_script());
         let script_permit =
@@ -138,15 +137,19 @@ impl LocalStore {
         let batch_bytes: usize = batch.iter().map(Write::size).sum();
         let _memory = self.transactions.charge(reply_bytes + batch_bytes);
         drop((permit, allowance, script_permit));
-        let committed = self.commit(partition, tag, batch, deadline).await;
+        let keys: Arc<[Bytes]> = batch.iter().map(|write| write.key.clone()).collect();
+        let committed = self.commit(partition, tag, batch, reservation, deadline).await;
+        if let Some(id) = reservation.filter(|_| batch_bytes == 0 || committed.is_err()) {
+            self.release_reservation(partition, id);
+        }
         let has_writer = ran.iter().any(|(_, ran)| ran.has_written);
         let mut retries = VecDeque::new();
-        let has_locks =
-            self.view.with(|it| it.is_some_and(|it| it.state.level >= Level::TRANSACTIONS));
         for (mut waiting, RunResult { verdict, has_written }) in ran {
-            waiting.conflicts += u32::from(committed == Ok(false));
+            if committed == Ok(false) {
+                waiting.conflicts.push(Arc::clone(&keys));
+            }
             match &committed {
-                Ok(false) if has_locks && waiting.conflicts >= CONFLICTS_MAX => {
+                Ok(false) if self.is_contended(&waiting) => {
                     waiting.respond(Ok(Verdict::Contended));
                 }
                 Ok(true) => waiting.respond(Ok(verdict)),
@@ -276,12 +279,13 @@ impl LocalStore {
         partition: PartitionId,
         tag: &Bytes,
         batch: Vec<Write>,
+        reservation: Option<TransactionId>,
         deadline: Instant,
     ) -> Result<bool, Rejection> {
         let proposed = match batch.is_empty() {
             true => None,
             false => {
-                let command = Command::Batch(batch);
+                let command = locked::command_for(batch, reservation);
                 Some(self.admit(partition, &command, deadline).await.map(|reservation| {
                     let (reply, receiver) = ReplyTo::task(reservation);
                     self.core.write(partition, command, reply.with_deadline(deadline));
@@ -302,12 +306,17 @@ impl LocalStore {
             (reply, _) => return Err(reply.into_rejection()),
         };
         match outcome {
-            WriteOutcome::Completed { stored_result: StoredResult::Batch(_), .. } => Ok(true),
+            WriteOutcome::Completed { stored_result: StoredResult::Batch(_), .. }
+            | WriteOutcome::Transaction(TransactionOutcome::Committed(..)) => Ok(true),
             WriteOutcome::Completed {
                 stored_result:
                     StoredResult::BatchAborted { result: WriteResult::ConditionFailed(_), .. },
                 ..
-            } => Ok(false),
+            }
+            | WriteOutcome::Transaction(TransactionOutcome::Failed(Failure {
+                result: WriteResult::ConditionFailed(_),
+                ..
+            })) => Ok(false),
             _ => Err(Rejection::OutcomeUnknown),
         }
     }

@@ -1,18 +1,21 @@
 //! Commands, transactions and scripts on keys with different tags, with default settings. The tests
 //! with Redis libraries compare their replies with those of Redis.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, ensure};
+use futures_util::future::try_join_all;
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::list_append::wait_no_intents;
+use integration_tests::metrics::total;
 use integration_tests::plans::kvctl_ok;
 use integration_tests::redis::Redis;
 use tokio::task::JoinSet;
 
 use super::{Gateway, options, start_unreplicated};
-use crate::transactions::session::{PARTITIONS, key};
+use crate::transactions::session::{PARTITIONS, Session, Writer, key};
 
 async fn start() -> anyhow::Result<(Cluster, Gateway)> {
     let mut cluster =
@@ -180,5 +183,38 @@ async fn an_unavailable_key_changes_nothing_and_blocks_no_other_script() -> anyh
     cluster.restart(owner).await?;
     cluster.wait_ready().await?;
     redis.expect(&format!("MGET {other} {lost} -> [1, 1]")).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scripts_on_one_tag_keep_sharing_rounds_beside_transactions_on_their_key()
+-> anyhow::Result<()> {
+    const CLIENTS: u64 = 8;
+    const SCRIPTS: u64 = 15;
+    let (cluster, gateway) = start().await?;
+    let (keys, is_over) = (vec![key(1, "shared"), key(9, "shared")], Cell::new(false));
+    let writers = [(); 3].map(|()| Writer::new(keys.clone()));
+    let script = async |_| {
+        let mut redis = gateway.connect().await?;
+        for _ in 0..SCRIPTS {
+            let reply =
+                redis.call(&["EVAL", "return redis.call('incr', KEYS[1])", "1", &keys[0]]).await?;
+            ensure!(reply.starts_with(':'), "{reply}");
+        }
+        Ok(())
+    };
+    let scripts = async { try_join_all((0..CLIENTS).map(script)).await.map(|_| is_over.set(true)) };
+    let running = writers.iter().map(|it| it.run(Session::new(&cluster, 0), &is_over));
+    tokio::try_join!(try_join_all(running), scripts)?;
+    let coordinated =
+        total(&cluster, "ringkv_transactions_total{outcome=\"committed\"}").await? as u64;
+    let commits: u64 = writers.iter().map(|it| it.commits.get()).sum();
+    let counters = Session::new(&cluster, 0).counters(&keys).await?;
+    ensure!(counters == [commits + CLIENTS * SCRIPTS, commits], "{counters:?} after {commits}");
+    ensure!(
+        coordinated < commits + CLIENTS * SCRIPTS / 4,
+        "{} scripts committed alone",
+        coordinated - commits
+    );
     cluster.finish()
 }

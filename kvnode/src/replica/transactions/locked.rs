@@ -1,16 +1,108 @@
 //! A transaction that needs a locked key leaves its round, and waits without an interpreter or a
 //! thread. The other transactions, also those on its tag, continue.
+//!
+//! After repeated conflicts, a round first takes a [reservation](kvcore::transaction::Reservation).
+//! If each transaction took its own, it would cause the conflicts of the next, and they would never
+//! share a round again.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
+use kvcore::Level;
+use kvcore::partition::transaction::{
+    self, Commit, Prepare, Priority, TransactionCommand, TransactionId,
+};
+use kvcore::partition::{Action, Command, Condition, Limits, Write};
+use kvcore::transaction::recovery::LOCK_TTL;
 use kvcore::transaction::serve;
 use kvredis::transaction::{Transaction, Verdict};
 use placement::PartitionId;
 
-use super::CONFLICTS_MAX;
 use super::queues::QueuedTransaction;
+use crate::core_handle::ReplyTo;
 use crate::replica::store::LocalStore;
 
+/// A transaction's round reserves keys after this many conflicts.
+const RESERVE_AFTER: usize = 2;
+
+/// Returns the command that commits a round.
+pub(super) fn command_for(writes: Vec<Write>, reservation: Option<TransactionId>) -> Command {
+    let Some(id) = reservation else { return Command::Batch(writes) };
+    Command::Transaction(TransactionCommand::Commit(Box::new(Commit {
+        id,
+        positions: (0..).take(writes.len()).collect(),
+        writes,
+        read_bytes_max: u32::MAX,
+        tickets: Vec::new(),
+        failure: None,
+        idempotency: None,
+        replaces: reservation,
+        priority: None,
+        valid_until_ms: None,
+        starts_ttls: false,
+    })))
+}
+
 impl LocalStore {
+    /// Returns whether a transaction must return to its node, which runs it with locks.
+    pub(super) fn is_contended(&self, waiting: &QueuedTransaction) -> bool {
+        let reserved_rounds = if self.has_level(Level::NONBLOCKING_READS) { 5 } else { 0 };
+        self.has_level(Level::TRANSACTIONS)
+            && waiting.conflicts.len() > RESERVE_AFTER + reserved_rounds
+    }
+
+    /// Tries to reserve the keys of repeated conflicts. Returns the ID that must be replaced or released.
+    pub(super) async fn reserve_contended(
+        &self,
+        partition: PartitionId,
+        waiting: &VecDeque<QueuedTransaction>,
+        deadline: Instant,
+    ) -> Option<TransactionId> {
+        let contended = waiting.iter().filter(|it| it.conflicts.len() >= RESERVE_AFTER);
+        let mut conflicts: Vec<_> = contended.flat_map(|it| &it.conflicts).collect();
+        // The transactions of a round share its list of keys.
+        conflicts.sort_by_key(|keys| keys.as_ptr());
+        conflicts.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        let keys: BTreeSet<Bytes> = conflicts.into_iter().flat_map(|keys| keys.to_vec()).collect();
+        if keys.is_empty() || !self.has_level(Level::NONBLOCKING_READS) {
+            return None;
+        }
+        let check = |key| Write {
+            key,
+            action: Action::Check,
+            condition: Condition::Always,
+            idempotency_key: None,
+        };
+        let timestamp_ms = self.context().now_ms;
+        let id = TransactionId { timestamp_ms, random: rand::random() };
+        let prepare = Prepare {
+            id,
+            home: partition,
+            writes: keys.into_iter().take(Limits::BATCH_MAX).map(check).collect(),
+            read_bytes_max: 0,
+            ttl_ms: u64::try_from(self.view.scaled(LOCK_TTL).as_millis()).unwrap_or(u64::MAX),
+            is_ordered: true,
+            replaces: None,
+            priority: Some(Priority { timestamp_ms, coordinator: self.node, sequence: 0 }),
+        };
+        // The round's conditions keep it safe if this fails.
+        let _ = self
+            .write(
+                partition,
+                Command::Transaction(TransactionCommand::Prepare(Box::new(prepare))),
+                deadline,
+            )
+            .await;
+        Some(id)
+    }
+
+    pub(super) fn release_reservation(&self, partition: PartitionId, id: TransactionId) {
+        let release = transaction::Verdict::Aborted.resolve(id, partition);
+        self.core.write(partition, release, ReplyTo::task(None).0);
+    }
+
     /// Returns a key that the transaction names and a writer has locked. Even a blind write to that key
     /// would make the whole round wait.
     pub(super) fn locked_key(
@@ -36,12 +128,10 @@ impl LocalStore {
     ) {
         let store = self.clone();
         tokio::spawn(async move {
-            waiting.conflicts += 1;
+            waiting.conflicts.push([key.clone()].into());
             match serve::wait_for_key(&store, partition, &key, waiting.deadline).await {
                 Err(rejection) => waiting.respond(Err(rejection)),
-                Ok(()) if waiting.conflicts >= CONFLICTS_MAX => {
-                    waiting.respond(Ok(Verdict::Contended))
-                }
+                Ok(()) if store.is_contended(&waiting) => waiting.respond(Ok(Verdict::Contended)),
                 Ok(()) => {
                     if store.transactions.requeue(&tag, waiting) {
                         store.drive(partition, tag).await;

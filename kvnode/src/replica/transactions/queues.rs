@@ -75,8 +75,8 @@ pub(super) struct QueuedTransaction {
     pub cutoff: Instant,
     /// Whether the transaction has exceeded the allowance of an ordinary round.
     pub is_large: bool,
-    /// The number of its rounds that have met a lock, or whose conditions have failed.
-    pub conflicts: u32,
+    /// The keys of each conflict: a locked key, or those of a round whose conditions have failed.
+    pub conflicts: Vec<Arc<[Bytes]>>,
     reply: VerdictSender,
     _memory: MemoryPermits,
 }
@@ -166,7 +166,7 @@ impl TransactionQueues {
             deadline,
             cutoff,
             is_large: false,
-            conflicts: 0,
+            conflicts: Vec::new(),
             reply,
             _memory: memory,
         };
