@@ -92,9 +92,10 @@ pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
             let detail = format!("{detail}{voters}");
             Problem::new(ProblemCode::NoLeader, detail).with_hint("kvctl status")
         }
-        RequestError::Overloaded | RequestError::Throttled(_) | RequestError::TimedOut => {
-            problem(ProblemCode::Overloaded)
-        }
+        RequestError::Overloaded
+        | RequestError::Throttled(_)
+        | RequestError::TimedOut
+        | RequestError::Contended => problem(ProblemCode::Overloaded),
         RequestError::OutcomeUnknown => problem(ProblemCode::OutcomeUnknown),
         RequestError::KeyLength { bytes: 0 } => problem(ProblemCode::EmptyKey),
         RequestError::KeyLength { bytes: _ } => problem(ProblemCode::KeyTooLong),

@@ -327,9 +327,10 @@ fn rejection(error: RequestError) -> Rejection {
         RequestError::NotInitialised => Rejection::NotInitialised,
         RequestError::Overloaded | RequestError::Throttled(_) => Rejection::Overloaded,
         RequestError::OutcomeUnknown => Rejection::OutcomeUnknown,
-        RequestError::NoLeader { .. } | RequestError::NoClusterLeader | RequestError::TimedOut => {
-            Rejection::DeadlineExceeded
-        }
+        RequestError::NoLeader { .. }
+        | RequestError::NoClusterLeader
+        | RequestError::TimedOut
+        | RequestError::Contended => Rejection::DeadlineExceeded,
         RequestError::DiskFull => Rejection::DiskFull,
         RequestError::ReadOnly { until_ms } => Rejection::ReadOnly { until_ms },
         RequestError::Storage { reason } => Rejection::Storage { reason },

@@ -71,6 +71,9 @@ pub enum RequestError {
     /// A transaction's timeout was too short to tell whether its partitions are available.
     #[error("the transaction timed out before it could commit: retry it with a longer timeout")]
     TimedOut,
+    /// A transaction has queued behind others, or its keys have kept changing.
+    #[error("timed out waiting for other requests on the same keys")]
+    Contended,
     /// The request has waited for a lock or a backup's hold until its deadline.
     #[error("{}", describe_lock(*partition, *is_overdue))]
     Locked { partition: PartitionId, is_overdue: bool },
@@ -123,6 +126,7 @@ impl RequestError {
             | Self::BatchTooLarge
             | Self::ReadTooLarge
             | Self::TimedOut
+            | Self::Contended
             | Self::Locked { .. }
             | Self::NoCut { .. }
             | Self::CutFailed { .. }
@@ -154,6 +158,7 @@ fn until_suffix(until_ms: u64) -> String {
 
 impl CallError for RequestError {
     const OVERLOADED: Self = Self::Overloaded;
+    const CONTENDED: Self = Self::Contended;
     const TIMED_OUT: Self = Self::TimedOut;
 
     fn new(partition: PartitionId, kind: StepError) -> Self {
@@ -179,6 +184,7 @@ impl CallError for RequestError {
             | Self::BatchTooLarge
             | Self::ReadTooLarge
             | Self::TimedOut
+            | Self::Contended
             | Self::NoCut { .. }
             | Self::CutFailed { .. }
             | Self::RateLimited(_)

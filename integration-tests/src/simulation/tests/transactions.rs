@@ -151,7 +151,7 @@ fn the_intent_of_an_earlier_attempt_does_not_count_for_a_retry() -> TestResult {
     script.inject(0, is_prepare, CallFault::Delay(1200 * MILLIS));
     script.inject(0, is_prepare, CallFault::Delay(400 * MILLIS));
     script.commit(vec![append(&a, "x"), append(&home, "x")])?;
-    assert_eq!(script.world().counters.wounds, 1);
+    assert_eq!(script.world().counters.locks_recovered_as_aborted, 1);
     assert_eq!([script.get(&a)?, script.get(&home)?], ["x", "x"]);
     script.finish()
 }

@@ -28,6 +28,7 @@ pub(super) struct Error(pub StepError);
 
 impl CallError for Error {
     const OVERLOADED: Self = Self(StepError::Rejected);
+    const CONTENDED: Self = Self(StepError::Rejected);
     const TIMED_OUT: Self = Self(StepError::Rejected);
 
     fn new(_: PartitionId, kind: StepError) -> Self {

@@ -29,8 +29,9 @@ use crate::transaction::{
 
 /// The least time between two attempts of a step that a leader has not queued behind a lock.
 const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(20);
-/// What each partition adds to the timeout of a transaction's steps, which queue behind each other.
-const STEP_TIMEOUT_PER_PARTITION: Duration = Duration::from_millis(4);
+/// The steps of a wide transaction queue behind each other, so they get another timeout for each
+/// multiple of this many partitions.
+const PARTITIONS_PER_TIMEOUT: usize = 200;
 /// How often a waiting transaction renews its locks within their TTL.
 const RENEWALS_PER_TTL: u32 = 3;
 
@@ -144,7 +145,7 @@ impl<C: Cluster> Run<'_, C> {
     async fn drive(&mut self) {
         let cluster = &**self.cluster;
         let partitions: Vec<_> = self.coordinator.partitions().collect();
-        self.step_timeout += STEP_TIMEOUT_PER_PARTITION * partitions.len() as u32;
+        self.step_timeout *= 1 + (partitions.len() / PARTITIONS_PER_TIMEOUT) as u32;
         let cutoff = cutoff(cluster.now(), self.deadline);
         if let Some(partition) = cluster.first_failing(&partitions).filter(|_| partitions.len() > 1)
         {
@@ -152,8 +153,7 @@ impl<C: Cluster> Run<'_, C> {
         } else if self.acquire_latch().await {
             self.begin();
         } else {
-            let locked = C::Error::new(partitions[0], StepError::Locked { is_overdue: false });
-            self.fail(partitions[0], locked);
+            self.fail(partitions[0], C::Error::CONTENDED);
         }
         let next_timer = || {
             let renewal = cluster.now() + cluster.scaled(LOCK_TTL) / RENEWALS_PER_TTL;

@@ -145,6 +145,8 @@ pub trait CallError: Send + Sync + 'static {
     const OVERLOADED: Self;
     /// The deadline has passed before the request could take effect.
     const TIMED_OUT: Self;
+    /// Other requests have kept using the keys for too long.
+    const CONTENDED: Self;
 
     fn new(partition: PartitionId, kind: StepError) -> Self;
 

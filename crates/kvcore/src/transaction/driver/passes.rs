@@ -26,7 +26,7 @@ use crate::transaction::reads::{
 };
 use crate::transaction::runtime::{Observation, cutoff, millis, timeout_at};
 use crate::transaction::serve::lock_deadline;
-use crate::transaction::{Outcome, StepError, Transaction};
+use crate::transaction::{Outcome, Transaction};
 
 /// A transaction delays writes after this many passes, or takes locks below feature level 16. It
 /// takes four to notice a commit, wait for its writes, and confirm them.
@@ -84,14 +84,13 @@ pub async fn read<C: Cluster>(
         if passes == 2 && slot.is_none() {
             let admitted =
                 timeout_at(&**cluster, admit_until, cluster.admit_contended(writes.len()));
-            slot = Some(Box::pin(admitted).await.ok_or(C::Error::OVERLOADED)?);
+            slot = Some(Box::pin(admitted).await.ok_or(C::Error::CONTENDED)?);
         }
         if passes < OPTIMISTIC_PASSES {
             continue;
         }
         if cluster.now() >= cutoff {
-            let partition = reader.transaction.parts()[0].partition;
-            return Err(C::Error::new(partition, StepError::Locked { is_overdue: false }));
+            return Err(C::Error::CONTENDED);
         }
         if reader.is_nonblocking && passes < DELAYING_PASSES {
             reader.delay_writes(DELAY_MIN + 2 * cluster.now().duration_since(began));
