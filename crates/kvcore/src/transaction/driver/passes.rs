@@ -31,6 +31,9 @@ use crate::transaction::{Outcome, Transaction};
 /// A transaction delays writes after this many passes, or takes locks below feature level 16. It
 /// takes four to notice a commit, wait for its writes, and confirm them.
 const OPTIMISTIC_PASSES: u32 = 4;
+/// The further passes beside transactions. Those leave gaps between their commits, and a delay holds up
+/// their whole queue.
+const PASSES_FOR_WRITERS: u32 = 2;
 /// A transaction that delays writes takes locks after this many passes in total.
 const DELAYING_PASSES: u32 = 24;
 /// A delay lasts for this time plus two passes, unless the next pass extends it.
@@ -86,7 +89,8 @@ pub async fn read<C: Cluster>(
                 timeout_at(&**cluster, admit_until, cluster.admit_contended(writes.len()));
             slot = Some(Box::pin(admitted).await.ok_or(C::Error::CONTENDED)?);
         }
-        if passes < OPTIMISTIC_PASSES {
+        let meets_writers = holders(&reader.previous).next().is_some();
+        if passes < OPTIMISTIC_PASSES + if meets_writers { PASSES_FOR_WRITERS } else { 0 } {
             continue;
         }
         if cluster.now() >= cutoff {
