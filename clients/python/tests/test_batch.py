@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 import pytest
-from network import ABSENT, EPOCH, SILENT, TAKEN, UNKNOWN, Network
+from network import ABSENT, EPOCH, NO_LEADER, SILENT, TAKEN, UNKNOWN, Network
 
 from ringkv import (
     BatchError,
@@ -73,3 +73,11 @@ def test_an_atomic_batch_fails_as_a_whole() -> None:
         network = Network([refusal])
         with pytest.raises(error):
             network.run(batch(network.nodes(), [Incr("{shop}/orders")], True, 5.0))
+
+
+def test_an_atomic_batch_is_not_repeated_for_a_missing_value() -> None:
+    network = Network([told(NO_LEADER, PUT)] * 2)
+    with pytest.raises(BatchError) as caught:
+        network.run(batch(network.nodes(), [Get("job"), Put("job", "taken")], True, 5.0))
+    assert caught.value.results[1] == Result(version=5)
+    assert len(network.sent) == 1

@@ -65,7 +65,8 @@ def batch(
                 results[place] = result
             else:
                 attempts.note(result)
-                if result.is_open:
+                # A value that the replay of an atomic batch lacks does not come back.
+                if result.is_open and not (atomic and result.code == "no-leader"):
                     continue
                 results[place] = attempts.error()
             del open_ones[place]
