@@ -111,6 +111,21 @@ pub fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError
     }
 }
 
+/// Encodes a part of a value with variable-width integers, and without a level byte.
+pub(crate) fn encode_compact<T: Serialize>(value: &T) -> Vec<u8> {
+    let encoded = bincode::serde::encode_to_vec(value, bincode::config::standard());
+    encoded.expect("encoding plain data into memory cannot fail")
+}
+
+/// Decodes what [`encode_compact`] wrote.
+pub(crate) fn decode_compact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    let configuration = bincode::config::standard().with_limit::<DECODE_BYTES_MAX>();
+    match bincode::serde::decode_from_slice(bytes, configuration)? {
+        (value, used) if used == bytes.len() => Ok(value),
+        (_, used) => Err(DecodeError::Trailing { count: bytes.len() - used }),
+    }
+}
+
 thread_local! {
     /// The buffer that `decode_shared` is decoding, from which fields can take zero-copy slices.
     static SHARED: RefCell<Bytes> = const { RefCell::new(Bytes::new()) };

@@ -12,7 +12,6 @@ use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, RecoveryInfo}
 use crate::faults::Hold;
 use crate::flow::log_space::DiskHeadroom;
 use crate::flow::{Load, Pressure};
-use crate::group::WriteDelay;
 use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
 use crate::message::{FreeSpace, InvalidMessage, PeerMessage, TransferFailure};
@@ -25,6 +24,7 @@ use crate::shards::ShardId;
 use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
 use crate::storage::{FetchedRow, Prefetch, PrefetchTicket};
 use crate::time::Time;
+use crate::write_delay::WriteDelay;
 
 /// An input to the core.
 ///

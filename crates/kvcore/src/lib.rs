@@ -48,6 +48,7 @@ pub mod storage;
 pub mod test_store;
 pub mod time;
 pub mod transaction;
+pub mod write_delay;
 
 pub use clocks::ClusterClock;
 pub use event::{Effect, Event, Reply};

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{FutureExt, OptionFuture};
-use kvcore::group::WriteDelay;
 use kvcore::partition::transaction::{Holder, Lock};
 use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::transaction::runtime::{Observation, Runtime};
 use kvcore::transaction::serve::{Found, Query, Replica, Store};
+use kvcore::write_delay::WriteDelay;
 use kvcore::{Event, Faults, Level, Rejection, Time};
 use metrics::counter;
 use placement::PartitionId;

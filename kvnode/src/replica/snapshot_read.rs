@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use kvcore::group::WriteDelay;
 use kvcore::partition::transaction::Lock;
 use kvcore::partition::{Limits, Need};
 use kvcore::transaction::reads::{
@@ -15,6 +14,7 @@ use kvcore::transaction::reads::{
 use kvcore::transaction::serve::{
     self, Filter, Found, Query, QueryError, Replica, Rows, SharedLimit, Store,
 };
+use kvcore::write_delay::WriteDelay;
 use kvcore::{Generation, GroupId, Rejection};
 use placement::PartitionId;
 use storage::{CacheLookup, ReadPoint, StorageError, decode_system_row};

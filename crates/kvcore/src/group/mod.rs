@@ -31,7 +31,6 @@ pub(crate) use replication::leadership::successor;
 pub(crate) use replication::learner_batches::LearnerBatches;
 pub use snapshot::TransferState;
 pub(crate) use turn::{ClusterFreeSpace, CompletedSyncs, Turn};
-pub use write::delays::WriteDelay;
 pub use write::expiry::EXPIRED_ROWS_MAX;
 pub use write::proposals::LOCK_WAIT_MAX;
 pub(crate) use write::proposals::{GroupCommand, Waiter};

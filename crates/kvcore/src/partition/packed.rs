@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Limits, Record, RecordHead, WriteResult};
+use crate::codec;
 use crate::ids::Version;
 
 /// The size of the records that the results keep: a value of 4 KiB and its metadata.
@@ -56,8 +57,7 @@ impl PackedResults {
             runs.push(run[0].clone());
             runs.extend((run.len() > 1).then(|| Item::Repeat(run.len() as u16 - 1)));
         }
-        let bytes = bincode::serde::encode_to_vec(runs, configuration());
-        Self { results, bytes: bytes.expect("encoding plain data into memory cannot fail").into() }
+        Self { results, bytes: codec::encode_compact(&runs).into() }
     }
 }
 
@@ -72,8 +72,7 @@ impl TryFrom<Bytes> for PackedResults {
 
     fn try_from(bytes: Bytes) -> Result<Self, &'static str> {
         const MALFORMED: &str = "malformed packed results";
-        let (runs, _): (Vec<Item>, _) =
-            bincode::serde::decode_from_slice(&bytes, configuration()).map_err(|_| MALFORMED)?;
+        let runs: Vec<Item> = codec::decode_compact(&bytes).map_err(|_| MALFORMED)?;
         let (mut results, mut last) = (Vec::new(), Version::MISSING);
         for (index, item) in runs.iter().enumerate() {
             let (item, count) = match item {
@@ -129,10 +128,6 @@ pub(crate) fn restore_value(result: &mut WriteResult, current: WriteResult) {
 pub(crate) fn mark_reads_unknown(results: &mut [WriteResult]) {
     let reads = results.iter_mut().filter(|it| **it == WriteResult::Read(None));
     reads.for_each(|read| *read = WriteResult::ReadSkipped);
-}
-
-fn configuration() -> impl bincode::config::Config {
-    bincode::config::standard().with_limit::<{ Limits::VALUE_BYTES_CEILING }>()
 }
 
 fn issued(result: &WriteResult) -> Option<Version> {

@@ -19,6 +19,7 @@ use crate::codec::{self, Since};
 use crate::ids::LogIndex;
 use crate::partition::transaction::{Failure, Holder, Lock, TransactionId, Verdict};
 use crate::partition::{Action, ClockOffset, Condition, RecordHead, Write, WriteResult};
+pub use crate::write_delay::ReaderId;
 
 /// Returns whether a read of one key must wait for a lock that it has found.
 ///
@@ -46,7 +47,7 @@ pub struct SnapshotRequest {
     pub bytes_max: u32,
     #[serde(with = "Since::<16>")]
     pub locks: LockPolicy,
-    /// Asks the leader to [delay](crate::group::WriteDelay) writes to the keys for up to this many
+    /// Asks the leader to [delay](crate::write_delay::WriteDelay) writes to the keys for up to this many
     /// milliseconds.
     #[serde(with = "Since::<16>")]
     pub delay: Option<(ReaderId, u64)>,
@@ -72,10 +73,6 @@ pub enum LockPolicy {
     /// It waits for these, and reports the others.
     Report { wait_for: Vec<TransactionId> },
 }
-
-/// Identifies a read-only transaction that delays writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct ReaderId(pub u64);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KeyRequest {

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use kvcore::group::WriteDelay;
 use kvcore::partition::transaction::{Holder, Intent, Lock};
 use kvcore::partition::{Command, Need, RecordMap, WriteOutcome};
 use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::transaction::driver::Cluster;
 use kvcore::transaction::runtime::{Runtime, cutoff, timeout_at};
 use kvcore::transaction::serve::{self, Found, Query, QueryError, Replica, Rows, Store};
+use kvcore::write_delay::WriteDelay;
 use kvcore::{Event, GroupId, LogIndex, Rejection, Reply, Time, codec};
 use placement::PartitionId;
 use serde::de::DeserializeOwned;

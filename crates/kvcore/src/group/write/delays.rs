@@ -6,37 +6,13 @@
 
 use super::proposals::Waiter;
 use crate::group::turn::Turn;
-use crate::partition::transaction::{LockMask, lock_hash};
+use crate::partition::transaction::LockMask;
 use crate::partition::{Action, Command, Write};
 use crate::time::Time;
-use crate::transaction::reads::ReaderId;
+use crate::write_delay::WriteDelay;
 
 /// The most readers that delay writes in one partition. Further readers still profit from them.
 const READERS_MAX: usize = 256;
-
-/// A request to delay writes. It replaces the same reader's earlier request.
-#[derive(Clone, Debug)]
-pub struct WriteDelay {
-    reader: ReaderId,
-    /// The hashes of the keys, sorted.
-    keys: Vec<u64>,
-    mask: LockMask,
-    until: Time,
-}
-
-impl WriteDelay {
-    pub fn new<'a>(reader: ReaderId, keys: impl Iterator<Item = &'a [u8]>, until: Time) -> Self {
-        let mut keys: Vec<_> = keys.map(lock_hash).collect();
-        keys.sort_unstable();
-        Self { reader, mask: LockMask::of_hashes(&keys), keys, until }
-    }
-
-    /// Returns the request that ends a reader's delay.
-    #[must_use]
-    pub fn end(reader: ReaderId) -> Self {
-        Self::new(reader, std::iter::empty(), Time::ZERO)
-    }
-}
 
 /// The delays in one partition.
 #[derive(Debug, Default)]

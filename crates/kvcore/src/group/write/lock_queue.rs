@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::delays::{Delays, WriteDelay};
+use super::delays::Delays;
 use super::proposals::Waiter;
 use crate::event::Reply;
 use crate::group::turn::Turn;
@@ -22,6 +22,7 @@ use crate::partition::transaction::{
 };
 use crate::partition::{Command, WriteOutcome};
 use crate::rejection::Rejection;
+use crate::write_delay::WriteDelay;
 
 /// The blocked commands of one partition. Each keeps its share of the node's write budget.
 #[derive(Debug)]

@@ -24,12 +24,12 @@ pub use self::locks::{
 };
 pub use self::snapshot::{Filter, Found, Query, QueryError, Rows, SharedLimit, read_snapshot};
 use super::runtime::{Observation, Runtime};
-use crate::group::WriteDelay;
 use crate::ids::Generation;
 use crate::partition::transaction::{Holder, Lock};
 use crate::read_gate::{ReadGate, ReadTicket};
 use crate::rejection::Rejection;
 use crate::time::Time;
+use crate::write_delay::WriteDelay;
 
 /// Maximum attempts of a read that restarts because the replica's data was replaced, a value has
 /// expired, or a key was locked.

@@ -10,13 +10,14 @@ use placement::PartitionId;
 
 use super::locks::pass_or_wait;
 use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader, lock_deadline};
-use crate::group::{LOCK_WAIT_MAX, WriteDelay};
+use crate::group::LOCK_WAIT_MAX;
 use crate::partition::transaction::{Lock, LockMask};
 use crate::partition::{Need, Record, RecordError, RecordHead};
 use crate::rejection::Rejection;
 use crate::transaction::reads::{
     KeyRead, KeyRequest, KnownState, LockPolicy, SnapshotRead, SnapshotRequest, SnapshotResponse,
 };
+use crate::write_delay::WriteDelay;
 
 /// A read gives up after it has waited for locks this often.
 const LOCK_WAITS_MAX: usize = 2;

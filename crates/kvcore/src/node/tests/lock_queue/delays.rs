@@ -1,8 +1,8 @@
 //! Writes that readers delay.
 
 use super::*;
-use crate::group::WriteDelay;
 use crate::transaction::reads::ReaderId;
+use crate::write_delay::WriteDelay;
 
 impl Cluster {
     fn delay(&mut self, reader: u64, time: Duration) {
