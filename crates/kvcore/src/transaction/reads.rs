@@ -87,7 +87,7 @@ pub enum SnapshotResponse {
     Read(SnapshotRead),
     /// The values exceed the request's limit.
     TooLarge,
-    /// Each attempt has met another lock.
+    /// Each attempt has met another lock, or the reader must end its delay before it waits for one.
     Contended,
     /// The partition is still in the request's known state. Since feature level 16.
     Unchanged,

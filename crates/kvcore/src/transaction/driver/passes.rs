@@ -20,7 +20,7 @@ use super::{Allowance, BACKOFF_MAX, BACKOFF_MIN, CallError, Cluster, admission_d
 use crate::group::LOCK_WAIT_MAX;
 use crate::level::Level;
 use crate::partition::transaction::Holder;
-use crate::partition::{Record, RecordHead, Write, WriteResult};
+use crate::partition::{Action, Record, RecordHead, Write, WriteResult};
 use crate::transaction::reads::{
     LockPolicy, ReadOnlyTransaction, ReaderId, SnapshotRead, SnapshotRequest, SnapshotResponse,
 };
@@ -55,6 +55,7 @@ pub async fn read<C: Cluster>(
     allowance: &Allowance,
 ) -> Result<Outcome, C::Error> {
     let deadline = allowance.deadline;
+    let has_reads = values == Values::Needed && writes.iter().any(|it| it.action == Action::Read);
     let mut reader = Reader {
         cluster,
         transaction: ReadOnlyTransaction::new(writes.clone(), cluster.partitioner()?),
@@ -64,13 +65,14 @@ pub async fn read<C: Cluster>(
         previous: Vec::new(),
         is_uncommitted: BTreeMap::new(),
         delay: None,
-        budget: ReadBudget::new(&**cluster, values == Values::Needed, allowance),
+        budget: ReadBudget::new(&**cluster, has_reads, allowance),
     };
     let (cutoff, mut passes, mut backoff) = (cutoff(cluster.now(), deadline), 0, BACKOFF_MIN);
     let (admit_until, mut slot) = (admission_deadline(&**cluster, deadline), None);
     loop {
         let began = cluster.now();
         let passed = release_if_slow(&**cluster, &mut slot, pin!(reader.next_pass())).await;
+        let must_wait = matches!(passed, Err(PassError::Contended)) && reader.delay.is_some();
         match passed {
             Ok(Some(outcome)) => return Ok(outcome),
             Ok(None) | Err(PassError::Contended) => passes += 1,
@@ -90,11 +92,16 @@ pub async fn read<C: Cluster>(
             slot = Some(Box::pin(admitted).await.ok_or(C::Error::CONTENDED)?);
         }
         let meets_writers = holders(&reader.previous).next().is_some();
-        if passes < OPTIMISTIC_PASSES + if meets_writers { PASSES_FOR_WRITERS } else { 0 } {
+        let optimistic = OPTIMISTIC_PASSES + if meets_writers { PASSES_FOR_WRITERS } else { 0 };
+        if passes < optimistic && reader.delay.is_none() {
             continue;
         }
         if cluster.now() >= cutoff {
             return Err(C::Error::CONTENDED);
+        }
+        if must_wait {
+            reader.resume_writes();
+            continue;
         }
         if reader.is_nonblocking && passes < DELAYING_PASSES {
             reader.delay_writes(DELAY_MIN + 2 * cluster.now().duration_since(began));

@@ -111,6 +111,8 @@ pub struct Found {
     blocking: Holders,
     /// The holders that matter only if they have committed.
     writers: Holders,
+    /// Whether a blocking holder may still be acquiring its other locks.
+    awaits_commit: bool,
     /// Whether a key has expired by the leader's clock, but not according to the log.
     needs_tick: bool,
 }
@@ -152,7 +154,7 @@ pub async fn read_snapshot<S: Store>(
         let (point, query, applied) =
             as_leader(store, partition, request.keys.len(), deadline, take).await?;
         let replica = query.replica.clone();
-        let Some(Found { keys, bytes, mut blocking, mut writers, needs_tick }) =
+        let Some(Found { keys, bytes, mut blocking, mut writers, awaits_commit, needs_tick }) =
             store.run_query(point, query).await?
         else {
             return Ok(limit.exceeded_by(request));
@@ -162,7 +164,8 @@ pub async fn read_snapshot<S: Store>(
             blocking.append(&mut writers);
         }
         if !blocking.is_empty() {
-            if lock_waits == LOCK_WAITS_MAX {
+            // Such a holder could be waiting for this reader's delay.
+            if lock_waits == LOCK_WAITS_MAX || (awaits_commit && request.delay.is_some()) {
                 return Ok(SnapshotResponse::Contended);
             }
             lock_waits += 1;
@@ -241,6 +244,7 @@ impl Query {
             {
                 let is_awaited = matches!(&self.request.locks,
                     LockPolicy::Report { wait_for } if wait_for.contains(&lock.holder));
+                found.awaits_commit |= is_expired && !is_awaited;
                 let blocks = is_expired || is_awaited || lock.is_overdue(self.clock_ms);
                 let holders = if blocks { &mut found.blocking } else { &mut found.writers };
                 holders.insert((self.replica.partition, lock.holder), (key.clone(), lock));

@@ -131,3 +131,23 @@ fn a_reader_of_keys_that_keep_changing_needs_locks_only_if_writes_are_not_delaye
     }
     Ok(())
 }
+
+#[test]
+fn a_reader_that_waits_for_an_expired_key_does_not_delay_its_holder() -> TestResult {
+    let (mut script, [a, b, c, home]) = Script::start(Faults::NONE);
+    script.write(put_for(&a, "x", Lifetime::Millis(700)))?;
+    // The writer locks `a` immediately, and reaches `b` when `a` has expired.
+    script.inject(1, is_prepare, CallFault::Delay(800 * MILLIS));
+    let writer = script.send(vec![put(&a, "new"), put(&b, "new"), put(&home, "new")]);
+    // After six passes of 100 ms, the reader delays writes. Its eighth pass meets the expired key.
+    (0..7).for_each(|_| script.inject(2, is_snapshot, CallFault::Delay(100 * MILLIS)));
+    let reader = script.send(vec![read(&a), read(&b), read(&c)]);
+    for _ in 0..44 {
+        script.send_to(0, Operation::Write(put(&c, "x")));
+        script.world().run_for(20 * MILLIS)?;
+    }
+    assert!(script.world().counters.reads_with_delays > 0);
+    assert!(script.world().oracle.transactions.is_committed(writer));
+    assert_eq!(values(&script.outcome(reader)?), ["new", "new", "x"]);
+    script.finish()
+}
