@@ -53,6 +53,8 @@ pub struct Coordinator {
     /// Whether an earlier attempt may have taken effect. Only its idempotency key made the retry
     /// safe.
     is_in_doubt: bool,
+    /// The number of commits that the home may have aborted because a record had expired.
+    expirations: u8,
     has_timed_out: bool,
     has_responded: bool,
     /// Whether the coordinator only acquires `reservation`. All parts are then participants.
@@ -141,6 +143,7 @@ impl Coordinator {
             read_share: 0,
             failure: None,
             is_in_doubt: false,
+            expirations: 0,
             has_timed_out: false,
             has_responded: false,
             is_reserving: false,

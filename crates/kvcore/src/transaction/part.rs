@@ -38,6 +38,10 @@ impl Part {
         self.writes.iter().any(|write| write.action == Action::Read)
     }
 
+    pub(super) fn has_conditions(&self) -> bool {
+        self.writes.iter().any(|write| write.condition != Condition::Always)
+    }
+
     pub(super) fn changes_keys(&self) -> bool {
         self.writes.iter().any(|write| write.action.changes_key())
     }

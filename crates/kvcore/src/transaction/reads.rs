@@ -18,7 +18,7 @@ pub use super::part::Part;
 use crate::codec::{self, Since};
 use crate::ids::LogIndex;
 use crate::partition::transaction::{Failure, Holder, Lock, TransactionId, Verdict};
-use crate::partition::{Action, ClockOffset, Condition, RecordHead, Write, WriteResult};
+use crate::partition::{Action, ClockOffset, RecordHead, Write, WriteResult};
 pub use crate::write_delay::ReaderId;
 
 /// Returns whether a read of one key must wait for a lock that it has found.
@@ -195,7 +195,7 @@ impl ReadOnlyTransaction {
 
     #[must_use]
     pub fn has_conditions(&self) -> bool {
-        self.parts.iter().flat_map(|part| &part.writes).any(|it| it.condition != Condition::Always)
+        self.parts.iter().any(Part::has_conditions)
     }
 
     /// Returns the outcome, given a pass over each part. It needs another pass to confirm it, unless

@@ -8,6 +8,11 @@ use crate::partition::transaction::{
 use crate::partition::{StoredResult, WriteResult, packed};
 use crate::transaction::part::with_final_versions;
 
+/// After this many attempts have met an expiry, only conditions must still hold at the commit of a
+/// transaction that writes. With many short TTLs, it could otherwise never commit. Its keys are locked,
+/// so nobody sees them expire before it does.
+const EXPIRATIONS_MAX: u8 = 2;
+
 impl Coordinator {
     pub(super) fn commit(&mut self, actions: &mut Vec<Action>) {
         if let Some(failure) = &self.failure {
@@ -18,10 +23,14 @@ impl Coordinator {
             self.release(actions);
         }
         let (mut tickets, mut idempotency) = (Vec::new(), self.idempotency.clone());
+        let writes = || {
+            self.home.changes_keys() || self.participants.iter().any(|it| it.part.changes_keys())
+        };
+        let is_strict = self.expirations < EXPIRATIONS_MAX || !writes();
         let (mut expiry_times, mut starts_ttls) = (Vec::new(), false);
         for Participant { part, progress } in &self.participants {
             let Progress::Prepared { ticket, results, valid_until_ms } = progress else { continue };
-            expiry_times.extend(*valid_until_ms);
+            expiry_times.extend(valid_until_ms.filter(|_| is_strict || part.has_conditions()));
             starts_ttls |= self.priority.is_some() && part.writes.iter().any(has_ttl);
             tickets.push((part.partition, *ticket));
             if let Some(idempotency) = &mut idempotency {
@@ -148,6 +157,12 @@ impl Coordinator {
                 self.resolve(results, committed_ms, actions)
             }
             Verdict::Aborted => {
+                let can_expire = |it: &Participant| {
+                    matches!(it.progress, Progress::Prepared { valid_until_ms: Some(_), .. })
+                };
+                self.expirations = self
+                    .expirations
+                    .saturating_add(self.participants.iter().any(can_expire).into());
                 actions.push(Action::Forget { home: self.home.partition, id: self.id });
                 match self.priority.is_some() && self.phase == Phase::Committing {
                     true => self.restart(actions),

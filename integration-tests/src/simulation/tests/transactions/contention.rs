@@ -151,3 +151,14 @@ fn a_reader_that_waits_for_an_expired_key_does_not_delay_its_holder() -> TestRes
     assert_eq!(values(&script.outcome(reader)?), ["new", "new", "x"]);
     script.finish()
 }
+
+#[test]
+fn a_transaction_commits_although_a_key_that_it_reads_expires_in_every_attempt() -> TestResult {
+    let (mut script, [a, b, c, home]) = Script::start(Faults::NONE);
+    let expiring = [(&a, 100), (&b, 300), (&c, 500)];
+    script.commit(expiring.map(|(key, ttl)| put_for(key, "x", Lifetime::Millis(ttl))).to_vec())?;
+    (0..3).for_each(|_| script.inject(HOME, is_commit, CallFault::Delay(190 * MILLIS)));
+    let outcome = script.commit(vec![read(&a), read(&b), read(&c), put(&home, "x")])?;
+    assert_eq!(values(&outcome), ["", "", "x"]);
+    script.finish()
+}
