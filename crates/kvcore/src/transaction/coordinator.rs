@@ -163,7 +163,7 @@ impl Coordinator {
         !self.participants.is_empty() || self.idempotency.is_some() || !self.home.changes_keys()
     }
 
-    /// Returns whether the client has its outcome and no response is outstanding.
+    /// Returns whether the client has its outcome and no response is needed.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.phase == Phase::Done
@@ -241,7 +241,7 @@ impl Coordinator {
     }
 
     /// Notes that the request's deadline has passed. The client gets its outcome now, or with the
-    /// responses to the outstanding prepares or commit, which have that deadline too.
+    /// responses to a commit or to prepares without a priority, which have that deadline too.
     pub fn time_out(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
         self.has_timed_out = true;
@@ -249,6 +249,11 @@ impl Coordinator {
             Phase::Paused(partition) => self.abandon(*partition, &mut actions),
             Phase::Aborting => self.respond(Outcome::Unknown, &mut actions),
             Phase::Resolving(_) => self.respond(Outcome::Committed(self.results()), &mut actions),
+            Phase::Preparing if self.priority.is_some() => {
+                let waiting =
+                    self.participants.iter().find(|it| it.progress == Progress::Preparing);
+                self.abandon(waiting.map_or(&self.home, |it| &it.part).partition, &mut actions);
+            }
             Phase::Preparing | Phase::Committing | Phase::Done => {}
         }
         actions
@@ -264,7 +269,7 @@ impl Coordinator {
         let index = self.participants.binary_search_by_key(&step.partition, |it| it.part.partition);
         match (&self.phase, index) {
             _ if step.id != self.id || matches!(self.phase, Phase::Paused(_) | Phase::Done) => {
-                // The prepare of a wounded attempt may have been applied after its release.
+                // The prepare of an abandoned attempt may have been applied after its release.
                 if let Ok(TransactionOutcome::Prepared { .. }) = response {
                     let command = Verdict::Aborted.resolve(step.id, step.partition);
                     actions.push(Action::Release { partition: step.partition, command });
@@ -322,7 +327,12 @@ impl Coordinator {
         }
         for Participant { part, progress } in &mut self.participants {
             let before = std::mem::replace(progress, Progress::Idle);
-            if matches!(before, Progress::Prepared { .. } | Progress::Stopped(StepError::Unknown)) {
+            if matches!(
+                before,
+                Progress::Preparing
+                    | Progress::Prepared { .. }
+                    | Progress::Stopped(StepError::Unknown)
+            ) {
                 let command = Verdict::Aborted.resolve(self.id, part.partition);
                 actions.push(Action::Release { partition: part.partition, command });
             }

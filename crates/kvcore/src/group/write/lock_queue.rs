@@ -131,8 +131,8 @@ impl<R> LockQueue<R> {
         turn: &mut Turn<'_, R>,
     ) {
         let entry = Entry { is_held: blocker == Blocker::Hold, ..Entry::new(command, waiter) };
-        if blocker.is_overdue() || !entry.may_wait(turn) {
-            return reject(entry.waiter, blocker.is_overdue(), turn);
+        if blocker.is_overdue() {
+            return reject(entry.waiter, true, turn);
         }
         self.insert(entry, turn);
     }
@@ -168,6 +168,8 @@ impl<R> LockQueue<R> {
             let (own, rank) = (entry.holder(), entry.rank());
             let holders = entry.keys.iter().filter_map(|key| self.locks.get(key).copied());
             let holders: Vec<_> = holders.filter(|holder| Some(*holder) != own).collect();
+            // A step wounds even if it cannot wait, because it is sent again.
+            let claim = entry.wait_for(&holders, &mut released.to_wound);
             let is_claimed = |key| claims.get(key).is_some_and(|claim| *claim < rank);
             if holders.is_empty()
                 && !entry.is_held
@@ -177,7 +179,6 @@ impl<R> LockQueue<R> {
                 self.locks.extend(entry.keys.iter().filter_map(|key| Some((*key, own?))));
                 released.commands.push((entry.command, entry.waiter));
             } else if entry.may_wait(turn) {
-                let claim = entry.wait_for(&holders, &mut released.to_wound);
                 for key in
                     entry.keys.iter().filter(|it| !entry.is_held && !self.locks.contains_key(it))
                 {

@@ -290,6 +290,11 @@ impl<C: Cluster> Run<'_, C> {
         let (cluster, began) = (&**self.cluster, self.cluster.now());
         let step_deadline = self.deadline.min(began + self.step_timeout);
         let (deadline, may_wait) = match &command {
+            // A leader does not queue a command whose deadline is within a tick. The coordinator
+            // abandons this prepare at the request's deadline.
+            Command::Transaction(TransactionCommand::Prepare(it)) if it.priority.is_some() => {
+                (began + self.step_timeout.max(cluster.scaled(ATTEMPT_TIMEOUT)), true)
+            }
             Command::Transaction(TransactionCommand::Prepare(it)) => (step_deadline, it.may_wait()),
             Command::Transaction(TransactionCommand::Commit(_)) => {
                 let may_time_out = self.coordinator.survives_lost_commit();

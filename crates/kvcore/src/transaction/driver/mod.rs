@@ -179,7 +179,9 @@ impl DriverState {
 /// Returns until when a request may wait in a queue of this node. With any later start, an overloaded
 /// node would spend its time on requests that miss their deadlines.
 fn admission_deadline(runtime: &impl Runtime, deadline: Instant) -> Instant {
-    deadline - deadline.saturating_duration_since(runtime.now()) / 4
+    const WORK_TIME_MIN: Duration = Duration::from_millis(250);
+    let remaining = deadline.saturating_duration_since(runtime.now());
+    deadline - WORK_TIME_MIN.clamp(remaining / 4, remaining / 2)
 }
 
 /// Executes a transaction of at least one operation, in place of a reservation if there is one.

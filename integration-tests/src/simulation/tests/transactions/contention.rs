@@ -162,3 +162,19 @@ fn a_transaction_commits_although_a_key_that_it_reads_expires_in_every_attempt()
     assert_eq!(values(&outcome), ["", "", "x"]);
     script.finish()
 }
+
+#[test]
+fn a_waiting_transaction_ends_at_its_deadline_and_leaves_no_locks() -> TestResult {
+    let (mut script, [a, b, _, home]) = Script::start(Faults::NONE);
+    script.inject(0, is_prepare, CallFault::Delay(200 * MILLIS));
+    let writes = vec![put(&a, "x"), put(&b, "x"), put(&home, "x")];
+    let (world, operation) =
+        (script.world(), Operation::Transaction { writes, has_idempotency_key: false });
+    let request = world.oracle.transactions.add_request(operation);
+    world.send_request(0, request, 0, 100 * MILLIS);
+    world.run_for(100 * MILLIS)?;
+    assert!(matches!(world.transactions.outcomes[&request], Outcome::NotApplied(_)));
+    world.run_for(200 * MILLIS)?;
+    assert_eq!(world.oracle.transactions.intents(), 0);
+    script.finish()
+}

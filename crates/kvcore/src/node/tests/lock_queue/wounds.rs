@@ -47,3 +47,14 @@ fn a_holder_that_overtakes_a_blocked_prepare_is_wounded_immediately() {
     cluster.submit(ranked(3, 30, &["b"]));
     assert_eq!(cluster.trio.wounded, [id(3)]);
 }
+
+#[test]
+fn a_step_without_the_time_to_wait_still_wounds() {
+    let mut cluster = Cluster::new();
+    cluster.submit(ranked(1, 20, &["n"]));
+    let (command, wait_until) = (ranked(2, 10, &["n"]), cluster.trio.now);
+    let write = |reply| Event::Write { partition: PARTITION, command, reply, wait_until };
+    let request = cluster.trio.send(cluster.leader, write);
+    assert_eq!(Some(cluster.wait_for(request)), LOCKED);
+    assert_eq!(cluster.trio.wounded, [id(1)]);
+}
