@@ -229,6 +229,12 @@ impl Coordinator {
         actions
     }
 
+    /// Restarts an attempt that has no priority and is still acquiring locks. Call it once the cluster
+    /// has feature level 16, because all newer transactions would go first.
+    pub fn upgrade(&mut self) -> Vec<Action> {
+        if self.priority.is_none() { self.on_wounded(self.id) } else { Vec::new() }
+    }
+
     /// Begins the first attempt, or the next after an [`Action::Retry`]. The ID must be new.
     pub fn begin(&mut self, id: TransactionId) -> Vec<Action> {
         let mut actions = Vec::new();

@@ -317,3 +317,20 @@ fn nodes_do_not_push_each_others_timestamps_further_ahead() {
         assert_eq!(other.next(now_ms, 0).timestamp_ms, now_ms + ahead_ms);
     }
 }
+
+#[test]
+fn an_upgrade_restarts_only_an_attempt_without_a_priority() {
+    let mut cluster = Cluster::new();
+    let transaction =
+        Transaction { writes: vec![increment("a"), increment("b")], idempotency_key: None };
+    let mut coordinator = Coordinator::new(transaction, partition_of, 1000, Faults::NONE);
+    coordinator.begin(cluster.next_id());
+    assert!(matches!(coordinator.upgrade()[..], [Action::Retry { .. }]));
+    coordinator.prioritize(Priority {
+        timestamp_ms: 0,
+        coordinator: NodeId::from_u128(0),
+        sequence: 0,
+    });
+    coordinator.begin(cluster.next_id());
+    assert_eq!(coordinator.upgrade(), []);
+}

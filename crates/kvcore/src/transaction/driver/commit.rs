@@ -169,7 +169,11 @@ impl<C: Cluster> Run<'_, C> {
                 Either::Left((None, _)) => break,
                 Either::Right(_) if cluster.now() >= cutoff => self.time_out(),
                 Either::Right(_) => {
-                    self.execute(self.coordinator.renew());
+                    if cluster.level() >= Level::WOUND_WAIT {
+                        let actions =
+                            [self.coordinator.renew(), self.coordinator.upgrade()].concat();
+                        self.execute(actions);
+                    }
                     timer.set(next_timer());
                 }
             }
