@@ -77,7 +77,7 @@ def test_an_atomic_batch_fails_as_a_whole() -> None:
 
 def test_an_atomic_batch_is_not_repeated_for_a_missing_value() -> None:
     network = Network([told(NO_LEADER, PUT)] * 2)
-    with pytest.raises(BatchError) as caught:
+    with pytest.raises(BatchError, match="do not repeat the batch") as caught:
         network.run(batch(network.nodes(), [Get("job"), Put("job", "taken")], True, 5.0))
     assert caught.value.results[1] == Result(version=5)
     assert len(network.sent) == 1

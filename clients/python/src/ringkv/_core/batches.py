@@ -74,7 +74,15 @@ def batch(
             break
         yield Sleep(PAUSE_SECONDS_MAX)
     results |= {place: attempts.error() for place, attempts in open_ones.items()}
-    return all_results([results[place] for place in range(len(operations))])
+    ordered = [results[place] for place in range(len(operations))]
+    for index, found in enumerate(ordered):
+        if atomic and not is_read and isinstance(found, RingkvError) and found.code == "no-leader":
+            message = (
+                f"the batch is committed, but the value that operation {index} read is not "
+                "available: read the key again, and do not repeat the batch"
+            )
+            raise BatchError(message, ordered)
+    return all_results(ordered)
 
 
 def read_result(operation: Operation, told: dict[str, Any]) -> Result | Problem:
