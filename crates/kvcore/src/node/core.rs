@@ -172,11 +172,12 @@ impl<R> Core<R> {
         if self.parts.hosts().any(Host::is_dirty) {
             return self.last_turn;
         }
+        let next = self.next_tick.min(self.parts.shard.host.lock_deadline());
         if self.parts.hosts().any(Host::is_transferring_leadership) {
             // A leadership transfer times out in less than a tick.
-            return self.next_tick.min(self.last_turn + self.settings.leader_transfer_timeout_min);
+            return next.min(self.last_turn + self.settings.leader_transfer_timeout_min);
         }
-        self.next_tick
+        next
     }
 
     /// Returns a summary of each replica in this core.
@@ -356,6 +357,7 @@ impl<R> Core<R> {
             }
         }
         if !parts.is_fenced() {
+            parts.shard.host.end_lock_waits(&mut turn);
             // Ticks are at least one interval apart. Ticks missed during a stall are skipped.
             if now >= self.next_tick {
                 let missed = now.since(self.next_tick).as_nanos() / settings.tick.as_nanos();

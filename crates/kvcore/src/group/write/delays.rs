@@ -4,6 +4,7 @@
 //! Delays are kept in memory only, and affect only progress. A write waits only for the readers that
 //! it has met first, so it cannot starve. Readers never wait for delayed writes.
 
+use super::lock_queue::TIMER_SLACK;
 use super::proposals::Waiter;
 use crate::group::turn::Turn;
 use crate::partition::transaction::LockMask;
@@ -48,7 +49,7 @@ impl Delays {
         waiter: &mut Waiter<R>,
         turn: &Turn<'_, R>,
     ) -> bool {
-        if self.is_empty() || turn.now + turn.settings.raft_tick() > waiter.delay_until {
+        if self.is_empty() || turn.now + TIMER_SLACK > waiter.delay_until {
             return false;
         }
         let (mask, last) =

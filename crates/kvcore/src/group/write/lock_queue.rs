@@ -11,6 +11,7 @@
 //! - A step that replaces locks goes ahead of the commands that wait for them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::delays::Delays;
 use super::proposals::Waiter;
@@ -22,7 +23,11 @@ use crate::partition::transaction::{
 };
 use crate::partition::{Command, WriteOutcome};
 use crate::rejection::Rejection;
+use crate::time::Time;
 use crate::write_delay::WriteDelay;
+
+/// A wait may end this much early, so that one pass over the queue ends many waits.
+pub(super) const TIMER_SLACK: Duration = Duration::from_millis(5);
 
 /// The blocked commands of one partition. Each keeps its share of the node's write budget.
 #[derive(Debug)]
@@ -33,6 +38,7 @@ pub(crate) struct LockQueue<R> {
     /// was last empty.
     locks: BTreeMap<u64, Holder>,
     delays: Delays,
+    deadline: Time,
 }
 
 /// What the leader must do after a change of the queue.
@@ -66,7 +72,8 @@ enum Rank {
 
 impl<R> Default for LockQueue<R> {
     fn default() -> Self {
-        Self { entries: Vec::new(), locks: BTreeMap::new(), delays: Delays::default() }
+        let (entries, locks, delays) = Default::default();
+        Self { entries, locks, delays, deadline: Time::NEVER }
     }
 }
 
@@ -77,6 +84,11 @@ impl<R> LockQueue<R> {
 
     pub fn has_commands(&self) -> bool {
         !self.entries.is_empty()
+    }
+
+    /// Returns when [`LockQueue::release`] must run, because a command's wait ends.
+    pub fn deadline(&self) -> Time {
+        self.deadline
     }
 
     /// Starts, extends or ends a reader's delay. Call [`LockQueue::release`] next.
@@ -157,11 +169,11 @@ impl<R> LockQueue<R> {
         matches!(command, Command::Transaction(_)) || matches!(outcome, WriteOutcome::Blocked(_))
     }
 
-    /// Releases the commands that nothing blocks anymore, and rejects those that cannot wait for
-    /// another tick.
+    /// Releases the commands that nothing blocks anymore, and rejects those that are out of time.
     pub fn release(&mut self, turn: &mut Turn<'_, R>) -> Released<R> {
         let mut released = Released { commands: Vec::new(), to_wound: BTreeSet::new() };
         self.delays.expire(turn.now);
+        self.deadline = Time::NEVER;
         // A prepare waits if one of its keys is claimed with a lower rank.
         let mut claims: BTreeMap<u64, Rank> = BTreeMap::new();
         for mut entry in std::mem::take(&mut self.entries) {
@@ -184,6 +196,7 @@ impl<R> LockQueue<R> {
                 {
                     claims.entry(*key).and_modify(|it| *it = claim.min(*it)).or_insert(claim);
                 }
+                self.deadline = self.deadline.min(entry.deadline(turn));
                 self.entries.push(entry);
             } else {
                 reject(entry.waiter, false, turn);
@@ -207,6 +220,7 @@ impl<R> LockQueue<R> {
             return reject(entry.waiter, false, turn);
         }
         let position = self.entries.partition_point(|it| it.rank() <= entry.rank());
+        self.deadline = self.deadline.min(entry.deadline(turn));
         self.entries.insert(position, entry);
     }
 }
@@ -237,7 +251,13 @@ impl<R> Entry<R> {
 
     fn may_wait(&self, turn: &Turn<'_, R>) -> bool {
         prepare_of(&self.command).is_none_or(Prepare::may_wait)
-            && turn.now + turn.settings.raft_tick() <= self.waiter.wait_until
+            && turn.now + TIMER_SLACK <= self.waiter.wait_until
+    }
+
+    fn deadline(&self, turn: &Turn<'_, R>) -> Time {
+        let Waiter { wait_until, delay_until, last_reader, .. } = self.waiter;
+        let is_delayed = last_reader.is_some() && turn.now + TIMER_SLACK <= delay_until;
+        if is_delayed { delay_until } else { wait_until }
     }
 
     /// Wounds the holders that the command must not wait for. Returns the rank of its claims.

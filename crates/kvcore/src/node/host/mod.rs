@@ -6,6 +6,7 @@
 mod desired;
 mod leadership;
 mod lifecycle;
+mod lock_timer;
 mod log_usage;
 mod peers;
 mod reconcile;
@@ -19,6 +20,7 @@ use placement::NodeId;
 use raft::eraftpb::{Entry, Message};
 
 use self::desired::DesiredReplicas;
+use self::lock_timer::LockTimer;
 use self::log_usage::LogUsage;
 use self::peers::Peers;
 use self::sleep::Sleep;
@@ -76,6 +78,7 @@ pub(super) struct Host<R> {
     /// A new replica starts above it, and so never sees its predecessor's data.
     generations: BTreeMap<GroupId, Generation>,
     transferring: BTreeSet<GroupId>,
+    lock_timer: LockTimer,
     /// Groups with committed but unapplied entries.
     unapplied: BTreeSet<GroupId>,
     /// Groups that need to be driven. Once driven, a group is in `driven` until the turn ends.
@@ -116,6 +119,7 @@ impl<R> Host<R> {
                 .collect(),
             generations: BTreeMap::new(),
             transferring: BTreeSet::new(),
+            lock_timer: LockTimer::default(),
             unapplied: BTreeSet::new(),
             dirty: BTreeSet::new(),
             driven: Vec::new(),
@@ -418,6 +422,7 @@ impl<R> Host<R> {
             if let Some(replica) = &mut replica {
                 replica.publish_applied(effects);
                 self.log_usage.update(replica);
+                self.lock_timer.set(group, replica.proposer.lock_queue.deadline());
                 replica.take_awaited_sync().inspect(|sync| disk.wake_after(*sync, group));
             }
             let replica = replica.as_deref();
@@ -435,5 +440,6 @@ impl<R> Host<R> {
         self.replicas.iter().for_each(|replica| replica.raft.gate().close());
         self.dirty.clear();
         self.transferring.clear();
+        self.lock_timer = LockTimer::default();
     }
 }

@@ -268,14 +268,15 @@ fn a_command_waits_until_its_deadline_or_the_leaders_limit_and_is_not_applied() 
     let mut cluster = Cluster::new();
     cluster.lock(1, &["k"]);
     let (began, command) = (cluster.trio.now, put("k", "v"));
-    let wait_until = began + LOCK_WAIT_MAX / 2;
+    let less_than_a_tick = SECOND * 7 / 100;
+    let wait_until = began + less_than_a_tick;
     let unlimited = cluster.send(command.clone());
     let write = |reply| Event::Write { partition: PARTITION, command, reply, wait_until };
     let limited = cluster.trio.send(cluster.leader, write);
-    for (request, limit) in [(limited, LOCK_WAIT_MAX / 2), (unlimited, LOCK_WAIT_MAX)] {
+    for (request, limit) in [(limited, less_than_a_tick), (unlimited, LOCK_WAIT_MAX)] {
         assert_eq!(Some(cluster.wait_for(request)), LOCKED);
-        let (waited, tick) = (cluster.trio.now.since(began), cluster.trio.settings.raft_tick());
-        assert!(limit - tick <= waited && waited <= limit + tick / 2, "{waited:?} of {limit:?}");
+        let waited = cluster.trio.now.since(began);
+        assert!(limit <= waited && waited <= limit + SECOND / 100, "{waited:?} of {limit:?}");
     }
     cluster.submit(resolve(1, None));
     assert_eq!(cluster.value(cluster.leader, "k"), None);

@@ -294,8 +294,8 @@ impl<C: Cluster> Run<'_, C> {
         let (cluster, began) = (&**self.cluster, self.cluster.now());
         let step_deadline = self.deadline.min(began + self.step_timeout);
         let (deadline, may_wait) = match &command {
-            // A leader does not queue a command whose deadline is within a tick. The coordinator
-            // abandons this prepare at the request's deadline.
+            // A call that times out would mark a healthy partition as failing. The coordinator
+            // abandons this prepare at the request's deadline instead.
             Command::Transaction(TransactionCommand::Prepare(it)) if it.priority.is_some() => {
                 (began + self.step_timeout.max(cluster.scaled(ATTEMPT_TIMEOUT)), true)
             }
