@@ -247,6 +247,8 @@ counters! {
     two_pass_reads_repeated,
     /// Reads that passed the lock of an uncommitted transaction.
     locks_passed,
+    /// Transactions that had their home at a popular key.
+    homes_moved,
     /// Read-only transactions that delayed writes.
     reads_with_delays,
     /// Times that a transaction reserved more memory for values.

@@ -74,6 +74,7 @@ impl Runtime for LocalStore {
             Observation::LockWait => self.counters.lock_waits.increment(1),
             Observation::PassesCompared { are_equal: true }
             | Observation::LockPassed
+            | Observation::HomeMoved
             | Observation::Wound
             | Observation::CutDrains
             | Observation::ReadOnlyDrains => {}

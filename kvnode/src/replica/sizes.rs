@@ -88,16 +88,24 @@ pub(crate) fn is_valid_step(
     partition: PartitionId,
     count: usize,
 ) -> bool {
+    // Without a priority, only the order of the partitions prevents deadlocks.
+    let are_valid = |participant: PartitionId, home: PartitionId, has_priority: bool| {
+        participant.max(home).as_usize() < count
+            && (participant < home || (has_priority && participant != home))
+    };
     let is_valid = match step {
         TransactionCommand::Prepare(prepare) => {
             let is_reservation = prepare.home == partition
                 && !prepare.writes.iter().any(|it| it.action.changes_key());
-            (prepare.home > partition || is_reservation) && prepare.home.as_usize() < count
+            is_reservation || are_valid(partition, prepare.home, prepare.priority.is_some())
         }
         TransactionCommand::Commit(commit) => {
             commit.positions.len() == commit.writes.len()
                 && commit.tickets.len() < Limits::BATCH_MAX
-                && commit.tickets.iter().all(|(participant, _)| *participant < partition)
+                && commit
+                    .tickets
+                    .iter()
+                    .all(|(it, _)| are_valid(*it, partition, commit.priority.is_some()))
                 && commit.idempotency.as_ref().is_none_or(|it| {
                     it.key.is_valid()
                         && check_key(&it.scope).is_ok()

@@ -151,7 +151,31 @@ impl Coordinator {
         }
     }
 
-    /// Returns the transaction's partitions in ascending order. The last is its home.
+    /// Returns whether a participant can be the home instead. A retry of a request with an idempotency
+    /// key must find its record, so it needs the same home on every node.
+    #[must_use]
+    pub fn may_move_home(&self) -> bool {
+        self.idempotency.is_none() && !self.participants.is_empty()
+    }
+
+    /// Makes a participant the home, before the first attempt. All attempts then need a priority.
+    /// Returns `false` if the partition is no participant.
+    pub fn move_home(&mut self, partition: PartitionId) -> bool {
+        assert!(self.may_move_home() && self.id == TransactionId::default(), "the home is fixed");
+        let mut parts = self.participants.iter_mut().map(|it| &mut it.part);
+        let Some(part) = parts.find(|it| it.partition == partition) else { return false };
+        std::mem::swap(part, &mut self.home);
+        self.participants.sort_by_key(|it| it.part.partition);
+        true
+    }
+
+    /// Returns the key of each operation with its partition, ending with those of the home.
+    pub fn keys(&self) -> impl Iterator<Item = (PartitionId, &[u8])> {
+        let parts = self.participants.iter().map(|it| &it.part).chain([&self.home]);
+        parts.flat_map(|part| part.writes.iter().map(|write| (part.partition, &write.key[..])))
+    }
+
+    /// Returns the transaction's partitions. The last is its home.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.participants.iter().map(|it| it.part.partition).chain([self.home.partition])
     }

@@ -31,6 +31,8 @@ pub trait Runtime: Send + Sync + 'static {
 pub enum Observation {
     /// An attempt of a transaction has ended without effect.
     Retry(Setback),
+    /// A transaction has its home at a popular key.
+    HomeMoved,
     /// A wounded attempt is aborted.
     Wound,
     /// Two passes of a read-only transaction were compared.

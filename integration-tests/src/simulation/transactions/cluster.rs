@@ -75,6 +75,7 @@ impl Runtime for Task {
                 Observation::PassesCompared { are_equal: true } => &mut counters.two_pass_reads,
                 Observation::PassesCompared { .. } => &mut counters.two_pass_reads_repeated,
                 Observation::LockingRead => &mut counters.reads_with_locks,
+                Observation::HomeMoved => &mut counters.homes_moved,
                 Observation::Wound => &mut counters.wounds,
                 Observation::DelayingRead => &mut counters.reads_with_delays,
                 Observation::LockPassed => &mut counters.locks_passed,

@@ -1,8 +1,8 @@
 //! The case `shared-key`: every transaction writes one shared key and one other key, while plain
 //! puts write the shared key too.
 //!
-//! A transaction's home is its highest partition. The shared key is in the middle of the ring, so
-//! the other key decides whether the shared key is in the participant or in the home.
+//! The default home is the highest partition. The shared key is in the middle of the ring, so the
+//! other key decides whether the node has to move the home to the shared key.
 
 use std::cmp::Ordering;
 
@@ -29,7 +29,7 @@ pub fn run(run: &mut Run) -> Result<()> {
     let shared = keys.iter().find(|key| key.partition == SHARED_PARTITION);
     let shared = *shared.context("no key is in the shared partition")?;
     let plain = Load { key_sets: Some(keys::numbers(&[vec![shared]])), ..puts(run) };
-    let roles = [("participant", Ordering::Greater), ("home", Ordering::Less)];
+    let roles = [("lower partition", Ordering::Greater), ("higher partition", Ordering::Less)];
     let loads = roles.map(|(name, side)| {
         let others = keys.iter().filter(|key| key.partition.cmp(&SHARED_PARTITION) == side);
         // The other key comes first, so that all nodes coordinate.

@@ -1,7 +1,7 @@
 //! A partition's part in transactions over several partitions: two-phase commit with exclusive
 //! locks.
 //!
-//! A transaction's highest partition is its *home*, and the others are *participants*. A participant
+//! One of a transaction's partitions is its *home*, and the others are *participants*. A participant
 //! locks its keys and stores an *intent*. The home takes no locks: it executes its operations and
 //! stores the *decision* in one step, which is the commit point. The participants then resolve
 //! their intents by that decision.

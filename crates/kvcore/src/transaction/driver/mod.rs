@@ -5,6 +5,7 @@
 //!
 //! - `commit`: two-phase commit and reservations.
 //! - `latches`: the queues in which transactions wait before they take locks.
+//! - `popularity`: the key counts by which a transaction chooses its home.
 //! - `passes`: read-only transactions.
 //! - `read_budget`: the memory for the values that either kind reads.
 //! - `lock_wait`: the retries of any request that has met a lock.
@@ -17,6 +18,7 @@ mod cut;
 mod latches;
 mod lock_wait;
 mod passes;
+mod popularity;
 mod read_budget;
 
 use std::collections::BTreeMap;
@@ -161,6 +163,7 @@ pub struct DriverState {
     ids: IdSource,
     pub to_forget: cleanup::ForgetQueue,
     latches: latches::Latches,
+    popularity: popularity::Popularity,
     /// The attempts that are acquiring locks in several partitions.
     preparing: BTreeMap<TransactionId, oneshot::Sender<()>>,
     /// The number of priorities that were issued.

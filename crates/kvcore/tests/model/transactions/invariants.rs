@@ -53,7 +53,8 @@ impl TransactionModel {
     fn is_atomic(&self, state: &State, number: usize) -> bool {
         let partitions = || self.scenario.transactions[number].iter().map(partition_of_write);
         let count = |id| self.executions(number, state.partition(id).executions);
-        let home = partitions().max().expect("a transaction has an operation");
+        let highest = partitions().max().expect("a transaction has an operation");
+        let home = self.scenario.moved_home_of(number).unwrap_or(highest);
         let is_pending = |id: PartitionId| {
             let request_of = |number| self.scenario.request_of(number);
             state.partition(id).decoded.intents.iter().any(|intent| {

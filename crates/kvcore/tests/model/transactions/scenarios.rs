@@ -22,6 +22,8 @@ pub struct Scenario {
     pub attempts_max: u8,
     /// The number of coordinators, from the first, that are below feature level 16.
     pub unprioritized: usize,
+    /// The home of the last coordinator, if that is not its highest partition.
+    pub moved_home: Option<PartitionId>,
     /// The keys that the first coordinator reserves before its transaction.
     pub reserved: Vec<Write>,
     /// Single-key writes, one after another.
@@ -81,6 +83,12 @@ impl Scenario {
     #[must_use]
     pub fn request_of(&self, coordinator: usize) -> Request {
         Request::Transaction(if self.is_one_request { 0 } else { coordinator })
+    }
+
+    /// Returns the partition to which a coordinator moves its home.
+    #[must_use]
+    pub fn moved_home_of(&self, coordinator: usize) -> Option<PartitionId> {
+        self.moved_home.filter(|_| coordinator + 1 == self.transactions.len())
     }
 
     /// Returns the partition of the key with a TTL.
@@ -168,6 +176,19 @@ pub fn mixed_levels() -> Scenario {
 pub fn waiting_commit() -> Scenario {
     let transactions = vec![increments("ab"), increments("abc")];
     Scenario { name: "waiting commit", transactions, ..wound_wait() }
+}
+
+/// Each transaction locks the key at the other's home. The first may be below feature level 16.
+#[must_use]
+pub fn opposite_homes(unprioritized: usize) -> Scenario {
+    Scenario {
+        name: "opposite homes",
+        transactions: vec![increments("ab"), increments("ab")],
+        unprioritized,
+        moved_home: Some(partition_of(b"a")),
+        goals: vec![Goal::Wounded, Goal::Committed],
+        ..wound_wait()
+    }
 }
 
 /// A reservation wounds a transaction on its keys or waits for it, and is then replaced.

@@ -79,6 +79,9 @@ impl TransactionModel {
                 }
                 false => Coordinator::new(transaction, partition_of, TIMEOUT_MS, self.faults),
             };
+            if let Some(home) = self.scenario.moved_home_of(number) {
+                assert!(coordinator.move_home(home));
+            }
             if number >= self.scenario.unprioritized {
                 let (node, sequence) = (NodeId::from_u128(0), number as u64);
                 coordinator.prioritize(Priority { timestamp_ms: 0, coordinator: node, sequence });

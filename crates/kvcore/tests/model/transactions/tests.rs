@@ -175,6 +175,12 @@ fn transactions_with_and_without_priorities_never_deadlock() {
 }
 
 #[test]
+fn transactions_with_opposite_homes_never_deadlock() {
+    (0..2).map(scenarios::opposite_homes).for_each(holds);
+    breaks_without(Rule::CommitsWound, scenarios::opposite_homes(0));
+}
+
+#[test]
 fn a_reservation_is_replaced_safely() {
     holds(scenarios::reservation());
 }

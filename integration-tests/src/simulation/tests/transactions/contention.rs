@@ -77,6 +77,21 @@ fn a_transaction_behind_another_of_its_node_holds_no_locks() -> TestResult {
 }
 
 #[test]
+fn transactions_do_not_wait_for_each_other_at_their_most_popular_key() -> TestResult {
+    let (mut script, [popular, b, c, d]) = Script::start(Faults::NONE);
+    for other in [&b, &c, &d].repeat(6) {
+        script.commit(vec![put(&popular, ""), put(other, "x")])?;
+    }
+    script.inject(0, is_commit, CallFault::Delay(300 * MILLIS));
+    let slow = script.send(vec![append(&popular, " slow"), put(&b, "x")]);
+    script.world().run_for(SHORT_DELAY)?;
+    script.commit(vec![append(&popular, "fast"), put(&c, "x")])?;
+    script.outcome(slow)?;
+    assert_eq!(script.get(&popular)?, "fast slow");
+    script.finish()
+}
+
+#[test]
 fn no_read_waits_for_a_transaction_that_has_not_committed() -> TestResult {
     let (mut script, [a, b, _, home]) = Script::start(Faults::NONE);
     script.commit(vec![put(&a, "old"), put(&b, "old")])?;

@@ -32,6 +32,7 @@ fn every_invariant_holds_while_transactions_contend_for_keys() {
     for (what, hits) in [
         ("attempts below the floor", counters.transactions_below_floor),
         ("read-only transactions that delayed writes", counters.reads_with_delays),
+        ("homes at a popular key", counters.homes_moved),
         ("reads that passed a lock", counters.locks_passed),
         ("drains for read-only mode", counters.read_only_drains),
         ("failed cuts", counters.backup_cuts_failed),
