@@ -43,7 +43,7 @@ pub struct Options {
     pub sizes: Sizes,
     /// The value of `kvnode --compaction-bytes-per-second` in the case `overwrite`.
     pub compaction_limit: String,
-    /// The directory with the binaries that the cases `baseline`, `backup` and `plain` compare against.
+    /// The directory with the binaries of an earlier release, for comparison.
     pub baseline: Option<PathBuf>,
     /// Transactions per second in the case `beside-transactions`.
     pub transaction_rate: u32,
@@ -148,6 +148,7 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Etcd => etcd::run(&mut run),
         Case::Shards => cpu::shards(&mut run),
         Case::Plain => transactions::plain::alone(&mut run, options.baseline.as_deref()),
+        Case::Uniform => transactions::plain::uniform(&mut run, options.baseline.as_deref()),
         Case::BesideTransactions => transactions::plain::beside(&mut run, options.transaction_rate),
         Case::WriteTwo => transactions::speed::write_two(&mut run),
         Case::OneClient => transactions::speed::one_client(&mut run),

@@ -84,6 +84,8 @@ pub enum Case {
     Etcd,
     /// Puts and gets without transactions, compared with the binaries in --baseline if it is set.
     Plain,
+    /// Transactions on uniform keys, compared with the binaries in --baseline if it is set.
+    Uniform,
     /// Puts and gets beside a fixed rate of transactions on other keys.
     BesideTransactions,
     /// Transactions that write two partitions, compared with puts and with etcd.
@@ -122,6 +124,7 @@ impl Case {
             | Self::BackupNodes => Part::Scale,
             Self::Baseline | Self::Shards | Self::Multiplexing | Self::Etcd => Part::Cpu,
             Self::Plain
+            | Self::Uniform
             | Self::BesideTransactions
             | Self::WriteTwo
             | Self::OneClient
@@ -159,6 +162,7 @@ impl Case {
             Self::Backup => "Backup and restore",
             Self::BackupNodes => "Backups of twelve nodes",
             Self::Plain => "Puts and gets without transactions",
+            Self::Uniform => "Transactions on uniform keys",
             Self::BesideTransactions => "Puts and gets beside transactions on other keys",
             Self::WriteTwo => "Transactions that write two partitions",
             Self::OneClient => "Transactions that write two partitions, one client",

@@ -1,5 +1,5 @@
 //! The cases `plain` and `beside-transactions`: what transactions cost the requests that do not use
-//! them.
+//! them. The case `uniform` compares the transactions themselves with an earlier release.
 //!
 //! These costs are smaller than the drift of a shared machine between two runs. So each case loads
 //! two clusters at the same time, and compares their CPU time per request.
@@ -20,6 +20,7 @@ use crate::session::Load;
 
 /// Targets.
 const BASELINE_RATIO_MAX: f64 = 1.03;
+const UNIFORM_RATIO_MAX: f64 = 1.10;
 const BESIDE_RATIO_MAX: f64 = 1.15;
 
 /// The partitions of `beside-transactions`: that of the plain requests, another participant, and
@@ -31,18 +32,44 @@ const HOME: u32 = 2;
 /// Runs the case `plain`.
 pub fn alone(run: &mut Run, baseline: Option<&Path>) -> Result<()> {
     let now = start(run, &run.session.config, "now")?;
+    let loads = [puts(run), gets(run)];
+    compare(run, &now, baseline, &loads, BASELINE_RATIO_MAX)
+}
+
+/// Runs the case `uniform`.
+pub fn uniform(run: &mut Run, baseline: Option<&Path>) -> Result<()> {
+    let now = start(run, &run.session.config, "now")?;
+    let keys = keys::of_puts(run, &now)?;
+    let load = |(name, partitions, read_share)| {
+        let sets = keys::numbers(&keys::spanning(&keys, partitions));
+        Load { name, read_share, ..transactions(run, sets) }
+    };
+    // Reads come first, so that they do not pay for removing the decisions of writes.
+    let loads =
+        [("two gets", 2, 1.0), ("ten gets", 10, 1.0), ("two puts", 2, 0.0), ("ten puts", 10, 0.0)]
+            .map(load);
+    compare(run, &now, baseline, &loads, UNIFORM_RATIO_MAX)
+}
+
+fn compare(
+    run: &mut Run,
+    now: &Cluster,
+    baseline: Option<&Path>,
+    loads: &[Load],
+    ratio_max: f64,
+) -> Result<()> {
     let earlier = baseline.map(|binaries| start_second(run, binaries)).transpose()?;
-    for load in [puts(run), gets(run)] {
+    for load in loads {
         let Some(earlier) = &earlier else {
-            let rounds = (0..run.rounds()).map(|_| measure(run, &now, &load));
+            let rounds = (0..run.rounds()).map(|_| measure(run, now, load));
             let rounds = rounds.collect::<Result<Vec<_>>>()?;
             record_load(run, load.name, &rounds);
             continue;
         };
         let (mut own, mut others) = (Vec::new(), Vec::new());
         for _ in 0..run.rounds() {
-            let [first, second] = measure_both(run, [&now, earlier], |cluster, _| {
-                run_load(run, cluster, &load, run.session.results.effort.schedule())
+            let [first, second] = measure_both(run, [now, earlier], |cluster, _| {
+                run_load(run, cluster, load, run.session.results.effort.schedule())
             })?;
             own.push(first);
             others.push(second);
@@ -50,7 +77,7 @@ pub fn alone(run: &mut Run, baseline: Option<&Path>) -> Result<()> {
         record_load(run, load.name, &own);
         record_load(run, &format!("{}, baseline", load.name), &others);
         let ratios = own.iter().zip(&others).map(|(own, other)| micros(own) / micros(other));
-        record_ratios(run, &format!("{}: CPU", load.name), ratios, BASELINE_RATIO_MAX);
+        record_ratios(run, &format!("{}: CPU", load.name), ratios, ratio_max);
     }
     Ok(())
 }
