@@ -17,6 +17,8 @@ use crate::runtime::memory::Pool;
 
 /// About as many keys as a thread reads during a round trip between zones.
 const CONTENDED_KEYS_PER_WORKER: usize = 1000;
+/// A node leads about as many writes as it coordinates, so this suits its smallest write budget.
+const WRITE_BYTES_MAX: usize = 4 << 20;
 
 /// What the transactions of a node share.
 #[derive(Debug)]
@@ -26,6 +28,8 @@ pub(super) struct Coordination {
     pub admission: tokio::sync::Mutex<()>,
     /// Counts the keys of the readers that repeat their passes. The mutex queues them.
     pub contended_keys: tokio::sync::Mutex<Pool>,
+    /// Counts the bytes of the large transactions that write. The mutex queues them.
+    pub write_bytes: tokio::sync::Mutex<Pool>,
     committed: Counter,
 }
 
@@ -34,7 +38,14 @@ impl Default for Coordination {
         let (state, admission) = Default::default();
         let workers = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
         let contended_keys = Pool::new(workers * CONTENDED_KEYS_PER_WORKER).into();
-        Self { state, admission, contended_keys, committed: transactions_total("committed") }
+        let write_bytes = Pool::new(WRITE_BYTES_MAX).into();
+        Self {
+            state,
+            admission,
+            contended_keys,
+            write_bytes,
+            committed: transactions_total("committed"),
+        }
     }
 }
 

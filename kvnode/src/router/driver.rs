@@ -134,6 +134,10 @@ impl Cluster for Router {
         pool.reserve((OVERHEAD + keys).min(pool.limit() / 2)).await
     }
 
+    async fn admit_writes(&self, bytes: usize) -> Permit {
+        self.coordination.write_bytes.lock().await.reserve(bytes).await
+    }
+
     async fn wait_for_leader(
         &self,
         partition: PartitionId,

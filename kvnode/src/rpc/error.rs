@@ -199,4 +199,8 @@ impl CallError for RequestError {
     fn is_disk_full(&self) -> bool {
         *self == Self::DiskFull
     }
+
+    fn is_overloaded(&self) -> bool {
+        *self == Self::Overloaded
+    }
 }

@@ -42,6 +42,10 @@ impl CallError for Error {
     fn is_disk_full(&self) -> bool {
         false
     }
+
+    fn is_overloaded(&self) -> bool {
+        self.0 == StepError::Rejected
+    }
 }
 
 impl Runtime for Task {
@@ -130,6 +134,10 @@ impl Cluster for Task {
     }
 
     async fn admit_contended(&self, _: usize) {}
+
+    async fn admit_writes(&self, _: usize) {
+        self.update(|world| world.counters.write_admissions += 1);
+    }
 
     fn admit_waiting(&self, _: usize) -> Option<()> {
         Some(())

@@ -50,6 +50,8 @@ pub enum CallFault {
     Duplicate(u64),
     LoseRequest,
     LoseResponse,
+    /// The leader rejects the call, because its write budget is full.
+    Overload,
 }
 
 /// A fault for the next matching call to a partition.
@@ -158,6 +160,7 @@ impl World {
                 self.serve_call(to, envelope, latency);
             }
             Some(CallFault::LoseRequest) => {}
+            Some(CallFault::Overload) => envelope.response?.send(self, Err(Rejection::Overloaded)),
             Some(CallFault::LoseResponse) => {
                 self.serve_call(to, Envelope { response: None, ..envelope }, latency);
             }

@@ -16,7 +16,8 @@ use placement::PartitionId;
 use super::latches::Latch;
 use super::read_budget::ReadBudget;
 use super::{
-    ATTEMPT_TIMEOUT, Allowance, CallError, Cluster, LockWait, admission_deadline, cleanup,
+    ATTEMPT_TIMEOUT, Allowance, BACKOFF_MAX, CallError, Cluster, LockWait, admission_deadline,
+    cleanup,
 };
 use crate::level::Level;
 use crate::partition::transaction::{Priority, TransactionCommand, TransactionId, lock_hash};
@@ -29,6 +30,11 @@ use crate::transaction::{
 
 /// The least time between two attempts of a step that a leader has not queued behind a lock.
 const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(20);
+/// How long the step of a large transaction is repeated while its leader is overloaded. If any
+/// rejection ended such a transaction, a busy cluster would commit none.
+const OVERLOAD_WAIT_MAX: Duration = Duration::from_millis(500);
+/// A larger transaction with several participants needs [`Cluster::admit_writes`].
+const UNADMITTED_BYTES_MAX: usize = 64 << 10;
 /// The steps of a wide transaction queue behind each other, so they get another timeout for each
 /// multiple of this many partitions.
 const PARTITIONS_PER_TIMEOUT: usize = 200;
@@ -112,6 +118,9 @@ async fn spawn<C: Cluster>(
             errors: BTreeMap::new(),
             lock_wait: LockWait::default(),
             latch: None,
+            write_permit: None,
+            is_queued: false,
+            admit_until: admission_deadline(&*owned, allowance.deadline),
             preparing: None,
         };
         run.drive().await;
@@ -135,6 +144,12 @@ struct Run<'a, C: Cluster> {
     lock_wait: LockWait<C>,
     budget: ReadBudget<C>,
     latch: Option<Latch>,
+    /// Kept after the response, because the operations stay in memory until the last step ends.
+    write_permit: Option<C::Permit>,
+    /// Whether the transaction waits for a permit. It keeps its latch, or the transactions behind it
+    /// would take locks only to lose them.
+    is_queued: bool,
+    admit_until: Instant,
     /// The attempt that listens for the notice of a wound.
     preparing: Option<TransactionId>,
 }
@@ -144,7 +159,8 @@ enum Completion<C: Cluster> {
     Response(Step, Result<WriteOutcome, C::Error>),
     /// The next attempt may begin, unless this partition's error ends the request.
     Paused(PartitionId, Result<(), C::Error>),
-    Admitted(ReadBudget<C>),
+    ReadsAdmitted(ReadBudget<C>),
+    WritesAdmitted(C::Permit),
     Wounded(TransactionId),
     Released,
 }
@@ -169,7 +185,7 @@ impl<C: Cluster> Run<'_, C> {
         };
         let mut timer = pin!(next_timer());
         loop {
-            if !self.coordinator.is_preparing() {
+            if !self.coordinator.is_preparing() && !self.is_queued {
                 self.stop_preparing();
             }
             match select(self.pending.next(), timer.as_mut()).await {
@@ -200,7 +216,7 @@ impl<C: Cluster> Run<'_, C> {
         let (latch, granted) = cluster.with_state(|state| state.latches.acquire(keys));
         self.latch = Some(latch);
         let Some(granted) = granted else { return true };
-        timeout_at(cluster, admission_deadline(cluster, self.deadline), granted).await.is_some()
+        timeout_at(cluster, self.admit_until, granted).await.is_some()
     }
 
     fn stop_preparing(&mut self) {
@@ -229,6 +245,10 @@ impl<C: Cluster> Run<'_, C> {
         if self.client.as_ref().is_none_or(oneshot::Sender::is_canceled) {
             return self.time_out();
         }
+        self.is_queued = self.needs_write_permit();
+        if self.is_queued {
+            return self.admit_writes();
+        }
         let (now_ms, random) = (self.cluster.clock_ms(), self.cluster.random());
         let (id, sequence) = self.cluster.with_state(|state| {
             state.sequence += 1;
@@ -246,7 +266,26 @@ impl<C: Cluster> Run<'_, C> {
         self.execute(actions);
     }
 
+    /// A transaction with locks must not wait for a permit, whose holder may be waiting for them.
+    fn needs_write_permit(&self) -> bool {
+        self.bytes > UNADMITTED_BYTES_MAX
+            && self.write_permit.is_none()
+            && self.coordinator.has_several_participants()
+            && self.coordinator.keys_to_lock().next().is_some()
+    }
+
+    fn admit_writes(&mut self) {
+        let cluster = &**self.cluster;
+        let first = self.coordinator.partitions().next().expect("it has a home");
+        let admitted = timeout_at(cluster, self.admit_until, cluster.admit_writes(self.bytes));
+        self.pending.push(Box::pin(admitted.map(move |permit| match permit {
+            Some(permit) => Completion::WritesAdmitted(permit),
+            None => Completion::Paused(first, Err(C::Error::OVERLOADED)),
+        })));
+    }
+
     fn time_out(&mut self) {
+        self.is_queued = false;
         let actions = self.coordinator.time_out();
         self.execute(actions);
     }
@@ -274,8 +313,12 @@ impl<C: Cluster> Run<'_, C> {
                 let actions = self.coordinator.on_wounded(id);
                 self.execute(actions);
             }
-            Completion::Admitted(budget) => {
+            Completion::ReadsAdmitted(budget) => {
                 self.budget = budget;
+                self.begin();
+            }
+            Completion::WritesAdmitted(permit) => {
+                self.write_permit = Some(permit);
                 self.begin();
             }
             Completion::Released => {}
@@ -314,8 +357,16 @@ impl<C: Cluster> Run<'_, C> {
             }
             _ => (cleanup::deadline(cluster), false),
         };
+        let repeat_until = cutoff(began, self.deadline).min(began + OVERLOAD_WAIT_MAX);
+        let repeat_until = self.write_permit.as_ref().map(|_| repeat_until);
         self.pending.push(Box::pin(async move {
-            let response = cluster.send(step.partition, command, deadline).await;
+            let response = match repeat_until {
+                Some(until) => {
+                    Box::pin(send_until_admitted(cluster, step.partition, command, until, deadline))
+                        .await
+                }
+                None => cluster.send(step.partition, command, deadline).await,
+            };
             // The coordinator sends the step again immediately.
             let is_resent = match response.as_ref().map_err(CallError::kind) {
                 Err(StepError::Locked { is_overdue }) => may_wait && !is_overdue,
@@ -332,6 +383,9 @@ impl<C: Cluster> Run<'_, C> {
     fn retry(&mut self, partition: PartitionId, setback: Setback) {
         let (cluster, bytes, deadline) = (&**self.cluster, self.bytes, self.deadline);
         cluster.observe(Observation::Retry(setback));
+        if matches!(setback, Setback::OverdueLock | Setback::NeedsMemory | Setback::Unavailable) {
+            self.write_permit = None;
+        }
         match setback {
             Setback::Conflict | Setback::Aborted => self.begin(),
             Setback::BelowFloor { floor_ms } => {
@@ -349,9 +403,10 @@ impl<C: Cluster> Run<'_, C> {
                 }
             }
             Setback::NeedsMemory => {
+                self.is_queued = true;
                 let grown = self.budget.grow(cluster, 16 * self.budget.bytes);
                 self.pending.push(Box::pin(grown.map(move |grown| match grown {
-                    Ok(budget) => Completion::Admitted(budget),
+                    Ok(budget) => Completion::ReadsAdmitted(budget),
                     Err(error) => Completion::Paused(partition, Err(error)),
                 })));
             }
@@ -388,5 +443,23 @@ impl<C: Cluster> Run<'_, C> {
         };
         // The client may have disconnected.
         let _ = self.client.take().map(|client| client.send(response));
+    }
+}
+
+/// Sends a command, and repeats it until `until` while its leader is overloaded.
+async fn send_until_admitted<C: Cluster>(
+    cluster: &C,
+    partition: PartitionId,
+    command: Command,
+    until: Instant,
+    deadline: Instant,
+) -> Result<WriteOutcome, C::Error> {
+    loop {
+        let response = cluster.send(partition, command.clone(), deadline).await;
+        let retry_at = cluster.now() + BACKOFF_MAX;
+        if retry_at >= until || !response.as_ref().is_err_and(CallError::is_overloaded) {
+            return response;
+        }
+        cluster.sleep_until(retry_at).await;
     }
 }

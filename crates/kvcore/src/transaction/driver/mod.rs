@@ -88,6 +88,9 @@ pub trait Cluster: Runtime {
     /// Waits for a slot in which to repeat the passes over this many keys, behind earlier requests.
     fn admit_contended(&self, keys: usize) -> impl Future<Output = Self::Permit> + Send;
 
+    /// Waits until the node may coordinate this many more bytes of writes, behind earlier requests.
+    fn admit_writes(&self, bytes: usize) -> impl Future<Output = Self::Permit> + Send;
+
     /// Waits until a partition has a leader, for a request of `bytes` bytes.
     fn wait_for_leader(
         &self,
@@ -155,6 +158,9 @@ pub trait CallError: Send + Sync + 'static {
     fn kind(&self) -> StepError;
 
     fn is_disk_full(&self) -> bool;
+
+    /// Returns whether a queue or a budget was full.
+    fn is_overloaded(&self) -> bool;
 }
 
 /// What the transactions of one node share. It affects only progress.

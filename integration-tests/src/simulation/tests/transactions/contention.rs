@@ -92,6 +92,18 @@ fn transactions_do_not_wait_for_each_other_at_their_most_popular_key() -> TestRe
 }
 
 #[test]
+fn a_large_transaction_is_admitted_once_and_outlasts_a_brief_overload() -> TestResult {
+    let (mut script, keys) = Script::start(Faults::NONE);
+    script.commit(keys.iter().map(|key| put(key, "small")).collect())?;
+    script.inject(1, is_prepare, CallFault::Overload);
+    script.inject(HOME, is_commit, CallFault::Overload);
+    let value: &str = "x".repeat(20_000).leak();
+    script.commit(keys.iter().map(|key| put(key, value)).collect())?;
+    assert_eq!(script.world().counters.write_admissions, 1);
+    script.finish()
+}
+
+#[test]
 fn no_read_waits_for_a_transaction_that_has_not_committed() -> TestResult {
     let (mut script, [a, b, _, home]) = Script::start(Faults::NONE);
     script.commit(vec![put(&a, "old"), put(&b, "old")])?;
