@@ -84,12 +84,12 @@ impl PeerService for PeerHandler {
                 });
             }
             PeerRequest::ReadSnapshots(requests) => {
-                self.respond_async(responder, async move |store| {
-                    to_response(
-                        store.read_snapshots(requests, deadline).await,
-                        PeerResponse::Snapshots,
-                    )
-                })
+                // Cloning the store would cost as much as a small read.
+                let router = Arc::clone(&self.router);
+                tokio::spawn(async move {
+                    let read = router.store().read_snapshots(requests, deadline).await;
+                    responder.respond(to_response(read, PeerResponse::Snapshots));
+                });
             }
             PeerRequest::ResumeWrites { reader, partitions } => {
                 self.router.store().resume_writes(reader, &partitions);

@@ -53,7 +53,11 @@ impl LocalStore {
         let read = |(partition, request)| {
             self.read_filtered(partition, (request, |_| true), &limit, deadline)
         };
-        Ok(join_all(requests.into_iter().map(read)).await)
+        Ok(match <[_; 1]>::try_from(requests) {
+            // Most batches of a small transaction have one request, which needs no allocated future.
+            Ok([only]) => vec![read(only).await],
+            Err(requests) => join_all(requests.into_iter().map(read)).await,
+        })
     }
 
     pub fn resume_writes(&self, reader: ReaderId, partitions: &[PartitionId]) {

@@ -101,6 +101,9 @@ impl Router {
                 }
             }
         }
+        if responses.iter().all(Option::is_some) {
+            return Ok(responses.into_iter().flatten().collect());
+        }
         let mut routed = Vec::new();
         for ((partition, request), response) in requests.into_iter().zip(&responses) {
             if response.is_none() {
@@ -171,7 +174,8 @@ impl Router {
     ) -> Vec<Result<SnapshotResponse, Rejection>> {
         let deadline = deadline.min(Instant::now() + self.scaled(ATTEMPT_TIMEOUT));
         if node == self.node.id() {
-            return self.store.read_snapshots(batch, deadline).await.unwrap_or_default();
+            // Boxed to keep the futures for the other nodes small.
+            return Box::pin(self.store.read_snapshots(batch, deadline)).await.unwrap_or_default();
         }
         match self.peers.call(node, PeerRequest::ReadSnapshots(batch), deadline).await {
             Ok(PeerResponse::Snapshots(results)) => return results,

@@ -223,6 +223,9 @@ impl<C: Cluster> Reader<'_, C> {
     }
 
     async fn query_homes(&self, holders: BTreeSet<Holder>) -> BTreeMap<Holder, bool> {
+        if holders.is_empty() {
+            return BTreeMap::new();
+        }
         let (cluster, deadline) = (&**self.cluster, lock_deadline(&**self.cluster, self.deadline));
         let query =
             |holder| async move { (holder, cluster.is_uncommitted(holder, deadline).await) };

@@ -139,7 +139,8 @@ pub async fn as_leader<S: Store, T, F: Future<Output = Result<T, Rejection>>>(
     let mut ticket = store.begin_lease_read(&*store.gate(partition)?, partition);
     for _ in 0..ATTEMPTS_MAX {
         if ticket.is_none() {
-            store.confirm_leadership(partition, deadline).await?;
+            // Boxed to keep the future of a read under a lease small.
+            Box::pin(store.confirm_leadership(partition, deadline)).await?;
         }
         let replica = Replica::of(store, partition)?;
         let found = read(replica.clone()).await?;

@@ -181,7 +181,7 @@ pub async fn read_snapshot<S: Store>(
         }
         if needs_tick && !has_ticked {
             drop(keys);
-            store.commit_tick(partition, deadline).await?;
+            Box::pin(store.commit_tick(partition, deadline)).await?;
             has_ticked = true;
         } else if !limit.take(bytes) {
             return Ok(limit.exceeded_by(request));
