@@ -14,7 +14,7 @@ use kvcore::Faults;
 use kvnode::program::TestHooks;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: kvnode::runtime::allocator::Allocator = kvnode::runtime::allocator::Allocator;
 
 fn main() -> ExitCode {
     let mut faults = Faults::NONE;

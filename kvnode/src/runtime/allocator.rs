@@ -1,5 +1,65 @@
 //! Keeps the allocators from holding much more memory than is in use. RocksDB allocates with the C
-//! library, Rust code with mimalloc.
+//! library, Rust code mostly with mimalloc.
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::ops::RangeInclusive;
+
+use mimalloc::MiMalloc;
+
+/// For these sizes, mimalloc gives each thread a page of 4 MiB for each size class. Dozens of threads
+/// read values from disk, and their pages would take hundreds of MiB.
+const SYSTEM_SIZES: RangeInclusive<usize> = (80 << 10) + 1..=512 << 10;
+
+/// The node's global allocator: mimalloc, and the C library for `SYSTEM_SIZES`.
+#[derive(Debug)]
+pub struct Allocator;
+
+// SAFETY: the size alone chooses the allocator, and callers pass a block's current size. So each block
+// returns to the allocator that it came from, whose requirements are the same.
+#[expect(unsafe_code, reason = "the trait is unsafe")]
+unsafe impl GlobalAlloc for Allocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        match SYSTEM_SIZES.contains(&layout.size()) {
+            true => unsafe { System.alloc(layout) },
+            false => unsafe { MiMalloc.alloc(layout) },
+        }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        match SYSTEM_SIZES.contains(&layout.size()) {
+            true => unsafe { System.alloc_zeroed(layout) },
+            false => unsafe { MiMalloc.alloc_zeroed(layout) },
+        }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        match SYSTEM_SIZES.contains(&layout.size()) {
+            true => unsafe { System.dealloc(block, layout) },
+            false => unsafe { MiMalloc.dealloc(block, layout) },
+        }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        match (SYSTEM_SIZES.contains(&layout.size()), SYSTEM_SIZES.contains(&size)) {
+            (true, true) => unsafe { System.realloc(block, layout, size) },
+            (false, false) => unsafe { MiMalloc.realloc(block, layout, size) },
+            // SAFETY: the caller guarantees that `size` is valid for this alignment. The blocks are
+            // distinct, and both have at least the copied size.
+            (true, false) | (false, true) => unsafe {
+                let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+                if !moved.is_null() {
+                    moved.copy_from_nonoverlapping(block, size.min(layout.size()));
+                    self.dealloc(block, layout);
+                }
+                moved
+            },
+        }
+    }
+}
 
 /// Applies the settings that do not depend on the configuration. Call it first.
 pub(crate) fn tune() {
@@ -51,3 +111,27 @@ pub(crate) fn limit_arenas(arenas: usize) {
 /// Other C libraries have no arenas to limit.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 pub(crate) fn limit_arenas(_: usize) {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[expect(unsafe_code, reason = "the trait is unsafe")]
+    fn a_block_keeps_its_contents_when_it_moves_between_the_allocators() {
+        let (first, last) = SYSTEM_SIZES.into_inner();
+        let layout = |size| Layout::array::<u8>(size).unwrap();
+        // SAFETY: the block always has `size` bytes, and only initialized bytes are read.
+        unsafe {
+            let (mut block, mut size) = (Allocator.alloc_zeroed(layout(1)), 1);
+            for (fill, next) in (1..).zip([first - 1, first, last, last + 1, last, 1]) {
+                block.write_bytes(fill, size);
+                block = Allocator.realloc(block, layout(size), next);
+                let kept = std::slice::from_raw_parts(block, size.min(next));
+                assert!(kept.iter().all(|byte| *byte == fill), "from {size} to {next}");
+                size = next;
+            }
+            Allocator.dealloc(block, layout(size));
+        }
+    }
+}

@@ -1,6 +1,6 @@
 //! The process and its machine: memory, clocks, threads, sockets and panics.
 
-pub(crate) mod allocator;
+pub mod allocator;
 pub mod clock;
 pub mod fatal;
 pub mod listen;
