@@ -22,7 +22,8 @@ use crate::rpc::messages::PeerRequest;
 use crate::runtime::memory::Permit;
 
 impl Router {
-    /// Replaces `NoLeader` for a call that had too little time to tell that from an overload.
+    /// Replaces `NoLeader` if the partition has served a call since, or if the call had too little time
+    /// to tell that from an overload.
     pub(super) fn blame_deadline(
         &self,
         error: RequestError,
@@ -31,7 +32,9 @@ impl Router {
     ) -> RequestError {
         let RequestError::NoLeader { partition } = error else { return error };
         let was_short = deadline < began + self.scaled(ATTEMPT_TIMEOUT);
-        if was_short && self.first_unavailable(&[partition]).is_none() {
+        if self.first_failing(&[partition]).is_none()
+            || (was_short && self.first_unavailable(&[partition]).is_none())
+        {
             RequestError::TimedOut
         } else {
             error
