@@ -79,7 +79,7 @@ impl World {
                 self.start_cut(node, is_instant, delay);
                 continue;
             }
-            let operation = self.draw_operation();
+            let operation = self.draw_operation(node);
             let is_retried =
                 matches!(operation, Operation::Transaction { has_idempotency_key: true, .. })
                     && self.transactions.rng.chance(500);
@@ -145,7 +145,7 @@ impl World {
         (view.level >= Level::TRANSACTIONS).then_some(node)
     }
 
-    fn draw_operation(&mut self) -> Operation {
+    fn draw_operation(&mut self, node: usize) -> Operation {
         if self.histories.is_some() {
             let writes = (0..3).map(|_| self.put_of_new_key()).collect();
             return Operation::Transaction { writes, has_idempotency_key: false };
@@ -153,8 +153,10 @@ impl World {
         let mut keys: Vec<Bytes> = self.oracle.transactions.keys().keys().cloned().collect();
         let rng = &mut self.transactions.rng;
         let count = (2 + rng.index(3)).min(keys.len());
-        let keys: Vec<Bytes> =
-            (0..count).map(|_| keys.swap_remove(rng.index(keys.len()))).collect();
+        // In half of the runs, each node has a popular key, so nodes choose different homes.
+        let mut popular = (self.setup.seed % 4 < 2).then_some(node % keys.len());
+        let draw = |_| keys.swap_remove(popular.take().unwrap_or_else(|| rng.index(keys.len())));
+        let keys: Vec<Bytes> = (0..count).map(draw).collect();
         let first = keys[0].clone();
         match rng.index(20) {
             0..2 => Operation::Get(first),
