@@ -16,6 +16,7 @@ use kvapi::client::Contents;
 use kvapi::contents::{ContentsParams, PartitionHead};
 use kvapi::{Client, ClientError, ErrorKind, Health};
 use placement::PartitionId;
+use retry::Backoff;
 use tokio::time::sleep;
 
 use crate::Error;
@@ -30,8 +31,6 @@ use failures::{
 const SORTED_BYTES_MAX: usize = 32 << 20;
 /// Number of snapshot requests that are sent concurrently.
 const CONCURRENT_SNAPSHOTS: usize = 64;
-/// Delay before a retry, after all nodes have failed to serve a partition.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// An unreachable address is tried last for this long.
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
 
@@ -319,6 +318,7 @@ impl Source {
         if self.without_majority.get().is_some_and(|lost| lost.contains(&params.partition)) {
             return self.read_stale(params, begin, take).await;
         }
+        let mut backoff = Backoff::JOB;
         loop {
             let (mut last, mut search) = (None, CutSearch::default());
             for address in self.addresses(params.partition) {
@@ -356,7 +356,7 @@ impl Source {
                 }
                 return self.read_stale(params, begin, take).await;
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(backoff.next_delay()).await;
             // The membership may have changed. If the refresh fails, keep using the old ring.
             let _ = self.client.refresh().await;
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use retry::Backoff;
 use tokio::time::{Instant, sleep};
 
 use crate::batch::{
@@ -19,7 +20,6 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 /// How long [`execute_with_retries`] retries one request. Twice this is the default window of a
 /// random idempotency key.
 const RETRY_TIME: Duration = Duration::from_secs(30);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Creates an operation on `key`.
 pub fn op(kind: OpKind, key: &[u8]) -> BatchOp {
@@ -99,7 +99,7 @@ impl Request {
     async fn send_with_retries(&self, client: &Client) -> Result<(), ClientError> {
         let started = Instant::now();
         let mut keyed = client.with_idempotency_key(IdempotencyKey::for_one_call());
-        let mut unknown = None;
+        let (mut unknown, mut backoff) = (None, Backoff::JOB);
         loop {
             let Err(error) = self.send(&keyed).await else { return Ok(()) };
             if error.is_idempotency_unsupported() {
@@ -121,7 +121,7 @@ impl Request {
                 let longer = keyed.deadline().saturating_mul(2).min(RETRY_TIME);
                 keyed = keyed.with_deadline(longer.max(keyed.deadline()));
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(backoff.next_delay()).await;
         }
     }
 }

@@ -6,6 +6,7 @@ use comfy_table::{Cell, CellAlignment};
 use kvapi::Client;
 use kvapi::compaction::{CompactionRequest, CompactionState, CompactionStatus, NodeCompaction};
 use placement::NodeName;
+use retry::Backoff;
 
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
@@ -13,10 +14,6 @@ use crate::interrupts::unless_interrupted;
 use crate::output::{self, Format, bytes, count};
 use crate::progress::Progress;
 
-/// The pause between two polls doubles from the first value to the second: every poll is written to
-/// the audit log.
-const POLL_PAUSE_FIRST: Duration = Duration::from_millis(100);
-const POLL_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Stop waiting for a compacting node that has not responded for this many times `--timeout`.
 const SILENT_TIMEOUTS_MAX: u32 = 2;
 
@@ -62,7 +59,8 @@ async fn follow(
     let is_running = |node: &NodeCompaction| node.state == CompactionState::Running;
     nodes.iter().filter(|(node, _)| !is_running(node)).for_each(|(node, _)| report_end(node));
     let progress = Progress::of_bytes(None, "compacted");
-    let mut pause = POLL_PAUSE_FIRST;
+    // Every poll is written to the audit log.
+    let mut backoff = Backoff::JOB;
     while nodes.iter().any(|(node, _)| is_running(node)) {
         let sum = |part: fn(&NodeCompaction) -> u64| {
             nodes.iter().map(|(node, _)| part(node)).fold(0, u64::saturating_add)
@@ -72,8 +70,7 @@ async fn follow(
             _ => node.bytes_done,
         }));
         progress.set(sum(|node| node.bytes_done));
-        tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(POLL_PAUSE_MAX);
+        tokio::time::sleep(backoff.next_delay()).await;
         let status = client.compaction_status().await?;
         for (node, responded_at) in nodes.iter_mut().filter(|(node, _)| is_running(node)) {
             let latest = latest_of(&node.node, &status);

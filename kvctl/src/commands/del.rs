@@ -12,6 +12,7 @@ use kvapi::batch::is_for_now;
 use kvapi::claim::is_marker;
 use kvapi::scan::ScanOrder;
 use kvapi::{Client, ClientError, ListedKey, Precondition, Problem, ProblemCode, ScanOptions};
+use retry::Backoff;
 use serde_json::json;
 
 use crate::commands::put::explain;
@@ -29,9 +30,6 @@ const BATCHES_IN_FLIGHT: usize = 4;
 /// Rejected deletions are retried at least this long: mass deletion can itself cause overload until
 /// compactions catch up.
 const RETRY_TIMEOUT_MIN: Duration = Duration::from_secs(30);
-/// The pause before a retry doubles from the first value to the second.
-const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(20);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Arguments of `del`.
 #[derive(Debug, clap::Args)]
@@ -179,7 +177,7 @@ async fn delete_batch(
     timeout: Duration,
     tally: &Tally,
 ) -> Result<(), Failure> {
-    let (mut progressed_at, mut pause) = (Instant::now(), RETRY_PAUSE_FIRST);
+    let (mut progressed_at, mut backoff) = (Instant::now(), Backoff::JOB);
     loop {
         let results = client.delete_listed(&keys).await?;
         let (sent, mut failure) = (keys.len(), None);
@@ -200,13 +198,12 @@ async fn delete_batch(
         }
         let Some(problem) = failure else { return Ok(()) };
         if keys.len() < sent {
-            (progressed_at, pause) = (Instant::now(), RETRY_PAUSE_FIRST);
+            (progressed_at, backoff) = (Instant::now(), Backoff::JOB);
         }
         if !is_temporary(&problem) || progressed_at.elapsed() >= timeout {
             return Err(ClientError::Problem(Box::new(problem)).into());
         }
-        tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(RETRY_PAUSE_MAX);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 

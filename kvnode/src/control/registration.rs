@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection};
 use kvcore::{Level, Rejection};
 use placement::Epoch;
+use retry::Backoff;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -22,10 +23,7 @@ use crate::view::View;
 
 /// Timeout for one registration attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after the first failed attempt. It doubles with each further failure.
-const PAUSE_FIRST: Duration = Duration::from_millis(500);
-/// The longest pause between attempts.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
 
 /// The progress of a node's registration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -109,7 +107,7 @@ impl Registrar {
     /// Registers again whenever the view and the local registration differ, until the node stops.
     pub async fn run(self) {
         let mut changes = self.local.view().changes();
-        let mut pause = PAUSE_FIRST;
+        let mut backoff = BACKOFF;
         let mut was_member = false;
         if self.state_from_view(was_member) == RegistrationState::Waiting {
             tracing::info!("{NO_CLUSTER_MESSAGE}");
@@ -136,14 +134,13 @@ impl Registrar {
             was_member |= matches!(next, RegistrationState::Registered { .. });
             self.set_state(next);
             if settled {
-                pause = PAUSE_FIRST;
+                backoff.reset();
                 if changes.changed().await.is_err() {
                     return;
                 }
             } else {
                 // A bootstrap or a new view ends the pause early.
-                let _ = timeout(pause, changes.changed()).await;
-                pause = (pause * 2).min(PAUSE_MAX);
+                let _ = timeout(backoff.next_delay(), changes.changed()).await;
             }
         }
     }

@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use self::read_set::{OutOfMemory, ReadSet};
-use super::route::BACKOFF_MIN;
+use super::route::BACKOFF;
 use super::{Consistency, RequestOptions, Router};
 use crate::replica::transactions::{Evaluation, RemoteSource};
 use crate::rpc::error::RequestError;
@@ -97,7 +97,7 @@ impl Router {
             reads: ReadSet::new(self.store.transactions.pool()),
             reservation: None,
         };
-        let (cutoff, mut conflicts, mut wants_locks) = (clock::cutoff(deadline), 0, false);
+        let (cutoff, mut backoff, mut wants_locks) = (clock::cutoff(deadline), BACKOFF, false);
         while Instant::now() < cutoff {
             let setback = match run.attempt(wants_locks).await {
                 Ok(verdict) => return Ok(verdict),
@@ -114,10 +114,10 @@ impl Router {
                     counter!("ringkv_transaction_retries_total", "cause" => "changed").increment(1);
                     run.to_read = run.reads.clear();
                     // A conflict despite a reservation, as when a key expires, may recur.
-                    if conflicts > 0 {
-                        sleep((BACKOFF_MIN * conflicts).mul_f64(rand::random())).await;
+                    let delay = backoff.next_delay();
+                    if backoff.failures() > 1 {
+                        sleep(delay).await;
                     }
-                    conflicts += 1;
                 }
                 Setback::Failed(error) => return Err(error),
             }

@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 
 use kvcore::cluster::Health;
 use kvcore::partition::Command;
-use kvcore::transaction::driver::LockWait;
-pub(super) use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, BACKOFF_MAX, BACKOFF_MIN};
+pub(super) use kvcore::transaction::driver::ATTEMPT_TIMEOUT;
+use kvcore::transaction::driver::{BACKOFF_MAX, BACKOFF_MIN, LockWait};
 use kvcore::{GroupId, Rejection};
 use placement::{NodeId, PartitionId};
+use retry::Backoff;
 use tokio::time::{sleep, sleep_until};
 
 use super::outages::LARGE_REQUEST_BYTES;
@@ -19,6 +20,7 @@ use crate::rpc::messages::PeerRequest;
 use crate::transport::{CallError, NotSent};
 use crate::view::View;
 
+pub(super) const BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
 /// Maximum timeout for one attempt of an idempotent request. Scaled with the election timeout.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
@@ -63,7 +65,7 @@ impl Router {
         let RequestOptions { direct, deadline } = options;
         let mut tried: Vec<NodeId> = Vec::new();
         let mut hint = None;
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = BACKOFF;
         let mut storage_error = None;
         let mut attempt_timeout = self.node.view().scaled(ATTEMPT_TIMEOUT);
         let mut has_timed_out_before = false;
@@ -89,11 +91,10 @@ impl Router {
             let Some(to) = to.filter(|to| !should_skip(to)) else {
                 // Every candidate has been tried: an election is in progress, or no node is
                 // reachable.
-                if Instant::now() + backoff >= deadline {
+                if Instant::now() + backoff.ceiling() >= deadline {
                     return Err(storage_error.unwrap_or_else(|| no_leader(group)));
                 }
-                sleep(backoff).await;
-                backoff = (backoff * 2).min(BACKOFF_MAX);
+                sleep(backoff.next_delay()).await;
                 tried.clear();
                 hint = None;
                 continue;

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout_at};
 
 use super::Router;
 use super::merge::{Merge, Next};
-use super::route::{ATTEMPT_TIMEOUT, BACKOFF_MAX, BACKOFF_MIN, no_leader};
+use super::route::{ATTEMPT_TIMEOUT, BACKOFF, no_leader};
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::rpc::scan::{KeyRange, ScanResult};
@@ -271,7 +271,7 @@ impl Router {
         let (mut results, mut leader_change_deadline) = (Vec::new(), None);
         let mut attempts: BTreeMap<PartitionId, Vec<NodeId>> = BTreeMap::new();
         let (mut backoff, mut attempt_timeout) =
-            (BACKOFF_MIN, self.node.view().scaled(ATTEMPT_TIMEOUT));
+            (BACKOFF, self.node.view().scaled(ATTEMPT_TIMEOUT));
         while let Some(first) = partitions.first().copied() {
             let no_leader = || no_leader(GroupId::of_partition(first));
             if Instant::now() >= deadline {
@@ -310,8 +310,7 @@ impl Router {
                 by_node.entry(node.ok_or_else(no_leader)?).or_default().push(partition);
             }
             if needs_backoff {
-                sleep(backoff).await;
-                backoff = (backoff * 2).min(BACKOFF_MAX);
+                sleep(backoff.next_delay()).await;
             }
             let share = share_of(range, by_node.len());
             // Sort the partitions, so that each node can match them to its cursor from the previous

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use metrics::counter;
 use placement::NodeId;
+use retry::Backoff;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -13,9 +14,12 @@ use super::frame::FrameError;
 use super::hello::{AdmittedConnection, Channel, ConnectError, dial};
 use super::reachability::Reachability;
 use super::relay;
-use super::socket::BackOff;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
+
+/// The delays between connection attempts stay short, so that a restarted peer is found soon. An
+/// attempt costs only one refused connection.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(800));
 
 /// The head start of a direct attempt over a relayed attempt. Like `DIRECT_INTERVAL`, it scales
 /// with the election timeout.
@@ -29,7 +33,7 @@ pub(super) struct Link {
     local: LocalNode,
     node: NodeId,
     reachability: Reachability,
-    back_off: BackOff,
+    backoff: Backoff,
     /// Changes when the peer connects to this node.
     handshakes: watch::Receiver<()>,
     /// The relay of the newest connection of any link to this peer, or `None` if that connection is
@@ -52,7 +56,7 @@ impl Link {
             local: local.clone(),
             node,
             reachability: reachability.clone(),
-            back_off: BackOff::new(),
+            backoff: BACKOFF,
             handshakes: local.subscribe_handshakes(node),
             relay: relay.clone(),
             relay_attempt: JoinSet::new(),
@@ -90,7 +94,7 @@ impl Link {
                 .with(|view| view.is_some_and(|view| view.state.is_departed_or_replaced(node)))
         {
             self.reachability.clear(node);
-            return Err(self.back_off.next());
+            return Err(self.backoff.next_delay());
         }
         let connected = match self.waiting.take() {
             Some(relayed) => Ok(relayed),
@@ -106,7 +110,7 @@ impl Link {
         match connected {
             Ok(connection) => {
                 self.relay_attempt = JoinSet::new();
-                self.back_off.reset();
+                self.backoff.reset();
                 self.note_connected(connection.relay);
                 Ok(connection)
             }
@@ -119,7 +123,7 @@ impl Link {
                 self.reachability.note_failure(node, error.to_string());
                 // A peer that connects to this node ends the pause, so a long one does not delay
                 // its return.
-                Err(self.local.view().scaled(self.back_off.next()))
+                Err(self.local.view().scaled(self.backoff.next_delay()))
             }
         }
     }

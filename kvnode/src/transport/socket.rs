@@ -1,4 +1,4 @@
-//! Socket options and reconnection back-off for peer connections.
+//! Socket options for peer connections.
 
 use std::io;
 use std::time::Duration;
@@ -25,32 +25,4 @@ pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
         rustix::net::sockopt::set_tcp_user_timeout(stream, milliseconds)?;
     }
     Ok(())
-}
-
-/// Exponential back-off between connection attempts. It starts short, so that a restarted peer is
-/// found soon. It stays short, because an attempt costs only one refused connection.
-#[derive(Debug)]
-pub(super) struct BackOff {
-    next: Duration,
-}
-
-impl BackOff {
-    const FIRST: Duration = Duration::from_millis(50);
-    const MAX: Duration = Duration::from_millis(800);
-
-    pub(super) const fn new() -> Self {
-        Self { next: Self::FIRST }
-    }
-
-    /// Returns the next pause, shortened by a jitter of up to 25% so that nodes do not retry in
-    /// step.
-    pub(super) fn next(&mut self) -> Duration {
-        let pause = self.next;
-        self.next = (self.next * 2).min(Self::MAX);
-        pause.mul_f64(0.75 + 0.25 * rand::random::<f64>())
-    }
-
-    pub(super) const fn reset(&mut self) {
-        self.next = Self::FIRST;
-    }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use kvcore::log_summary::Anchor;
 use kvcore::{LogIndex, Time, Version};
 use placement::{NodeId, PartitionId};
+use retry::Backoff;
 
 use super::anchors::{AnchorState, Verdict};
 use super::freshness::Evidence;
@@ -17,12 +18,10 @@ use crate::runtime::clock;
 const RENEW_INTERVAL: Duration = Duration::from_secs(210);
 /// Spreads the renewals of 4,096 partitions over half a minute.
 const RENEW_SPACING: Duration = Duration::from_millis(8);
-/// The initial backoff. It doubles with each failure.
-const BACKOFF: Duration = Duration::from_millis(50);
 /// Kept short, because writes between a partition's recovery and the next renewal may not be
 /// recorded as events.
-const POLL_BACKOFF_MAX: Duration = Duration::from_millis(400);
-const RENEW_BACKOFF_MAX: Duration = Duration::from_secs(5);
+const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(400));
+const RENEW_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
 /// A followed partition.
 #[derive(Debug)]
@@ -55,8 +54,8 @@ pub(super) struct Poll {
     pub request: Option<u64>,
     /// The nodes that have failed in this pass over the replicas.
     pub failed: Vec<NodeId>,
-    /// Consecutive passes in which all replicas failed.
-    failed_passes: u32,
+    /// Counts the consecutive passes in which all replicas failed.
+    backoff: Backoff,
     retry_at: Instant,
 }
 
@@ -69,8 +68,7 @@ pub(super) struct Renewal {
     pub succeeded_at: Option<Instant>,
     /// Why the last request failed.
     pub error: Option<RequestError>,
-    /// Consecutive failures.
-    pub failures: u32,
+    pub backoff: Backoff,
     /// Whether a watcher of only this partition is waiting. The renewal then does not queue behind
     /// others.
     pub is_urgent: bool,
@@ -89,12 +87,12 @@ impl Feed {
             anchors: AnchorState::default(),
             evidence: Evidence::default(),
             unwatched_since: None,
-            poll: Poll { request: None, failed: Vec::new(), failed_passes: 0, retry_at: now },
+            poll: Poll { request: None, failed: Vec::new(), backoff: POLL_BACKOFF, retry_at: now },
             renewal: Renewal {
                 running_since: None,
                 succeeded_at: None,
                 error: None,
-                failures: 0,
+                backoff: RENEW_BACKOFF,
                 is_urgent: false,
                 due_at: now,
             },
@@ -103,7 +101,7 @@ impl Feed {
 
     /// Whether no reachable replica is in contact with a leader.
     pub fn is_unavailable(&self) -> bool {
-        self.poll.failed_passes > 0
+        self.poll.backoff.failures() > 0
     }
 
     /// Whether a leader has confirmed event retention, and the partition is not known to be
@@ -123,20 +121,19 @@ impl Feed {
 
     /// Records a response from a replica that is in contact with a leader.
     pub fn poll_succeeded(&mut self, node: NodeId, now: Instant) {
-        if self.is_unavailable() && self.renewal.failures > 0 {
+        if self.is_unavailable() && self.renewal.backoff.failures() > 0 {
             self.renewal.due_at = now;
         }
         self.origin = node;
         self.poll.failed.clear();
-        self.poll.failed_passes = 0;
+        self.poll.backoff.reset();
         self.evidence.follow(clock::now());
     }
 
     /// Delays the next poll after every replica has failed.
     pub fn back_off(&mut self, now: Instant) {
-        self.poll.retry_at = now + backoff(self.poll.failed_passes, POLL_BACKOFF_MAX);
+        self.poll.retry_at = now + self.poll.backoff.next_delay();
         self.poll.failed.clear();
-        self.poll.failed_passes = self.poll.failed_passes.saturating_add(1);
     }
 
     /// Whether to renew retention now. An unavailable partition is not renewed, because polls
@@ -167,16 +164,15 @@ impl Feed {
         self.anchors.set_log(retention.log);
         let renewal = &mut self.renewal;
         renewal.succeeded_at = renewal.running_since.take();
-        (renewal.error, renewal.failures, renewal.is_urgent) = (None, 0, false);
+        (renewal.error, renewal.backoff, renewal.is_urgent) = (None, RENEW_BACKOFF, false);
         renewal.due_at = now + RENEW_INTERVAL + RENEW_SPACING * partition.get();
     }
 
     /// Records that the renewal in progress has failed, and schedules a retry.
     pub fn renewal_failed(&mut self, error: RequestError, now: Instant) {
         let renewal = &mut self.renewal;
-        renewal.due_at = now + backoff(renewal.failures, RENEW_BACKOFF_MAX);
+        renewal.due_at = now + renewal.backoff.next_delay();
         (renewal.running_since, renewal.error) = (None, Some(error));
-        renewal.failures = renewal.failures.saturating_add(1);
     }
 
     /// Starts the feed of an unavailable partition at the newest version that a replica has
@@ -206,12 +202,8 @@ impl Feed {
 
     /// Requests a renewal that begins after `since`, unless the last renewal has failed.
     pub fn renew_after(&mut self, since: Instant) {
-        if self.renewal.failures == 0 {
+        if self.renewal.backoff.failures() == 0 {
             self.renewal.due_at = self.renewal.due_at.min(since);
         }
     }
-}
-
-fn backoff(failures: u32, max: Duration) -> Duration {
-    BACKOFF.saturating_mul(2u32.saturating_pow(failures)).min(max)
 }

@@ -227,7 +227,7 @@ impl Requests {
             }
             slots_used += 1;
             feed.renewal.running_since = Some(now);
-            let timeout = match feed.renewal.failures < QUICK_RENEWALS {
+            let timeout = match feed.renewal.backoff.failures() < QUICK_RENEWALS {
                 true => shared.scaled(QUICK_RENEWAL_TIMEOUT),
                 false => RENEWAL_TIMEOUT,
             };

@@ -170,7 +170,8 @@ impl State {
             return true;
         }
         let feeds = self.feeds.range_mut(scope.range()).map(|(_, feed)| feed);
-        let candidates = feeds.filter(|feed| !feed.is_unavailable() && feed.renewal.failures == 0);
+        let candidates =
+            feeds.filter(|feed| !feed.is_unavailable() && feed.renewal.backoff.failures() == 0);
         candidates.take(CONTACTS).for_each(|feed| feed.renew_after(since));
         false
     }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use backup_format::CutKind;
 use kvapi::cuts::{CUT_IDLE_TIMEOUT, CutRequest};
 use kvapi::{Client, ClientError, ErrorKind, ProblemCode};
+use retry::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -18,8 +19,6 @@ use crate::{Error, Observer};
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout of one request for a cut. A node works on it for at most a minute.
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// Delay before a failed request for a cut is repeated.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Keeps the current cut of a backup. Call [`CutKeeper::release`] at the end; otherwise the nodes
 /// keep the cut for [`CUT_IDLE_TIMEOUT`].
@@ -109,7 +108,7 @@ impl CutKeeper {
 
     /// Requests a cut until the timeout. Returns its ID, or `None` if no cut was taken.
     async fn request(&self, request: CutRequest) -> Result<Option<String>, Error> {
-        let started = Instant::now();
+        let (started, mut backoff) = (Instant::now(), Backoff::JOB);
         loop {
             let left = self.timeout.saturating_sub(started.elapsed());
             let timeout = left.min(REQUEST_TIMEOUT_MAX).max(self.client.deadline());
@@ -122,10 +121,10 @@ impl CutKeeper {
             let is_transient = code_of(&error) != Some(ProblemCode::DiskFull)
                 && (matches!(error, ClientError::Unexpected { .. })
                     || matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown));
-            if !is_transient || started.elapsed() + RETRY_PAUSE >= self.timeout {
+            if !is_transient || started.elapsed() + backoff.ceiling() >= self.timeout {
                 return Err(cut_error(error, request, is_transient));
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(backoff.next_delay()).await;
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use backup_format::{Content, Item};
 use bytes::Bytes;
 use kvapi::{Client, ClientError, ErrorKind, GetOptions, Precondition, ProblemCode, PutOptions};
+use retry::Backoff;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -18,7 +19,6 @@ use crate::restore::{reject_unfinished_restore, require_empty};
 pub const KEY: &str = kvapi::claim::MIRROR_KEY;
 /// Minimum interval between saves of the resume token.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Causes of lost writes in the source, for error messages.
 const RECOVERED: &str = "recovered from a lost majority";
 const RESTORED: &str = "restored from disk snapshots";
@@ -219,7 +219,7 @@ impl Claim {
 
     /// Writes the marker key, and retries for as long as the cluster is unavailable.
     async fn put(&mut self, precondition: Precondition) -> Result<(), Error> {
-        let mut may_be_applied = false;
+        let (mut may_be_applied, mut backoff) = (false, Backoff::JOB);
         loop {
             let Err(error) = self.put_once(precondition).await else { return Ok(()) };
             let error = match error.problem().map(|problem| problem.code) {
@@ -240,7 +240,7 @@ impl Claim {
                 ErrorKind::Unavailable => {}
                 _ => return Err(error),
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(backoff.next_delay()).await;
         }
     }
 

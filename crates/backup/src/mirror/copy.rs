@@ -8,6 +8,7 @@ use futures_util::stream::{self, TryStreamExt};
 use kvapi::batch::{BatchOp, BatchRequest, OpKind, OpResult, TtlField};
 use kvapi::paths::encode_key64;
 use kvapi::{ErrorKind, GetOptions, Ttl, bulk};
+use retry::Backoff;
 use tokio::time::sleep;
 
 use super::{Mirror, Side};
@@ -17,8 +18,6 @@ use crate::{Error, Observer};
 const KEYS_PER_BATCH: usize = 200;
 /// Number of batches that are copied concurrently.
 const CONCURRENT_BATCHES: usize = 8;
-/// Delay before retrying a request to an unavailable cluster.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The shortest window of a write's idempotency key.
 const IDEMPOTENCY_WINDOW_MIN: Duration = Duration::from_secs(60);
 
@@ -93,14 +92,14 @@ async fn with_retries<T>(
     attempt: impl AsyncFn() -> Result<T, Error>,
 ) -> Result<T, Error> {
     let cluster = &side.name;
-    let mut is_reported = false;
+    let (mut is_reported, mut backoff) = (false, Backoff::JOB);
     loop {
         let error = match attempt().await {
             Ok(done) => return Ok(done),
             Err(error) => error,
         };
         let pause = match error.kind {
-            ErrorKind::Unavailable => RETRY_PAUSE,
+            ErrorKind::Unavailable => backoff.next_delay(),
             // Wait until the write cannot be applied anymore, so that it does not overwrite a later
             // write.
             ErrorKind::OutcomeUnknown => unknown_outcome_wait(side.client().deadline()),

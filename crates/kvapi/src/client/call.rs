@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use placement::{Epoch, PartitionId};
+use retry::Backoff;
 use tokio::time::Instant;
 
 use super::exchange::{Exchange, exchange};
@@ -105,7 +106,7 @@ struct CallState {
     response_margin: Duration,
     /// Nodes to skip until all others have been tried.
     avoided: Vec<Arc<str>>,
-    backoff: Duration,
+    backoff: Backoff,
     redirects: u32,
     /// The last rejection. It takes precedence over `transport_error`.
     rejection: Option<Box<Problem>>,
@@ -125,7 +126,7 @@ impl Client {
             deadline: started + self.deadline,
             response_margin: RESPONSE_MARGIN_MAX.min(self.deadline / 10),
             avoided: self.initially_avoided(call, started),
-            backoff: options.backoff_min,
+            backoff: self.backoff(),
             redirects: 0,
             rejection: None,
             transport_error: None,
@@ -341,10 +342,13 @@ impl Client {
         self.shared.options.routing == Routing::Spread && call.effect == Effect::Read
     }
 
+    pub(super) fn backoff(&self) -> Backoff {
+        Backoff::new(self.shared.options.backoff_min, self.shared.options.backoff_max)
+    }
+
     /// Backs off before the next attempt. Fails the call if too little time would remain.
     async fn back_off(&self, state: &mut CallState, at_least: Duration) -> Result<(), ClientError> {
-        let delay = jittered(state.backoff);
-        state.backoff = (state.backoff * 2).min(self.shared.options.backoff_max);
+        let delay = state.backoff.next_delay();
         let until = Instant::now() + delay.max(at_least);
         state.check_time(until)?;
         tokio::time::sleep_until(until).await;
@@ -420,7 +424,7 @@ impl CallState {
     /// this attempt gets all the remaining time, so that its response is not missed.
     fn attempt_deadline(&self, timeout: Duration) -> Instant {
         let end = Instant::now() + timeout;
-        let next_at_least = self.backoff + self.response_margin * 2 + timeout / 4;
+        let next_at_least = self.backoff.ceiling() + self.response_margin * 2 + timeout / 4;
         if end + next_at_least < self.deadline { end } else { self.deadline }
     }
 
@@ -573,12 +577,6 @@ pub(super) fn problem_of(response: &Response<Bytes>) -> Option<Problem> {
 fn retry_after(headers: &HeaderMap) -> Duration {
     let seconds = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
     Duration::from_secs(seconds.and_then(|text| text.parse().ok()).unwrap_or(0))
-}
-
-/// Returns a random delay between half of `backoff` and `backoff`.
-pub(super) fn jittered(backoff: Duration) -> Duration {
-    let half = backoff / 2;
-    half + Duration::from_nanos(jitter(u64::try_from(half.as_nanos()).unwrap_or(u64::MAX)))
 }
 
 /// Returns a random number below `bound`. Not cryptographically secure.

@@ -1,24 +1,21 @@
 //! Paces the attempts of a read-modify-write loop.
 
-use std::time::Duration;
-
+use retry::Backoff;
 use tokio::time::{Instant, sleep_until};
 
-use super::call::jittered;
 use super::{Client, ClientError};
 use crate::problem::ProblemCode;
 
 /// The deadline and the backoff of one loop.
-pub(super) struct ConflictRetries<'a> {
-    client: &'a Client,
+pub(super) struct ConflictRetries {
     deadline: Instant,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
-impl<'a> ConflictRetries<'a> {
+impl ConflictRetries {
     /// Starts the loop of `method`. Fails on a handle with an idempotency key or with versions,
     /// because each attempt is a different write with its own conditions.
-    pub(super) fn start(client: &'a Client, method: &str) -> Result<Self, ClientError> {
+    pub(super) fn start(client: &Client, method: &str) -> Result<Self, ClientError> {
         if client.idempotency_key.is_some() || client.versions.is_some() {
             let reason = format!(
                 "`{method}` sets its own idempotency keys and conditions: call it without \
@@ -26,9 +23,7 @@ impl<'a> ConflictRetries<'a> {
             );
             return Err(ClientError::Argument { reason });
         }
-        let (deadline, backoff) =
-            (Instant::now() + client.deadline, client.shared.options.backoff_min);
-        Ok(Self { client, deadline, backoff })
+        Ok(Self { deadline: Instant::now() + client.deadline, backoff: client.backoff() })
     }
 
     pub(super) fn deadline(&self) -> Instant {
@@ -39,12 +34,11 @@ impl<'a> ConflictRetries<'a> {
     /// deadline.
     pub(super) async fn back_off(&mut self, error: ClientError) -> Result<(), ClientError> {
         let code = error.problem().map(|problem| problem.code);
-        let retry_at = Instant::now() + jittered(self.backoff);
+        let retry_at = Instant::now() + self.backoff.next_delay();
         if code != Some(ProblemCode::PreconditionFailed) || retry_at >= self.deadline {
             return Err(error);
         }
         sleep_until(retry_at).await;
-        self.backoff = (self.backoff * 2).min(self.client.shared.options.backoff_max);
         Ok(())
     }
 }

@@ -11,6 +11,7 @@ use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
+use retry::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::call::{Call, Effect, Target};
@@ -152,7 +153,7 @@ struct Watcher {
     has_connected: bool,
     /// Whether to retry until a node has checked the token in all partitions.
     needs_checked_token: bool,
-    backoff: Duration,
+    backoff: Backoff,
     avoided: Vec<Arc<str>>,
     /// The remainder of the listing that follows a restart.
     listing: Option<ScanOptions>,
@@ -230,7 +231,7 @@ impl Watcher {
             anchor: None,
             has_connected: false,
             needs_checked_token: false,
-            backoff: client.shared.options.backoff_min,
+            backoff: Backoff::new(client.shared.options.backoff_min, BACKOFF_MAX),
             avoided: Vec::new(),
             listing: None,
             listed: Vec::new().into_iter(),
@@ -314,7 +315,7 @@ impl Watcher {
             };
             match events.next().await {
                 Some(event) => {
-                    self.backoff = self.client.shared.options.backoff_min;
+                    self.backoff.reset();
                     if let Some(watched) = self.decode(&event) {
                         return Ok(watched);
                     }
@@ -330,8 +331,7 @@ impl Watcher {
     }
 
     async fn wait(&mut self) {
-        sleep(self.backoff).await;
-        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        sleep(self.backoff.next_delay()).await;
     }
 
     fn decode(&mut self, event: &Event) -> Option<Watched> {

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Response, header};
+use retry::jittered;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
@@ -159,7 +160,7 @@ impl Client {
             }
             earlier_results = Some(results);
             // On the retry, operations that were already applied return their stored results.
-            tokio::time::sleep(options.backoff_max).await;
+            tokio::time::sleep(jittered(options.backoff_max)).await;
         }
     }
 

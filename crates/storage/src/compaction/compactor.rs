@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use kvcore::flow::Pressure;
 use kvcore::message::FreeSpace;
 use placement::PartitionId;
+use retry::Backoff;
 
 use super::blob_gc::{self, Tolerance};
 use super::conditions::{Load, LoadMeter};
@@ -28,9 +29,8 @@ const STORE_BYTES_MIN: u64 = 4 << 20;
 const OVERHEAD_BYTES: u64 = 16 << 20;
 /// How often a compaction that was too expensive is reconsidered.
 const RECONSIDER_INTERVAL: Duration = Duration::from_secs(5);
-/// Backoff after garbage collection hits an obstacle; doubled on each consecutive failure.
-const RETRY_MIN: Duration = Duration::from_secs(5);
-const RETRY_MAX: Duration = Duration::from_secs(3600);
+/// Backoff after garbage collection hits an obstacle.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(3600));
 
 /// Runs the compactions that RocksDB does not start automatically. Needs a dedicated thread.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub struct Compactor {
     /// Blob files up to this number are rewritten regardless of their known garbage.
     rewrite_through: Option<u64>,
     blobs_not_before: Instant,
-    retry_backoff: Duration,
+    backoff: Backoff,
 }
 
 impl Compactor {
@@ -68,7 +68,7 @@ impl Compactor {
             may_have_obsolete_files: false,
             rewrite_through: None,
             blobs_not_before: now,
-            retry_backoff: RETRY_MIN,
+            backoff: BACKOFF,
         }
     }
 
@@ -118,15 +118,13 @@ impl Compactor {
         let collected = self.collect_garbage();
         if let Err(obstacle) = &collected {
             tracing::warn!("cannot reclaim the space in blob files: {obstacle}");
-            self.blobs_not_before = now + self.retry_backoff;
+            self.blobs_not_before = now + self.backoff.next_delay();
         }
         let cannot_wait =
             self.database.is_short_of_space() && matches!(collected, Err(Obstacle::InUse));
-        self.retry_backoff = if collected.is_ok() || cannot_wait {
-            RETRY_MIN
-        } else {
-            (self.retry_backoff * 2).min(RETRY_MAX)
-        };
+        if collected.is_ok() || cannot_wait {
+            self.backoff.reset();
+        }
         collected
     }
 
