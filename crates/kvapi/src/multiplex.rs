@@ -1,6 +1,6 @@
-//! The frames of `POST /v1/multiplex`, which carries many single-key requests in one HTTP request.
+//! The frames of `/v1/multiplex`, which carries many single-key requests on one connection.
 //!
-//! Both bodies are streams of frames. A frame is `kind (1) | id (8) | head length (2) | body length
+//! Both sides send a series of frames. A frame is `kind (1) | id (8) | head length (2) | body length
 //! (4) | head | body`, with big-endian integers. A head is a list of fields, separated by `\n`: the
 //! method and target of a request or the status of a response, then each header's name and value.
 
@@ -18,6 +18,8 @@ use crate::headers::{
 
 /// Path of the route.
 pub const MULTIPLEX_PATH: &str = "/v1/multiplex";
+/// The value of the `Upgrade` header that opens a stream.
+pub const PROTOCOL: &str = "ringkv-multiplex";
 /// Maximum size of a request's head, of its body, and of a value in a response. Larger values need
 /// a request of their own, so that they delay no other call.
 pub const PART_BYTES_MAX: usize = 16 << 10;
@@ -37,9 +39,10 @@ pub enum Kind {
     Request = 1,
     /// From the node: the response to the request with this ID.
     Response = 2,
-    /// From the client, and echoed by the node. It shows that nothing buffers the stream.
+    /// From the client, and echoed by the node.
     Ping = 3,
-    /// From the node: the value is too large, so send this read as a request of its own.
+    /// From the node: the value is too large, so send this read as a request of its own. The head is
+    /// the size of the value.
     TooLarge = 4,
     /// From the node: requests after this ID are not executed. The head is the reason.
     GoAway = 5,

@@ -162,6 +162,8 @@ impl Level {
     pub const NONBLOCKING_READS: Self = Self(16);
     /// The idempotency records of batches and transactions are packed, and keep what was read.
     pub const PACKED_RESULTS: Self = Self(16);
+    /// Clients can open a multiplexed stream with `Upgrade`.
+    pub const UPGRADED_STREAMS: Self = Self(16);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::WOUND_WAIT;

@@ -392,6 +392,7 @@ impl Config {
             body_pause_max: self.body_pause_max,
             body_timeout: self.body_timeout,
             drain_timeout: self.drain_timeout,
+            ..ClientLimits::default()
         }
     }
 

@@ -54,6 +54,8 @@ pub struct ClientLimits {
     pub head_timeout: Duration,
     /// Maximum time that a connection stays open between two requests.
     pub idle_timeout: Duration,
+    /// An upgraded stream ends at this age, so that load balancers can move its client.
+    pub stream_age_max: Duration,
     /// Maximum pause between two chunks of a request or response body.
     pub body_pause_max: Duration,
     /// Maximum time to receive a whole request body.
@@ -75,6 +77,7 @@ impl Default for ClientLimits {
             slow_request: Duration::from_secs(1),
             head_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(120),
+            stream_age_max: Duration::from_secs(30),
             body_pause_max: Duration::from_secs(10),
             body_timeout: Duration::from_secs(60),
             drain_timeout: Duration::from_secs(3),

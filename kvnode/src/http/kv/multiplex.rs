@@ -1,71 +1,88 @@
-//! `POST /v1/multiplex`: executes a stream of single-key requests concurrently, and streams each
-//! response as soon as it is ready.
-//!
-//! Each request is authenticated, handled and counted like a request of its own. One task per
-//! stream polls all of its requests, so they make progress even while the client does not read.
-//! That task stops reading while [`CALLS_MAX`] requests or [`BACKLOG_BYTES_MAX`] of responses are
-//! pending.
+//! `/v1/multiplex`: opens a [stream] of single-key requests, on an upgraded connection or in the
+//! bodies of a `POST`.
+
+mod stream;
 
 use std::convert::Infallible;
-use std::future::pending;
-use std::pin::pin;
+use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
-use bytes::{Bytes, BytesMut};
-use futures_util::stream::{self, FuturesUnordered, StreamExt};
-use http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use bytes::Bytes;
+use futures_util::stream::{StreamExt, TryStreamExt, poll_fn};
+use http::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, UPGRADE};
 use http::request::Parts;
-use http::{HeaderName, Method, StatusCode, Version};
-use http_body_util::BodyExt;
-use hyper::body::Body as _;
+use http::{HeaderMap, HeaderName, Method, StatusCode};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use kvapi::ProblemCode;
 use kvapi::headers::CONTENT_TYPE_DEFAULT;
-use kvapi::multiplex::{
-    CALLS_MAX, Frame, Kind, MULTIPLEX_PATH, PART_BYTES_MAX, encode_control, encode_response,
-};
-use kvapi::{KeyCall, KeyPath, ProblemCode};
+use kvapi::multiplex::{MULTIPLEX_PATH, PROTOCOL};
 use kvcore::Level;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval_at};
+use tokio::time::timeout;
+use tokio_util::io::StreamReader;
 
+use self::stream::Context;
+pub use self::stream::StreamOrigin;
 use super::key_params::Binary;
-use crate::frontend::accept::signaled;
-use crate::frontend::auth::Caller;
-use crate::frontend::limits::LARGE_RESPONSE_BYTES;
-use crate::frontend::quotas::{Quotas, Share};
-use crate::frontend::reading::BodyError;
-use crate::frontend::rejection::{ApiError, body_rejection, reject};
+use crate::frontend::limits::{DRAIN_TIME_MAX, SHUTDOWN_GRACE};
+use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
-use crate::http::server::body::RequestBody;
-use crate::http::server::dispatch::{KeyResponse, finish};
 use crate::http::server::extract::{NoParams, Params};
-use crate::http::server::responses::with_share;
-use crate::http::server::watchdog::OpenRequest;
-use crate::observability::metrics::Operation;
-use crate::tls::ConnectionSecurity;
 
-/// Unsent response bytes at which a stream stops reading requests.
-const BACKLOG_BYTES_MAX: usize = 256 << 10;
-/// Approximate memory of a request in progress, in addition to its frame.
-const CALL_OVERHEAD_BYTES: usize = 4 << 10;
-/// A stream ends after one to two such intervals without a request. Unlike an idle connection, it
-/// cannot be closed to make room for another client.
-const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// With a capacity of one, responses that complete during a write are sent together.
+const OUTPUT_CAPACITY: usize = 1;
 
-/// What dispatch passes on about the connection of a stream.
-#[derive(Clone, Debug)]
-pub struct StreamOrigin {
-    pub security: ConnectionSecurity,
-    pub quotas: Arc<Quotas>,
+/// The extension of a 101 response. The connection's task serves it, so that the connection's limits
+/// still apply.
+#[derive(Clone)]
+pub struct UpgradedStream {
+    context: Context,
+    socket: OnUpgrade,
 }
 
-/// Send many single-key requests in one stream.
+/// Open a stream of single-key requests.
 ///
-/// The request body is a stream of binary frames, each with a request for `/v1/kv/{key}` or `/v1/kv64/{key}`. The
-/// response has a frame for each request, in the order in which they complete. Both bodies stream at the same time.
+/// Send `Connection: upgrade` and `Upgrade: ringkv-multiplex` over HTTP/1.1. After status 101, both sides send binary
+/// frames. After any other status, use single requests.
+#[utoipa::path(
+    get,
+    path = MULTIPLEX_PATH,
+    responses((status = 101, description = "The connection now carries frames"))
+)]
+pub async fn open_stream(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    app.require_level(Level::UPGRADED_STREAMS, "multiplexing with `Upgrade`")?;
+    let (mut head, _) = request.into_parts();
+    let is_requested = head.method == Method::GET
+        && has_token(&head.headers, CONNECTION, "upgrade")
+        && has_token(&head.headers, UPGRADE, PROTOCOL);
+    let Some(socket) = head.extensions.remove().filter(|_| is_requested) else {
+        let detail = format!(
+            "a stream needs HTTP/1.1, `Connection: upgrade` and `Upgrade: {PROTOCOL}`; \
+             a proxy must forward both headers"
+        );
+        return Err(reject(ProblemCode::MalformedRequest, detail));
+    };
+    let age_max = app.limits().stream_age_max;
+    let stream = UpgradedStream { context: context(app, head, age_max)?, socket };
+    let headers = [(CONNECTION, "upgrade"), (UPGRADE, PROTOCOL)];
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers, Extension(stream)).into_response())
+}
+
+/// Send many single-key requests in one request.
+///
+/// Both bodies are streams of binary frames, and flow at the same time. Most HTTP proxies do not support that, so
+/// prefer `GET` with `Upgrade`.
 #[utoipa::path(
     post,
     path = MULTIPLEX_PATH,
@@ -78,15 +95,13 @@ pub async fn multiplex(
     request: Request,
 ) -> Result<Response, ApiError> {
     app.require_level(Level::MULTIPLEXING, "multiplexing")?;
-    if *app.stopping().borrow() {
-        return Err(reject(ProblemCode::ShuttingDown, "the node is shutting down"));
-    }
-    let (mut head, body) = request.into_parts();
-    let origin = head.extensions.remove().expect("dispatch adds it for this path");
-    // With a capacity of one, responses that complete during a write are sent together.
-    let (sender, mut receiver) = mpsc::channel(1);
-    tokio::spawn(Context { app, head, origin }.serve(body, sender));
-    let frames = stream::poll_fn(move |context| receiver.poll_recv(context));
+    let (head, body) = request.into_parts();
+    // At a maximum age, clients of 0.3.0 would open a connection for each unread request.
+    let context = context(app, head, Duration::MAX)?;
+    let (sender, mut receiver) = mpsc::channel(OUTPUT_CAPACITY);
+    let input = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
+    tokio::spawn(async move { context.serve(input, sender).await });
+    let frames = poll_fn(move |context| receiver.poll_recv(context));
     let headers = [
         (CONTENT_TYPE, CONTENT_TYPE_DEFAULT),
         (CACHE_CONTROL, "no-store"),
@@ -95,175 +110,44 @@ pub async fn multiplex(
     Ok((headers, Body::from_stream(frames.map(Ok::<Bytes, Infallible>))).into_response())
 }
 
-/// What the requests of a stream share.
-struct Context {
-    app: Arc<App>,
-    /// The head of the HTTP request, which has the token.
-    head: Parts,
-    origin: StreamOrigin,
-}
-
-/// The unprocessed input and the unsent output of a stream.
-struct Buffers {
-    /// `None` once the stream accepts no more requests.
-    body: Option<Body>,
-    input: BytesMut,
-    /// The ID of the last request that was started.
-    last_id: u64,
-    output: BytesMut,
-    /// The output's part of the response buffer.
-    share: Share,
-}
-
-impl Context {
-    async fn serve(self, body: Body, sender: mpsc::Sender<Bytes>) {
-        let responses = &self.origin.quotas.responses;
-        let (input, output, share) = (BytesMut::new(), BytesMut::new(), responses.empty_share());
-        let mut buffers = Buffers { body: Some(body), input, last_id: 0, output, share };
-        let mut calls = FuturesUnordered::new();
-        let mut stopping = pin!(signaled(self.app.stopping()));
-        let period = IDLE_INTERVAL.min(self.app.limits().idle_timeout);
-        let mut ticks = interval_at(tokio::time::Instant::now() + period, period);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut last_id_at_tick = 0;
-        loop {
-            while buffers.has_capacity(calls.len())
-                && let Some(frame) = buffers.next_request()
-            {
-                calls.push(self.execute(frame));
+impl UpgradedStream {
+    /// Serves the stream until it ends. Call it once hyper has released the connection.
+    pub async fn serve(self) {
+        let Ok(socket) = self.socket.await else { return };
+        let (mut input, mut output) = tokio::io::split(TokioIo::new(socket));
+        let (sender, receiver) = mpsc::channel::<Bytes>(OUTPUT_CAPACITY);
+        let write = async {
+            // Dropping the receiver after an error ends the stream.
+            let mut receiver = receiver;
+            while let Some(frames) = receiver.recv().await {
+                output.write_all(&frames).await?;
+                output.flush().await?;
             }
-            let (is_open, has_output) = (buffers.body.is_some(), !buffers.output.is_empty());
-            if !is_open && !has_output && calls.is_empty() {
-                return;
-            }
-            let may_read = buffers.has_capacity(calls.len());
-            tokio::select! {
-                biased;
-                Some((id, response)) = calls.next() => self.respond(&mut buffers, id, response),
-                permit = sender.reserve(), if has_output => {
-                    let Ok(permit) = permit else { return };
-                    let share = std::mem::replace(&mut buffers.share, responses.empty_share());
-                    permit.send(with_share(std::mem::take(&mut buffers.output).freeze(), share));
-                }
-                () = &mut stopping, if is_open => buffers.go_away("the node is shutting down"),
-                _ = ticks.tick() => {
-                    let had_request = std::mem::replace(&mut last_id_at_tick, buffers.last_id)
-                        != buffers.last_id;
-                    match (had_request || !calls.is_empty(), is_open) {
-                        (true, _) => {}
-                        (false, true) => buffers.go_away("the stream is idle"),
-                        (false, false) => return,
-                    }
-                }
-                () = buffers.read(), if may_read => {}
-            }
-        }
-    }
-
-    /// Executes a request. Returns its ID, and its response unless the value is too large.
-    async fn execute(&self, frame: Frame) -> (u64, Option<http::Response<Bytes>>) {
-        let id = frame.id;
-        let Some(response) = self.handle(frame).await else { return (id, None) };
-        let (head, mut body) = response.into_parts();
-        // The response to a key request has at most one chunk.
-        let chunk = body.frame().await.and_then(|chunk| chunk.ok()?.into_data().ok());
-        (id, Some(http::Response::from_parts(head, chunk.unwrap_or_default())))
-    }
-
-    async fn handle(&self, frame: Frame) -> Option<Response> {
-        let (app, started) = (&*self.app, Instant::now());
-        let rejected = |rejection: ApiError, method: &Method, operation| {
-            Some(finish(app, rejection.into_response(), method, operation, started))
+            io::Result::Ok(())
         };
-        let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
-        let bytes = CALL_OVERHEAD_BYTES + frame.head.len() + frame.body.len();
-        let (mut head, body) = match frame.into_request() {
-            Ok(request) => request.into_parts(),
-            Err(error) => {
-                return rejected(malformed(error.to_string()), &Method::GET, Operation::Other);
-            }
-        };
-        // As over HTTP/2, a request must not wait for memory that other requests of its stream hold.
-        head.version = Version::HTTP_2;
-        head.extensions.insert(Arc::clone(&self.origin.quotas));
-        let Some(key) = KeyPath::split(head.uri.path()).filter(|key| key.call == KeyCall::Kv)
-        else {
-            let detail = "only requests for /v1/kv/{key} and /v1/kv64/{key} can be multiplexed";
-            return rejected(malformed(detail.to_owned()), &head.method, Operation::Other);
-        };
-        let Some(_memory) = self.origin.quotas.bodies.try_reserve(bytes) else {
-            let operation = Operation::on_key(&head.method, head.uri.query());
-            return rejected(body_rejection(BodyError::Overloaded), &head.method, operation);
-        };
-        // The token may have expired or been revoked since the stream was opened.
-        let caller = Caller::authenticate(app, self.origin.security, &self.head).await;
-        let mut body = RequestBody::buffered(body);
-        let handled = KeyResponse::execute(app, &head, &mut body, key, caller, started).await;
-        let response = &handled.response;
-        if head.method == Method::GET
-            && response.status() == StatusCode::OK
-            && response.body().size_hint().lower() > PART_BYTES_MAX as u64
-        {
-            // The client repeats the read, which must count only once.
-            key.key().iter().for_each(|key| app.service().refund_read(key));
-            return None;
-        }
-        Some(handled.finish(app, &head))
-    }
-
-    fn respond(&self, buffers: &mut Buffers, id: u64, response: Option<http::Response<Bytes>>) {
-        match response {
-            Some(response) => encode_response(&mut buffers.output, id, &response),
-            None => encode_control(&mut buffers.output, Kind::TooLarge, id, ""),
-        }
-        // The request has taken effect, so its response is sent even if it does not fit. Further
-        // values are then rejected when they are read.
-        buffers.share.overdraw_to(buffers.output.len());
-        if buffers.output.len() >= LARGE_RESPONSE_BYTES
-            && let Some(request) = self.head.extensions.get::<Arc<OpenRequest>>()
-        {
-            request.record_large_response();
+        if let ((), Ok(())) = tokio::join!(self.context.serve(&mut input, sender), write) {
+            let _ = timeout(DRAIN_TIME_MAX, linger(input)).await;
+            let _ = timeout(SHUTDOWN_GRACE, output.shutdown()).await;
         }
     }
 }
 
-impl Buffers {
-    fn has_capacity(&self, calls: usize) -> bool {
-        self.body.is_some() && calls < CALLS_MAX && self.output.len() < BACKLOG_BYTES_MAX
-    }
+/// Discards input until the client closes or pauses. Closing a socket with unread requests resets
+/// the connection, which can destroy the last responses.
+async fn linger(mut input: impl AsyncRead + Unpin) {
+    let mut buffer = vec![0; 16 << 10];
+    while let Ok(Ok(1..)) = timeout(SHUTDOWN_GRACE, input.read(&mut buffer)).await {}
+}
 
-    /// Returns the next request that has arrived, and answers the pings before it.
-    fn next_request(&mut self) -> Option<Frame> {
-        let error = loop {
-            match Frame::take(&mut self.input, PART_BYTES_MAX).transpose()? {
-                Ok(Frame { kind: Kind::Ping, id, .. }) => {
-                    encode_control(&mut self.output, Kind::Ping, id, "");
-                }
-                Ok(frame) if frame.kind == Kind::Request && frame.id > self.last_id => {
-                    self.last_id = frame.id;
-                    return Some(frame);
-                }
-                Ok(_) => break "expected a ping, or a request with a higher ID".to_owned(),
-                Err(error) => break error.to_string(),
-            }
-        };
-        self.go_away(&error);
-        None
+fn context(app: Arc<App>, mut head: Parts, age_max: Duration) -> Result<Context, ApiError> {
+    if *app.stopping().borrow() {
+        return Err(reject(ProblemCode::ShuttingDown, "the node is shutting down"));
     }
+    let origin = head.extensions.remove().expect("dispatch adds it for this path");
+    Ok(Context { app, head, origin, age_max })
+}
 
-    /// Reads the next chunk of the request body. All complete frames must have been taken.
-    async fn read(&mut self) {
-        let Some(body) = &mut self.body else { return pending().await };
-        match body.frame().await {
-            Some(Ok(chunk)) => self.input.extend_from_slice(chunk.data_ref().map_or(&[], |it| it)),
-            None if self.input.is_empty() => self.body = None,
-            None | Some(Err(_)) => self.go_away("the request body is truncated or malformed"),
-        }
-    }
-
-    /// Stops reading, and tells the client which requests are executed.
-    fn go_away(&mut self, reason: &str) {
-        (self.body, self.input) = (None, BytesMut::new());
-        encode_control(&mut self.output, Kind::GoAway, self.last_id, reason);
-    }
+fn has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
+    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).any(|it| it.trim().eq_ignore_ascii_case(token))
 }

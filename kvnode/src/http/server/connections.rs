@@ -6,12 +6,13 @@
 
 use std::convert::Infallible;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::response::Response;
+use futures_util::future::OptionFuture;
 use http::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
-use http::{Method, Request, Version};
+use http::{Method, Request, StatusCode, Version};
 use hyper::body::{Body as _, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -36,6 +37,7 @@ use crate::frontend::limits::{
 };
 use crate::frontend::quotas::{ConnectionQuotas, Quota};
 use crate::frontend::rejection::reject;
+use crate::http::kv::multiplex::UpgradedStream;
 use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::{Closed, Operation};
 
@@ -207,6 +209,7 @@ async fn connection(
         Arc::clone(&activity),
         app.read_buffers().clone(),
     ));
+    let upgrade = Arc::new(OnceLock::<Option<Box<UpgradedStream>>>::new());
     let service = service_fn(|mut request: Request<Incoming>| {
         let is_multiplexed = request.version() == Version::HTTP_2;
         let open_request = activity.begin(is_multiplexed);
@@ -217,6 +220,7 @@ async fn connection(
             let open_request = Arc::new(activity.begin(is_multiplexed));
             request.extensions_mut().insert(open_request);
         }
+        let upgrade = Arc::clone(&upgrade);
         let is_truncated = !is_multiplexed && activity.first_line().was_truncated(&request);
         async move {
             let mut response = if is_truncated {
@@ -231,7 +235,9 @@ async fn connection(
             } else {
                 server.handle(request, &connection_info).await
             };
-            if is_last {
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                let _ = upgrade.set(response.extensions_mut().remove().map(Box::new));
+            } else if is_last {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             if response.body().size_hint().lower() >= LARGE_RESPONSE_BYTES as u64
@@ -250,18 +256,21 @@ async fn connection(
             sleep(SHUTDOWN_GRACE).await;
         }
     });
-    let mut connection = pin!(builder.serve_connection(io, service));
+    let mut connection = pin!(builder.serve_connection_with_upgrades(io, service));
     let mut stalled = pin!(slow_readers::stalled(app, &activity, &connection_info.quotas));
-    let mut is_closing = false;
+    let (mut is_closing, mut upgraded) = (false, None);
     loop {
         tokio::select! {
             biased;
-            ended = connection.as_mut() => {
+            ended = connection.as_mut(), if upgraded.is_none() => {
                 if let Err(error) = ended {
                     tracing::debug!(%error, "a connection ended early");
                 }
-                return;
+                let Some(stream) = upgrade.get().cloned().flatten() else { return };
+                // The stream handles shutdown and idleness itself.
+                (is_closing, upgraded) = (true, Some(Box::pin(stream.serve())));
             }
+            Some(()) = OptionFuture::from(upgraded.as_mut()) => return,
             _ = ticks.tick() => match watchdog.check(Instant::now()) {
                 Verdict::Keep => {}
                 Verdict::Close(Closed::Idle) if !is_closing => {

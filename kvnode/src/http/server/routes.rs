@@ -81,7 +81,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(scan::scan))
         .routes(routes!(batch::batch))
         .routes(routes!(txn::txn))
-        .routes(routes!(multiplex::multiplex))
+        .routes(routes!(multiplex::open_stream, multiplex::multiplex))
         .routes(routes!(watch::watch, watch::watch_from))
         .routes(routes!(probes::live))
         .routes(routes!(probes::ready))

@@ -1,22 +1,24 @@
-//! Tests of `POST /v1/multiplex`, frame by frame.
+//! Tests of `/v1/multiplex`, frame by frame.
 
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::stream;
+use futures_util::stream::{self, TryStreamExt};
 use http::{Request, Response};
 use http_body_util::{BodyExt, StreamBody};
-use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use kvapi::multiplex::{
-    CALLS_MAX, Frame, Kind, MULTIPLEX_PATH, PART_BYTES_MAX, encode_control, encode_request,
+    CALLS_MAX, Frame, Kind, MULTIPLEX_PATH, PART_BYTES_MAX, PROTOCOL, encode_control,
+    encode_request,
 };
 use kvapi::stream::Stream;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use tokio_util::io::StreamReader;
 
 use super::TestServer;
 use super::fake::FakeNode;
@@ -28,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// The client's end of a stream.
 pub(super) struct TestStream {
     outgoing: mpsc::UnboundedSender<Bytes>,
-    incoming: Incoming,
+    incoming: Box<dyn AsyncRead + Send + Unpin>,
     input: BytesMut,
     last_id: u64,
 }
@@ -41,6 +43,31 @@ impl TestStream {
     pub(super) async fn open_on(socket: Stream, headers: &[(&str, &str)]) -> Self {
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.unwrap();
+        tokio::spawn(connection.with_upgrades());
+        let own =
+            [("host", "127.0.0.1"), ("connection", "keep-alive, Upgrade"), ("upgrade", PROTOCOL)];
+        let request = own
+            .iter()
+            .chain(headers)
+            .fold(Request::get(MULTIPLEX_PATH), |it, (name, value)| it.header(*name, *value));
+        let response = sender.send_request(request.body(String::new()).unwrap()).await.unwrap();
+        assert_eq!(response.status(), 101);
+        let socket = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
+        let (incoming, mut writer) = tokio::io::split(socket);
+        let (outgoing, mut receiver) = mpsc::unbounded_channel::<Bytes>();
+        tokio::spawn(async move {
+            while let Some(frame) = receiver.recv().await {
+                let _ = writer.write_all(&frame).await.and(writer.flush().await);
+            }
+        });
+        Self { outgoing, incoming: Box::new(incoming), input: BytesMut::new(), last_id: 0 }
+    }
+
+    /// Opens a stream as clients of 0.3.0 do.
+    async fn post(server: &TestServer) -> Self {
+        let socket = TcpStream::connect(server.address).await.unwrap();
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.unwrap();
         tokio::spawn(connection);
         let (outgoing, mut receiver) = mpsc::unbounded_channel::<Bytes>();
         let body = stream::poll_fn(move |context| {
@@ -49,11 +76,16 @@ impl TestStream {
                 .map(|it| Some(Ok::<_, Infallible>(hyper::body::Frame::data(it?))))
         });
         let request = Request::post(MULTIPLEX_PATH).header("host", "127.0.0.1");
-        let request = headers.iter().fold(request, |it, (name, value)| it.header(*name, *value));
         let response = sender.send_request(request.body(StreamBody::new(body)).unwrap());
         let response = response.await.unwrap();
         assert_eq!(response.status(), 200);
-        Self { outgoing, incoming: response.into_body(), input: BytesMut::new(), last_id: 0 }
+        let body = response.into_body().into_data_stream().map_err(std::io::Error::other);
+        Self {
+            outgoing,
+            incoming: Box::new(StreamReader::new(body)),
+            input: BytesMut::new(),
+            last_id: 0,
+        }
     }
 
     /// Sends a request, and returns its ID.
@@ -82,8 +114,10 @@ impl TestStream {
             if let Some(frame) = Frame::take(&mut self.input, usize::MAX).unwrap() {
                 return Some(frame);
             }
-            let chunk = timeout(TIMEOUT, self.incoming.frame()).await.expect("a frame in time")?;
-            self.input.extend_from_slice(chunk.unwrap().data_ref().unwrap());
+            let read = timeout(TIMEOUT, self.incoming.read_buf(&mut self.input)).await;
+            if read.expect("a frame in time").unwrap() == 0 {
+                return None;
+            }
         }
     }
 }
@@ -149,7 +183,7 @@ async fn a_large_value_is_left_to_a_single_request_and_its_read_is_refunded() {
     assert_eq!(stream.call("GET", "/v1/kv/a", "").await.body().len(), PART_BYTES_MAX);
     stream.call("POST", "/v1/kv/a?op=append", "v").await;
     let id = stream.send(Request::get("/v1/kv/a"), "");
-    stream.expect(Kind::TooLarge, id).await;
+    assert_eq!(stream.expect(Kind::TooLarge, id).await.head, "16385");
     assert_eq!(*server.backend().refunded.lock().unwrap(), [b"a"]);
     assert_eq!(stream.call("HEAD", "/v1/kv/a", "").await.status(), 200);
 }
@@ -174,7 +208,7 @@ async fn a_stopping_node_completes_the_requests_that_it_has_read_and_executes_no
     let server = TestServer::bootstrapped().await;
     let mut stream = TestStream::open(&server).await;
     server.backend().blocked.send_replace(true);
-    for _ in 0..CALLS_MAX + 10 {
+    for _ in 0..10 * CALLS_MAX {
         stream.send(Request::put("/v1/kv/a"), "v");
     }
     wait_for("a full stream", || writes(&server) >= CALLS_MAX).await;
@@ -185,6 +219,36 @@ async fn a_stopping_node_completes_the_requests_that_it_has_read_and_executes_no
         assert_eq!(stream.next().await.unwrap().into_response().unwrap().status(), 204);
     }
     assert_eq!((stream.next().await, writes(&server)), (None, CALLS_MAX));
+}
+
+#[tokio::test]
+async fn only_an_upgraded_stream_has_a_maximum_age() {
+    let limits = ClientLimits { stream_age_max: Duration::from_millis(50), ..Default::default() };
+    let server = TestServer::start(FakeNode::bootstrapped(), limits).await;
+    let (mut posted, mut upgraded) =
+        (TestStream::post(&server).await, TestStream::open(&server).await);
+    assert!(upgraded.expect(Kind::GoAway, 0).await.head.ends_with(b"maximum age"));
+    assert_eq!(upgraded.next().await, None);
+    let mut ping = BytesMut::new();
+    encode_control(&mut ping, Kind::Ping, 7, "");
+    posted.outgoing.send(ping.freeze()).unwrap();
+    posted.expect(Kind::Ping, 7).await;
+    assert_eq!(posted.call("PUT", "/v1/kv/a", "v").await.status(), 204);
+}
+
+#[tokio::test]
+async fn an_incomplete_upgrade_is_rejected_and_its_connection_stays_usable() {
+    let server = TestServer::bootstrapped().await;
+    let mut client = server.connect().await;
+    for headers in
+        ["", "upgrade: ringkv-multiplex\r\n", "connection: upgrade\r\nupgrade: websocket\r\n"]
+    {
+        assert_eq!(
+            client.request("GET /v1/multiplex", headers, b"").await.status,
+            400,
+            "{headers}"
+        );
+    }
 }
 
 #[tokio::test]
@@ -209,7 +273,8 @@ async fn a_client_that_does_not_read_is_disconnected_and_its_memory_is_released(
     let used = || server.app.quotas().responses.used();
     wait_for("a backlog", || used() > 0).await;
     wait_for("the end of the stream", || {
-        assert!(used() <= 2 * CALLS_MAX * PART_BYTES_MAX, "{} bytes", used());
+        // One batch of responses is being written, one is queued, and one is being collected.
+        assert!(used() <= 3 * CALLS_MAX * (PART_BYTES_MAX + 1024), "{} bytes", used());
         used() == 0 && server.app.quotas().bodies.used() == 0
     })
     .await;
