@@ -10,6 +10,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -17,6 +18,8 @@ use tokio::time::timeout;
 /// How long to wait for a fresh lookup before using the cached addresses. A healthy DNS server
 /// responds sooner.
 const FRESH_LOOKUP_WAIT: Duration = Duration::from_millis(200);
+/// How long an address is tried alone, as in RFC 8305.
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of cached names: several times the number of nodes in a large cluster.
 const NAMES_MAX: usize = 4096;
 
@@ -40,7 +43,29 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
         return TcpStream::connect(address).await;
     }
     let addresses = resolve(address, |name| Ok(name.to_socket_addrs()?.collect())).await?;
-    TcpStream::connect(addresses.as_slice()).await
+    race(addresses).await
+}
+
+/// Starts an attempt for each address, without waiting long for the earlier attempts. Returns the first
+/// connection.
+async fn race(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    // Alternate the address families, because a broken route usually affects a whole family.
+    let rank = |index: usize| {
+        addresses[..index].iter().filter(|it| it.is_ipv4() == addresses[index].is_ipv4()).count()
+    };
+    let mut order = Vec::from_iter(0..addresses.len());
+    order.sort_by_key(|index| rank(*index));
+    let (mut order, mut attempts) = (order.into_iter(), FuturesUnordered::new());
+    let mut last_error = io::ErrorKind::AddrNotAvailable.into();
+    loop {
+        attempts.extend(order.next().map(|index| TcpStream::connect(addresses[index])));
+        match timeout(NEXT_ADDRESS_DELAY, attempts.next()).await {
+            Ok(Some(Ok(stream))) => return Ok(stream),
+            Ok(Some(Err(error))) => last_error = error,
+            Ok(None) => return Err(last_error),
+            Err(_) => {}
+        }
+    }
 }
 
 async fn resolve(
@@ -102,6 +127,20 @@ mod tests {
         assert_eq!(resolve("a:1", |_| Ok(at(1))).await.unwrap(), at(1));
         assert_eq!(resolve("a:1", fails).await.unwrap(), at(1));
         while resolve("a:1", |_| Ok(at(2))).await.unwrap() != at(2) {}
+    }
+
+    #[tokio::test]
+    async fn an_address_that_drops_packets_does_not_hide_the_next() {
+        let [full, open] = [(); 2].map(|()| {
+            let socket = tokio::net::TcpSocket::new_v4().unwrap();
+            socket.bind(at(0)[0]).unwrap();
+            socket.listen(0).unwrap()
+        });
+        let addresses = [&full, &open].map(|it| it.local_addr().unwrap());
+        // A listener with a full backlog drops further SYNs.
+        let _queued = TcpStream::connect(addresses[0]).await.unwrap();
+        let stream = timeout(Duration::from_secs(20), race(addresses.to_vec())).await.unwrap();
+        assert_eq!(stream.unwrap().peer_addr().unwrap(), addresses[1]);
     }
 
     #[tokio::test]
