@@ -15,14 +15,17 @@
 //! - Any other write is not retried after a broken connection, a timeout or an unknown outcome. It
 //!   returns [`ClientError::Unknown`] immediately.
 //!
-//! Concurrent single-key calls to a node share one request: see [`Client::with_multiplexing`].
+//! Concurrent single-key calls to a node share one connection: see [`Client::with_multiplexing`].
 //!
-//! Reading order: [`endpoint`], [`routes`], then the private modules `pool`, `exchange` and `call`.
+//! Reading order: [`endpoint`], [`routes`], then the private modules `pool`, `timeouts`,
+//! `exchange`, `health`, `choice` and `call`.
 
 pub mod endpoint;
 pub mod routes;
 
+mod activity;
 mod call;
+mod choice;
 mod conflicts;
 mod contents;
 mod cuts;
@@ -30,7 +33,9 @@ mod error;
 mod error_kind;
 mod exchange;
 mod head;
+mod health;
 mod idempotency;
+mod limits;
 mod multiplexed_stream;
 mod multiplexer;
 mod near;
@@ -39,13 +44,13 @@ mod pool;
 mod range;
 mod scan;
 mod security;
+mod timeouts;
 mod transaction;
 mod update;
 mod watch;
 mod watch_status;
 mod writes;
 
-use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
@@ -75,8 +80,9 @@ pub use update::{Update, Updated};
 pub use watch::{Watch, WatchOptions, Watched};
 pub use watch_status::WatchStatus;
 
+use limits::RetryBudget;
 use near::NearCache;
-use pool::NodePool;
+use pool::Pools;
 
 /// How requests are routed to nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -101,10 +107,11 @@ pub struct ClientOptions {
     pub deadline: Duration,
     /// Timeout for opening a connection.
     pub connect_timeout: Duration,
-    /// Timeout for one attempt of a key read or an idempotent write, after which the client tries
+    /// How long a node may stay silent on a key read or an idempotent write before the client tries
     /// another node. Other writes wait until the deadline, because they must not be sent twice.
     pub read_attempt_timeout: Duration,
     /// Maximum number of idle connections per node. More are opened on demand and closed after use.
+    /// A value above 256 also raises the limit on all connections to a node.
     pub connections_idle_max: usize,
     /// Initial delay before a retry; doubles up to [`ClientOptions::backoff_max`].
     pub backoff_min: Duration,
@@ -253,10 +260,10 @@ pub struct Client {
 struct Shared {
     endpoints: Vec<Endpoint>,
     options: ClientOptions,
-    pools: Mutex<HashMap<Arc<str>, Arc<NodePool>>>,
+    pools: Pools,
+    retries: RetryBudget,
     routes: RwLock<Option<Arc<RouteTable>>>,
-    /// Advertised addresses that were unreachable, with the time of the last failure.
-    unreachable: Mutex<HashMap<Arc<str>, tokio::time::Instant>>,
+    refreshed_after_failure: Mutex<Option<tokio::time::Instant>>,
     refreshing: AtomicBool,
     /// Whether the cluster supports idempotency keys. Cleared when a node rejects the header as not
     /// implemented.
@@ -287,9 +294,10 @@ impl Client {
         let shared = Shared {
             near: options.near_cache.map(NearCache::new),
             endpoints: endpoints.to_vec(),
+            pools: Pools::new(options.clone()),
             options,
-            pools: Mutex::default(),
-            unreachable: Mutex::default(),
+            retries: RetryBudget::default(),
+            refreshed_after_failure: Mutex::default(),
             routes: RwLock::default(),
             refreshing: AtomicBool::new(false),
             supports_idempotency_keys: AtomicBool::new(true),
@@ -319,9 +327,9 @@ impl Client {
 
     /// Returns a handle with multiplexing enabled, which is the default, or disabled.
     ///
-    /// With multiplexing, concurrent single-key calls to a node share one streaming request. Each
+    /// With multiplexing, concurrent single-key calls to a node share one connection. Each
     /// call keeps its own result, deadline and retries. The client falls back to one request per
-    /// call for large values, older nodes and proxies that buffer.
+    /// call for large values, older nodes and proxies that do not forward `Upgrade`.
     #[must_use]
     pub fn with_multiplexing(&self, is_enabled: bool) -> Self {
         Self { multiplexes: is_enabled, ..self.clone() }

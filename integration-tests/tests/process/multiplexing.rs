@@ -61,7 +61,7 @@ async fn concurrent_calls_share_a_connection_and_are_counted_individually() -> a
     };
     let client = cluster.connect(options).await?;
     check_concurrent_calls(&client, "count").await?;
-    // Calls get connections of their own while a stream opens slowly, and after large values.
+    // Calls get connections of their own after large values.
     let started = Instant::now();
     loop {
         let (gets, connections) = count_burst(&cluster, &client).await?;
@@ -87,6 +87,16 @@ mod from_97a9986 {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn calls_to_an_older_node_are_single_requests() -> anyhow::Result<()> {
         Box::pin(super::check_single_requests(released_binary("kvnode", "97a9986")?)).await
+    }
+}
+
+/// This release multiplexes only inside a `POST`.
+mod from_f6fbd81 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn calls_to_an_older_node_are_single_requests() -> anyhow::Result<()> {
+        Box::pin(super::check_single_requests(released_binary("kvnode", "f6fbd81")?)).await
     }
 }
 

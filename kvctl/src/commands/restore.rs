@@ -66,7 +66,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     };
     let restoring = async { Ok(backup::restore(&source, options, &Stderr).await?) };
     let (content, records_lost, is_resumed) =
-        match unless_interrupted(restoring, on_interrupt).await? {
+        match unless_interrupted(Box::pin(restoring), on_interrupt).await? {
             Restored::Backup { content, records_lost, is_resumed } => {
                 (content, records_lost, is_resumed)
             }

@@ -1,8 +1,7 @@
 //! The retry loop: chooses a node, sends the request, updates the routes from the response, and
 //! decides whether to retry. All retry decisions are in [`classify`] and [`Client::call`].
 
-use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,13 +10,15 @@ use placement::{Epoch, PartitionId};
 use retry::Backoff;
 use tokio::time::Instant;
 
-use super::exchange::{Exchange, exchange};
+use super::choice::Choice;
+use super::exchange::{Exchange, exchange_in_turn};
+use super::health::{NodeHealth, URGENT_PROBE_PAUSE};
 use super::multiplexer::exchange_multiplexed;
-use super::{Client, ClientError, RouteTable, Routing};
+use super::timeouts::Timeouts;
+use super::{Client, ClientError, RouteTable};
 use crate::claim::KV_CLAIM;
 use crate::contents::CONTENTS_PATH;
-use crate::headers::{CONTENT_TYPE_PROBLEM, KV_RING_EPOCH, KV_ROUTE, KV_SERVED_BY, KV_TIMEOUT_MS};
-use crate::kv::Health;
+use crate::headers::{CONTENT_TYPE_PROBLEM, KV_RING_EPOCH, KV_ROUTE, KV_SERVED_BY};
 use crate::paths::{KeyCall, KeyPath};
 use crate::problem::{Outcome, Problem, ProblemCode, Retry};
 
@@ -29,6 +30,12 @@ const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 /// node. No retry starts with less than twice the margin left, because a late response would turn a
 /// write that was certainly not applied into an unknown outcome.
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(250);
+/// The cluster replaces a failed leader sooner than this. So if a leader has been unreachable for
+/// longer, only this client's route to it is broken, and another node forwards the call.
+const FORWARD_AFTER: Duration = Duration::from_secs(3);
+/// A call fails after this many rounds in which every TLS handshake has failed. One round is not
+/// enough, because a load balancer may also have nodes with a valid certificate.
+const MISCONFIGURED_ROUNDS_MAX: u32 = 4;
 
 /// A call's effect on the data, which determines whether it can be retried after an unknown
 /// outcome.
@@ -68,13 +75,6 @@ pub(super) struct Call {
     pub(super) avoided: Vec<Arc<str>>,
 }
 
-/// The node chosen for an attempt.
-pub(super) struct Choice {
-    pub(super) authority: Arc<str>,
-    /// Whether the node must reject the call instead of forwarding it (`KV-Route: direct`).
-    is_direct: bool,
-}
-
 /// A response extension that marks that an earlier attempt of the call has an unknown outcome.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EarlierUnknown;
@@ -107,7 +107,13 @@ struct CallState {
     /// Nodes to skip until all others have been tried.
     avoided: Vec<Arc<str>>,
     backoff: Backoff,
+    /// The silence that ends an attempt.
+    silence: Duration,
     redirects: u32,
+    /// Whether nodes should forward the call to its leader.
+    needs_forwarding: bool,
+    /// Whether every attempt has failed in its TLS handshake.
+    is_misconfigured: bool,
     /// The last rejection. It takes precedence over `transport_error`.
     rejection: Option<Box<Problem>>,
     /// Why the last unanswered attempt got no response.
@@ -119,118 +125,111 @@ struct CallState {
 impl Client {
     /// Sends a call and retries it until it succeeds, fails permanently, or reaches its deadline.
     pub(super) async fn call(&self, call: &Call) -> Result<Response<Bytes>, ClientError> {
-        let options = &self.shared.options;
         let started = Instant::now();
         let mut state = CallState {
             started,
             deadline: started + self.deadline,
             response_margin: RESPONSE_MARGIN_MAX.min(self.deadline / 10),
-            avoided: self.initially_avoided(call, started),
+            avoided: call.avoided.clone(),
             backoff: self.backoff(),
+            silence: self.attempt_timeout(call).min(self.deadline),
             redirects: 0,
+            needs_forwarding: false,
+            is_misconfigured: true,
             rejection: None,
             transport_error: None,
             is_unknown: false,
         };
-        let may_multiplex = self.multiplexes
-            && KeyPath::split(call.uri.path()).is_some_and(|path| path.call == KeyCall::Kv);
         loop {
-            let routes = self.routes();
-            let Some(choice) = self.choose(call, routes.as_deref(), &state.avoided) else {
-                if state.is_not_bootstrapped() {
+            let (routes, now) = (self.routes(), Instant::now());
+            let Some(mut choice) = self.choose(call, routes.as_deref(), &state.avoided, now)?
+            else {
+                if state.is_hopeless() {
                     return Err(state.final_error());
                 }
                 state.avoided.clear();
                 self.back_off(&mut state, Duration::ZERO).await?;
                 continue;
             };
-            let pool = self.shared.pool(&choice.authority)?;
-            let mut request =
-                build_request(call, &choice, routes.as_deref(), state.server_timeout());
-            request.headers_mut().extend(self.claim.map(|claim| (KV_CLAIM, claim.header())));
-            self.add_pin(request.headers_mut());
-            let deadline = match call.effect {
-                Effect::Read | Effect::IdempotentWrite => {
-                    state.attempt_deadline(self.attempt_timeout(call))
-                }
-                Effect::Write => state.deadline,
-            };
-            let exchanged = if may_multiplex {
-                exchange_multiplexed(&pool, request, options.connect_timeout, deadline).await
-            } else {
-                exchange(&pool, &request, options.connect_timeout, deadline).await
-            };
-            match exchanged {
+            choice.is_direct &= !state.needs_forwarding;
+            let (node, timeouts) = (&choice.pool.authority, state.timeouts(call.effect, now));
+            let exchange = self.attempt(call, &choice, routes.as_deref(), &timeouts).await;
+            state.is_misconfigured &=
+                matches!(&exchange, Exchange::NotSent(it) if it.is_misconfigured);
+            let wait = match exchange {
                 Exchange::Responded(response) => {
-                    self.check_epoch(&response, &choice.authority);
-                    match classify(call, &choice.authority, response) {
+                    self.check_epoch(&response, node);
+                    match classify(call, node, response) {
                         Verdict::Done(mut response) => {
                             if state.is_unknown {
                                 response.extensions_mut().insert(EarlierUnknown);
                             }
                             self.learn_serving_node(call, routes.as_deref(), &response);
+                            self.shared.retries.deposit(1);
                             return Ok(response);
                         }
                         Verdict::Failed(error) => return Err(state.permanent_error(error)),
                         Verdict::Retry(problem, action) => {
                             state.is_unknown |= call.effect == Effect::IdempotentWrite
                                 && problem.outcome == Outcome::Unknown;
-                            let wait =
-                                self.prepare_retry(call, &choice, &problem, action, &mut state);
+                            let wait = self.prepare_retry(call, node, &problem, action, &mut state);
                             state.rejection = Some(Box::new(problem));
-                            if let Some(wait) = wait {
-                                self.back_off(&mut state, wait).await?;
-                            }
+                            wait
                         }
                     }
                 }
-                Exchange::NotSent(reason) => {
-                    self.note_unreachable(&choice.authority);
-                    self.forget_leader(call, &choice.authority);
-                    state.avoided.push(choice.authority);
-                    state.transport_error = Some(reason);
+                Exchange::NotSent(error) => {
+                    self.fail_over(call, node, error.reason, &mut state);
                     state.check_time(Instant::now())?;
-                    self.refresh_in_background(None);
+                    None
                 }
-                Exchange::Broken(reason) => match call.effect {
-                    Effect::Write => return Err(ClientError::Unknown { reason }),
-                    Effect::Read | Effect::IdempotentWrite => {
-                        state.is_unknown |= call.effect == Effect::IdempotentWrite;
-                        self.forget_leader(call, &choice.authority);
-                        state.avoided.push(choice.authority);
-                        state.transport_error = Some(reason);
-                        // If the node hangs, a newer directory makes later calls try it last.
-                        self.refresh_in_background(None);
-                        self.back_off(&mut state, Duration::ZERO).await?;
+                Exchange::Broken(reason) => {
+                    self.fail_over(call, node, reason.clone(), &mut state);
+                    if call.effect == Effect::Write {
+                        return Err(ClientError::Unknown { reason });
                     }
-                },
+                    state.is_unknown |= call.effect == Effect::IdempotentWrite;
+                    Some(Duration::ZERO)
+                }
+            };
+            if let Some(wait) = wait {
+                self.back_off(&mut state, wait).await?;
             }
         }
     }
 
-    /// An advertised address may resolve only inside the cluster's network. Such an address is
-    /// skipped for a while, so that calls go to the endpoints instead of trying every owner first.
-    fn note_unreachable(&self, authority: &Arc<str>) {
-        if self.shared.endpoints.iter().all(|endpoint| endpoint.authority() != authority) {
-            let mut unreachable =
-                self.shared.unreachable.lock().unwrap_or_else(PoisonError::into_inner);
-            unreachable.insert(Arc::clone(authority), Instant::now());
+    async fn attempt(
+        &self,
+        call: &Call,
+        choice: &Choice,
+        routes: Option<&RouteTable>,
+        timeouts: &Timeouts,
+    ) -> Exchange {
+        let (pools, pool) = (&self.shared.pools, &choice.pool);
+        let mut request = build_request(call, choice, routes);
+        timeouts.set_header(request.headers_mut(), timeouts.began);
+        request.headers_mut().extend(self.claim.map(|claim| (KV_CLAIM, claim.header())));
+        self.add_pin(request.headers_mut());
+        if pool.activity.record_call(timeouts.began) >= pool.silence_max() {
+            pool.close_idle();
         }
+        let is_key = KeyPath::split(call.uri.path()).is_some_and(|path| path.call == KeyCall::Kv);
+        let exchange = match self.multiplexes && is_key {
+            true => exchange_multiplexed(pools, pool, request, timeouts).await,
+            false => exchange_in_turn(pools, pool, &request, 0, timeouts).await,
+        };
+        exchange.unless_gateway_error(pool)
     }
 
-    fn initially_avoided(&self, call: &Call, now: Instant) -> Vec<Arc<str>> {
-        const SKIPPED_FOR: Duration = Duration::from_secs(10);
-        let mut avoided = call.avoided.clone();
-        if matches!(call.target, Target::Key(_)) {
-            let mut unreachable =
-                self.shared.unreachable.lock().unwrap_or_else(PoisonError::into_inner);
-            unreachable.retain(|_, at| now < *at + SKIPPED_FOR);
-            avoided.extend(unreachable.keys().cloned());
-        }
-        avoided
+    /// Leaves a node that has not responded.
+    fn fail_over(&self, call: &Call, node: &Arc<str>, reason: String, state: &mut CallState) {
+        self.forget_leader(call, node);
+        state.avoided.push(Arc::clone(node));
+        state.transport_error = Some(reason);
+        self.refresh_after_failure();
     }
 
-    /// Returns the timeout for one attempt of a read or an idempotent write. Requests without a key
+    /// Returns the silence that ends an attempt. Requests without a key
     /// get more time, because the node queries other nodes and waits for unresponsive ones. So do
     /// restores, which are large.
     fn attempt_timeout(&self, call: &Call) -> Duration {
@@ -248,7 +247,7 @@ impl Client {
     fn prepare_retry(
         &self,
         call: &Call,
-        choice: &Choice,
+        node: &Arc<str>,
         problem: &Problem,
         action: RetryAction,
         state: &mut CallState,
@@ -256,90 +255,47 @@ impl Client {
         match action {
             RetryAction::SameNode(wait) => Some(wait),
             RetryAction::OtherNode(wait) => {
-                self.forget_leader(call, &choice.authority);
-                state.avoided.push(Arc::clone(&choice.authority));
+                self.forget_leader(call, node);
+                state.avoided.push(Arc::clone(node));
                 Some(wait)
             }
             RetryAction::OtherNodeImmediately => {
-                self.forget_leader(call, &choice.authority);
-                state.avoided.push(Arc::clone(&choice.authority));
+                self.forget_leader(call, node);
+                state.avoided.push(Arc::clone(node));
                 None
             }
             RetryAction::Redirect => {
-                self.forget_leader(call, &choice.authority);
+                self.forget_leader(call, node);
                 let learned = self.learn_leader_hint(call, problem);
-                let is_new = learned.is_some_and(|leader| {
-                    leader != choice.authority && !state.avoided.contains(&leader)
-                });
+                let unreachable = learned.as_ref().and_then(|leader| self.unreachable_for(leader));
+                if unreachable >= Some(FORWARD_AFTER) && !state.needs_forwarding {
+                    state.needs_forwarding = true;
+                    return None;
+                }
+                let is_new = unreachable.is_none()
+                    && learned
+                        .is_some_and(|leader| leader != *node && !state.avoided.contains(&leader));
                 state.redirects += 1;
                 if is_new && state.redirects <= IMMEDIATE_REDIRECTS_MAX {
                     return None;
                 }
                 state.redirects = 0;
                 if !is_new {
-                    state.avoided.push(Arc::clone(&choice.authority));
+                    state.avoided.push(Arc::clone(node));
                 }
                 Some(Duration::ZERO)
             }
         }
     }
 
-    pub(super) fn choose(
-        &self,
-        call: &Call,
-        routes: Option<&RouteTable>,
-        avoided: &[Arc<str>],
-    ) -> Option<Choice> {
-        let is_avoided = |authority: &str| avoided.iter().any(|other| other.as_ref() == authority);
-        let key_hash = match &call.target {
-            Target::Node(authority) => {
-                let authority = Arc::clone(authority);
-                let chosen = (!is_avoided(&authority)).then_some(authority);
-                return chosen.map(|authority| Choice { authority, is_direct: false });
-            }
-            Target::Key(hash) => Some(*hash),
-            Target::Any => None,
-        };
-        if self.shared.options.routing != Routing::Any
-            && let (Some(routes), Some(hash)) = (routes, key_hash)
-        {
-            let partition = routes.ring().partition_bits().partition_of(hash);
-            if self.is_spread(call) {
-                let address = |index: usize| routes.nodes()[index].client_address.as_str();
-                let replicas = routes.live_owners(partition).map(address);
-                let replicas: Vec<_> = replicas.filter(|address| !is_avoided(address)).collect();
-                if let Some(index) = (jitter(u64::MAX) as usize).checked_rem(replicas.len()) {
-                    return Some(Choice { authority: replicas[index].into(), is_direct: false });
-                }
-            }
-            let leader_first = routes.leader(partition).into_iter().chain(routes.owners(partition));
-            let mut addresses = leader_first.map(|index| &routes.nodes()[index].client_address);
-            if let Some(address) = addresses.find(|address| !is_avoided(address)) {
-                return Some(Choice { authority: Arc::from(address.as_str()), is_direct: true });
-            }
-        }
-        let endpoints = self.shared.endpoints.iter().map(|endpoint| endpoint.authority().as_ref());
-        let nodes = routes.map_or(&[][..], RouteTable::nodes);
-        let known = nodes.iter().map(|node| node.client_address.as_str());
-        let mut candidates: Vec<&str> = endpoints.filter(|address| !is_avoided(address)).collect();
-        // Skip endpoints that are down: a hung node would use up half of the call's deadline.
-        let is_down = |address: &&str| {
-            nodes.iter().any(|it| it.health == Health::Down && it.client_address == *address)
-        };
-        if !candidates.iter().all(is_down) {
-            candidates.retain(|address| !is_down(address));
-        }
-        let spread = jitter(u64::MAX) as usize;
-        let authority = match candidates.len() {
-            0 => known.into_iter().find(|address| !is_avoided(address))?,
-            count => candidates[spread % count],
-        };
-        Some(Choice { authority: Arc::from(authority), is_direct: false })
-    }
-
-    /// Returns whether the call may go to any replica.
-    fn is_spread(&self, call: &Call) -> bool {
-        self.shared.options.routing == Routing::Spread && call.effect == Effect::Read
+    /// Returns for how long the client has failed to reach a leader, and probes that leader.
+    fn unreachable_for(&self, leader: &str) -> Option<Duration> {
+        let (pool, now) = (self.shared.pools.get(leader).ok()?, Instant::now());
+        (pool.health(now) != NodeHealth::Responsive).then(|| {
+            pool.probe_after(URGENT_PROBE_PAUSE);
+            self.refresh_after_failure();
+            pool.activity.record_call(now)
+        })
     }
 
     pub(super) fn backoff(&self) -> Backoff {
@@ -348,11 +304,15 @@ impl Client {
 
     /// Backs off before the next attempt. Fails the call if too little time would remain.
     async fn back_off(&self, state: &mut CallState, at_least: Duration) -> Result<(), ClientError> {
-        let delay = state.backoff.next_delay();
-        let until = Instant::now() + delay.max(at_least);
-        state.check_time(until)?;
-        tokio::time::sleep_until(until).await;
-        Ok(())
+        let earliest = Instant::now() + at_least;
+        loop {
+            let until = earliest.max(Instant::now() + state.backoff.next_delay());
+            state.check_time(until)?;
+            tokio::time::sleep_until(until).await;
+            if self.shared.retries.withdraw() {
+                return Ok(());
+            }
+        }
     }
 
     fn partition_of(&self, call: &Call) -> Option<(Arc<RouteTable>, PartitionId)> {
@@ -413,24 +373,24 @@ impl Client {
 }
 
 impl CallState {
-    /// Returns the `KV-Timeout-Ms` for a request that is sent now: the remaining time minus the
-    /// response margin.
-    fn server_timeout(&self) -> Duration {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        left.saturating_sub(self.response_margin)
+    fn timeouts(&self, effect: Effect, began: Instant) -> Timeouts {
+        let Self { deadline, response_margin, silence, .. } = *self;
+        // Without time for another attempt, this attempt must not miss its response.
+        let next_at_least = self.backoff.ceiling() + response_margin * 2 + silence / 4;
+        // A node that forwards may wait for an election, and then reports that nothing was applied.
+        let retry_by = match effect == Effect::Write || self.needs_forwarding {
+            true => began,
+            false => began + (deadline - began).saturating_sub(next_at_least),
+        };
+        let silence_max = silence.max((deadline - began) / 2);
+        Timeouts { began, deadline, response_margin, silence, silence_max, retry_by }
     }
 
-    /// Returns the deadline of one attempt. If too little time would remain for another attempt,
-    /// this attempt gets all the remaining time, so that its response is not missed.
-    fn attempt_deadline(&self, timeout: Duration) -> Instant {
-        let end = Instant::now() + timeout;
-        let next_at_least = self.backoff.ceiling() + self.response_margin * 2 + timeout / 4;
-        if end + next_at_least < self.deadline { end } else { self.deadline }
-    }
-
-    fn is_not_bootstrapped(&self) -> bool {
+    /// Returns whether another round over the nodes would fail until an operator acts.
+    fn is_hopeless(&self) -> bool {
         let code = self.rejection.as_ref().map(|problem| problem.code);
         code == Some(ProblemCode::ClusterNotInitialised)
+            || (self.is_misconfigured && self.backoff.failures() >= MISCONFIGURED_ROUNDS_MAX)
     }
 
     /// Fails the call if a request sent at `send_at` would leave too little time for its response.
@@ -538,12 +498,7 @@ fn classify(call: &Call, authority: &str, response: Response<Bytes>) -> Verdict 
     }
 }
 
-fn build_request(
-    call: &Call,
-    choice: &Choice,
-    routes: Option<&RouteTable>,
-    server_timeout: Duration,
-) -> Request<Bytes> {
+fn build_request(call: &Call, choice: &Choice, routes: Option<&RouteTable>) -> Request<Bytes> {
     let mut request = Request::new(call.body.clone());
     *request.method_mut() = call.method.clone();
     *request.uri_mut() = call.uri.clone();
@@ -551,8 +506,6 @@ fn build_request(
     if let Some(routes) = routes {
         request.headers_mut().insert(KV_RING_EPOCH, HeaderValue::from(routes.epoch().get()));
     }
-    let milliseconds = u64::try_from(server_timeout.as_millis()).unwrap_or(u64::MAX).max(1);
-    request.headers_mut().insert(KV_TIMEOUT_MS, HeaderValue::from(milliseconds));
     if choice.is_direct {
         request.headers_mut().insert(KV_ROUTE, HeaderValue::from_static("direct"));
     }
@@ -577,9 +530,4 @@ pub(super) fn problem_of(response: &Response<Bytes>) -> Option<Problem> {
 fn retry_after(headers: &HeaderMap) -> Duration {
     let seconds = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
     Duration::from_secs(seconds.and_then(|text| text.parse().ok()).unwrap_or(0))
-}
-
-/// Returns a random number below `bound`. Not cryptographically secure.
-fn jitter(bound: u64) -> u64 {
-    RandomState::new().hash_one(0u8).checked_rem(bound).unwrap_or(0)
 }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use super::call::{Call, Effect, Target};
 use super::operations::uri;
-use super::pool::Connection;
+use super::pool::Sender;
 use super::{Client, ClientError};
 use crate::contents::{CONTENTS_PATH, ContentsParams, PartitionHead};
 use crate::cuts::{CUT_NEEDED, KV_CUT, NO_CUT};
@@ -33,7 +33,7 @@ pub struct Contents {
     first: Option<Bytes>,
     body: Incoming,
     /// Keeps the connection open until this value is dropped.
-    _connection: Connection,
+    _connection: Sender,
 }
 
 impl Client {
@@ -85,8 +85,7 @@ impl Client {
         let started = Instant::now();
         let unreachable =
             |last: String| ClientError::Unreachable { waited: started.elapsed(), last };
-        let options = &self.shared.options;
-        let pool = self.shared.pool(&address.into())?;
+        let pool = self.shared.pools.get(address)?;
         let mut request = Request::new(Full::new(Bytes::new()));
         let mut path = format!(
             "{CONTENTS_PATH}?partition={}&stale={}&digest={}&alive_at_ms={}",
@@ -103,7 +102,7 @@ impl Client {
         let timeout_ms = u64::try_from(self.deadline.as_millis() * 9 / 10).unwrap_or(u64::MAX);
         request.headers_mut().insert(KV_TIMEOUT_MS, HeaderValue::from(timeout_ms.max(1)));
         let send = async {
-            let mut connection = pool.dial(options.connect_timeout).await?;
+            let mut connection = pool.dial_unmonitored().await?;
             let response = connection.send_request(request).await;
             Ok::<_, String>((response.map_err(|error| error.to_string())?, connection))
         };

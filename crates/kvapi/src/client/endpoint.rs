@@ -65,6 +65,10 @@ impl FromStr for Endpoint {
         let (rest, scheme) = prefixed.map_or((text, None), |(rest, scheme)| (rest, Some(scheme)));
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         let authority: http::uri::Authority = rest.parse().map_err(|_| malformed())?;
+        let default_port = scheme.map(|it| if it == Scheme::Https { 443 } else { 80 });
+        if let Some(port) = default_port.filter(|_| authority.as_str() == authority.host()) {
+            return Ok(Self { authority: format!("{authority}:{port}").into(), scheme });
+        }
         let has_port = authority.port_u16().is_some_and(|port| port > 0);
         if !has_port || authority.host().is_empty() || authority.as_str().contains('@') {
             return Err(malformed());

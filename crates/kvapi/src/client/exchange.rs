@@ -1,15 +1,18 @@
 //! A single attempt: sends a request once, and reports whether it may have reached the node.
 
 use std::error::Error as _;
-use std::time::Duration;
+use std::pin::pin;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use http::header::CONTENT_LENGTH;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full, Limited};
 use tokio::time::{Instant, timeout_at};
 
-use super::pool::{Connection, NodePool};
+use super::pool::{Connection, NodePool, NotSent, Pools, Sender};
+use super::timeouts::Timeouts;
+use crate::headers::{CONTENT_TYPE_PROBLEM, KV_RING_EPOCH};
 
 /// Maximum size of a response body. It exceeds the largest value and any ring document.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -22,74 +25,128 @@ pub(super) enum Exchange {
     /// The node responded.
     Responded(Response<Bytes>),
     /// No byte of the request was sent.
-    NotSent(String),
+    NotSent(NotSent),
     /// The request may have been sent, in part or in full, but no complete response arrived.
     Broken(String),
+}
+
+impl Exchange {
+    pub fn into_result(self) -> Result<Response<Bytes>, String> {
+        match self {
+            Self::Responded(response) => Ok(response),
+            Self::NotSent(NotSent { reason, .. }) | Self::Broken(reason) => Err(reason),
+        }
+    }
+
+    /// Treats a proxy that has lost its node like a broken connection. The node may have executed the
+    /// request.
+    pub fn unless_gateway_error(self, pool: &NodePool) -> Self {
+        if let Self::Responded(response) = &self
+            && (502..=504).contains(&response.status().as_u16())
+            && !response.headers().contains_key(KV_RING_EPOCH)
+            && response.headers().get(CONTENT_TYPE).is_none_or(|it| it != CONTENT_TYPE_PROBLEM)
+        {
+            pool.activity.set_refusing(true);
+            return Self::Broken(pool.describe(format!("a proxy returned {}", response.status())));
+        }
+        self
+    }
+
+    /// Ends an attempt that has not got its turn in time.
+    pub fn still_queued(pool: &NodePool, timeouts: &Timeouts) -> Self {
+        pool.activity.record_timeout(timeouts.began);
+        Self::NotSent(pool.not_sent("timed out before the request could be sent"))
+    }
+
+    /// Ends an attempt that has not got its response in time.
+    pub fn timed_out(pool: &NodePool, timeouts: &Timeouts) -> Self {
+        pool.activity.record_timeout(timeouts.began);
+        if timeouts.began.elapsed() >= pool.silence_max() {
+            pool.close_idle();
+        }
+        Self::Broken(pool.describe("no response before the deadline"))
+    }
+}
+
+/// Like [`exchange`], but within the client's limits. The response is expected to have
+/// `response_bytes` bytes.
+pub(super) async fn exchange_in_turn(
+    pools: &Pools,
+    pool: &NodePool,
+    request: &Request<Bytes>,
+    response_bytes: usize,
+    timeouts: &Timeouts,
+) -> Exchange {
+    let turn = pin!(pool.limits.acquire(request.body().len().max(response_bytes)));
+    let Some(_turn) = timeouts.run(turn, || timeouts.turn_due(pool, &pool.activity)).await else {
+        return Exchange::still_queued(pool, timeouts);
+    };
+    try_connections(pool, request, timeouts, || pools.make_room()).await
 }
 
 /// Sends a request over an idle or a new connection, and reads the whole response.
 pub(super) async fn exchange(
     pool: &NodePool,
     request: &Request<Bytes>,
-    connect_timeout: Duration,
-    deadline: Instant,
+    timeouts: &Timeouts,
 ) -> Exchange {
-    for _ in 0..STALE_CONNECTIONS_MAX {
-        let connection = match pool.take_idle() {
-            Some(connection) => connection,
-            None => {
-                let left = deadline.saturating_duration_since(Instant::now());
-                match pool.dial(connect_timeout.min(left)).await {
-                    Ok(connection) => connection,
-                    Err(reason) => return Exchange::NotSent(reason),
-                }
-            }
-        };
-        match send(pool, connection, request, deadline).await {
-            Some(result) => return result,
-            None => continue,
-        }
-    }
-    Exchange::NotSent(format!("{}: the node closes new connections immediately", pool.authority()))
+    try_connections(pool, request, timeouts, || ()).await
 }
 
-/// Sends a request over one connection. Returns `None` if the connection was closed before any byte
-/// was sent.
-async fn send(
+async fn try_connections(
     pool: &NodePool,
-    mut connection: Connection,
     request: &Request<Bytes>,
-    deadline: Instant,
-) -> Option<Exchange> {
-    let ready = connection.ready();
-    if !matches!(timeout_at(deadline, ready).await, Ok(Ok(()))) {
-        return None;
-    }
-    let response =
-        match timeout_at(deadline, connection.try_send_request(outgoing(pool, request))).await {
-            Ok(Ok(response)) => response,
-            Ok(Err(mut error)) => {
-                // hyper returns the request only if it was never written to the connection.
-                if error.take_message().is_some() {
-                    return None;
+    timeouts: &Timeouts,
+    before_dial: impl Fn(),
+) -> Exchange {
+    for _ in 0..STALE_CONNECTIONS_MAX {
+        let mut connection = match pool.take_idle() {
+            Some(connection) => connection,
+            None => {
+                before_dial();
+                match timeout_at(timeouts.send_by(), Box::pin(pool.dial(Arc::default()))).await {
+                    Ok(Ok(connection)) => connection,
+                    Ok(Err(error)) => return Exchange::NotSent(error),
+                    Err(_) => return Exchange::NotSent(pool.not_sent("connection timed out")),
                 }
-                return Some(broken(pool, &root_cause(error.error())));
             }
-            Err(_) => return Some(broken(pool, "no response before the deadline")),
         };
-    let (head, body) = response.into_parts();
-    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect();
-    let body = match timeout_at(deadline, body).await {
-        Ok(Ok(body)) => body.to_bytes(),
-        Ok(Err(error)) => {
-            return Some(broken(pool, &format!("the response was interrupted: {error}")));
+        let Connection { sender, activity, .. } = &mut connection;
+        if !matches!(timeout_at(timeouts.send_by(), sender.ready()).await, Ok(Ok(()))) {
+            continue;
         }
-        Err(_) => {
-            return Some(broken(pool, "the response did not complete before the deadline"));
+        let (mut request, sent_at) = (outgoing(pool, request), Instant::now());
+        timeouts.update_header(request.headers_mut(), sent_at);
+        let due = || timeouts.response_due(pool, activity, sent_at);
+        let result = timeouts.run(pin!(send(sender, request)), due).await;
+        match result {
+            Some(Ok(None)) => {}
+            Some(Ok(Some(response))) => {
+                pool.activity.record_response(sent_at);
+                pool.release(connection, sent_at);
+                return Exchange::Responded(response);
+            }
+            Some(Err(reason)) => return Exchange::Broken(pool.describe(reason)),
+            None => return Exchange::timed_out(pool, timeouts),
         }
+    }
+    Exchange::NotSent(pool.not_sent("the node closes new connections immediately"))
+}
+
+/// Returns `None` if the connection was closed before any byte was sent.
+async fn send(
+    sender: &mut Sender,
+    request: Request<Full<Bytes>>,
+) -> Result<Option<Response<Bytes>>, String> {
+    let (head, body) = match sender.try_send_request(request).await {
+        Ok(response) => response.into_parts(),
+        // hyper returns the request only if it was never written to the connection.
+        Err(error) if error.message().is_some() => return Ok(None),
+        Err(error) => return Err(root_cause(error.error())),
     };
-    pool.release(connection);
-    Some(Exchange::Responded(Response::from_parts(head, body)))
+    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| format!("the response was interrupted: {error}"))?;
+    Ok(Some(Response::from_parts(head, body.to_bytes())))
 }
 
 fn outgoing(pool: &NodePool, request: &Request<Bytes>) -> Request<Full<Bytes>> {
@@ -103,10 +160,6 @@ fn outgoing(pool: &NodePool, request: &Request<Bytes>) -> Request<Full<Bytes>> {
     }
     pool.add_headers(cloned.headers_mut());
     cloned
-}
-
-fn broken(pool: &NodePool, reason: &str) -> Exchange {
-    Exchange::Broken(format!("{}: {reason}", pool.authority()))
 }
 
 fn root_cause(error: &hyper::Error) -> String {

@@ -10,16 +10,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Request};
-use tokio::time::{Instant, timeout_at};
+use retry::Backoff;
+use tokio::time::Instant;
 
-use super::exchange::{Exchange, exchange};
-use super::multiplexed_stream::{Delivery, StreamHandle};
-use super::pool::NodePool;
+use super::exchange::{Exchange, exchange_in_turn};
+use super::multiplexed_stream::{Delivery, Opening, StreamHandle};
+use super::pool::{NodePool, Pools};
+use super::timeouts::Timeouts;
 use crate::multiplex::{PART_BYTES_MAX, fits};
 
-/// Delay before a stream is opened again after a failure. It doubles up to the maximum.
-const REOPEN_DELAY_MIN: Duration = Duration::from_secs(1);
-const REOPEN_DELAY_MAX: Duration = Duration::from_secs(60);
+/// The delays after a node or a proxy has declined a stream.
+const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+/// A request that this many streams have returned gets a connection of its own.
+const STREAMS_PER_ATTEMPT: usize = 2;
 /// A large value is read twice if its get was multiplexed. So after each large value, this many
 /// more gets bypass the stream, up to the maximum.
 const BYPASSES_PER_LARGE_VALUE: u32 = 8;
@@ -33,13 +36,24 @@ pub(super) struct Multiplexer {
     calls: AtomicUsize,
     /// Number of future gets that bypass the stream.
     bypasses: AtomicU32,
+    /// The size of the last large value.
+    value_bytes: AtomicUsize,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
-    stream: Option<Arc<StreamHandle>>,
-    /// After a stream has failed to open: the last delay, and when it ends.
-    backoff: Option<(Duration, Instant)>,
+    current: Option<Arc<StreamHandle>>,
+    /// The stream that is opening. It replaces `current` without a pause.
+    next: Option<Arc<StreamHandle>>,
+    backoff: Backoff,
+    /// Set while streams are being declined.
+    reopens_at: Option<Instant>,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self { current: None, next: None, backoff: REOPEN_BACKOFF, reopens_at: None }
+    }
 }
 
 /// Counts a call in [`Multiplexer::calls`] until it is dropped.
@@ -51,64 +65,74 @@ impl Drop for CallGuard<'_> {
     }
 }
 
-/// Like [`exchange`], for a single-key request that may share a stream with other requests.
+/// Like [`exchange_in_turn`], for a single-key request that may share a stream with other requests.
 pub(super) async fn exchange_multiplexed(
+    pools: &Pools,
     pool: &Arc<NodePool>,
     mut request: Request<Bytes>,
-    connect_timeout: Duration,
-    deadline: Instant,
+    timeouts: &Timeouts,
 ) -> Exchange {
-    let multiplexer = pool.multiplexer();
+    let multiplexer = &pool.multiplexer;
     let is_concurrent = multiplexer.calls.fetch_add(1, Ordering::Relaxed) > 0;
     let _guard = CallGuard(&multiplexer.calls);
-    let is_get = request.method() == Method::GET;
-    let expects_large_value = is_get && multiplexer.take_bypass();
-    if !expects_large_value
-        && fits(&request)
-        && let Some(stream) = multiplexer.stream(pool, is_concurrent, connect_timeout)
-    {
-        let broken = |reason: &str| Exchange::Broken(format!("{}: {reason}", pool.authority()));
-        match timeout_at(deadline, stream.submit(request, deadline)).await {
-            Ok(Ok(Delivery::Response(response))) => return Exchange::Responded(response),
-            Ok(Ok(Delivery::Returned(returned))) => request = returned,
-            Ok(Ok(Delivery::Broken(reason))) => return broken(&reason),
-            Ok(Err(_)) => return broken("the connection was closed"),
-            Err(_) => return broken("no response before the deadline"),
+    let (is_get, mut value_bytes) = (request.method() == Method::GET, 0);
+    // The value may be small after all, so it must not queue behind large values.
+    if is_get && pool.limits.has_room() && multiplexer.take_bypass() {
+        value_bytes = multiplexer.value_bytes.load(Ordering::Relaxed);
+    } else if fits(&request) {
+        for _ in 0..STREAMS_PER_ATTEMPT {
+            let Some(stream) = multiplexer.stream(pool, is_concurrent) else { break };
+            match stream.exchange(pool, request, timeouts).await {
+                Delivery::Done(exchange) => return exchange,
+                Delivery::Returned(returned) => request = returned,
+                Delivery::TooLarge(returned, size) => {
+                    (request, value_bytes) = (returned, size);
+                    break;
+                }
+            }
         }
     }
-    let result = exchange(pool, &request, connect_timeout, deadline).await;
+    let result = exchange_in_turn(pools, pool, &request, value_bytes, timeouts).await;
     if is_get
         && let Exchange::Responded(response) = &result
         && response.body().len() > PART_BYTES_MAX
     {
-        multiplexer.record_large_value();
+        multiplexer.record_large_value(response.body().len());
     }
     result
 }
 
 impl Multiplexer {
     /// Returns the stream, which may still be opening. Opens a stream if `may_open` is true.
-    fn stream(
-        &self,
-        pool: &Arc<NodePool>,
-        may_open: bool,
-        connect_timeout: Duration,
-    ) -> Option<Arc<StreamHandle>> {
-        let mut state = self.lock();
-        if let Some(closed) = state.stream.take_if(|stream| stream.is_closed()) {
-            let doubled = |(delay, _): (Duration, _)| (delay * 2).min(REOPEN_DELAY_MAX);
-            let delay = state.backoff.map_or(REOPEN_DELAY_MIN, doubled);
-            state.backoff = (!closed.has_opened()).then(|| (delay, Instant::now() + delay));
+    fn stream(&self, pool: &Arc<NodePool>, may_open: bool) -> Option<Arc<StreamHandle>> {
+        let (now, mut state) = (Instant::now(), self.lock());
+        if let Some(next) = state.next.take_if(|it| it.opening.get().is_some() || it.is_closed()) {
+            match next.opening.get() {
+                Some(Opening::Upgraded) => {
+                    *state = State { current: Some(next), ..State::default() }
+                }
+                Some(Opening::Unreachable(_)) | None if state.current.is_none() => {}
+                Some(_) | None => state.reopens_at = Some(now + state.backoff.next_delay()),
+            }
         }
-        if state.stream.is_none()
-            && may_open
-            && state.backoff.is_none_or(|(_, until)| until <= Instant::now())
+        // A silent connection may be half-open, or lead to a hung node behind a load balancer.
+        state
+            .current
+            .take_if(|it| it.is_closed() || it.activity.record_call(now) >= pool.silence_max());
+        if may_open
+            && state.next.is_none()
+            && state.current.as_ref().is_none_or(|it| it.retires_at <= now)
+            && state.reopens_at.is_none_or(|at| at <= now)
         {
-            // After a failure, this attempt will probably fail too, so no call waits for it.
-            let may_queue = state.backoff.is_none();
-            state.stream = Some(StreamHandle::open(Arc::clone(pool), connect_timeout, may_queue));
+            if state.current.is_some() {
+                // While the stream carries all calls, nothing else retires these connections.
+                pool.close_idle();
+            }
+            state.next = Some(StreamHandle::open(Arc::clone(pool)));
         }
-        state.stream.clone()
+        // After a failure, the next stream will probably fail too, so no call waits for it.
+        let next = state.next.as_ref().filter(|_| state.reopens_at.is_none());
+        state.current.as_ref().or(next).cloned()
     }
 
     /// Counts a get when it starts, so that a burst does not open a connection for every get.
@@ -117,7 +141,8 @@ impl Multiplexer {
         self.bypasses.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 
-    fn record_large_value(&self) {
+    fn record_large_value(&self, bytes: usize) {
+        self.value_bytes.store(bytes, Ordering::Relaxed);
         let add = |left: u32| Some((left + BYPASSES_PER_LARGE_VALUE).min(BYPASSES_MAX));
         let _ = self.bypasses.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::call::{Call, Effect, Target, epoch_of, problem_of};
-use super::exchange::{Exchange, exchange};
-use super::pool::NodePool;
+use super::exchange::exchange;
+use super::timeouts::Timeouts;
 use super::{AnswerMeta, Client, ClientError, GetAnswer, GetOptions, RouteTable, Shared, Value};
 use crate::admin::{
     ClusterStatus, INIT_PATH, InitAnswer, InitRequest, NODE_PATH, NodeInfo, PARTITIONS_PATH,
@@ -30,6 +30,8 @@ use crate::history::History;
 use crate::kv::{LocateAnswer, RingDocument};
 use crate::paths::{KEY_BYTES_MAX, KeyPathError, kv_path, locate_path};
 
+/// The least time between two refreshes of the ring that failures cause.
+const REFRESH_PAUSE: Duration = Duration::from_secs(1);
 /// Timeout of the liveness probe that is sent to each endpoint before a command.
 const LIVENESS_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -152,14 +154,11 @@ impl Client {
     /// Sends one `GET` request to the node at this address, without retries, and returns the
     /// response whatever its status. The error describes why there was no response.
     pub async fn probe(&self, address: &str, path: &str) -> Result<Response<Bytes>, String> {
-        let pool = self.shared.pool(&Arc::from(address)).map_err(|error| error.to_string())?;
+        let pool = self.shared.pools.get(address).map_err(|error| error.to_string())?;
         let request = Request::get(path).body(Bytes::new()).map_err(|error| error.to_string())?;
-        let options = &self.shared.options;
-        let deadline = Instant::now() + self.deadline;
-        match exchange(&pool, &request, options.connect_timeout, deadline).await {
-            Exchange::Responded(response) => Ok(response),
-            Exchange::NotSent(reason) | Exchange::Broken(reason) => Err(reason),
-        }
+        exchange(&pool, &request, &Timeouts::until(Instant::now() + self.deadline))
+            .await
+            .into_result()
     }
 
     /// Sends a `GET` request to any node and parses the JSON response.
@@ -228,6 +227,16 @@ impl Client {
         self.refresh_from(None).await
     }
 
+    /// Refreshes the ring, because a node may have left or have a new address.
+    pub(super) fn refresh_after_failure(&self) {
+        let (now, last) = (Instant::now(), &self.shared.refreshed_after_failure);
+        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.is_none_or(|at| now - at >= REFRESH_PAUSE) {
+            *last = Some(now);
+            self.refresh_in_background(None);
+        }
+    }
+
     pub(super) fn refresh_in_background(&self, from: Option<Arc<str>>) {
         if self.shared.refreshing.swap(true, Ordering::AcqRel) {
             return;
@@ -243,12 +252,11 @@ impl Client {
 
     async fn refresh_from(&self, first: Option<Arc<str>>) -> Result<Arc<RouteTable>, ClientError> {
         let started = Instant::now();
-        let options = &self.shared.options;
-        let mut failure = None;
-        for authority in self.shared.all_addresses(first) {
-            let attempt_deadline = Instant::now() + options.read_attempt_timeout;
-            let deadline = attempt_deadline.min(started + self.deadline);
-            match self.fetch_ring(&authority, deadline).await {
+        let (mut failure, mut addresses) = (None, self.shared.all_addresses(first));
+        addresses
+            .sort_by_cached_key(|it| self.shared.pools.get(it).ok().map(|it| it.health(started)));
+        for authority in addresses {
+            match self.fetch_ring(&authority, started + self.deadline).await {
                 Ok(document) => match self.shared.install(document) {
                     Ok(routes) => return Ok(routes),
                     Err(error) => {
@@ -277,22 +285,19 @@ impl Client {
         deadline: Instant,
     ) -> Result<RingDocument, ClientError> {
         let started = Instant::now();
-        let pool = self.shared.pool(authority)?;
+        let pool = self.shared.pools.get(authority)?;
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = Uri::from_static(RING_PATH);
         self.add_pin(request.headers_mut());
-        let connect_timeout = self.shared.options.connect_timeout;
-        match exchange(&pool, &request, connect_timeout, deadline).await {
-            Exchange::Responded(response) if response.status() == StatusCode::OK => {
-                parse(&response)
-            }
-            Exchange::Responded(response) => Err(match problem_of(&response) {
+        let silence = self.shared.options.read_attempt_timeout.min(self.deadline);
+        let timeouts = Timeouts { silence, retry_by: deadline, ..Timeouts::until(deadline) };
+        match exchange(&pool, &request, &timeouts).await.unless_gateway_error(&pool).into_result() {
+            Ok(response) if response.status() == StatusCode::OK => parse(&response),
+            Ok(response) => Err(match problem_of(&response) {
                 Some(problem) => ClientError::Problem(Box::new(problem)),
                 None => unexpected(&response, &format!("status {}", response.status())),
             }),
-            Exchange::NotSent(last) | Exchange::Broken(last) => {
-                Err(ClientError::Unreachable { waited: started.elapsed(), last })
-            }
+            Err(last) => Err(ClientError::Unreachable { waited: started.elapsed(), last }),
         }
     }
 
@@ -305,13 +310,8 @@ impl Client {
         }
         let deadline = Instant::now() + LIVENESS_TIMEOUT;
         let probes = endpoints.iter().map(async |endpoint| {
-            let Ok(pool) = self.shared.pool(endpoint.authority()) else { return false };
-            let mut request = Request::new(Bytes::new());
-            *request.uri_mut() = Uri::from_static("/livez");
-            matches!(
-                exchange(&pool, &request, LIVENESS_TIMEOUT, deadline).await,
-                Exchange::Responded(_)
-            )
+            let Ok(pool) = self.shared.pools.get(endpoint.authority()) else { return false };
+            pool.check_liveness(deadline).await.is_ok()
         });
         let probes = join_all(probes).await;
         if !probes.contains(&true) {
@@ -356,20 +356,6 @@ impl Client {
 impl Shared {
     pub(super) fn routes(&self) -> Option<Arc<RouteTable>> {
         self.routes.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    pub(super) fn pool(&self, authority: &Arc<str>) -> Result<Arc<NodePool>, ClientError> {
-        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(pool) = pools.get(authority) {
-            return Ok(Arc::clone(pool));
-        }
-        let (idle_max, security) = (self.options.connections_idle_max, &self.options.security);
-        let pool = NodePool::new(authority, idle_max, security.clone());
-        let pool = Arc::new(pool.ok_or_else(|| ClientError::Argument {
-            reason: format!("`{authority}` is not an address"),
-        })?);
-        pools.insert(Arc::clone(authority), Arc::clone(&pool));
-        Ok(pool)
     }
 
     /// Installs a verified ring document, unless the current routes are at least as new.

@@ -1,9 +1,11 @@
-//! A pool of HTTP/1.1 connections to one node, each with at most one request in flight.
+//! The HTTP/1.1 connections to each node, each with at most one request in flight.
 //!
-//! The number of idle connections is bounded. A connection returns to the pool only after its
-//! response has been read in full. Idle connections that the node has closed are discarded.
+//! A connection returns to its pool only after its response has been read in full. Idle connections
+//! that the node has closed are discarded.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,107 +13,191 @@ use http::{HeaderMap, HeaderValue, header};
 use http_body_util::Full;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use retry::jittered;
+use tokio::time::{Instant, timeout};
 
+use super::activity::{Activity, MonitoredStream};
+use super::health::Probe;
+use super::limits::{ClientLimits, NodeLimits};
 use super::multiplexer::Multiplexer;
 use super::security::Security;
+use super::{ClientError, ClientOptions};
 use crate::stream::Stream;
 
-/// The sending half of a connection.
-pub(super) type Connection = SendRequest<Full<Bytes>>;
+/// Connections and streams are replaced by this age, so that a load balancer can move the client to
+/// a node that has returned.
+pub(super) const AGE_MAX: Duration = Duration::from_secs(20);
+/// The unsent bytes in a socket. A larger buffer would hide progress, and hold requests that could
+/// still fail as not applied.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
-/// The idle connections of one node.
+/// The sending half of a connection.
+pub(super) type Sender = SendRequest<Full<Bytes>>;
+
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub sender: Sender,
+    pub activity: Arc<Activity>,
+    retires_at: Instant,
+}
+
+/// Why a request was not sent.
+#[derive(Clone, Debug)]
+pub(super) struct NotSent {
+    /// A one-line message.
+    pub reason: String,
+    /// Whether the TLS handshake has failed in a way that needs an operator.
+    pub is_misconfigured: bool,
+}
+
+/// The pools of one client.
+#[derive(Debug)]
+pub(super) struct Pools {
+    by_address: Mutex<HashMap<Arc<str>, Arc<NodePool>>>,
+    limits: Arc<ClientLimits>,
+    options: ClientOptions,
+}
+
+/// The connections and the health of one node.
 #[derive(Debug)]
 pub(super) struct NodePool {
-    authority: Arc<str>,
+    /// `host:port` of the node.
+    pub authority: Arc<str>,
+    pub activity: Arc<Activity>,
+    pub limits: NodeLimits,
+    pub multiplexer: Multiplexer,
+    pub probe: Mutex<Probe>,
+    pub options: ClientOptions,
     host: HeaderValue,
-    idle: Mutex<Vec<Connection>>,
-    idle_max: usize,
-    security: Option<Security>,
-    multiplexer: Multiplexer,
+    /// The most recently used connection is last.
+    idle: Mutex<VecDeque<Connection>>,
+}
+
+impl Pools {
+    pub fn new(options: ClientOptions) -> Self {
+        let limits = Arc::new(ClientLimits::new(options.connections_idle_max));
+        Self { by_address: Mutex::default(), limits, options }
+    }
+
+    pub fn get(&self, authority: &str) -> Result<Arc<NodePool>, ClientError> {
+        let mut pools = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(pool) = pools.get(authority) {
+            return Ok(Arc::clone(pool));
+        }
+        let invalid =
+            |_| ClientError::Argument { reason: format!("`{authority}` is not an address") };
+        let pool = Arc::new(NodePool {
+            authority: authority.into(),
+            activity: Arc::default(),
+            limits: NodeLimits::new(Arc::clone(&self.limits)),
+            multiplexer: Multiplexer::default(),
+            probe: Mutex::default(),
+            options: self.options.clone(),
+            host: HeaderValue::from_str(authority).map_err(invalid)?,
+            idle: Mutex::default(),
+        });
+        pools.insert(Arc::clone(&pool.authority), Arc::clone(&pool));
+        Ok(pool)
+    }
+
+    /// Closes an idle connection if a new connection would exceed the client's limit.
+    pub fn make_room(&self) {
+        let pools = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let idle = |pool: &Arc<NodePool>| pool.idle().len();
+        if pools.values().map(idle).sum::<usize>() > self.limits.free_connections()
+            && let Some(fullest) = pools.values().max_by_key(|pool| idle(pool))
+        {
+            fullest.idle().pop_front();
+        }
+    }
 }
 
 impl NodePool {
-    /// Creates an empty pool. Returns `None` if the address is not a valid `Host` header.
-    pub(super) fn new(
-        authority: &Arc<str>,
-        idle_max: usize,
-        security: Option<Security>,
-    ) -> Option<Self> {
-        let host = HeaderValue::from_str(authority).ok()?;
-        let (authority, idle) = (Arc::clone(authority), Mutex::default());
-        Some(Self {
-            authority,
-            host,
-            idle,
-            idle_max,
-            security,
-            multiplexer: Multiplexer::default(),
-        })
-    }
-
-    /// `host:port` of the node.
-    pub(super) fn authority(&self) -> &str {
-        &self.authority
-    }
-
-    pub(super) fn multiplexer(&self) -> &Multiplexer {
-        &self.multiplexer
-    }
-
     /// Adds the `Host` and `Authorization` headers.
-    pub(super) fn add_headers(&self, headers: &mut HeaderMap) {
+    pub fn add_headers(&self, headers: &mut HeaderMap) {
         headers.insert(header::HOST, self.host.clone());
-        let authorization = self.security.as_ref().and_then(Security::authorization);
+        let authorization = self.options.security.as_ref().and_then(Security::authorization);
         headers.extend(authorization.map(|value| (header::AUTHORIZATION, value.clone())));
     }
 
     /// Takes an idle connection that is still open.
-    pub(super) fn take_idle(&self) -> Option<Connection> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        while let Some(connection) = idle.pop() {
-            if !connection.is_closed() {
-                return Some(connection);
-            }
-        }
-        None
+    pub fn take_idle(&self) -> Option<Connection> {
+        let mut idle = self.idle();
+        std::iter::from_fn(|| idle.pop_back()).find(|it| !it.sender.is_closed())
     }
 
     /// Returns a connection to the pool. Its response must have been read in full.
-    pub(super) fn release(&self, connection: Connection) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if !connection.is_closed() && idle.len() < self.idle_max {
-            idle.push(connection);
+    pub fn release(&self, connection: Connection, now: Instant) {
+        let mut idle = self.idle();
+        // A burst leaves connections that no request takes again, and a proxy would wait for them.
+        while idle.pop_front_if(|it| it.retires_at <= now).is_some() {}
+        if now < connection.retires_at {
+            idle.push_back(connection);
         }
+        // Requests that have their turn may not have taken a connection yet.
+        let others = self.limits.connections_in_use().saturating_sub(1);
+        let excess =
+            idle.len().saturating_sub(others).saturating_sub(self.options.connections_idle_max);
+        idle.drain(..excess);
     }
 
-    /// Opens a socket, with TLS if the cluster is secure. The error is a one-line message.
-    pub(super) async fn connect(&self, timeout: Duration) -> Result<Stream, String> {
-        let opening = async {
-            let stream = crate::dial::connect(&self.authority).await?;
-            stream.set_nodelay(true)?;
-            match &self.security {
-                Some(security) => security.connect(stream, &self.authority).await,
-                None => Ok(Stream::Plain(stream)),
-            }
-        };
-        match tokio::time::timeout(timeout, opening).await {
-            Ok(Ok(stream)) => Ok(stream),
-            Ok(Err(error)) => Err(format!("{}: {error}", self.authority)),
-            Err(_) => Err(format!("{}: connection timed out", self.authority)),
-        }
+    /// Closes the idle connections. If one connection has gone silent, the others may be half-open too.
+    pub fn close_idle(&self) {
+        self.idle().clear();
     }
 
-    /// Opens a new connection. The error is a one-line message.
-    pub(super) async fn dial(&self, timeout: Duration) -> Result<Connection, String> {
-        let stream = self.connect(timeout).await?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(|error| format!("{}: {error}", self.authority))?;
-        tokio::spawn(async move {
-            // A request in flight receives the error itself, and the close of an idle connection
-            // does not matter.
-            let _ = connection.await;
-        });
+    /// Opens a connection for requests or for an upgrade.
+    pub async fn dial(&self, activity: Arc<Activity>) -> Result<Connection, NotSent> {
+        let sender = self.connect(Arc::clone(&activity), Arc::clone(&self.activity)).await?;
+        Ok(Connection { sender, activity, retires_at: Instant::now() + jittered(AGE_MAX) })
+    }
+
+    /// Opens a connection for an endless response, which must not count as progress of other calls.
+    pub async fn dial_unmonitored(&self) -> Result<Sender, String> {
+        self.connect(Arc::default(), Arc::default()).await.map_err(|error| error.reason)
+    }
+
+    /// Prefixes a message with the node's address.
+    pub fn describe(&self, reason: impl std::fmt::Display) -> String {
+        format!("{}: {reason}", self.authority)
+    }
+
+    pub fn not_sent(&self, reason: impl std::fmt::Display) -> NotSent {
+        NotSent { reason: self.describe(reason), is_misconfigured: false }
+    }
+
+    async fn connect(&self, own: Arc<Activity>, node: Arc<Activity>) -> Result<Sender, NotSent> {
+        let opened = timeout(self.options.connect_timeout, Box::pin(self.open_socket())).await;
+        self.activity.set_refusing(matches!(opened, Ok(Err(_))));
+        let socket =
+            opened.map_err(|_| self.not_sent("connection timed out"))?.map_err(|error| {
+                NotSent {
+                    is_misconfigured: error.kind() == io::ErrorKind::InvalidData,
+                    ..self.not_sent(error)
+                }
+            })?;
+        let socket = TokioIo::new(MonitoredStream::new(socket, own, node));
+        let (sender, connection) =
+            http1::handshake(socket).await.map_err(|it| self.not_sent(it))?;
+        // A request in flight receives any error itself.
+        tokio::spawn(connection.with_upgrades());
         Ok(sender)
+    }
+
+    async fn open_socket(&self) -> io::Result<Stream> {
+        let socket = crate::dial::connect(&self.authority).await?;
+        socket.set_nodelay(true)?;
+        // Some sandboxes lack this option.
+        #[cfg(target_os = "linux")]
+        let _ = socket2::SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+        match &self.options.security {
+            Some(security) => security.connect(socket, &self.authority).await,
+            None => Ok(Stream::Plain(socket)),
+        }
+    }
+
+    fn idle(&self) -> MutexGuard<'_, VecDeque<Connection>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

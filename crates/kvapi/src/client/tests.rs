@@ -1,5 +1,6 @@
 mod bulk;
 mod cuts;
+mod health;
 mod idempotency;
 mod mock;
 mod multiplex;
@@ -289,7 +290,7 @@ async fn a_node_that_is_not_listening_is_skipped() {
     let dead = cluster.owners_of(KEY)[0].name;
     let dead = cluster.nodes.iter_mut().find(|node| node.name == dead).expect("a mock");
     // Only a connection that was never opened proves that nothing was sent.
-    client.shared.pools.lock().unwrap().clear();
+    client.shared.pools.get(&dead.address).unwrap().close_idle();
     dead.stop().await;
     put(&client).await.expect("another owner responds");
     put(&client).await.expect("that owner is cached as the leader");
@@ -519,7 +520,10 @@ fn endpoints_are_host_and_port() {
         ("http://[::1]:7400", Some("[::1]:7400")),
         ("https://a:1", Some("a:1")),
         ("ftp://a:1", None),
-        ("http://a", None),
+        ("http://a", Some("a:80")),
+        ("https://[::1]/", Some("[::1]:443")),
+        ("a", None),
+        ("http://", None),
         ("http://a:0", None),
         ("http://a:99999", None),
         ("http://u@a:1", None),

@@ -15,8 +15,9 @@ use retry::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::call::{Call, Effect, Target};
+use super::choice::Choice;
 use super::operations::uri;
-use super::pool::Connection;
+use super::pool::Sender;
 use super::scan::bytes_of;
 use super::watch_status::{StreamClock, WatchStatus};
 use super::{Client, ClientError, ListedKey, ScanOptions};
@@ -390,17 +391,18 @@ impl Watcher {
             learns_leader: false,
             avoided: Vec::new(),
         };
-        let routes = self.client.routes();
-        let Some(node) = self.client.choose(&call, routes.as_deref(), &self.avoided) else {
+        let (routes, now) = (self.client.routes(), Instant::now());
+        let Some(Choice { pool, .. }) =
+            self.client.choose(&call, routes.as_deref(), &self.avoided, now)?
+        else {
             self.avoided.clear();
             return Ok(Err("no node responds".to_owned()));
         };
-        self.avoided.push(Arc::clone(&node.authority));
-        let pool = self.client.shared.pool(&node.authority)?;
-        let options = &self.client.shared.options;
-        let clock = StreamClock::new(Instant::now());
+        self.avoided.push(Arc::clone(&pool.authority));
+        pool.activity.record_call(now);
+        let clock = StreamClock::new(now);
         let send = async {
-            let mut connection = pool.dial(options.connect_timeout).await?;
+            let mut connection = pool.dial_unmonitored().await?;
             let mut request = Request::new(Full::new(call.body));
             (*request.method_mut(), *request.uri_mut()) = (call.method, call.uri);
             pool.add_headers(request.headers_mut());
@@ -410,11 +412,15 @@ impl Watcher {
             let response = connection.send_request(request).await;
             Ok::<_, String>((response.map_err(|error| error.to_string())?, connection))
         };
-        let (response, connection) = match timeout(self.client.deadline, send).await {
+        // If the first node hangs, another endpoint must still get a chance.
+        let is_first = self.avoided.len() == 1 && self.client.endpoints().len() > 1;
+        let limit = self.client.deadline / if is_first { 2 } else { 1 };
+        let (response, connection) = match timeout(limit, send).await {
             Ok(Ok(result)) => result,
             Ok(Err(reason)) => return Ok(Err(reason)),
             Err(_) => return Ok(Err("request timed out".to_owned())),
         };
+        pool.activity.record_progress(Instant::now());
         let (head, body) = response.into_parts();
         if matches!(head.status, StatusCode::OK | StatusCode::GONE) {
             // Pin the cluster but not its history: after a recovery, the watch restarts with a
@@ -434,7 +440,7 @@ impl Watcher {
             return Ok(Ok(Opened::Events(Box::new(Events {
                 body,
                 buffer: BytesMut::new(),
-                authority: Arc::clone(&node.authority),
+                authority: Arc::clone(&pool.authority),
                 silence_max,
                 clock,
                 _connection: connection,
@@ -454,7 +460,7 @@ impl Watcher {
             }) => Ok(Ok(Opened::TooOld { token, rolled_back })),
             Some(problem) if problem.retry == Retry::Safe => Ok(Err(problem.detail)),
             Some(problem) => Err(ClientError::Problem(Box::new(problem))),
-            None => Ok(Err(format!("{}: {}", node.authority, head.status))),
+            None => Ok(Err(format!("{}: {}", pool.authority, head.status))),
         }
     }
 }
@@ -467,7 +473,7 @@ struct Events {
     silence_max: Duration,
     clock: StreamClock,
     /// Keeps the connection open until this value is dropped.
-    _connection: Connection,
+    _connection: Sender,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response};
-use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -109,11 +108,11 @@ impl MockNode {
                             return Ok(open_stream(request, accepted));
                         }
                         let (seen, script) = (Arc::clone(&seen), Arc::clone(&script));
-                        let response = handle_request(request, seen, script, &document).await;
-                        response.map(|response| response.map(BodyExt::boxed))
+                        handle_request(request, seen, script, &document).await
                     });
                     let _ = hyper::server::conn::http1::Builder::new()
                         .serve_connection(TokioIo::new(stream), service)
+                        .with_upgrades()
                         .await;
                 });
             }
@@ -125,6 +124,12 @@ impl MockNode {
     /// it.
     pub fn reply(&self, script: impl Fn(&ReceivedRequest, usize) -> Reply + Send + Sync + 'static) {
         *self.script.lock().unwrap() = Arc::new(script);
+    }
+
+    /// Stops responding, to requests for the ring too.
+    pub fn hang(&self) {
+        *self.document.lock().unwrap() = Some(Bytes::new());
+        self.reply(|_, _| Reply::Hang);
     }
 
     pub fn publish(&self, document: &impl Serialize) {
@@ -161,13 +166,14 @@ impl MockNode {
 fn open_stream(
     request: Request<Incoming>,
     accepted: Option<mpsc::UnboundedSender<MockStream>>,
-) -> Response<BoxBody<Bytes, Infallible>> {
+) -> Response<Full<Bytes>> {
     let Some(accepted) = accepted else {
-        return problem(ProblemCode::NoSuchRoute).map(|body| Full::new(body).boxed());
+        return problem(ProblemCode::MethodNotAllowed).map(Full::new);
     };
-    let (stream, response) = MockStream::new(request.into_body());
-    let _ = accepted.send(stream);
-    response
+    tokio::spawn(async move {
+        let _ = accepted.send(MockStream::new(hyper::upgrade::on(request).await.unwrap()));
+    });
+    Response::builder().status(101).body(Full::default()).unwrap()
 }
 
 async fn handle_request(
@@ -179,6 +185,9 @@ async fn handle_request(
     let (head, body) = request.into_parts();
     if head.uri.path() == "/v1/ring" {
         let document = document.lock().unwrap().clone();
+        if document.as_ref().is_some_and(Bytes::is_empty) {
+            std::future::pending::<()>().await;
+        }
         let response = document.map(Response::new);
         let response = response.unwrap_or_else(|| problem(ProblemCode::ClusterNotInitialised));
         return Ok(response.map(Full::new));
@@ -188,8 +197,10 @@ async fn handle_request(
     let call = ReceivedRequest { method: head.method, path, headers: head.headers, body };
     let before = {
         let mut seen = seen.lock().unwrap();
-        seen.push(call.clone());
-        seen.len() - 1
+        let before = seen.len();
+        // Probes run in the background, so they are not counted.
+        seen.extend((call.path != "/livez").then(|| call.clone()));
+        before
     };
     let script = Arc::clone(&*script.lock().unwrap());
     match script(&call, before) {

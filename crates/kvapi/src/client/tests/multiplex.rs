@@ -1,52 +1,47 @@
 //! Multiplexing, against a mock node whose streams the test reads and writes frame by frame.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
-use futures_util::stream;
 use http::Response;
-use http_body_util::combinators::BoxBody;
-use http_body_util::{BodyExt, StreamBody};
-use hyper::body::Incoming;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::mock::{MockNode, Reply, acknowledged, options, value};
 use crate::client::{Client, ClientError, ClientOptions, GetOptions, PutOptions, Routing};
-use crate::multiplex::{Frame, Kind, PART_BYTES_MAX, encode_control, encode_response};
+use crate::multiplex::{CALLS_MAX, Frame, Kind, PART_BYTES_MAX, encode_control, encode_response};
 
-/// The node's end of a stream. Dropping it ends the response.
+/// The node's end of a stream. Dropping it closes the connection.
 pub struct MockStream {
-    incoming: Incoming,
+    incoming: ReadHalf<TokioIo<Upgraded>>,
     input: BytesMut,
     outgoing: mpsc::UnboundedSender<Bytes>,
 }
 
 impl MockStream {
-    pub fn new(incoming: Incoming) -> (Self, Response<BoxBody<Bytes, Infallible>>) {
-        let (outgoing, mut receiver) = mpsc::unbounded_channel();
-        let body = stream::poll_fn(move |context| {
-            receiver.poll_recv(context).map(|it| Some(Ok(hyper::body::Frame::data(it?))))
+    pub fn new(socket: Upgraded) -> Self {
+        let (incoming, mut writer) = tokio::io::split(TokioIo::new(socket));
+        let (outgoing, mut receiver) = mpsc::unbounded_channel::<Bytes>();
+        tokio::spawn(async move {
+            while let Some(frame) = receiver.recv().await {
+                let _ = writer.write_all(&frame).await;
+            }
         });
-        let response = Response::new(StreamBody::new(body).boxed());
-        (Self { incoming, input: BytesMut::new(), outgoing }, response)
+        Self { incoming, input: BytesMut::new(), outgoing }
     }
 
-    /// Returns the next frame, or `None` at the end of the request.
+    /// Returns the next frame, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<Frame> {
         loop {
             if let Some(frame) = Frame::take(&mut self.input, PART_BYTES_MAX).unwrap() {
                 return Some(frame);
             }
-            self.input.extend_from_slice(self.incoming.frame().await?.ok()?.data_ref()?);
+            self.incoming.read_buf(&mut self.input).await.ok().filter(|count| *count > 0)?;
         }
-    }
-
-    async fn echo_ping(&mut self) {
-        assert_eq!(self.next().await.unwrap().kind, Kind::Ping);
-        self.control(Kind::Ping, 0);
     }
 
     fn control(&self, kind: Kind, id: u64) {
@@ -80,23 +75,9 @@ async fn start_with_stream() -> (MockNode, Client, MockStream) {
     let mut streams = node.accept_stream();
     let gets = [get(&client, "a"), get(&client, "b")];
     let mut stream = streams.recv().await.unwrap();
-    stream.echo_ping().await;
-    stream.echo_ping().await;
-    // A call may have fallen back to a single request, so repeat calls until one is multiplexed.
-    let mut gets = Box::pin(join_all(gets));
-    let mut is_used = false;
-    loop {
-        tokio::select! {
-            frame = stream.next() => {
-                stream.respond(frame.unwrap().id, &value("n1", b""));
-                is_used = true;
-            }
-            _ = &mut gets => match is_used {
-                true => break,
-                false => gets = Box::pin(join_all([get(&client, "a"), get(&client, "b")])),
-            },
-        }
-    }
+    let id = stream.next().await.unwrap().id;
+    stream.respond(id, &value("n1", b""));
+    join_all(gets).await;
     node.clear_requests();
     (node, client, stream)
 }
@@ -207,7 +188,7 @@ async fn a_burst_of_gets_after_a_large_value_still_shares_the_stream() {
 #[tokio::test]
 async fn a_silent_stream_is_abandoned() {
     let (_node, client, mut stream) = start_with_stream().await;
-    let lost = put(&client.with_deadline(Duration::from_millis(50)), 1, false).await.unwrap();
+    let lost = put(&client.with_deadline(Duration::from_millis(1100)), 1, false).await.unwrap();
     assert!(matches!(lost, Err(ClientError::Unknown { .. })));
     assert_eq!(get(&client, "a").await.unwrap().unwrap(), "single");
     while let Some(frame) = stream.next().await {
@@ -216,15 +197,52 @@ async fn a_silent_stream_is_abandoned() {
 }
 
 #[tokio::test]
-async fn a_stream_that_stops_flowing_after_its_first_ping_gets_no_request() {
-    let (node, client) = start().await;
-    let mut streams = node.accept_stream();
-    let puts: Vec<_> = (0..10).map(|_| put(&client, 1, false)).collect();
-    let mut stream = streams.recv().await.unwrap();
-    stream.echo_ping().await;
-    assert!(join_all(puts).await.into_iter().all(|put| put.unwrap().is_ok()));
-    assert_eq!(node.requests().len(), 10);
-    while let Some(frame) = stream.next().await {
-        assert_eq!(frame.kind, Kind::Ping);
+async fn a_call_that_never_gets_its_turn_is_not_applied_and_opens_no_connection() {
+    let (node, client, mut stream) = start_with_stream().await;
+    let puts: Vec<_> = (0..CALLS_MAX).map(|_| put(&client, 1, false)).collect();
+    let queued = put(&client.with_deadline(Duration::from_millis(50)), 2, false).await.unwrap();
+    assert!(matches!(queued, Err(ClientError::Unreachable { .. })), "{queued:?}");
+    for _ in 0..CALLS_MAX {
+        let id = stream.next().await.unwrap().id;
+        stream.respond(id, &acknowledged("n1", 1));
     }
+    assert!(join_all(puts).await.into_iter().all(|put| put.unwrap().is_ok()));
+    drop(client);
+    assert_eq!((stream.next().await, node.requests().len()), (None, 0));
+}
+
+#[tokio::test]
+async fn a_read_waits_while_earlier_responses_arrive() {
+    let (node, client, mut stream) = start_with_stream().await;
+    let gets: Vec<_> = (0..10).map(|_| get(&client, "a")).collect();
+    for _ in 0..10 {
+        let id = stream.next().await.unwrap().id;
+        tokio::time::sleep(options().read_attempt_timeout / 7).await;
+        stream.respond(id, &value("n1", b"slow"));
+    }
+    assert!(join_all(gets).await.into_iter().all(|it| it.unwrap().unwrap() == "slow"));
+    assert!(node.requests().is_empty());
+}
+
+#[tokio::test]
+async fn a_read_is_retried_if_only_later_requests_get_responses() {
+    let (_node, client, mut stream) = start_with_stream().await;
+    let stuck = get(&client, "stuck");
+    stream.next().await.unwrap();
+    while !stuck.is_finished() {
+        get(&client, "a");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        let id = stream.next().await.unwrap().id;
+        stream.respond(id, &value("n1", b"again"));
+    }
+    assert_eq!(stuck.await.unwrap().unwrap(), "again");
+}
+
+#[tokio::test]
+async fn an_older_node_gets_single_requests_on_a_bounded_number_of_connections() {
+    let (node, client) = start().await;
+    let puts = join_all((0..1500).map(|_| put(&client, 1, false))).await;
+    assert!(puts.into_iter().all(|put| put.unwrap().is_ok()));
+    assert_eq!(node.requests().len(), 1500);
+    assert!(node.connections() < 300, "{} connections", node.connections());
 }
