@@ -86,6 +86,9 @@ class BatchError(RingkvError):
         self.results = results
         """The result or error of each operation, in request order."""
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (*self.args, self.results), self.__dict__
+
 
 class LockTakenError(RingkvError):
     """Another client held the lock for the whole `wait` period."""
