@@ -25,7 +25,7 @@ class Cluster:
 
     def __init__(self, folder: Path, *arguments: str) -> None:
         self._kvctl = str(programs() / "kvctl")
-        self._folder = folder
+        self.folder = folder
         self._ports, port = reserve_ports()
         up = [self._kvctl, "-o", "json", "dev", "up", "--dir", str(folder), "--port", str(port)]
         self._log = (folder / "up.log").open("w+")
@@ -74,11 +74,15 @@ class Cluster:
             yield
 
     def _signal(self, name: str, number: int) -> None:
-        os.kill(int((self._folder / name / "pid").read_text()), number)
+        os.kill(int((self.folder / name / "pid").read_text()), number)
+
+    def stop(self, name: str) -> None:
+        """Stops a node gracefully."""
+        self.kvctl("dev", "stop", name, "--dir", str(self.folder))
 
     def start(self, name: str) -> None:
         """Starts a node again, and waits until the cluster counts it in."""
-        self.kvctl("dev", "start", name, "--dir", str(self._folder))
+        self.kvctl("dev", "start", name, "--dir", str(self.folder))
 
     def kvctl(self, *arguments: str) -> str:
         """Runs a command, and returns what it prints."""

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypeVar
 
-from ringkv._core.call import Nodes
 from ringkv._core.effects import Effect, Listen, Send, Sleep, Steps, Stream
+from ringkv._core.nodes import Nodes
 from ringkv._core.wire import Answer, Failure, Request
 
 T = TypeVar("T")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import socket
 import threading
 from typing import Self
@@ -15,8 +16,9 @@ class Proxy:
     def __init__(self, node: str) -> None:
         self.drops_responses = False
         """While set, requests reach the node, and a response breaks its connection."""
-        self.added_header = b""
-        """A header line for responses with status 200, as an HTTP proxy adds."""
+        self.is_hung = False
+        """While set, responses vanish, and connections stay open."""
+        self.accepted = 0
         self.received = bytearray()
         """All bytes that the node has sent."""
         self._node = ("127.0.0.1", urlsplit(node).port)
@@ -32,6 +34,7 @@ class Proxy:
             while True:
                 client, _ = self._listener.accept()
                 self._sockets.append(client)
+                self.accepted += 1
                 node = socket.create_connection(self._node)
                 self._sockets.append(node)
                 for arguments in ((client, node, False), (node, client, True)):
@@ -46,11 +49,21 @@ class Proxy:
                     self.received += data
                     if self.drops_responses:
                         break
-                    if self.added_header:
-                        status = b"HTTP/1.1 200 OK\r\n"
-                        data = data.replace(status, status + self.added_header + b"\r\n")
+                    if self.is_hung:
+                        continue
                 target.sendall(data)
         shut_down(source, target)
+
+    @property
+    def has_connections(self) -> bool:
+        """Whether any connection is open."""
+        return any(copier.is_alive() for copier in self._copiers)
+
+    def reset(self) -> None:
+        """Resets all connections, as a firewall does when it has forgotten them."""
+        for it in self._sockets:
+            # Connecting to the unspecified address family sends a reset, even while another thread reads.
+            ctypes.CDLL(None).connect(it.fileno(), bytes(16), 16)
 
     def __enter__(self) -> Self:
         return self

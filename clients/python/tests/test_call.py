@@ -31,6 +31,8 @@ from ringkv import (
     UnavailableError,
 )
 from ringkv._core.call import call
+from ringkv._core.effects import Send
+from ringkv._core.nodes import Node, Nodes
 from ringkv._core.requests import key_request, value_in_answer
 from ringkv._core.wire import Answer, as_key, key_target
 from ringkv.batch import Operation
@@ -140,3 +142,25 @@ def test_every_key_has_a_path_that_nobody_rewrites() -> None:
 def test_a_key_of_an_illegal_length_is_not_sent(key: str) -> None:
     with pytest.raises(ValueError, match="1 to 4096 bytes"):
         as_key(key)
+
+
+def test_a_client_returns_to_its_node_after_a_probe_and_logs_the_failover_once(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    network, probed = Network([REFUSED, value(b"", 1)]), list[Node]()
+    nodes = Nodes(["n1", "n2"], lambda: network.time, probed.append)
+    for network.time in (0, 1, 10, 11):
+        network.run(call(nodes, key_request(Get("cart")), 5.0))
+    [node] = probed
+    node.recover()
+    network.run(call(nodes, key_request(Get("cart")), 5.0))
+    assert network.order == ["n1", "n2", "n2", "n2", "n2", "n1"]
+    assert caplog.messages == ["failing over from n1: connection refused"]
+
+
+def test_retries_are_bounded_for_the_whole_client() -> None:
+    network = Network([NO_LEADER])
+    nodes = network.nodes()
+    calls = [call(nodes, key_request(Get("cart")), 5.0) for _ in range(3000)]
+    retries = [next(steps) and steps.send(NO_LEADER) for steps in calls]
+    assert sum(isinstance(effect, Send) for effect in retries) == 1000

@@ -11,14 +11,13 @@ from cluster import Cluster
 from proxy import Proxy
 
 from ringkv import AsyncClient, ConditionFailedError, OutcomeUnknownError, UnavailableError
-from ringkv._transport import asynchronous, multiplex
+from ringkv._transport import asynchronous, connection, multiplex
 
 
 @pytest.fixture(autouse=True)
 def wait_for_streams(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     """Keeps a busy machine from making calls fall back."""
     if "buffers" not in request.node.name:
-        monkeypatch.setattr(multiplex, "QUEUE_SECONDS", 20)
         monkeypatch.setattr(multiplex, "OPEN_SECONDS", 20)
 
 
@@ -51,9 +50,11 @@ def test_each_call_has_its_own_result_and_cancellation(cluster: Cluster) -> None
             large = bytes(range(256)) * 1000
             await asyncio.gather(client.put("own/a", "a\n"), client.put("own/large", large))
             await count_to(client, "own/count", 5)
+            busy = asyncio.create_task(client.get("own/a"))
             cancelled = asyncio.create_task(client.put("own/cancelled", "x"))
             await asyncio.sleep(0)
             cancelled.cancel()
+            await busy
             small, whole, head, absent, failed = await asyncio.gather(
                 client.get("own/a"),
                 client.get("own/large"),
@@ -79,7 +80,7 @@ def test_a_burst_of_gets_after_a_large_value_still_shares_the_stream(cluster: Cl
             before = responses(proxy)
             await asyncio.gather(*(client.get("burst/count") for _ in range(100)))
             # A get that times out is repeated, so this is not an exact count.
-            assert 8 <= responses(proxy) - before < multiplex.SINGLE_GETS_MAX
+            assert 8 <= responses(proxy) - before < asynchronous.SINGLE_GETS_MAX
 
     with Proxy(cluster.endpoints[0]) as proxy:
         asyncio.run(run(proxy))
@@ -109,16 +110,17 @@ def test_calls_that_wait_for_a_majority_delay_no_other(cluster: Cluster) -> None
     asyncio.run(run())
 
 
-def test_a_stream_through_an_http_proxy_is_replaced_before_its_size_limit(cluster: Cluster) -> None:
-    async def run(endpoint: str) -> None:
-        async with AsyncClient(endpoint, timeout=20) as client:
-            for _ in range(20):
-                await asyncio.gather(*(client.put("proxied", bytes(16_000)) for _ in range(10)))
+def test_a_stream_is_replaced_at_its_maximum_age(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run(proxy: Proxy) -> None:
+        async with AsyncClient(proxy.endpoint, timeout=20) as client, asyncio.timeout(20):
+            while proxy.received.count(b"HTTP/1.1 101") < 4:
+                await count_to(client, "aged/count", 20)
 
+    monkeypatch.setattr(connection, "AGE_SECONDS_MAX", 0.05)
     with Proxy(cluster.endpoints[0]) as proxy:
-        proxy.added_header = b"server: proxy"
-        asyncio.run(run(proxy.endpoint))
-        assert proxy.received.count(b"x-accel-buffering") >= 3
+        asyncio.run(run(proxy))
 
 
 def test_writes_on_a_broken_stream_are_applied_once(cluster: Cluster) -> None:
@@ -143,7 +145,7 @@ async def fake_node(stream_response: bytes, seen: list[bytes]) -> AsyncIterator[
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(EOFError, ConnectionError):
-            while (head := await reader.readuntil(b"\r\n\r\n")).startswith(b"GET"):
+            while (head := await reader.readuntil(b"\r\n\r\n")).startswith(b"GET /v1/kv"):
                 await asyncio.sleep(0.01)
                 writer.write(b'HTTP/1.1 200 OK\r\nKV-Ring-Epoch: 1\r\nETag: "1"\r\n')
                 writer.write(b"Content-Type: a/b\r\nContent-Length: 1\r\n\r\nv")

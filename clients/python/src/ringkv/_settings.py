@@ -44,7 +44,7 @@ class Settings:
         given = endpoints or DEFAULT_ENDPOINT
         texts = given.split(",") if isinstance(given, str) else given
         is_secure = ca is not None
-        nodes = tuple(endpoint_of(text, is_secure) for text in texts)
+        nodes = tuple(dict.fromkeys(endpoint_of(text, is_secure) for text in texts))
         schemes = {node.split(":")[0] for node in nodes}
         if len(schemes) > 1:
             raise ValueError("endpoints must not mix http:// and https://")
@@ -56,12 +56,14 @@ class Settings:
 
 
 def endpoint_of(text: str, is_secure: bool) -> str:
-    """`scheme://host:port` of a node."""
+    """`scheme://host[:port]` of a node."""
     text = text.strip()
-    if "://" not in text:
+    has_scheme = "://" in text
+    if not has_scheme:
         text = f"{'https' if is_secure else 'http'}://{text}"
     url = urlsplit(text)
-    is_known = url.scheme in ("http", "https") and url.hostname and url.port
+    has_port = url.port or (has_scheme and url.port is None)
+    is_known = url.scheme in ("http", "https") and url.hostname and has_port
     if not is_known or url.path.strip("/") or url.username:
         raise ValueError(f"invalid endpoint {text!r}: expected http[s]://host:port")
     return f"{url.scheme}://{url.netloc}"

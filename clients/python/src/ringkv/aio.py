@@ -6,12 +6,13 @@ import asyncio
 import contextlib
 import inspect
 import os
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from types import TracebackType
 from typing import Literal, Self, TypeVar
 
 from ._core.batches import batch
-from ._core.call import Nodes, call
+from ._core.call import call
 from ._core.cluster import cluster_id
 from ._core.conflicts import ConflictRetries
 from ._core.effects import Steps
@@ -25,7 +26,7 @@ from ._core.watching import Watcher
 from ._core.wire import Answer
 from ._explicit_none import warn_on_none
 from ._settings import Settings
-from ._transport import AsyncTransport, now
+from ._transport import AsyncTransport
 from .batch import Append, Data, Delete, Incr, Key, Operation, Put, Result, Touch, Ttl
 from .client import owner_name
 from .errors import LockLostError, RingkvError
@@ -38,7 +39,7 @@ T = TypeVar("T")
 class AsyncClient:
     """Like `Client`, for one asyncio event loop. Calls can run concurrently.
 
-    Concurrent single-key calls share one streaming request, and each keeps its own result, timeout and cancellation.
+    Concurrent single-key calls share one connection, and each keeps its own result, timeout and cancellation.
     With `multiplex=False`, each call is a request of its own.
     """
 
@@ -55,7 +56,7 @@ class AsyncClient:
     ) -> None:
         settings = Settings.of(endpoints, credentials, ca, token, cluster_id)
         self._transport = AsyncTransport(settings, multiplex=multiplex)
-        self._nodes = Nodes(settings.endpoints, now)
+        self._nodes = self._transport.nodes
         self._timeout = timeout
 
     async def get(
@@ -198,9 +199,7 @@ class AsyncClient:
         """Executes up to 1000 operations in one request, and returns their results in the same order."""
         timeout = self._timeout if timeout is None else timeout
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
-        return await self._transport.run(
-            batch(self._nodes, operations, atomic, timeout, idempotency)
-        )
+        return await self._run(batch(self._nodes, operations, atomic, timeout, idempotency))
 
     async def txn(
         self,
@@ -307,7 +306,7 @@ class AsyncClient:
     async def cluster_id(self, *, timeout: float | None = None) -> str:
         """Returns the cluster's identity as `ID.RECOVERIES`, for the constructor's `cluster_id`."""
         timeout = self._timeout if timeout is None else timeout
-        return await self._transport.run(cluster_id(self._nodes, timeout))
+        return await self._run(cluster_id(self._nodes, timeout))
 
     async def close(self) -> None:
         """Closes the connections. Cancel calls in progress first, or they retry on new connections."""
@@ -320,7 +319,7 @@ class AsyncClient:
         await self.close()
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({', '.join(self._nodes.addresses)})"
+        return f"{type(self).__name__}({', '.join(self._nodes.by_address)})"
 
     def _run(self, steps: Steps[T]) -> Awaitable[T]:
         return self._transport.run(steps, is_limited=True)
@@ -338,7 +337,7 @@ class AsyncClient:
     async def _list(self, listing: Listing | None, timeout: float | None) -> AsyncIterator[Listed]:
         timeout = self._timeout if timeout is None else timeout
         while listing is not None:
-            answer = await self._transport.run(call(self._nodes, listing.request(), timeout))
+            answer = await self._run(call(self._nodes, listing.request(), timeout))
             keys, listing = listing.read(answer)
             for listed in keys:
                 yield listed
@@ -350,6 +349,10 @@ class AsyncWatch:
     def __init__(self, transport: AsyncTransport, watcher: Watcher) -> None:
         self._transport = transport
         self._watcher = watcher
+        # At most one task, which reads the next event. It outlasts a cancelled `anext`, so that polling with a short
+        # timeout restarts neither the silence timer nor a reconnect.
+        self._reading: list[asyncio.Task[Event | None]] = []
+        weakref.finalize(self, cancel_all, self._reading).atexit = False
 
     @property
     def token(self) -> str | None:
@@ -379,6 +382,10 @@ class AsyncWatch:
     async def close(self) -> None:
         """Ends the watch."""
         stream = self._watcher.close()
+        for task in self._reading.copy():
+            self._reading.remove(task)
+            if task.cancel():
+                await asyncio.wait([task])
         if stream is not None:
             await stream.handle.close()
 
@@ -386,10 +393,25 @@ class AsyncWatch:
         return self
 
     async def __anext__(self) -> Event:
-        event = await self._transport.run(self._watcher.next())
+        if self._watcher.has_event and not self._reading:
+            event = await self._transport.run(self._watcher.next())
+        else:
+            event = await self._read()
         if event is None:
             raise StopAsyncIteration
         return event
+
+    async def _read(self) -> Event | None:
+        while True:
+            if not self._reading:
+                self._reading.append(asyncio.create_task(self._transport.run(self._watcher.next())))
+            task = self._reading[0]
+            if not task.done():
+                await asyncio.wait([task])
+            if task in self._reading:
+                self._reading.clear()
+                if not task.cancelled():
+                    return task.result()
 
     async def __aenter__(self) -> Self:
         await self._transport.run(self._watcher.start())
@@ -397,6 +419,13 @@ class AsyncWatch:
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+def cancel_all(tasks: Iterable[asyncio.Task[T]]) -> None:
+    """Cancels tasks from any thread."""
+    for task in tasks:
+        with contextlib.suppress(RuntimeError):
+            task.get_loop().call_soon_threadsafe(task.cancel)
 
 
 class AsyncLock:

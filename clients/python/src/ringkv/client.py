@@ -12,7 +12,7 @@ from typing import Literal, Self, TypeVar
 from uuid import uuid4
 
 from ._core.batches import batch
-from ._core.call import Nodes, call
+from ._core.call import call
 from ._core.cluster import cluster_id
 from ._core.conflicts import ConflictRetries
 from ._core.idempotency import Idempotency
@@ -25,7 +25,7 @@ from ._core.watching import Watcher
 from ._core.wire import Answer
 from ._explicit_none import warn_on_none
 from ._settings import Settings
-from ._transport import Transport, now
+from ._transport import Transport
 from .batch import Append, Data, Delete, Incr, Key, Operation, Put, Result, Touch, Ttl
 from .errors import LockLostError
 from .transaction import Transaction
@@ -39,7 +39,7 @@ class Client:
 
     Args:
         endpoints: Addresses of one or more nodes, such as `"http://10.0.0.1:7400"`, in a list or separated by
-            commas. Any node serves any key. The client uses one endpoint and fails over to the next.
+            commas. Any node serves any key. The client uses one endpoint, and another while that one fails.
         credentials: A secure cluster's credentials directory, as for `kvctl --credentials`. It also lists the
             endpoints.
         ca: Path of a secure cluster's CA certificate. Without it, `https://` endpoints need a
@@ -70,7 +70,7 @@ class Client:
     ) -> None:
         settings = Settings.of(endpoints, credentials, ca, token, cluster_id)
         self._transport = Transport(settings)
-        self._nodes = Nodes(settings.endpoints, now)
+        self._nodes = self._transport.nodes
         self._timeout = timeout
 
     def get(
@@ -467,7 +467,7 @@ class Client:
         self.close()
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({', '.join(self._nodes.addresses)})"
+        return f"{type(self).__name__}({', '.join(self._nodes.by_address)})"
 
     def _write(
         self,
@@ -528,7 +528,7 @@ class Watch:
         return self._watcher.unavailable
 
     def close(self) -> None:
-        """Ends the watch. Another thread may call this while the watch is waiting for an event."""
+        """Ends the watch. Another thread or a signal handler may call this while the watch waits for an event."""
         stream = self._watcher.close()
         if stream is not None:
             stream.handle.close()
@@ -537,8 +537,15 @@ class Watch:
         return self
 
     def __next__(self) -> Event:
-        event = self._transport.run(self._watcher.next())
+        try:
+            event = self._transport.run(self._watcher.next())
+        except BaseException:
+            # An interrupt may have dropped a part of the stream.
+            if stream := self._watcher.disconnect():
+                stream.handle.close()
+            raise
         if event is None:
+            self.close()
             raise StopIteration
         return event
 

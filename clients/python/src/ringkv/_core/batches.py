@@ -9,10 +9,12 @@ from typing import Any
 from ..batch import Delete, Get, Operation, Result
 from ..conditions import ABSENT
 from ..errors import BatchError, OutcomeUnknownError, RingkvError
-from .call import PAUSE_SECONDS_MAX, Attempts, Nodes, call, refusal
+from .call import PAUSE_SECONDS_MAX, Attempts, call, refusal
 from .effects import Sleep, Steps
 from .idempotency import Idempotency
+from .nodes import Nodes
 from .requests import document_of, value_in_document
+from .retries import jittered
 from .wire import Problem, Request
 
 
@@ -55,6 +57,7 @@ def batch(
                 was_lost = isinstance(error, OutcomeUnknownError) and attempts.is_write
                 attempts.may_have_taken_effect |= was_lost
             break
+        ends_at += answer.queued_seconds
         if answer.status == 404:
             raise refusal(Problem.of(json.loads(answer.body)))
         was_answered, told = True, json.loads(answer.body)["results"]
@@ -72,7 +75,7 @@ def batch(
             del open_ones[place]
         if not open_ones or nodes.clock() + 2 * PAUSE_SECONDS_MAX > ends_at:
             break
-        yield Sleep(PAUSE_SECONDS_MAX)
+        yield Sleep(jittered(PAUSE_SECONDS_MAX))
     results |= {place: attempts.error() for place, attempts in open_ones.items()}
     ordered = [results[place] for place in range(len(operations))]
     for index, found in enumerate(ordered):

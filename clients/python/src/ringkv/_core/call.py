@@ -8,8 +8,7 @@
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Sequence
+import math
 from dataclasses import dataclass
 
 from ..errors import (
@@ -22,9 +21,11 @@ from ..errors import (
 )
 from .effects import Queued, Send, Sleep, Steps
 from .idempotency import Idempotency
+from .nodes import Node, Nodes
+from .retries import Backoff
 from .wire import Answer, Failure, Problem, Request
 
-# Time for one attempt, and for each MiB that is sent. Then another node is asked.
+# The silence after which another node is tried, and the extra time for each byte that is sent.
 ATTEMPT_SECONDS = 1.5
 SECONDS_PER_BYTE = 1 / (1 << 20)
 # Pause after all nodes have failed: the first one, and what it doubles to.
@@ -35,39 +36,14 @@ PAUSE_SECONDS_MAX = 0.25
 LAST_SECONDS = 0.5
 # A node's timeout ends this much before the attempt's, or a tenth of it, so that its error still arrives.
 RESPONSE_SECONDS = 0.25
+# A call fails after this many rounds in which every TLS handshake has failed. One round is not enough, because a load
+# balancer may also have nodes with a valid certificate.
+MISCONFIGURED_ROUNDS_MAX = 4
 # Refusals that every node would repeat for now.
 ALIKE_ELSEWHERE = {"rate-limited", "overloaded"}
 # Refusals that are decided where a write is executed: they also speak for earlier attempts under the same name.
 DECIDED = {"precondition-failed", "not-a-number", "overflow", "value-too-large"}
 WRITE_ADVICE = "the write may have been applied, so read the key before you write it again"
-
-
-class Nodes:
-    """The nodes that a client knows. It stays with one until that fails; each client begins with any of them."""
-
-    def __init__(self, addresses: Sequence[str], clock: Callable[[], float]) -> None:
-        self.clock = clock
-        self.addresses = tuple(dict.fromkeys(addresses))
-        self._first = random.randrange(len(self.addresses))
-
-    def __len__(self) -> int:
-        return len(self.addresses)
-
-    def choose(self, failed: set[str]) -> str:
-        """The node in use, or the next one that has not failed."""
-        if not failed:
-            return self.addresses[self._first]
-        in_turn = self.addresses[self._first :] + self.addresses[: self._first]
-        return next(node for node in in_turn if node not in failed)
-
-    def use(self, node: str) -> None:
-        """Stays with this node from now on."""
-        self._first = self.addresses.index(node)
-
-    def leave(self, node: str) -> None:
-        """Begins with the next node from now on, also if the call has no time left to ask it."""
-        if self.addresses[self._first] == node:
-            self._first = (self._first + 1) % len(self)
 
 
 @dataclass(slots=True)
@@ -132,49 +108,79 @@ def refusal(problem: Problem) -> RingkvError:
 
 def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
     """Sends a request until it is answered."""
-    ends_at = nodes.clock() + timeout
-    attempt_seconds = ATTEMPT_SECONDS + len(request.body) * SECONDS_PER_BYTE
+    now = nodes.clock()
+    ends_at, queued_seconds = now + timeout, 0.0
+    silence = ATTEMPT_SECONDS + len(request.body) * SECONDS_PER_BYTE
     if request.is_wide:
-        attempt_seconds = max(attempt_seconds, timeout / 2)
-    attempts, pause = Attempts(request.idempotency), PAUSE_SECONDS
-    failed: set[str] = set()
+        silence = max(silence, timeout / 2)
+    tried: set[str] = set()
+    retries: Retries | None = None
     while True:
-        node = nodes.choose(failed)
-        left = max(ends_at - nodes.clock(), 0.001)
+        node, left = nodes.choose(tried, now), max(ends_at - now, 0.001)
         # The last attempt gets all that is left.
-        seconds = attempt_seconds if left > 1.5 * attempt_seconds else left
-        send = Send(node, bound(request, seconds, timeout), seconds)
+        seconds = silence if left > 1.5 * silence else left
+        # After an attempt, the idempotency window is running, so the deadline must not move.
+        send_by = retries.send_by if retries else math.inf
+        send = Send(
+            node.address, bound(request, seconds, timeout), seconds, now, now + left, send_by
+        )
         reply: Answer | Failure | Queued = yield send
         if isinstance(reply, Queued):
-            # After an attempt, the idempotency window is running, so the deadline must not move.
-            if attempts.last is None:
-                ends_at += reply.seconds
-            elif nodes.clock() + min(LAST_SECONDS, timeout / 5) > ends_at:
-                raise attempts.error()
+            now = nodes.clock()
+            if not retries:
+                ends_at, queued_seconds = now + left, queued_seconds + now - send.began_at
+            elif now >= send_by:
+                raise retries.attempts.error()
             continue
+        if isinstance(reply, Answer):
+            node.unanswered_since, node.was_silent = math.inf, False
         problem = Problem.in_reply(reply)
         if problem is None:
             assert isinstance(reply, Answer), "silence is a problem"
-            nodes.use(node)
-            reply.after_silence = attempts.may_have_taken_effect
+            node.has_failed, reply.queued_seconds = False, queued_seconds
+            nodes.retries.tokens += 1
+            reply.after_silence = retries is not None and retries.attempts.may_have_taken_effect
             return reply
-        attempts.note(problem)
+        retries = retries or Retries(nodes, request, ends_at - min(LAST_SECONDS, timeout / 5))
+        yield from retries.prepare(node, reply, problem)
+        now, tried = nodes.clock(), retries.tried
+
+
+class Retries:
+    """The state of a call whose first attempt has failed."""
+
+    def __init__(self, nodes: Nodes, request: Request, send_by: float) -> None:
+        self.attempts = Attempts(request.idempotency)
+        self.send_by = send_by
+        self.tried: set[str] = set()
+        self._nodes = nodes
+        self._backoff = Backoff(PAUSE_SECONDS, PAUSE_SECONDS_MAX)
+        self._is_misconfigured = True
+
+    def prepare(self, node: Node, reply: Answer | Failure, problem: Problem) -> Steps[None]:
+        """Waits until the next attempt may be sent, or raises the call's error."""
+        nodes, wait = self._nodes, 0.0
+        self.attempts.note(problem)
         if not problem.is_open:
-            raise attempts.error()
-        wait = 0.0
+            raise self.attempts.error()
+        self._is_misconfigured &= isinstance(reply, Failure) and reply.is_misconfigured
+        if self._is_misconfigured and self._backoff.failures >= MISCONFIGURED_ROUNDS_MAX:
+            raise UnavailableError(problem.detail, code=problem.code)
         is_alike = problem.code in ALIKE_ELSEWHERE
         if not is_alike:
-            failed.add(node)
-            nodes.leave(node)
-        if is_alike or len(failed) == len(nodes):
-            wait = max(problem.retry_after, pause * random.uniform(0.5, 1))
-            pause = min(2 * pause, PAUSE_SECONDS_MAX)
-        if len(failed) == len(nodes):
-            failed.clear()
-        if nodes.clock() + wait + min(LAST_SECONDS, timeout / 5) > ends_at:
-            raise attempts.error()
-        if wait:
-            yield Sleep(wait)
+            self.tried.add(node.address)
+            nodes.leave(node, problem.detail, is_silent=isinstance(reply, Failure))
+        if is_alike or len(self.tried) == len(nodes):
+            wait = max(problem.retry_after, self._backoff.next_delay())
+        if len(self.tried) == len(nodes):
+            self.tried.clear()
+        while nodes.clock() + wait <= self.send_by:
+            if wait:
+                yield Sleep(wait)
+            if nodes.retries.withdraw(nodes.clock()):
+                return
+            wait = self._backoff.next_delay()
+        raise self.attempts.error()
 
 
 def bound(request: Request, seconds: float, timeout: float) -> Request:

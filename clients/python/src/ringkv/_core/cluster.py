@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from ..errors import RefusedError
-from .call import Nodes, call
+from .call import call
 from .effects import Steps
+from .nodes import Nodes
 from .wire import Request
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import random
 from dataclasses import dataclass
 
-from .call import ATTEMPT_SECONDS, Nodes
+from .call import ATTEMPT_SECONDS
 from .effects import Sleep, Steps
+from .nodes import Nodes
+from .retries import RANDOM
 
 # A loop on busy keys takes many requests, so its default timeout is this many times the client's.
 TIMEOUT_FACTOR = 6
@@ -46,7 +47,7 @@ class ConflictRetries:
         round_seconds = self.nodes.clock() - self._round_started_at
         limit = min(max(self._backoff, round_seconds), self.timeout * BACKOFF_SHARE_MAX)
         self._backoff = 2 * limit
-        yield Sleep(min(random.uniform(0, limit), left))
+        yield Sleep(min(RANDOM.uniform(0, limit), left))
         return True
 
     def request_timeout(self) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypeVar
@@ -13,18 +14,21 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Send:
-    """Send a request, and wait for the answer for so many seconds: `Answer`, `Failure` or `Queued`."""
+    """Send a request, and wait for its response: `Answer`, `Failure` or `Queued`."""
 
     node: str
     request: Request
     seconds: float
+    """The silence that ends the attempt."""
+    began_at: float
+    ends_at: float
+    """The call's deadline."""
+    send_by: float = math.inf
+    """Until when the request may wait for its turn."""
 
 
-@dataclass(frozen=True)
 class Queued:
-    """The request was not sent, because it had to wait this long for a connection. One is free now."""
-
-    seconds: float
+    """The request was not sent, because it had to wait for its turn."""
 
 
 @dataclass(frozen=True)

@@ -9,9 +9,10 @@ from ..batch import Delete, Key, Operation
 from ..conditions import ABSENT, UNCONDITIONAL, Condition
 from ..errors import ConditionFailedError
 from ..values import Consistency, Metadata, Value
-from .call import Nodes, call
+from .call import call
 from .effects import Steps
 from .idempotency import Idempotency
+from .nodes import Nodes
 from .requests import IfVersion, entity_tags, key_request, value_in_answer
 from .wire import Answer, Request, as_key, key_target
 

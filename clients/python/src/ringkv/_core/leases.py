@@ -7,9 +7,11 @@ from dataclasses import dataclass
 
 from ..batch import Delete, Get, Key, Put, Touch
 from ..errors import ConditionFailedError, LockTakenError, OutcomeUnknownError, RingkvError
-from .call import Nodes, call
+from .call import call
 from .effects import Sleep, Steps
+from .nodes import Nodes
 from .requests import key_request, value_in_answer
+from .retries import Backoff
 
 # Pause before somebody who waits looks at the lock again: the first one, and what it doubles to.
 LOOK_SECONDS = 0.02
@@ -55,7 +57,7 @@ class Lease:
         self._gives_up_at = -math.inf
 
     def _take(self) -> Steps[None]:
-        pause = LOOK_SECONDS
+        backoff = Backoff(LOOK_SECONDS, LOOK_SECONDS_MAX)
         while True:
             sent_at = self.nodes.clock()
             error: RingkvError | None = None
@@ -81,8 +83,7 @@ class Lease:
             if self.nodes.clock() >= self._gives_up_at:
                 name = holder.data.decode(errors="replace") if holder else "nobody"
                 raise error or LockTakenError(f"the lock is held by {name}; try again later")
-            yield Sleep(min(pause, max(self._gives_up_at - self.nodes.clock(), 0)))
-            pause = min(2 * pause, LOOK_SECONDS_MAX)
+            yield Sleep(min(backoff.next_delay(), max(self._gives_up_at - self.nodes.clock(), 0)))
 
     def renew(self) -> Steps[None]:
         """Extends the lock by its whole time, or finds out that it is lost. May fail without harm until it ends."""

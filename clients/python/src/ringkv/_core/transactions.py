@@ -22,10 +22,11 @@ from ..errors import (
 )
 from ..values import Value
 from .batches import read_result
-from .call import WRITE_ADVICE, Nodes, call, refusal
+from .call import WRITE_ADVICE, call, refusal
 from .conflicts import ConflictRetries
 from .effects import Steps
 from .idempotency import Idempotency
+from .nodes import Nodes
 from .requests import document_of, key_request, parameters, value_in_answer
 from .wire import Problem, Request, as_bytes, as_key
 

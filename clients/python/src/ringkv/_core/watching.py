@@ -12,9 +12,11 @@ from typing import Any, TypeGuard, get_args
 from ..batch import Key
 from ..errors import UnavailableError
 from ..values import Event, EventKind
-from .call import ATTEMPT_SECONDS, PAUSE_SECONDS, Nodes, bound, call, refusal
+from .call import ATTEMPT_SECONDS, PAUSE_SECONDS, bound, call, refusal
 from .effects import Listen, Receive, Sleep, Steps, Stream
+from .nodes import Nodes, logger
 from .requests import Listing
+from .retries import Backoff
 from .wire import Answer, Failure, Problem, Request, as_bytes, bytes_in, to_base64
 
 PROGRESS_INTERVAL = "KV-Progress-Interval-Ms"
@@ -73,7 +75,7 @@ class Watcher:
     _ready: deque[Event | Progress] = field(default_factory=deque)
     _listing: Listing | None = None
     _failed: set[str] = field(default_factory=set)
-    _pause: float = PAUSE_SECONDS
+    _backoff: Backoff = field(default_factory=lambda: Backoff(PAUSE_SECONDS, PAUSE_SECONDS_MAX))
 
     def __post_init__(self) -> None:
         self._newest_token = self.token
@@ -88,10 +90,20 @@ class Watcher:
         """Whether a stream is open."""
         return self._stream is not None and not self._is_closed
 
+    @property
+    def has_event(self) -> bool:
+        """Whether `next` would return without waiting."""
+        return self._has_begun and bool(self._ready) and isinstance(self._ready[0], Event)
+
+    def disconnect(self) -> Stream | None:
+        """Makes the watch resume on a new stream. The old stream is to be closed."""
+        stream, self._stream = self._stream, None
+        return stream
+
     def start(self) -> Steps[None]:
         """Waits until nothing that happens from now on is missed. Fails if that takes longer than the timeout."""
         ends_at = self.nodes.clock() + self.timeout
-        while not self._has_begun:
+        while not (self._has_begun or self._is_closed):
             yield from self._advance(ends_at)
             self._has_begun = bool(self._listing or (self._stream and self._newest_token))
             while self._ready and isinstance(first := self._ready[0], Progress):
@@ -132,7 +144,8 @@ class Watcher:
 
     def _open(self, ends_at: float | None) -> Steps[None]:
         """Asks a node for what has happened since the token."""
-        node = self.nodes.choose(self._failed)
+        chosen = self.nodes.choose(self._failed, self.nodes.clock())
+        node = chosen.address
         query = f"prefix_b64={to_base64(as_bytes(self.prefix))}&values={str(self.values).lower()}"
         if self.all_events:
             query += "&all=true"
@@ -145,10 +158,11 @@ class Watcher:
         request = bound(self._pinned(request), seconds, self.timeout)
         self._stream_clock = (0, self.nodes.clock())
         reply: Stream | Answer | Failure = yield Listen(node, request, seconds, silence_max)
+        if isinstance(reply, Failure):
+            self.nodes.leave(chosen, reply.reason, is_silent=True)
         if isinstance(reply, Stream) or (isinstance(reply, Answer) and reply.status == 410):
             self._cluster = self._cluster or reply.headers.get("kv-cluster", "").partition(".")[0]
         if isinstance(reply, Stream):
-            self.nodes.use(node)
             self._stream, self._text, self._node = reply, bytearray(), node
             self._failed.clear()
             return
@@ -175,8 +189,7 @@ class Watcher:
         return replace(request, headers={**request.headers, "KV-Cluster": self._cluster})
 
     def _wait(self) -> Steps[None]:
-        yield Sleep(self._pause)
-        self._pause = min(2 * self._pause, PAUSE_SECONDS_MAX)
+        yield Sleep(self._backoff.next_delay())
 
     def _list(self, listing: Listing) -> Steps[None]:
         """Tells which keys there are, after changes that are not known any more."""
@@ -196,11 +209,13 @@ class Watcher:
         if not data:
             self._stream = None
             # The node has failed or is cut off, so the others go first.
+            if not self._is_closed:
+                logger.info("a watch has lost its stream from %s, and reconnects", self._node)
             if len(self.nodes) > 1:
                 self._failed.add(self._node)
             yield from self._wait()
             return
-        self._pause = PAUSE_SECONDS
+        self._backoff.failures = 0
         start = max(len(self._text) - 1, 0)
         self._text += data
         if self._text.find(b"\n\n", start) < 0:
@@ -222,10 +237,9 @@ class Watcher:
             change = json.loads(fields["data"])
             partition, version = change["partition"], change["version"]
             if version > self._seen.get(partition, 0):
-                self._seen[partition] = version
-                self._anchor = change.get("anchor")
                 key, value = bytes_in(change, "key"), bytes_in(change, "value")
                 self._ready.append(Event(kind, key or b"", version, value, partition))
+                self._seen[partition], self._anchor = version, change.get("anchor")
 
     def _progress(self, data: dict[str, Any]) -> Progress:
         """Dates an event by the node's `elapsed_ms`, since it may have waited in buffers for a slow caller."""

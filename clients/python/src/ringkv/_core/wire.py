@@ -54,6 +54,8 @@ class Answer:
     body: bytes = b""
     after_silence: bool = False
     """Whether an earlier attempt may have been executed without anybody hearing of it."""
+    queued_seconds: float = 0.0
+    """How long the call has waited for its turn, which does not count toward its timeout."""
 
     @property
     def version(self) -> int:
@@ -73,6 +75,8 @@ class Failure:
     reason: str
     was_sent: bool
     """Whether the node may have received the request."""
+    is_misconfigured: bool = False
+    """Whether the TLS handshake has failed in a way that needs an operator."""
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,5 @@
 
 from .asynchronous import AsyncTransport
 from .blocking import Transport
-from .common import now
 
-__all__ = ["AsyncTransport", "Transport", "now"]
+__all__ = ["AsyncTransport", "Transport"]

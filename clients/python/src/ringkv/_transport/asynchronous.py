@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import os
+import weakref
 from collections import deque
 from typing import Any, TypeVar
 
 from .._core.effects import Listen, Queued, Receive, Send, Sleep, Steps, Stream
 from .._core.wire import Answer, Failure
 from .._settings import Settings
-from .common import IDLE_SECONDS, Origin, failure_of, now
+from .blocking import new_nodes
+from .common import IDLE_SECONDS, SMALL_BYTES_MAX, Origin, failure_of, now, send_once
 from .connection import Connection
-from .multiplex import Multiplexer
+from .limits import Limit, Limits, Turn
+from .multiplex import PART_BYTES_MAX, Multiplexer
+from .sockets import disconnect_inherited
 
 T = TypeVar("T")
 
@@ -21,6 +27,12 @@ T = TypeVar("T")
 CALLS_MAX = 1000
 CONNECTIONS_MAX = 100
 KEY_PATHS = ("/v1/kv/", "/v1/kv64/")
+# A large value is read twice if its get was multiplexed. So after each large value, this many more gets bypass the
+# stream, up to the maximum.
+BYPASSES_PER_LARGE_VALUE = 8
+BYPASSES_MAX = 256
+# With this many connections in use, gets are multiplexed anyway: stalled gets must not take all connections.
+SINGLE_GETS_MAX = 32
 
 
 class Pool:
@@ -28,45 +40,62 @@ class Pool:
 
     def __init__(self, origin: Origin, registry: set[Connection]) -> None:
         self.origin = origin
-        self.multiplexer = Multiplexer(origin, registry)
+        self.multiplexer = Multiplexer(origin, registry, self.close_idle)
         self._registry = registry
         self._idle: deque[Connection] = deque()
 
-    async def send(self, effect: Send, seconds: float) -> Answer | Failure:
-        """Sends a request on a connection of its own."""
-        connection, is_key = None, effect.request.target.startswith(KEY_PATHS)
-        self.multiplexer.single_requests += is_key
+    async def send(self, effect: Send, size: int) -> Answer | Failure:
+        """Sends a request on a connection of its own. It is expected to transfer `size` bytes."""
+        connection, transfers = None, self.origin.node.transfers
+        self.origin.node.record_call(now())
         try:
-            connection = self._take_idle() or await self.connect(seconds)
-            await connection.request(effect.request, seconds)
+            connection = self._take_idle(effect.began_at) or await Connection.open(
+                self.origin, min(effect.seconds, effect.ends_at - now()), self._registry
+            )
+            if size > SMALL_BYTES_MAX:
+                transfers[id(effect)] = size
+            await connection.request(effect)
             answer = connection.parser.answer()
-            if connection.parser.is_reusable:
-                connection.used_at = now()
+            if connection.parser.is_reusable and effect.began_at < connection.retires_at:
                 self._idle.append(connection)
                 connection = None
         except OSError as error:
             return failure_of(effect.node, error, was_sent=connection is not None)
         finally:
-            self.multiplexer.single_requests -= is_key
+            transfers.pop(id(effect), None)
             if connection:
                 connection.close()
-        if is_key and effect.request.method == "GET":
-            self.multiplexer.record_value(len(answer.body))
         return answer
 
-    async def connect(self, seconds: float) -> Connection:
-        """Opens a connection."""
-        return await Connection.open(self.origin, seconds, self._registry)
+    def close_idle(self) -> None:
+        """Closes the idle connections."""
+        while self._idle:
+            self._idle.pop().close()
 
-    def _take_idle(self) -> Connection | None:
-        while self._idle and now() - self._idle[0].used_at > IDLE_SECONDS:
+    def _take_idle(self, time: float) -> Connection | None:
+        if self.origin.node.was_silent:
+            # The idle connections may be half-open too.
+            self.close_idle()
+        while len(self._idle) > 1 and time >= self._idle[0].retires_at:
             self._idle.popleft().close()
         while self._idle:
             connection = self._idle.pop()
-            if not connection.error and connection.parser.is_reusable and not connection.has_input:
+            is_fresh = time - connection.activity.progressed_at < IDLE_SECONDS
+            if (
+                is_fresh
+                and connection.parser.is_reusable
+                and not (connection.error or connection.has_input)
+            ):
                 return connection
             connection.close()
         return None
+
+
+def abandon(connections: set[Connection]) -> None:
+    """Closes the connections of a client that was dropped, or has moved to another event loop."""
+    for connection in connections.copy():
+        connection.abandon()
+    connections.clear()
 
 
 class AsyncTransport:
@@ -75,20 +104,31 @@ class AsyncTransport:
     def __init__(self, settings: Settings, *, multiplex: bool) -> None:
         self._settings = settings
         self._multiplex = multiplex
-        self._reset(None)
-
-    def _reset(self, loop: asyncio.AbstractEventLoop | None) -> None:
-        self._loop = loop
+        self._process = 0
         self._connections: set[Connection] = set()
-        origins = (Origin(node, self._settings) for node in self._settings.endpoints)
-        self._pools = {origin.node: Pool(origin, self._connections) for origin in origins}
-        self._call_slots = asyncio.Semaphore(CALLS_MAX)
-        self._connection_slots = asyncio.Semaphore(CONNECTIONS_MAX)
+        self._singles = self._bypasses = self._value_bytes = 0
+        self.nodes = new_nodes(settings)
+        self._adopt(None)
+        weakref.finalize(self, abandon, self._connections).atexit = False
+
+    def _adopt(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        if os.getpid() != self._process:
+            # A server that forks in C does not run Python's fork hooks.
+            disconnect_inherited()
+            self.nodes.shuffle()
+        abandon(self._connections)
+        self._loop, self._process = loop, os.getpid()
+        self._pools = {
+            address: Pool(Origin(node, self._settings), self._connections)
+            for address, node in self.nodes.by_address.items()
+        }
+        self._calls = Limit(CALLS_MAX)
+        self._limits = Limits(CONNECTIONS_MAX)
 
     async def close(self) -> None:
         """Closes the connections. A later call opens new connections."""
-        if self._loop is not asyncio.get_running_loop():
-            return
+        if self._loop is not asyncio.get_running_loop() or self._process != os.getpid():
+            self._adopt(None)
         for pool in self._pools.values():
             await pool.multiplexer.close()
         connections = list(self._connections)
@@ -99,17 +139,15 @@ class AsyncTransport:
 
     async def run(self, steps: Steps[T], *, is_limited: bool = False) -> T:
         """Performs a call. If `is_limited`, it waits while too many such calls are in progress."""
-        if (loop := asyncio.get_running_loop()) is not self._loop:
-            self._reset(loop)
-        call_slots, connection_slots, has_connection_slot = (
-            self._call_slots,
-            self._connection_slots,
-            False,
-        )
-        if is_limited:
-            await call_slots.acquire()
+        if (loop := asyncio.get_running_loop()) is not self._loop or os.getpid() != self._process:
+            self._adopt(loop)
+        calls, turn = self._calls, None
+        if is_limited and not calls.try_take(1):
+            await calls.wait(1)
         try:
             reply: Any = None
+            # Once the call needs a connection of its own: the expected size of the value.
+            value_bytes: int | None = None
             while True:
                 try:
                     effect = steps.send(reply)
@@ -119,27 +157,68 @@ class AsyncTransport:
                 if not isinstance(effect, Send):
                     reply = await self._perform(effect)
                     continue
-                pool, request, began_at = self._pools[effect.node], effect.request, now()
+                request = effect.request
+                if SMALL_BYTES_MAX < len(request.body) <= PART_BYTES_MAX and value_bytes is None:
+                    turn = turn or self._new_turn(is_limited)
+                    if reply := await turn.take_bytes(len(request.body), effect):
+                        continue
+                reply = value_bytes or 0
                 if (
                     self._multiplex
-                    and not has_connection_slot
+                    and value_bytes is None
+                    # A lone call gains nothing from a stream.
+                    and (calls.used > 1 or self._singles)
                     and request.target.startswith(KEY_PATHS)
-                    and (delivery := pool.multiplexer.submit(request, effect.seconds))
-                    and (reply := await delivery)
+                    and len(request.body) <= PART_BYTES_MAX
                 ):
-                    continue
-                if is_limited and not has_connection_slot:
-                    must_wait = connection_slots.locked()
-                    has_connection_slot = await connection_slots.acquire()
-                    if must_wait:
-                        reply = Queued(now() - began_at)
-                        continue
-                reply = await pool.send(effect, effect.seconds - (now() - began_at))
+                    if self._bypasses and request.method == "GET" and self._take_bypass():
+                        reply = self._value_bytes
+                    elif delivery := self._pools[effect.node].multiplexer.submit(effect):
+                        reply = await delivery
+                if isinstance(reply, int):
+                    turn, value_bytes = turn or self._new_turn(is_limited), reply
+                    reply = await self._send_single(effect, turn, value_bytes)
+                if turn and not isinstance(reply, Queued):
+                    turn.end_attempt(effect, reply)
+                    value_bytes = value_bytes or None
         finally:
-            if has_connection_slot:
-                connection_slots.release()
+            if turn:
+                turn.end()
             if is_limited:
-                call_slots.release()
+                calls.release(1)
+
+    def _new_turn(self, is_limited: bool) -> Turn:
+        # A lock must be renewed in time, however busy the client is.
+        return Turn(self._limits if is_limited else Limits(1))
+
+    def _take_bypass(self) -> bool:
+        # The value may be small after all, so it must not queue behind large values.
+        connections, window = self._limits.connections, self._limits.window
+        has_room = connections.used < SINGLE_GETS_MAX and window.used < window.limit
+        self._bypasses -= has_room
+        return has_room
+
+    async def _send_single(
+        self, effect: Send, turn: Turn, value_bytes: int
+    ) -> Answer | Failure | Queued:
+        pool, request = self._pools[effect.node], effect.request
+        size = value_bytes or len(request.body)
+        if waited := await turn.take_connection(effect) or await turn.take_bytes(size, effect):
+            return waited
+        if len(self._connections) >= CONNECTIONS_MAX:
+            for other in self._pools.values():
+                if other is not pool:
+                    other.close_idle()
+        self._singles += 1
+        try:
+            reply = await pool.send(effect, size)
+        finally:
+            self._singles -= 1
+        size = len(reply.body) if isinstance(reply, Answer) else 0
+        if size > PART_BYTES_MAX and request.target.startswith(KEY_PATHS):
+            self._value_bytes = size
+            self._bypasses = min(self._bypasses + BYPASSES_PER_LARGE_VALUE, BYPASSES_MAX)
+        return reply
 
     async def _perform(self, effect: Listen | Receive | Sleep) -> Any:
         match effect:
@@ -155,8 +234,14 @@ class AsyncTransport:
         try:
             # The watch closes this connection; `close` does not.
             origin = self._pools[effect.node].origin
+            origin.node.record_call(now())
             connection = await Connection.open(origin, effect.seconds, set())
-            await connection.request(effect.request, effect.seconds, streams=True)
+            # An endless response must not count as progress of other calls.
+            connection.node = None
+            await connection.request(
+                send_once(effect.node, effect.request, effect.seconds), streams=True
+            )
+            origin.node.unanswered_since = math.inf
             if connection.parser.status != 200:
                 return connection.parser.answer()
             headers = connection.parser.headers
@@ -176,16 +261,17 @@ class Listening:
         self._connection = connection
         self._silence_seconds = silence_seconds
         self._pause()
+        weakref.finalize(self, connection.abandon).atexit = False
 
     async def receive(self) -> bytes:
         """Returns the next piece, or no bytes once the response has ended."""
         connection, parser = self._connection, self._connection.parser
-        ends_at = asyncio.get_running_loop().time() + self._silence_seconds
+        ends_at = now() + self._silence_seconds
         try:
             with contextlib.suppress(OSError):
                 while not (parser.pieces or parser.is_complete or connection.error):
                     connection.transport.resume_reading()
-                    await connection.receive(ends_at)
+                    await connection.receive(ends_at - now())
         finally:
             self._pause()
         piece = parser.take()

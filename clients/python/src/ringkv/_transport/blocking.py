@@ -3,71 +3,133 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import math
 import os
 import socket
 import threading
 import time
+import weakref
 from collections import deque
+from collections.abc import Callable
 from typing import Any, TypeVar
 
+from .._core.call import ATTEMPT_SECONDS
 from .._core.effects import Listen, Receive, Send, Sleep, Steps, Stream
+from .._core.nodes import Activity, Node, Nodes
+from .._core.retries import jittered
 from .._core.wire import Answer, Failure, Request
 from .._settings import Settings
-from .common import IDLE_SECONDS, Origin, failure_of, is_readable, now
+from .common import (
+    AGE_SECONDS_MAX,
+    BUFFER_BYTES,
+    IDLE_SECONDS,
+    SMALL_BYTES_MAX,
+    Origin,
+    failure_of,
+    is_readable,
+    now,
+    response_due,
+    send_once,
+)
 from .parser import new_parser
+from .sockets import SilenceError, connect, disconnect_inherited, start_thread, track
 
 T = TypeVar("T")
 
-READ_BYTES = 64 << 10
 # A connection that has just responded is assumed to be open. A check could be outdated just as soon.
 UNCHECKED_SECONDS = 0.001
+# A socket's timeout expires at most this much early.
+TIMER_SLACK_SECONDS = 0.02
 
 
-class Connection:
+class Connection(Activity):
     """A connection to a node. Its methods raise `OSError`."""
 
     def __init__(self, origin: Origin, seconds: float) -> None:
-        self._origin = origin
-        self.socket = socket.create_connection((origin.host, origin.port), seconds)
+        super().__init__()
+        self._origin, ends_at = origin, now() + seconds
+        self.socket = connect(origin.resolver, seconds)
         try:
-            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if origin.tls:
-                self.socket = origin.tls.wrap_socket(self.socket, server_hostname=origin.host)
+                self.socket = secure = track(
+                    origin.tls.wrap_socket(
+                        self.socket, server_hostname=origin.host, do_handshake_on_connect=False
+                    )
+                )
+                self.within(ends_at - now(), secure.do_handshake, False)
+            self.parser = new_parser()
         except BaseException:
             self.socket.close()
             raise
-        self.parser = new_parser()
-        self.used_at = now()
+        self.retires_at = now() + jittered(AGE_SECONDS_MAX)
 
-    def request(self, request: Request, seconds: float, *, streams: bool = False) -> None:
+    def request(self, send: Send, *, streams: bool = False) -> None:
         """Sends a request and reads its response. If `streams`, the body of a 200 is left unread."""
-        parser, ends_at = self.parser, now() + seconds
-        parser.expect(request.method)
-        self.set_timeout(seconds)
-        is_sent = True
+        parser, node = self.parser, self._origin.node
+        parser.expect(send.request.method)
+        data, sent = self._origin.encode(send.request), 0
         try:
-            self.socket.sendall(self._origin.encode(request))
+            while sent < len(data):
+                sent += self._transfer(send, self.socket.send, data[sent : sent + BUFFER_BYTES])
         except ConnectionError:
             # The node may have rejected the request before its end, and sent the reason.
-            is_sent = False
-        while True:
-            self.receive()
-            if parser.is_complete or (streams and parser.status == 200):
-                break
-            if (left := ends_at - now()) <= 0:
-                raise TimeoutError("timed out reading the response")
-            self.set_timeout(left)
-        parser.is_reusable &= is_sent
+            pass
+        while not (parser.is_complete or (streams and parser.status == 200)):
+            parser.feed(self._transfer(send, self.socket.recv, BUFFER_BYTES))
+            node.progressed_at, node.unanswered_since = self.progressed_at, math.inf
+        node.newest_answered = max(node.newest_answered, send.began_at)
+        parser.is_reusable &= sent == len(data)
 
-    def receive(self) -> None:
-        """Waits for more of the response."""
-        self.parser.feed(self.socket.recv(READ_BYTES))
-
-    def set_timeout(self, seconds: float) -> None:
-        """Limits each following read and write."""
+    def within(self, seconds: float, operation: Callable[[Any], T], argument: object) -> T:
+        """Runs a socket operation. Raises `SilenceError` after this time."""
+        if seconds <= 0:
+            raise SilenceError
         # Setting a timeout takes a system call.
         if seconds != self.socket.gettimeout():
             self.socket.settimeout(seconds)
+        began_at = now()
+        try:
+            return operation(argument)
+        except TimeoutError:
+            if now() - began_at < seconds - TIMER_SLACK_SECONDS:
+                raise
+            raise SilenceError from None
+
+    def _transfer(self, send: Send, operation: Callable[[Any], T], argument: object) -> T:
+        seconds = min(send.seconds, send.ends_at - now())
+        while True:
+            try:
+                result = self.within(seconds, operation, argument)
+            except SilenceError:
+                if (seconds := response_due(send, self._origin.node, self) - now()) <= 0:
+                    raise
+            else:
+                self.progressed_at = now()
+                return result
+
+
+def reraise_if_foreign(error: OSError) -> None:
+    """Passes on the `TimeoutError` of an application's signal handler."""
+    if isinstance(error, TimeoutError) and not (error.errno or isinstance(error, SilenceError)):
+        raise error
+
+
+def new_nodes(settings: Settings) -> Nodes:
+    """Creates the nodes of either client. Their probes run in threads, so no call and no event loop waits for them."""
+
+    def probe(node: Node) -> None:
+        with contextlib.suppress(OSError):
+            connection = Connection(Origin(node, settings), ATTEMPT_SECONDS)
+            with connection.socket:
+                connection.request(
+                    send_once(node.address, Request("GET", "/readyz"), ATTEMPT_SECONDS)
+                )
+            # A proxy may not expose the path.
+            if connection.parser.status < 500:
+                node.recover()
+
+    return Nodes(settings.endpoints, now, functools.partial(start_thread, probe))
 
 
 class Pool:
@@ -76,7 +138,7 @@ class Pool:
     def __init__(self, origin: Origin) -> None:
         self.origin = origin
         self._idle: deque[Connection] = deque()
-        self._is_closed = False
+        self.is_closed = False
 
     def take(self, seconds: float) -> Connection:
         """Returns the most recently used connection that is still open, or a new connection."""
@@ -85,7 +147,7 @@ class Pool:
                 connection = self._idle.pop()
             except IndexError:
                 return Connection(self.origin, seconds)
-            idle = now() - connection.used_at
+            idle = now() - connection.progressed_at
             if idle < UNCHECKED_SECONDS or (
                 idle < IDLE_SECONDS and not is_readable(connection.socket.fileno())
             ):
@@ -93,22 +155,32 @@ class Pool:
             connection.socket.close()
 
     def release(self, connection: Connection) -> None:
-        """Keeps a connection for the next request, and closes the oldest if that has expired."""
-        connection.used_at = now()
-        self._idle.append(connection)
-        # Another thread may have emptied the pool.
-        with contextlib.suppress(IndexError):
-            if connection.used_at - self._idle[0].used_at > IDLE_SECONDS:
+        """Keeps a connection for the next request, unless it has reached its maximum age."""
+        if connection.progressed_at >= connection.retires_at:
+            connection.socket.close()
+        else:
+            self._idle.append(connection)
+        try:
+            while connection.progressed_at >= self._idle[0].retires_at:
                 self._idle.popleft().socket.close()
-        if self._is_closed:
-            self.close()
+        except IndexError:
+            # Another thread may have emptied the pool.
+            pass
+        if self.is_closed:
+            self.close_idle()
 
-    def close(self) -> None:
-        """Closes the idle connections, and the others once they are released."""
-        self._is_closed = True
+    def close_idle(self) -> None:
+        """Closes the idle connections."""
         with contextlib.suppress(IndexError):
             while True:
                 self._idle.pop().socket.close()
+
+
+def close_pools(pools: dict[str, Pool]) -> None:
+    """Closes the idle connections, and the others once they are released."""
+    for pool in pools.values():
+        pool.is_closed = True
+        pool.close_idle()
 
 
 class Transport:
@@ -117,21 +189,28 @@ class Transport:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._pools: dict[str, Pool] = {}
-        self.close()
+        self.nodes = new_nodes(settings)
+        self._adopt()
+        weakref.finalize(self, close_pools, self._pools).atexit = False
 
     def close(self) -> None:
         """Closes the connections. A later call opens new connections."""
-        pools = {node: Pool(Origin(node, self._settings)) for node in self._settings.endpoints}
-        pools, self._pools = self._pools, pools
+        earlier = self._pools.copy()
+        for address, node in self.nodes.by_address.items():
+            self._pools[address] = Pool(Origin(node, self._settings))
+        close_pools(earlier)
+
+    def _adopt(self) -> None:
+        # A server that forks in C does not run Python's fork hooks.
+        disconnect_inherited()
+        self.nodes.shuffle()
+        self.close()
         self._process = os.getpid()
-        for pool in pools.values():
-            pool.close()
 
     def run(self, steps: Steps[T]) -> T:
         """Performs a call."""
         if os.getpid() != self._process:
-            # Closing sends nothing, so the parent can still use its connections.
-            self.close()
+            self._adopt()
         reply: Any = None
         while True:
             try:
@@ -152,31 +231,43 @@ class Transport:
 
     def _send(self, effect: Send) -> Answer | Failure:
         pool, connection = self._pools[effect.node], None
+        node = pool.origin.node
+        node.record_call(effect.began_at)
         try:
+            if node.was_silent:
+                # The idle connections may be half-open too.
+                pool.close_idle()
             connection = pool.take(effect.seconds)
-            connection.request(effect.request, effect.seconds)
+            if len(effect.request.body) > SMALL_BYTES_MAX:
+                node.transfers[id(effect)] = len(effect.request.body)
+            connection.request(effect)
             answer = connection.parser.answer()
             if connection.parser.is_reusable:
                 released, connection = connection, None
                 pool.release(released)
         except OSError as error:
+            reraise_if_foreign(error)
             return failure_of(effect.node, error, was_sent=connection is not None)
         finally:
             if connection:
                 connection.socket.close()
+            if node.transfers:
+                node.transfers.pop(id(effect), None)
         return answer
 
     def _listen(self, effect: Listen) -> Stream | Answer | Failure:
         connection = None
         try:
-            connection = Connection(self._pools[effect.node].origin, effect.seconds)
-            connection.request(effect.request, effect.seconds, streams=True)
+            origin = self._pools[effect.node].origin
+            origin.node.record_call(now())
+            connection = Connection(origin, effect.seconds)
+            connection.request(send_once(effect.node, effect.request, effect.seconds), streams=True)
             if connection.parser.status != 200:
                 return connection.parser.answer()
             headers = connection.parser.headers
-            connection.set_timeout(effect.silence(headers))
-            listening, connection = Listening(connection), None
+            listening, connection = Listening(connection, effect.silence(headers)), None
         except OSError as error:
+            reraise_if_foreign(error)
             return failure_of(effect.node, error, was_sent=connection is not None)
         finally:
             if connection:
@@ -187,26 +278,39 @@ class Transport:
 class Listening:
     """A streaming response, on a connection of its own."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, silence_seconds: float) -> None:
         self._connection = connection
+        self._silence_seconds = silence_seconds
         self._is_reading = threading.Lock()
+        self._is_closed = False
 
     def receive(self) -> bytes:
         """Returns the next piece, or no bytes once the response has ended."""
-        parser = self._connection.parser
+        connection, parser = self._connection, self._connection.parser
         with self._is_reading:
-            with contextlib.suppress(OSError):
+            try:
                 while not parser.pieces and not parser.is_complete:
-                    self._connection.receive()
+                    parser.feed(
+                        connection.within(
+                            self._silence_seconds, connection.socket.recv, BUFFER_BYTES
+                        )
+                    )
+            except OSError as error:
+                reraise_if_foreign(error)
             piece = parser.take()
-            if not piece:
-                self._connection.socket.close()
-            return piece
+        if not piece or self._is_closed:
+            self.close()
+        return piece
 
     def close(self) -> None:
         """Ends the response, and wakes a thread that waits for the next piece."""
+        self._is_closed = True
         with contextlib.suppress(OSError):
             # Not the method of a TLS socket, which would change its state under the reader.
             socket.socket.shutdown(self._connection.socket, socket.SHUT_RDWR)
-        with self._is_reading:
-            self._connection.socket.close()
+        # Otherwise the reader closes the socket. A signal handler that waited for it would deadlock.
+        if self._is_reading.acquire(blocking=False):
+            try:
+                self._connection.socket.close()
+            finally:
+                self._is_reading.release()

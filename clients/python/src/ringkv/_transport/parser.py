@@ -76,6 +76,9 @@ class HttptoolsParser(Parser):
     def _parse(self, data: bytes) -> None:
         try:
             self._parser.feed_data(data)
+        except self._httptools.HttpParserCallbackError as error:
+            # Signal handlers run inside the callbacks, so this may be a `KeyboardInterrupt`.
+            raise error.__context__ or ConnectionError("invalid HTTP response") from None
         except (self._httptools.HttpParserError, self._httptools.HttpParserUpgrade) as error:
             raise ConnectionError(f"invalid HTTP response: {error}") from None
         if self._method == "HEAD" and self.status:

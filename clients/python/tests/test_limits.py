@@ -1,0 +1,92 @@
+"""What an `AsyncClient` sends to a node that is slow or hung."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections import Counter
+from collections.abc import Iterator
+
+import pytest
+from cluster import Cluster
+from network import stored
+
+from ringkv import AsyncClient, OutcomeUnknownError, UnavailableError
+from ringkv._core.effects import Send
+from ringkv._core.wire import Answer, Failure
+from ringkv._transport import asynchronous
+
+
+@pytest.fixture
+def hung() -> Iterator[str]:
+    """An endpoint that accepts connections, and reads nothing."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield f"http://127.0.0.1:{listener.getsockname()[1]}"
+
+
+async def errors_of_puts(endpoint: str, count: int, size: int) -> Counter[type]:
+    async with AsyncClient(endpoint, timeout=0.5) as client:
+        puts = (client.put("k", bytes(size)) for _ in range(count))
+        return Counter(map(type, await asyncio.gather(*puts, return_exceptions=True)))
+
+
+def test_large_puts_do_not_time_out_one_after_another(hung: str) -> None:
+    errors = asyncio.run(errors_of_puts(hung, 30, 1 << 20))
+    assert errors[OutcomeUnknownError] <= 8
+    assert errors[UnavailableError] >= 22
+
+
+def test_puts_that_a_full_stream_has_not_taken_are_not_applied() -> None:
+    async def serve(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer):
+            writer.write(b"HTTP/1.1 101 Switching Protocols\r\n\r\n")
+            await is_over.wait()
+
+    async def run() -> None:
+        async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+            errors = await errors_of_puts(
+                f"127.0.0.1:{server.sockets[0].getsockname()[1]}", 250, 15_000
+            )
+            is_over.set()
+        assert errors[UnavailableError] > errors[OutcomeUnknownError]
+
+    is_over = asyncio.Event()
+    asyncio.run(run())
+
+
+def test_the_bytes_of_retries_are_bounded_too(hung: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    in_flight, peaks = list[Send](), list[int]()
+
+    async def send(_: object, effect: Send, size: int) -> Answer | Failure:
+        if effect.send_by > effect.ends_at:
+            return Failure("reset", was_sent=True)
+        in_flight.append(effect)
+        peaks.append(len(in_flight))
+        await asyncio.sleep(0.05)
+        in_flight.pop()
+        return stored(1)
+
+    async def run() -> None:
+        async with AsyncClient(hung, timeout=20) as client:
+            await asyncio.gather(*(client.put("k", bytes(1 << 20)) for _ in range(40)))
+
+    monkeypatch.setattr(asynchronous.Pool, "send", send)
+    asyncio.run(run())
+    assert max(peaks) <= 20
+
+
+def test_a_cancelled_watch_counts_against_a_hung_node(hung: str, cluster: Cluster) -> None:
+    async def run() -> None:
+        async with (
+            AsyncClient([hung, cluster.endpoints[0]], timeout=20) as client,
+            asyncio.timeout(20),
+        ):
+            client._nodes.use(hung)
+            while True:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(1.2), client.watch("limits") as watch:
+                        assert watch.connected
+                        return
+
+    asyncio.run(run())
