@@ -11,12 +11,12 @@ PROFILE := --release
 TEST_DIR := $(CARGO_TARGET_DIR)/test
 TEST_BUILD := $(PROFILE) --workspace --locked --features kvnode/faults,integration-tests/faults,process-tests \
   --config .config/test-build.toml --target-dir "$(TEST_DIR)"
-TEST_PROGRAMS := --bin kvnode --bin kvnode-faults --bin kvctl --example fake_node
+TEST_PROGRAMS := --bin kvnode --bin kvnode-faults --bin kvctl --example fake_node --example scenario_driver
 LINTS := fmt-check mutants-check shellcheck deny alerts
 DIR ?= ringkv-dev
 
 # These targets run in one snapshot of the checkout, so that they test the code that they have built.
-IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients redis-libraries
+IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients scenarios redis-libraries
 IN_SNAPSHOT += quick-tests smoke-tests all-tests optimized-clients optimized-redis-libraries released-client fuzz-check
 
 .PHONY: all run setup packages programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
@@ -71,6 +71,12 @@ smoke-tests:
 ## make clients: test the clients in other languages against local clusters.
 clients: test-programs
 	@scripts/clients "$(TEST_DIR)/release"
+	@scripts/scenarios "$(TEST_DIR)/release" -k 'bursts and plaintext and (nginx or http)'
+
+## make scenarios: test all clients with proxies, slow links and failing nodes; SCENARIOS takes arguments for pytest.
+scenarios:
+	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --example scenario_driver --locked
+	@scripts/scenarios "$(CARGO_TARGET_DIR)/release" $(SCENARIOS)
 
 ## make redis-libraries: test unmodified Redis libraries against Redis and against a local cluster.
 redis-libraries: test-programs
