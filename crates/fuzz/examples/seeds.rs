@@ -243,6 +243,7 @@ fn write_requests() -> io::Result<()> {
             request: SnapshotRequest {
                 keys: vec![KeyRequest { key: Bytes::from_static(b"key"), with_value: true }],
                 bytes_max: 1000,
+                ..SnapshotRequest::default()
             },
         },
         PeerRequest::TransactionStatus { partition, with_locks: true },
