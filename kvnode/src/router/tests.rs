@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use kvapi::scan::ScanOrder;
 use kvcore::message::PeerMessage;
 use kvcore::partition::{Action, Command, Condition, IdempotencyKey, Write, WriteOutcome};
+use kvcore::transaction::Transaction;
 use kvcore::{Event, Faults, GroupId, Rejection, Reply, Version};
 use placement::{Epoch, NodeId};
 use storage::{Database, StorageSettings};
@@ -306,6 +307,27 @@ async fn a_read_that_hangs_is_retried_on_another_node() {
     let key = key_of(&setup.router, &[2, 3]);
     let served = setup.router.read(key, Consistency::Linearizable, within(LONG)).await.unwrap();
     assert_eq!(served.served_by.as_str(), "n3");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_reports_no_leader_only_if_it_has_waited_for_an_election() {
+    let hanging = Script::new([Reaction::Hang]);
+    let setup = setup([Script::default(), hanging, Script::default()]).await;
+    let router = Arc::new(setup.router);
+    let key = key_of(&router, &[2, 3]);
+    let read = async |timeout: Duration| {
+        let read = Write {
+            key: key.clone(),
+            action: Action::Read,
+            condition: Condition::Always,
+            idempotency_key: None,
+        };
+        let transaction = Transaction { writes: vec![read], idempotency_key: None };
+        let allowance = within(timeout).deadline.into();
+        router.execute_transaction(transaction, &allowance).await.unwrap_err()
+    };
+    assert_eq!(read(SHORT).await, RequestError::TimedOut);
+    assert!(matches!(read(2 * ATTEMPT_TIMEOUT).await, RequestError::NoLeader { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread")]

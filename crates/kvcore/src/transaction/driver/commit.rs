@@ -304,6 +304,10 @@ impl<C: Cluster> Run<'_, C> {
                     self.errors.insert(step.partition, error);
                     kind
                 });
+                // Other large transactions must not wait for a partition that has failed.
+                if matches!(response, Err(StepError::Unknown | StepError::Unavailable)) {
+                    self.write_permit = None;
+                }
                 let actions = self.coordinator.on_response(step, response);
                 self.execute(actions);
             }
@@ -383,7 +387,7 @@ impl<C: Cluster> Run<'_, C> {
     fn retry(&mut self, partition: PartitionId, setback: Setback) {
         let (cluster, bytes, deadline) = (&**self.cluster, self.bytes, self.deadline);
         cluster.observe(Observation::Retry(setback));
-        if matches!(setback, Setback::OverdueLock | Setback::NeedsMemory | Setback::Unavailable) {
+        if matches!(setback, Setback::OverdueLock | Setback::NeedsMemory) {
             self.write_permit = None;
         }
         match setback {

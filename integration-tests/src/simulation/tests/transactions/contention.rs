@@ -104,6 +104,16 @@ fn a_large_transaction_is_admitted_once_and_outlasts_a_brief_overload() -> TestR
 }
 
 #[test]
+fn a_large_transaction_loses_its_permit_if_its_home_does_not_respond() -> TestResult {
+    let (mut script, keys) = Script::start(Faults::NONE);
+    script.inject(HOME, is_commit, CallFault::LoseRequest);
+    let value: &str = "x".repeat(20_000).leak();
+    script.commit(keys.iter().map(|key| put(key, value)).collect())?;
+    assert_eq!(script.world().counters.write_admissions, 2);
+    script.finish()
+}
+
+#[test]
 fn no_read_waits_for_a_transaction_that_has_not_committed() -> TestResult {
     let (mut script, [a, b, _, home]) = Script::start(Faults::NONE);
     script.commit(vec![put(&a, "old"), put(&b, "old")])?;
