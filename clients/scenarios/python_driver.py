@@ -11,7 +11,7 @@ from typing import Any
 
 from ringkv import AsyncClient, Client, OutcomeUnknownError, RingkvError, Value
 
-THREADS_MAX = 100
+THREADS_MAX = 1000
 Load = dict[str, Any]
 
 

@@ -1,21 +1,23 @@
-"""What an `AsyncClient` sends to a node that is slow or hung."""
+"""What a client sends to a node that is slow or hung."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import socket
+import threading
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cluster import Cluster
 from network import stored
 
-from ringkv import AsyncClient, OutcomeUnknownError, UnavailableError
+from ringkv import AsyncClient, Client, OutcomeUnknownError, UnavailableError
 from ringkv._core.effects import Send
 from ringkv._core.wire import Answer, Failure
-from ringkv._transport import asynchronous
+from ringkv._transport import asynchronous, thread_limits
 
 
 @pytest.fixture
@@ -35,6 +37,24 @@ def test_large_puts_do_not_time_out_one_after_another(hung: str) -> None:
     errors = asyncio.run(errors_of_puts(hung, 30, 1 << 20))
     assert errors[OutcomeUnknownError] <= 8
     assert errors[UnavailableError] >= 22
+
+
+@pytest.mark.parametrize(("size", "sent"), [(1, 12), (1 << 20, 8)])
+def test_threads_that_get_no_turn_fail_as_not_applied(
+    hung: str, monkeypatch: pytest.MonkeyPatch, size: int, sent: int
+) -> None:
+    monkeypatch.setattr(thread_limits, "CONNECTIONS_MAX", 12)
+    start, value = threading.Barrier(30), bytes(size)
+
+    def put() -> None:
+        start.wait()
+        client.put("k", value)
+
+    with Client(hung, timeout=2) as client, ThreadPoolExecutor(30) as pool:
+        puts = [pool.submit(put) for _ in range(30)]
+        errors = Counter(type(it.exception()) for it in puts)
+        assert errors == {OutcomeUnknownError: sent, UnavailableError: 30 - sent}
+        assert client._transport._limits.connections.free == 12
 
 
 def test_puts_that_a_full_stream_has_not_taken_are_not_applied() -> None:

@@ -582,7 +582,7 @@ class Lock:
             raise LockLostError("the lock could not be renewed in time: stop the protected work")
 
     def __enter__(self) -> Self:
-        self._transport.run(self._lease.acquire(self._wait))
+        self._transport.run(self._lease.acquire(self._wait), is_limited=False)
         self._is_over.clear()
         self._renewer = threading.Thread(target=self._renew, name="ringkv-lock", daemon=True)
         self._renewer.start()
@@ -596,13 +596,13 @@ class Lock:
     ) -> None:
         self._is_over.set()
         self._renewer.join()
-        was_held = self._transport.run(self._lease.release())
+        was_held = self._transport.run(self._lease.release(), is_limited=False)
         if not was_held and error is None:
             raise LockLostError("the lock was lost while in use: another client may have held it")
 
     def _renew(self) -> None:
         while not self._is_over.wait(self._lease.renews_in) and self._lease.is_held:
-            self._transport.run(self._lease.renew())
+            self._transport.run(self._lease.renew(), is_limited=False)
 
 
 def owner_name() -> bytes:

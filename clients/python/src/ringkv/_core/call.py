@@ -43,6 +43,9 @@ MISCONFIGURED_ROUNDS_MAX = 4
 ALIKE_ELSEWHERE = {"rate-limited", "overloaded"}
 # Refusals that are decided where a write is executed: they also speak for earlier attempts under the same name.
 DECIDED = {"precondition-failed", "not-a-number", "overflow", "value-too-large"}
+STILL_QUEUED = (
+    "timed out behind the other calls of this client: use fewer threads or a longer timeout"
+)
 WRITE_ADVICE = "the write may have been applied, so read the key before you write it again"
 
 
@@ -106,6 +109,11 @@ def refusal(problem: Problem) -> RingkvError:
     return RefusedError(f"{detail} ({code})", code=code)
 
 
+def last_send_time(ends_at: float, timeout: float) -> float:
+    """Returns the time after which a call sends no more requests."""
+    return ends_at - min(LAST_SECONDS, timeout / 5)
+
+
 def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
     """Sends a request until it is answered."""
     now = nodes.clock()
@@ -127,10 +135,14 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
         reply: Answer | Failure | Queued = yield send
         if isinstance(reply, Queued):
             now = nodes.clock()
-            if not retries:
+            if reply.restarts_timeout and not retries:
                 ends_at, queued_seconds = now + left, queued_seconds + now - send.began_at
-            elif now >= send_by:
-                raise retries.attempts.error()
+            elif now >= last_send_time(ends_at, timeout):
+                raise (
+                    retries.attempts.error()
+                    if retries
+                    else UnavailableError(STILL_QUEUED, code="no-answer")
+                )
             continue
         if isinstance(reply, Answer):
             node.unanswered_since, node.was_silent = math.inf, False
@@ -141,7 +153,7 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
             nodes.retries.tokens += 1
             reply.after_silence = retries is not None and retries.attempts.may_have_taken_effect
             return reply
-        retries = retries or Retries(nodes, request, ends_at - min(LAST_SECONDS, timeout / 5))
+        retries = retries or Retries(nodes, request, last_send_time(ends_at, timeout))
         yield from retries.prepare(node, reply, problem)
         now, tried = nodes.clock(), retries.tried
 

@@ -27,8 +27,12 @@ class Send:
     """Until when the request may wait for its turn."""
 
 
+@dataclass(slots=True)
 class Queued:
     """The request was not sent, because it had to wait for its turn."""
+
+    restarts_timeout: bool = True
+    """Whether the call's timeout starts now, if this was its first attempt."""
 
 
 @dataclass(frozen=True)

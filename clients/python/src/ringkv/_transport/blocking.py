@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from .._core.call import ATTEMPT_SECONDS
-from .._core.effects import Listen, Receive, Send, Sleep, Steps, Stream
+from .._core.call import ATTEMPT_SECONDS, last_send_time
+from .._core.effects import Listen, Queued, Receive, Send, Sleep, Steps, Stream
 from .._core.nodes import Activity, Node, Nodes
 from .._core.retries import jittered
 from .._core.wire import Answer, Failure, Request
@@ -34,6 +34,7 @@ from .common import (
 )
 from .parser import new_parser
 from .sockets import SilenceError, connect, disconnect_inherited, start_thread, track
+from .thread_limits import Semaphore, ThreadLimits
 
 T = TypeVar("T")
 
@@ -137,16 +138,16 @@ class Pool:
 
     def __init__(self, origin: Origin) -> None:
         self.origin = origin
-        self._idle: deque[Connection] = deque()
+        self.idle: deque[Connection] = deque()
         self.is_closed = False
 
-    def take(self, seconds: float) -> Connection:
-        """Returns the most recently used connection that is still open, or a new connection."""
+    def take(self) -> Connection | None:
+        """Returns the most recently used connection that is still open."""
         while True:
             try:
-                connection = self._idle.pop()
+                connection = self.idle.pop()
             except IndexError:
-                return Connection(self.origin, seconds)
+                return None
             idle = now() - connection.progressed_at
             if idle < UNCHECKED_SECONDS or (
                 idle < IDLE_SECONDS and not is_readable(connection.socket.fileno())
@@ -159,10 +160,10 @@ class Pool:
         if connection.progressed_at >= connection.retires_at:
             connection.socket.close()
         else:
-            self._idle.append(connection)
+            self.idle.append(connection)
         try:
-            while connection.progressed_at >= self._idle[0].retires_at:
-                self._idle.popleft().socket.close()
+            while connection.progressed_at >= self.idle[0].retires_at:
+                self.idle.popleft().socket.close()
         except IndexError:
             # Another thread may have emptied the pool.
             pass
@@ -173,7 +174,7 @@ class Pool:
         """Closes the idle connections."""
         with contextlib.suppress(IndexError):
             while True:
-                self._idle.pop().socket.close()
+                self.idle.pop().socket.close()
 
 
 def close_pools(pools: dict[str, Pool]) -> None:
@@ -181,6 +182,13 @@ def close_pools(pools: dict[str, Pool]) -> None:
     for pool in pools.values():
         pool.is_closed = True
         pool.close_idle()
+
+
+def release(permits: list[tuple[Semaphore, int]]) -> None:
+    """Releases and removes the permits of a call."""
+    while permits:
+        semaphore, amount = permits.pop()
+        semaphore.release(amount)
 
 
 class Transport:
@@ -205,29 +213,64 @@ class Transport:
         disconnect_inherited()
         self.nodes.shuffle()
         self.close()
+        self._limits = ThreadLimits()
         self._process = os.getpid()
 
-    def run(self, steps: Steps[T]) -> T:
-        """Performs a call."""
+    def run(self, steps: Steps[T], *, is_limited: bool = True) -> T:
+        """Performs a call. If `is_limited`, its requests wait while other threads use up the limits."""
         if os.getpid() != self._process:
             self._adopt()
+        # The main thread takes no permit, which an exception from a signal handler could leak.
+        is_limited &= threading.get_ident() != threading.main_thread().ident
         reply: Any = None
-        while True:
-            try:
-                effect = steps.send(reply)
-            except StopIteration as end:
-                result: T = end.value
-                return result
-            match effect:
-                case Send():
-                    reply = self._send(effect)
-                case Listen():
-                    reply = self._listen(effect)
-                case Receive():
-                    reply = effect.stream.handle.receive()
-                case Sleep():
-                    time.sleep(effect.seconds)
-                    reply = None
+        permits: list[tuple[Semaphore, int]] = []
+        try:
+            while True:
+                try:
+                    effect = steps.send(reply)
+                except StopIteration as end:
+                    result: T = end.value
+                    return result
+                match effect:
+                    case Send() if is_limited and not self._take_turn(effect, permits):
+                        reply = Queued(restarts_timeout=False)
+                        continue
+                    case Send():
+                        reply = self._send(effect)
+                    case Listen():
+                        reply = self._listen(effect)
+                    case Receive():
+                        reply = effect.stream.handle.receive()
+                    case Sleep():
+                        release(permits)
+                        time.sleep(effect.seconds)
+                        reply = None
+                release(permits)
+        finally:
+            release(permits)
+
+    def _take_turn(self, send: Send, permits: list[tuple[Semaphore, int]]) -> bool:
+        """Adds the missing permits. Returns `False` after a wait, which has outdated the request's timeouts."""
+        until = (
+            send.send_by
+            if send.send_by < math.inf
+            else last_send_time(send.ends_at, send.ends_at - send.began_at)
+        )
+        is_immediate = True
+        for semaphore, amount in self._limits.needed_by(send)[len(permits) :]:
+            is_immediate &= semaphore.free > 0
+            if not semaphore.acquire(amount, until):
+                return False
+            permits.append((semaphore, amount))
+        return is_immediate
+
+    def _connect(self, pool: Pool, seconds: float) -> Connection:
+        pools = list(self._pools.values())
+        if sum(len(it.idle) for it in pools) > self._limits.connections.free:
+            for other in pools:
+                if other is not pool:
+                    other.close_idle()
+        return Connection(pool.origin, seconds)
 
     def _send(self, effect: Send) -> Answer | Failure:
         pool, connection = self._pools[effect.node], None
@@ -237,7 +280,7 @@ class Transport:
             if node.was_silent:
                 # The idle connections may be half-open too.
                 pool.close_idle()
-            connection = pool.take(effect.seconds)
+            connection = pool.take() or self._connect(pool, effect.seconds)
             if len(effect.request.body) > SMALL_BYTES_MAX:
                 node.transfers[id(effect)] = len(effect.request.body)
             connection.request(effect)
