@@ -57,8 +57,7 @@ def test_bursts_of_puts_are_sent_once(deployment: Deployment, name: str) -> None
 @each_driver
 def test_thousands_of_calls_need_few_connections(deployment: Deployment, name: str) -> None:
     driver, link = deployment.connect(name)
-    # Threads make only a hundred calls at a time.
-    driver.increment(1000 if name == "python" else 8000, timeout=60)
+    driver.increment(8000, timeout=60)
     assert link.connections <= 512
 
 
@@ -93,9 +92,7 @@ def test_calls_leave_a_hung_node(deployment: Deployment, cancel_after: float | N
             results = driver.run("put", 48, timeout=2, cancel_after=cancel_after)
             return not failures(results)
 
-        # nginx does not probe nodes, so it keeps sending new requests to the hung node.
-        if deployment.route != "nginx":
-            repeat_until(lambda: all(succeeds() for _ in range(3)), 20, f"{driver.name} fails")
+        repeat_until(lambda: all(succeeds() for _ in range(3)), 20, f"{driver.name} fails")
         driver.increment(12, timeout=40)
 
     drivers = deployment.connect_all(clients=12)
