@@ -36,7 +36,13 @@ class Deployment(ExitStack):
             self.proxy, self._ports = self.enter_context(closing(proxy)), [port]
 
     def connect(
-        self, name: str, *, clients: int = 1, use_ring: bool = False, host: str = "127.0.0.1"
+        self,
+        name: str,
+        *,
+        clients: int = 1,
+        use_ring: bool = False,
+        multiplex: bool = True,
+        host: str = "127.0.0.1",
     ) -> tuple[Driver, Link]:
         """Starts a driver behind a link of its own."""
         link = self.enter_context(closing(Link(self._ports, host)))
@@ -47,6 +53,7 @@ class Deployment(ExitStack):
             "endpoints": endpoints,
             "clients": clients,
             "use_ring": use_ring,
+            "multiplex": multiplex,
             "ca": self.ca,
             "token": self._token,
         }

@@ -63,11 +63,14 @@ class Link:
         loop = asyncio.get_running_loop()
         with contextlib.suppress(OSError):
             target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            delay = DELAY_SECONDS
             while data := await loop.sock_recv(source, CHUNK_BYTES):
                 self.bytes, now = self.bytes + len(data), time.monotonic()
                 sent_at = max(self._free_at[direction], now) + len(data) / self.bytes_per_second
                 self._free_at[direction] = sent_at
-                await asyncio.sleep(max(sent_at - now, DELAY_SECONDS))
+                await asyncio.sleep(max(sent_at - now, delay))
+                # Bytes that are already queued have had their delay, which must not limit the rate.
+                delay = 0 if len(data) == CHUNK_BYTES else DELAY_SECONDS
                 await loop.sock_sendall(target, data)
         with contextlib.suppress(OSError):
             target.shutdown(socket.SHUT_WR)

@@ -7,6 +7,7 @@ import itertools
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 from ringkv import AsyncClient, Client, OutcomeUnknownError, RingkvError, Value
@@ -60,7 +61,7 @@ async def run_async(clients: list[AsyncClient], load: Load) -> list[object]:
 def main() -> None:
     """Runs the loads on standard input."""
     setup, is_async = json.loads(sys.stdin.readline()), sys.argv[1:] == ["async"]
-    kind: Any = AsyncClient if is_async else Client
+    kind: Any = partial(AsyncClient, multiplex=setup["multiplex"]) if is_async else Client
     clients = [
         kind(setup["endpoints"], ca=setup["ca"], token=setup["token"])
         for _ in range(setup["clients"])

@@ -16,6 +16,7 @@ struct Setup {
     endpoints: String,
     clients: usize,
     use_ring: bool,
+    multiplex: bool,
     ca: Option<PathBuf>,
     token: Option<String>,
 }
@@ -55,8 +56,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
         ..ClientOptions::default()
     };
     let endpoints = Endpoint::parse_list(&setup.endpoints)?;
-    let clients: Vec<_> =
-        (0..setup.clients).map(|_| Client::new(&endpoints, options.clone())).collect();
+    let clients: Vec<_> = (0..setup.clients)
+        .map(|_| Client::new(&endpoints, options.clone()).with_multiplexing(setup.multiplex))
+        .collect();
     for line in lines {
         let Load { op, keys, concurrency, size, timeout, cancel_after } =
             serde_json::from_str(&line?)?;
