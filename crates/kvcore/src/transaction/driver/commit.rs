@@ -38,8 +38,9 @@ const UNADMITTED_BYTES_MAX: usize = 64 << 10;
 /// The steps of a wide transaction queue behind each other, so they get another timeout for each
 /// multiple of this many partitions.
 const PARTITIONS_PER_TIMEOUT: usize = 200;
-/// How often a waiting transaction renews its locks within their TTL.
-const RENEWALS_PER_TTL: u32 = 3;
+/// A waiting transaction renews its locks after this part of their TTL. A renewal costs a log entry
+/// in each participant, so transactions that are merely slow must not add that to a busy cluster.
+const RENEWAL_PERCENT: u32 = 70;
 
 /// A coordinator's outcome, with the reservation that it has acquired.
 type Response<C> = Result<(Outcome, Option<ReservationGuard<C>>), <C as Cluster>::Error>;
@@ -180,7 +181,7 @@ impl<C: Cluster> Run<'_, C> {
             self.fail(partitions[0], C::Error::CONTENDED);
         }
         let next_timer = || {
-            let renewal = cluster.now() + cluster.scaled(LOCK_TTL) / RENEWALS_PER_TTL;
+            let renewal = cluster.now() + cluster.scaled(LOCK_TTL) * RENEWAL_PERCENT / 100;
             cluster.sleep_until(renewal.min(cutoff)).fuse()
         };
         let mut timer = pin!(next_timer());
