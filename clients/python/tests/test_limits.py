@@ -17,7 +17,7 @@ from network import stored
 from ringkv import AsyncClient, Client, OutcomeUnknownError, UnavailableError
 from ringkv._core.effects import Send
 from ringkv._core.wire import Answer, Failure
-from ringkv._transport import asynchronous, thread_limits
+from ringkv._transport import asynchronous, blocking
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def test_large_puts_do_not_time_out_one_after_another(hung: str) -> None:
 def test_threads_that_get_no_turn_fail_as_not_applied(
     hung: str, monkeypatch: pytest.MonkeyPatch, size: int, sent: int
 ) -> None:
-    monkeypatch.setattr(thread_limits, "CONNECTIONS_MAX", 12)
+    monkeypatch.setattr(blocking, "CONNECTIONS_MAX", 12)
     start, value = threading.Barrier(30), bytes(size)
 
     def put() -> None:
@@ -54,7 +54,26 @@ def test_threads_that_get_no_turn_fail_as_not_applied(
         puts = [pool.submit(put) for _ in range(30)]
         errors = Counter(type(it.exception()) for it in puts)
         assert errors == {OutcomeUnknownError: sent, UnavailableError: 30 - sent}
-        assert client._transport._limits.connections.free == 12
+        assert client._transport._connections.free == 12
+
+
+def test_uploads_that_await_their_responses_do_not_block_others() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        Client(f"127.0.0.1:{listener.getsockname()[1]}", timeout=60) as client,
+        ThreadPoolExecutor(12) as pool,
+        contextlib.ExitStack() as sockets,
+    ):
+        listener.settimeout(20)
+        puts = [pool.submit(client.put, f"k{it}", bytes(1 << 20) + b"end\n") for it in range(12)]
+        unanswered = []
+        for _ in puts:
+            unanswered.append(sockets.enter_context(listener.accept()[0]))
+            with unanswered[-1].makefile("rb") as request:
+                assert any(line.endswith(b"end\n") for line in request)
+        for connection in unanswered:
+            connection.sendall(b'HTTP/1.1 204 No Content\r\nKV-Ring-Epoch: 1\r\nETag: "1"\r\n\r\n')
+        assert [it.result() for it in puts] == [1] * 12
 
 
 def test_puts_that_a_full_stream_has_not_taken_are_not_applied() -> None:

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from .._core.call import ATTEMPT_SECONDS, last_send_time
+from .._core.call import ATTEMPT_SECONDS
 from .._core.effects import Listen, Queued, Receive, Send, Sleep, Steps, Stream
 from .._core.nodes import Activity, Node, Nodes
 from .._core.retries import jittered
@@ -34,10 +34,13 @@ from .common import (
 )
 from .parser import new_parser
 from .sockets import SilenceError, connect, disconnect_inherited, start_thread, track
-from .thread_limits import Semaphore, ThreadLimits
+from .thread_limits import Permit, Semaphore
 
 T = TypeVar("T")
 
+CONNECTIONS_MAX = 256
+# The limit on large bodies that are being written. One body counts as at most a quarter.
+UPLOAD_BYTES_MAX = 8 << 20
 # A connection that has just responded is assumed to be open. A check could be outdated just as soon.
 UNCHECKED_SECONDS = 0.001
 # A socket's timeout expires at most this much early.
@@ -65,7 +68,7 @@ class Connection(Activity):
             raise
         self.retires_at = now() + jittered(AGE_SECONDS_MAX)
 
-    def request(self, send: Send, *, streams: bool = False) -> None:
+    def request(self, send: Send, upload: Permit | None = None, *, streams: bool = False) -> None:
         """Sends a request and reads its response. If `streams`, the body of a 200 is left unread."""
         parser, node = self.parser, self._origin.node
         parser.expect(send.request.method)
@@ -76,6 +79,9 @@ class Connection(Activity):
         except ConnectionError:
             # The node may have rejected the request before its end, and sent the reason.
             pass
+        if upload:
+            # Other uploads must not wait for a partition that is unavailable.
+            upload.release()
         while not (parser.is_complete or (streams and parser.status == 200)):
             parser.feed(self._transfer(send, self.socket.recv, BUFFER_BYTES))
             node.progressed_at, node.unanswered_since = self.progressed_at, math.inf
@@ -184,13 +190,6 @@ def close_pools(pools: dict[str, Pool]) -> None:
         pool.close_idle()
 
 
-def release(permits: list[tuple[Semaphore, int]]) -> None:
-    """Releases and removes the permits of a call."""
-    while permits:
-        semaphore, amount = permits.pop()
-        semaphore.release(amount)
-
-
 class Transport:
     """For `Client`. Threads can share it, and a forked process gets connections of its own."""
 
@@ -213,7 +212,8 @@ class Transport:
         disconnect_inherited()
         self.nodes.shuffle()
         self.close()
-        self._limits = ThreadLimits()
+        self._connections, self._uploads = Semaphore(CONNECTIONS_MAX), Semaphore(UPLOAD_BYTES_MAX)
+        self._main_thread = threading.main_thread().ident
         self._process = os.getpid()
 
     def run(self, steps: Steps[T], *, is_limited: bool = True) -> T:
@@ -221,9 +221,9 @@ class Transport:
         if os.getpid() != self._process:
             self._adopt()
         # The main thread takes no permit, which an exception from a signal handler could leak.
-        is_limited &= threading.get_ident() != threading.main_thread().ident
+        is_limited = is_limited and threading.get_ident() != self._main_thread
+        connection, upload = Permit(self._connections) if is_limited else None, None
         reply: Any = None
-        permits: list[tuple[Semaphore, int]] = []
         try:
             while True:
                 try:
@@ -231,48 +231,52 @@ class Transport:
                 except StopIteration as end:
                     result: T = end.value
                     return result
-                match effect:
-                    case Send() if is_limited and not self._take_turn(effect, permits):
-                        reply = Queued(restarts_timeout=False)
-                        continue
-                    case Send():
-                        reply = self._send(effect)
-                    case Listen():
-                        reply = self._listen(effect)
-                    case Receive():
-                        reply = effect.stream.handle.receive()
-                    case Sleep():
-                        release(permits)
-                        time.sleep(effect.seconds)
-                        reply = None
-                release(permits)
+                if not isinstance(effect, Send):
+                    reply = self._perform(effect)
+                elif connection is None:
+                    reply = self._send(effect, None)
+                else:
+                    if len(effect.request.body) > BUFFER_BYTES:
+                        upload = upload or Permit(self._uploads)
+                    reply = self._send_in_turn(effect, connection, upload)
         finally:
-            release(permits)
+            if connection:
+                connection.release()
+            if upload:
+                upload.release()
 
-    def _take_turn(self, send: Send, permits: list[tuple[Semaphore, int]]) -> bool:
-        """Adds the missing permits. Returns `False` after a wait, which has outdated the request's timeouts."""
-        until = (
-            send.send_by
-            if send.send_by < math.inf
-            else last_send_time(send.ends_at, send.ends_at - send.began_at)
+    def _perform(self, effect: Listen | Receive | Sleep) -> Any:
+        match effect:
+            case Listen():
+                return self._listen(effect)
+            case Receive():
+                return effect.stream.handle.receive()
+            case Sleep():
+                return time.sleep(effect.seconds)
+
+    def _send_in_turn(
+        self, send: Send, connection: Permit, upload: Permit | None
+    ) -> Answer | Failure | Queued:
+        has_room = not upload or upload.take(
+            min(len(send.request.body), UPLOAD_BYTES_MAX // 4), send
         )
-        is_immediate = True
-        for semaphore, amount in self._limits.needed_by(send)[len(permits) :]:
-            is_immediate &= semaphore.free > 0
-            if not semaphore.acquire(amount, until):
-                return False
-            permits.append((semaphore, amount))
-        return is_immediate
+        if not (has_room and connection.take(1, send)):
+            return Queued(restarts_timeout=False)
+        reply = self._send(send, upload)
+        connection.release()
+        if upload:
+            upload.release()
+        return reply
 
     def _connect(self, pool: Pool, seconds: float) -> Connection:
         pools = list(self._pools.values())
-        if sum(len(it.idle) for it in pools) > self._limits.connections.free:
+        if sum(len(it.idle) for it in pools) > self._connections.free:
             for other in pools:
                 if other is not pool:
                     other.close_idle()
         return Connection(pool.origin, seconds)
 
-    def _send(self, effect: Send) -> Answer | Failure:
+    def _send(self, effect: Send, upload: Permit | None) -> Answer | Failure:
         pool, connection = self._pools[effect.node], None
         node = pool.origin.node
         node.record_call(effect.began_at)
@@ -283,7 +287,7 @@ class Transport:
             connection = pool.take() or self._connect(pool, effect.seconds)
             if len(effect.request.body) > SMALL_BYTES_MAX:
                 node.transfers[id(effect)] = len(effect.request.body)
-            connection.request(effect)
+            connection.request(effect, upload)
             answer = connection.parser.answer()
             if connection.parser.is_reusable:
                 released, connection = connection, None

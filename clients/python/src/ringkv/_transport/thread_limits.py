@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from collections import OrderedDict
 
+from .._core.call import last_send_time
 from .._core.effects import Send
-from .common import BUFFER_BYTES, now
-
-CONNECTIONS_MAX = 256
-UPLOAD_BYTES_MAX = 8 << 20
-# A larger body counts as this much, so that one stalled upload does not block all others.
-BODY_BYTES_MAX = UPLOAD_BYTES_MAX // 4
+from .common import now
 
 
 class Semaphore:
@@ -20,14 +15,20 @@ class Semaphore:
 
     def __init__(self, limit: int) -> None:
         self.free = limit
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._waiters: OrderedDict[threading.Event, int] = OrderedDict()
+
+    def try_acquire(self, amount: int) -> bool:
+        """Takes an amount if that needs no wait."""
+        with self._lock:
+            if is_free := self.free > 0:
+                self.free -= amount
+        return is_free
 
     def acquire(self, amount: int, until: float) -> bool:
         """Takes an amount. Returns `False` if that is not possible by this time."""
         with self._lock:
-            if self.free > 0:
-                self.free -= amount
+            if self.try_acquire(amount):
                 return True
             self._waiters[waiter := threading.Event()] = amount
         try:
@@ -53,18 +54,27 @@ class Semaphore:
             return self._waiters.pop(waiter, None) is not None
 
 
-class ThreadLimits:
-    """The limits of one client."""
+class Permit:
+    """One call's share of a semaphore."""
 
-    def __init__(self) -> None:
-        self.connections = Semaphore(CONNECTIONS_MAX)
-        self._uploads = Semaphore(UPLOAD_BYTES_MAX)
-        # Retries have their own limit, so that an unavailable partition does not block other uploads.
-        self._retried_uploads = Semaphore(UPLOAD_BYTES_MAX)
+    __slots__ = ("_amount", "_semaphore")
 
-    def needed_by(self, send: Send) -> list[tuple[Semaphore, int]]:
-        """Returns what an attempt must acquire, in order."""
-        if (size := len(send.request.body)) <= BUFFER_BYTES:
-            return [(self.connections, 1)]
-        uploads = self._uploads if send.send_by == math.inf else self._retried_uploads
-        return [(uploads, min(size, BODY_BYTES_MAX)), (self.connections, 1)]
+    def __init__(self, semaphore: Semaphore) -> None:
+        self._semaphore = semaphore
+        self._amount = 0
+
+    def take(self, amount: int, send: Send) -> bool:
+        """Returns whether the request may be sent now. A wait outdates its timeouts, even if it succeeds."""
+        if self._amount or self._semaphore.try_acquire(amount):
+            self._amount = amount
+            return True
+        until = min(send.send_by, last_send_time(send.ends_at, send.ends_at - send.began_at))
+        if self._semaphore.acquire(amount, until):
+            self._amount = amount
+        return False
+
+    def release(self) -> None:
+        """Returns the share, if there is one."""
+        if amount := self._amount:
+            self._amount = 0
+            self._semaphore.release(amount)
