@@ -73,6 +73,35 @@ def test_no_exception_of_a_signal_handler_is_lost(cluster: Cluster, error: str) 
     )
 
 
+def test_an_alarm_is_not_mistaken_for_the_end_of_an_attempt(cluster: Cluster) -> None:
+    run_program(
+        cluster,
+        """
+        import pytest, socket
+        def interrupt(*_):
+            raise TimeoutError("alarm")
+        hung = socket.create_server(("127.0.0.1", 0))
+        client = ringkv.Client(f"127.0.0.1:{hung.getsockname()[1]}", timeout=0.3)
+        signal.signal(signal.SIGALRM, interrupt)
+        with pytest.raises(TimeoutError, match="alarm"):
+            signal.setitimer(signal.ITIMER_REAL, 0.295)
+            client.get("k")
+        """,
+    )
+
+
+def test_the_first_call_takes_no_import_lock_that_a_fork_could_inherit(cluster: Cluster) -> None:
+    run_program(
+        cluster,
+        """
+        import sys
+        before = set(sys.modules)
+        ringkv.Client(endpoint, timeout=20).put("imports", "v")
+        assert set(sys.modules) == before, set(sys.modules) - before
+        """,
+    )
+
+
 def test_a_signal_handler_can_close_a_watch(cluster: Cluster) -> None:
     run_program(
         cluster,

@@ -6,6 +6,7 @@ import contextlib
 import functools
 import math
 import os
+import re
 import socket
 import threading
 import time
@@ -45,6 +46,7 @@ UPLOAD_BYTES_MAX = 8 << 20
 UNCHECKED_SECONDS = 0.001
 # A socket's timeout expires at most this much early.
 TIMER_SLACK_SECONDS = 0.02
+SOCKET_TIMEOUT = re.compile(r"(.*The \w+ operation )?timed out")
 
 
 class Connection(Activity):
@@ -98,8 +100,11 @@ class Connection(Activity):
         began_at = now()
         try:
             return operation(argument)
-        except TimeoutError:
-            if now() - began_at < seconds - TIMER_SLACK_SECONDS:
+        except TimeoutError as error:
+            # A signal handler may raise the same type, even just when the socket times out.
+            if now() - began_at < seconds - TIMER_SLACK_SECONDS or not SOCKET_TIMEOUT.fullmatch(
+                str(error)
+            ):
                 raise
             raise SilenceError from None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from importlib import import_module
 from importlib.util import find_spec
 
 from .._core.wire import Answer
@@ -144,3 +145,6 @@ class H11Parser(Parser):
 
 
 new_parser = HttptoolsParser if find_spec("httptools") else H11Parser
+# If a process forked while another thread was importing these, the child would wait for the import forever.
+import_module("httptools" if new_parser is HttptoolsParser else "h11")
+import_module("encodings.idna")
