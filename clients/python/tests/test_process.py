@@ -234,3 +234,24 @@ def test_a_name_works_although_its_first_address_drops_packets_and_dns_then_fail
             runner.run(get(client))
         with pytest.raises(UnavailableError, match="no such name"):
             Client("http://localhost", timeout=0.2).get("name")
+
+
+def test_a_name_works_although_its_first_address_is_a_hung_node(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def get() -> None:
+        async with AsyncClient("http://localhost", timeout=20) as client:
+            assert await client.get("name") is None
+
+    with (
+        socket.create_server(("127.0.0.1", 0)) as hung,
+        Client("http://localhost", timeout=20) as blocking,
+    ):
+        addresses = [
+            hung.getsockname(),
+            ("127.0.0.1", int(cluster.endpoints[0].rpartition(":")[2])),
+        ]
+        found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", it) for it in addresses]
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_: found)
+        assert blocking.get("name") is None
+        asyncio.run(get())

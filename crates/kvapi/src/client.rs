@@ -24,6 +24,7 @@ pub mod endpoint;
 pub mod routes;
 
 mod activity;
+mod addresses;
 mod call;
 mod choice;
 mod conflicts;

@@ -39,26 +39,31 @@ struct Name {
 /// # Errors
 /// If the connection fails, or the name has never been resolved and its lookup fails.
 pub async fn connect(address: &str) -> io::Result<TcpStream> {
-    if let Ok(address) = address.parse::<SocketAddr>() {
-        return TcpStream::connect(address).await;
-    }
-    let addresses = resolve(address, |name| Ok(name.to_socket_addrs()?.collect())).await?;
-    race(addresses).await
+    race(addresses_of(address).await?).await
 }
 
-/// Starts an attempt for each address, without waiting long for the earlier attempts. Returns the first
-/// connection.
-async fn race(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+/// Returns the addresses of `host:port`, in the order in which to try them.
+pub(crate) async fn addresses_of(address: &str) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = address.parse() {
+        return Ok(vec![address]);
+    }
+    let addresses = resolve(address, |name| Ok(name.to_socket_addrs()?.collect())).await?;
     // Alternate the address families, because a broken route usually affects a whole family.
     let rank = |index: usize| {
         addresses[..index].iter().filter(|it| it.is_ipv4() == addresses[index].is_ipv4()).count()
     };
     let mut order = Vec::from_iter(0..addresses.len());
     order.sort_by_key(|index| rank(*index));
-    let (mut order, mut attempts) = (order.into_iter(), FuturesUnordered::new());
+    Ok(order.into_iter().map(|index| addresses[index]).collect())
+}
+
+/// Starts an attempt for each address, without waiting long for the earlier attempts. Returns the
+/// first connection.
+pub(crate) async fn race(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    let (mut order, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
     let mut last_error = io::ErrorKind::AddrNotAvailable.into();
     loop {
-        attempts.extend(order.next().map(|index| TcpStream::connect(addresses[index])));
+        attempts.extend(order.next().map(TcpStream::connect));
         match timeout(NEXT_ADDRESS_DELAY, attempts.next()).await {
             Ok(Some(Ok(stream))) => return Ok(stream),
             Ok(Some(Err(error))) => last_error = error,

@@ -17,11 +17,13 @@ use retry::jittered;
 use tokio::time::{Instant, timeout};
 
 use super::activity::{Activity, MonitoredStream};
-use super::health::Probe;
+use super::addresses::AddressOrder;
+use super::health::{NodeHealth, Probe};
 use super::limits::{ClientLimits, NodeLimits};
 use super::multiplexer::Multiplexer;
 use super::security::Security;
 use super::{ClientError, ClientOptions};
+use crate::dial;
 use crate::stream::Stream;
 
 /// Connections and streams are replaced by this age, so that a load balancer can move the client to
@@ -70,6 +72,7 @@ pub(super) struct NodePool {
     pub probe: Mutex<Probe>,
     pub options: ClientOptions,
     host: HeaderValue,
+    addresses: Mutex<AddressOrder>,
     /// The most recently used connection is last.
     idle: Mutex<VecDeque<Connection>>,
 }
@@ -95,6 +98,7 @@ impl Pools {
             probe: Mutex::default(),
             options: self.options.clone(),
             host: HeaderValue::from_str(authority).map_err(invalid)?,
+            addresses: Mutex::default(),
             idle: Mutex::default(),
         });
         pools.insert(Arc::clone(&pool.authority), Arc::clone(&pool));
@@ -186,7 +190,14 @@ impl NodePool {
     }
 
     async fn open_socket(&self) -> io::Result<Stream> {
-        let socket = crate::dial::connect(&self.authority).await?;
+        let order = || self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mut addresses, now) = (dial::addresses_of(&self.authority).await?, Instant::now());
+        if self.health(now) == NodeHealth::Silent {
+            order().note_silence(self.silence_max(), now);
+        }
+        order().sort(&mut addresses);
+        let socket = dial::race(addresses).await?;
+        order().current = socket.peer_addr().ok();
         socket.set_nodelay(true)?;
         // Some sandboxes lack this option.
         #[cfg(target_os = "linux")]

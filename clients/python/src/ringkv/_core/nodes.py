@@ -51,6 +51,18 @@ class Node(Activity):
     """Whether the node has failed without a response, and has sent none since."""
     probe_at: float = 0.0
     warned_at: float = -math.inf
+    peer: object = None
+    """The socket address of the newest connection."""
+    silent_peers: dict[object, float] = field(default_factory=dict)
+    """When each socket address was last found silent."""
+
+    def rank_peers(self, peers: list[object], now: float) -> dict[object, float]:
+        """Returns the sort key of each address of the node's name. A hung node still accepts connections."""
+        ranks = {it: self.silent_peers.get(it, -math.inf) for it in peers}
+        if self.was_silent and now - max(ranks.values()) >= SILENCE_SECONDS:
+            ranks[self.peer] = now
+        self.silent_peers = ranks
+        return ranks
 
     def recover(self) -> None:
         """Records that a probe has succeeded."""

@@ -45,7 +45,7 @@ class Origin:
         url = urlsplit(node.address)
         self.node = node
         self.host = url.hostname or ""
-        self.resolver = Resolver(self.host, url.port or (443 if settings.tls else 80))
+        self.resolver = Resolver(node, self.host, url.port or (443 if settings.tls else 80))
         self.tls = settings.tls
         self.cluster_id = settings.cluster_id
         headers = {"Host": url.netloc}

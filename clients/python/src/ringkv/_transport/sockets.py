@@ -16,6 +16,8 @@ from concurrent import futures
 from itertools import chain, zip_longest
 from typing import Any, TypeVar
 
+from .._core.nodes import Node
+
 S = TypeVar("S", bound=socket.socket)
 Address = tuple[socket.AddressFamily, Any]
 
@@ -37,7 +39,8 @@ class SilenceError(TimeoutError):
 class Resolver:
     """Looks up one name, in a thread. While DNS is slow or down, it keeps the last addresses."""
 
-    def __init__(self, host: str, port: int) -> None:
+    def __init__(self, node: Node, host: str, port: int) -> None:
+        self.node = node
         self._host, self._port = host, port
         self._addresses: list[Address] = []
         self._error = "the DNS lookup timed out"
@@ -60,10 +63,11 @@ class Resolver:
         return [lookup], min(seconds, FRESH_LOOKUP_SECONDS) if self._addresses else seconds
 
     def addresses(self) -> list[Address]:
-        """Returns the addresses of the last successful lookup."""
-        if not self._addresses:
+        """Returns the addresses of the last successful lookup, with those that were silent last."""
+        if not (addresses := self._addresses):
             raise ConnectionError(self._error)
-        return self._addresses.copy()
+        ranks = self.node.rank_peers([peer for _, peer in addresses], time.monotonic())
+        return sorted(addresses, key=lambda it: ranks[it[1]])
 
     def _run(self, lookup: futures.Future[None]) -> None:
         try:
@@ -115,6 +119,7 @@ def connect(resolver: Resolver, seconds: float) -> socket.socket:
             for key, _ in selector.select(min(left, NEXT_ADDRESS_SECONDS)):
                 selector.unregister(key.fileobj)
                 if not (code := key.data.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
+                    resolver.node.peer = key.data.getpeername()
                     return track(socket.socket(fileno=key.data.detach()))
                 error = OSError(code, os.strerror(code))
     raise error
@@ -137,6 +142,8 @@ async def connect_async(resolver: Resolver, seconds: float) -> socket.socket:
                 attempts, timeout=NEXT_ADDRESS_SECONDS, return_when=asyncio.FIRST_COMPLETED
             )
             for attempt in done:
+                if not attempt.exception():
+                    resolver.node.peer = attempt.result().getpeername()
                 attempts.remove(attempt)
                 if not (attempt.exception() and (attempts or addresses)):
                     return attempt.result()
