@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from dataclasses import dataclass
 
@@ -195,10 +196,15 @@ class Retries:
         raise self.attempts.error()
 
 
+@functools.lru_cache
+def node_timeout(seconds: float) -> str:
+    """Returns the `KV-Timeout-Ms` of an attempt."""
+    return str(max(1, int((seconds - min(RESPONSE_SECONDS, seconds / 10)) * 1000)))
+
+
 def bound(request: Request, seconds: float, timeout: float) -> Request:
     """Says how long the client waits, so that the node can tell in time what is wrong, and how long it may repeat."""
-    node_seconds = seconds - min(RESPONSE_SECONDS, seconds / 10)
-    headers = {**request.headers, "KV-Timeout-Ms": str(max(1, int(node_seconds * 1000)))}
+    headers = {**request.headers, "KV-Timeout-Ms": node_timeout(seconds)}
     if request.idempotency:
         headers |= request.idempotency.headers(timeout)
     return Request(

@@ -109,7 +109,8 @@ class Connection(Activity):
             raise SilenceError from None
 
     def _transfer(self, send: Send, operation: Callable[[Any], T], argument: object) -> T:
-        seconds = min(send.seconds, send.ends_at - now())
+        left = send.ends_at - now()
+        seconds = left if left < send.seconds else send.seconds
         while True:
             try:
                 result = self.within(seconds, operation, argument)

@@ -54,13 +54,16 @@ class Origin:
         if settings.cluster_id:
             headers["KV-Cluster"] = settings.cluster_id
         self._headers = headers
+        self._lines = [f"{name}: {value}" for name, value in headers.items()]
 
     def encode(self, request: Request) -> bytes:
         """The request in HTTP/1.1. Its target is not normalized."""
-        headers = {**request.headers, **self._headers}
+        lines = [f"{request.method} {request.target} HTTP/1.1", *self._lines]
+        for name, value in request.headers.items():
+            if name not in self._headers:
+                lines.append(f"{name}: {value}")
         if request.method not in ("GET", "HEAD"):
-            headers["Content-Length"] = str(len(request.body))
-        lines = [f"{request.method} {request.target} HTTP/1.1", *map(": ".join, headers.items())]
+            lines.append(f"Content-Length: {len(request.body)}")
         return join_fields(lines, "\r\n") + b"\r\n\r\n" + request.body
 
 

@@ -11,7 +11,6 @@ import math
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import chain
 
 from .._core.effects import Queued, Send
 from .._core.nodes import SILENCE_SECONDS, Activity, logger
@@ -81,7 +80,9 @@ class Multiplexer:
             stream = self._replace_stream(time)
             if stream is None:
                 return None
-        fields = [request.method, request.target, *chain.from_iterable(request.headers.items())]
+        fields = [request.method, request.target]
+        for header in request.headers.items():
+            fields += header
         if self._origin.cluster_id:
             fields += ("KV-Cluster", self._origin.cluster_id)
         head = join_fields(fields, "\n")
