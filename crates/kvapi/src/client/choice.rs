@@ -71,7 +71,8 @@ impl Client {
             Target::Any => (None, None),
         };
         let nodes = routes.map_or(&[][..], RouteTable::nodes);
-        let ring = routes.zip(hash).filter(|_| self.shared.options.routing != Routing::Any);
+        let uses_ring = self.shared.options.routing != Routing::Any;
+        let ring = routes.zip(hash).filter(|_| uses_ring);
         let owners = ring.into_iter().flat_map(move |(routes, hash)| {
             let partition = routes.ring().partition_bits().partition_of(hash);
             let spread = self.is_spread(call).then(|| routes.live_owners(partition).collect());
@@ -87,7 +88,8 @@ impl Client {
                         .any(|it| it.health == Health::Down && it.client_address == *address)
                 };
                 let (down, up) = endpoints.iter().map(|it| &**it.authority()).partition(is_down);
-                shuffled(up).chain(shuffled(down)).chain(nodes.iter().map(|it| &*it.client_address))
+                let known = nodes.iter().filter(move |_| uses_ring).map(|it| &*it.client_address);
+                shuffled(up).chain(shuffled(down)).chain(known)
             },
         );
         let owners = owners.map(|(index, is_direct)| (&*nodes[index].client_address, is_direct));

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use super::pool::{Connection, NodePool, NotSent, Pools, Sender};
 use super::timeouts::Timeouts;
 use crate::headers::{CONTENT_TYPE_PROBLEM, KV_RING_EPOCH};
+use crate::multiplex::PART_BYTES_MAX;
 
 /// Maximum size of a response body. It exceeds the largest value and any ring document.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -99,6 +100,7 @@ async fn try_connections(
     timeouts: &Timeouts,
     before_dial: impl Fn(),
 ) -> Exchange {
+    let is_large = request.body().len() > PART_BYTES_MAX;
     for _ in 0..STALE_CONNECTIONS_MAX {
         let mut connection = match pool.take_idle() {
             Some(connection) => connection,
@@ -123,7 +125,10 @@ async fn try_connections(
             Some(Ok(None)) => {}
             Some(Ok(Some(response))) => {
                 pool.activity.record_response(sent_at);
-                pool.release(connection, sent_at);
+                // After an early rejection, the connection may be stuck with the rest of the body.
+                if response.status().is_success() || !is_large || connection.sender.is_ready() {
+                    pool.release(connection, sent_at);
+                }
                 return Exchange::Responded(response);
             }
             Some(Err(reason)) => return Exchange::Broken(pool.describe(reason)),

@@ -1,6 +1,7 @@
 //! Nodes that hang or fail, and the load that retries put on them.
 
 use futures_util::future::join_all;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use super::*;
@@ -78,4 +79,42 @@ async fn retries_are_bounded_for_the_whole_client() {
     assert!(join_all((0..100).map(|_| put(&client))).await.iter().all(Result::is_err));
     // The first attempts, the saved retries, and those of 1.5 seconds.
     assert!(node.requests().len() <= 100 + 1000 + 200, "{}", node.requests().len());
+}
+
+#[tokio::test]
+async fn a_client_that_ignores_the_ring_stays_with_its_load_balancer() {
+    let cluster = MockCluster::start().await;
+    let [balancer, others @ ..] = cluster.owners_of(KEY);
+    balancer.reply(|_, before| match before {
+        0 => Reply::Reset,
+        _ => Reply::Respond(value("n1", b"v")),
+    });
+    let options = ClientOptions { routing: Routing::Any, ..options() };
+    let client = Client::connect(&[balancer.address.parse().unwrap()], options).await.unwrap();
+    client.get(KEY, GetOptions::default()).await.unwrap();
+    assert!(others.iter().all(|it| it.requests().is_empty()));
+}
+
+#[tokio::test]
+async fn a_connection_with_an_unsent_body_is_not_reused() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client =
+        Client::new(&[listener.local_addr().unwrap().to_string().parse().unwrap()], options());
+    let _server = tokio::spawn(async move {
+        let mut sockets = Vec::new();
+        for _ in 0..2 {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            socket.read_u8().await.unwrap();
+            socket.write_all(b"HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+            sockets.push(socket);
+        }
+        sockets
+    });
+    let client = client.with_deadline(Duration::from_secs(600));
+    for bytes in [8 << 20, 1] {
+        let options = PutOptions::default();
+        let sent =
+            timeout(Duration::from_secs(20), client.put(KEY, vec![0; bytes].into(), &options));
+        assert!(sent.await.unwrap().unwrap_err().to_string().contains("413"));
+    }
 }
