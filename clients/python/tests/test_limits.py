@@ -9,12 +9,13 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 from cluster import Cluster
 from network import stored
 
-from ringkv import AsyncClient, Client, OutcomeUnknownError, UnavailableError
+from ringkv import AsyncClient, Client, Get, OutcomeUnknownError, UnavailableError
 from ringkv._core.effects import Send
 from ringkv._core.wire import Answer, Failure
 from ringkv._transport import asynchronous, blocking
@@ -113,6 +114,37 @@ def test_the_bytes_of_retries_are_bounded_too(hung: str, monkeypatch: pytest.Mon
     monkeypatch.setattr(asynchronous.Pool, "send", send)
     asyncio.run(run())
     assert max(peaks) <= 20
+
+
+@pytest.mark.parametrize("are_batches", [False, True])
+def test_calls_that_wait_for_a_partition_do_not_block_a_large_put(
+    hung: str, monkeypatch: pytest.MonkeyPatch, are_batches: bool
+) -> None:
+    async def send(_: object, effect: Send, size: int) -> Answer:
+        if not effect.request.target.endswith("healthy"):
+            await asyncio.Event().wait()
+        return stored(1)
+
+    async def run() -> None:
+        async with AsyncClient(hung, timeout=60) as client, asyncio.timeout(20):
+            await client.put("healthy", value := bytes(1 << 20))
+            if are_batches:
+                stalled: asyncio.Future[Any] = asyncio.gather(
+                    *(client.batch([Get("a"), Get("b")]) for _ in range(120)),
+                    return_exceptions=True,
+                )
+            else:
+                stalled = asyncio.gather(
+                    *(client.put("a", value) for _ in range(6)), return_exceptions=True
+                )
+            await asyncio.sleep(0)
+            assert await client.put("healthy", value) == 1
+            stalled.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await stalled
+
+    monkeypatch.setattr(asynchronous.Pool, "send", send)
+    asyncio.run(run())
 
 
 def test_a_cancelled_watch_counts_against_a_hung_node(hung: str, cluster: Cluster) -> None:

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full, Limited};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::pool::{Connection, NodePool, NotSent, Pools, Sender};
 use super::timeouts::Timeouts;
@@ -79,10 +79,29 @@ pub(super) async fn exchange_in_turn(
     timeouts: &Timeouts,
 ) -> Exchange {
     let turn = pin!(pool.limits.acquire(request.body().len().max(response_bytes)));
-    let Some(_turn) = timeouts.run(turn, || timeouts.turn_due(pool, &pool.activity)).await else {
+    let Some(mut turn) = timeouts.run(turn, || timeouts.turn_due(pool, &pool.activity)).await
+    else {
         return Exchange::still_queued(pool, timeouts);
     };
-    try_connections(pool, request, timeouts, || pools.make_room()).await
+    let mut exchange = pin!(try_connections(pool, request, timeouts, || pools.make_room()));
+    if !turn.has_bytes() {
+        return exchange.await;
+    }
+    let (began, bytes) = (Instant::now(), pool.limits.bytes_in_flight());
+    let result = match timeout(pool.limits.stall_timeout(), &mut exchange).await {
+        Ok(result) => result,
+        Err(_) => {
+            turn.release_bytes();
+            exchange.await
+        }
+    };
+    if let Exchange::Responded(response) = &result
+        && response.status().is_success()
+        && request.body().len().max(response.body().len()) > PART_BYTES_MAX
+    {
+        pool.limits.record_transfer(bytes, began.elapsed());
+    }
+    result
 }
 
 /// Sends a request over an idle or a new connection, and reads the whole response.

@@ -19,6 +19,7 @@ const BYTES_MAX: u32 = 64 << 20;
 const NODE_BYTES_MAX: u32 = 8 << 20;
 /// A larger body counts as this much, so that one stalled request does not block all others.
 const BODY_BYTES_MAX: u32 = NODE_BYTES_MAX / 4;
+const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 /// The retries that a client can save up. It earns one for each success, and one in each interval.
 const RETRIES_MAX: u32 = 1000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -38,10 +39,24 @@ pub(super) struct NodeLimits {
     connections: Semaphore,
     reserved: Semaphore,
     bytes: Semaphore,
+    stall_ms: AtomicU32,
 }
 
 /// The permits of a request on a connection of its own.
-pub(super) type Turn<'a> = [Option<SemaphorePermit<'a>>; 4];
+pub(super) struct Turn<'a> {
+    bytes: [Option<SemaphorePermit<'a>>; 2],
+    _connection: [Option<SemaphorePermit<'a>>; 2],
+}
+
+impl Turn<'_> {
+    pub fn has_bytes(&self) -> bool {
+        self.bytes[0].is_some()
+    }
+
+    pub fn release_bytes(&mut self) {
+        self.bytes = [None, None];
+    }
+}
 
 impl ClientLimits {
     /// Creates limits that allow at least `idle_max` connections to each node.
@@ -63,24 +78,38 @@ impl NodeLimits {
     pub fn new(client: Arc<ClientLimits>) -> Self {
         let connections = Semaphore::new(client.connections_max / 2);
         let reserved = Semaphore::new(NODE_CONNECTIONS_MIN);
-        Self { client, connections, reserved, bytes: Semaphore::new(NODE_BYTES_MAX as usize) }
+        let bytes = Semaphore::new(NODE_BYTES_MAX as usize);
+        Self { client, connections, reserved, bytes, stall_ms: u32::MAX.into() }
     }
 
     /// Waits until a request may transfer this many bytes. Small requests do not wait for large ones.
     pub async fn acquire(&self, bytes: usize) -> Turn<'_> {
-        let mut turn = Turn::default();
+        let mut permits = [None, None];
         if bytes > PART_BYTES_MAX {
             let bytes = bytes.min(BODY_BYTES_MAX as usize) as u32;
-            turn[0] = self.bytes.acquire_many(bytes).await.ok();
-            turn[1] = self.client.bytes.acquire_many(bytes).await.ok();
+            permits[0] = self.bytes.acquire_many(bytes).await.ok();
+            permits[1] = self.client.bytes.acquire_many(bytes).await.ok();
         }
-        turn[2] = self.connections.acquire().await.ok();
-        turn[3] = tokio::select! {
+        let node = self.connections.acquire().await.ok();
+        let client = tokio::select! {
             biased;
             permit = self.client.connections.acquire() => permit.ok(),
             permit = self.reserved.acquire() => permit.ok(),
         };
-        turn
+        Turn { bytes: permits, _connection: [node, client] }
+    }
+
+    /// Returns after how long a transfer stops counting. It then waits for its partition rather
+    /// than for the link, and must not block the transfers of other partitions.
+    pub fn stall_timeout(&self) -> Duration {
+        Duration::from_millis(self.stall_ms.load(Ordering::Relaxed).into()).max(STALL_TIMEOUT_MIN)
+    }
+
+    /// Records the duration of a transfer that began with this many bytes in flight.
+    pub fn record_transfer(&self, bytes: u32, took: Duration) {
+        let when_full = took * NODE_BYTES_MAX / bytes.max(1);
+        let stall_ms = u32::try_from(2 * when_full.as_millis()).unwrap_or(u32::MAX);
+        self.stall_ms.store(stall_ms, Ordering::Relaxed);
     }
 
     /// Returns whether a request of any size would probably get its turn immediately.

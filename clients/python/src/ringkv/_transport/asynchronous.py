@@ -209,6 +209,8 @@ class AsyncTransport:
             for other in self._pools.values():
                 if other is not pool:
                     other.close_idle()
+        if request.body:
+            turn.begin_transfer()
         self._singles += 1
         try:
             reply = await pool.send(effect, size)

@@ -16,6 +16,7 @@ TRANSFER_SECONDS = 1.0
 WINDOW_BYTES = 4 << 20
 WINDOW_BYTES_MIN = 1 << 20
 WINDOW_BYTES_MAX = 32 << 20
+STALL_SECONDS_MIN = 0.25
 
 
 class Limit:
@@ -63,11 +64,15 @@ class Limits:
 
     def __init__(self, connections_max: int) -> None:
         self.connections = Limit(connections_max)
+        self.wide_calls = Limit(connections_max - connections_max // 10)
+        """Batches and scans wait for any unavailable partition, so they leave some connections to other calls."""
         self.window = Limit(WINDOW_BYTES)
         self.retry_window = Limit(WINDOW_BYTES)
         """Retries have their own window, so that an unavailable partition does not block other transfers."""
         self.transferred_at = -math.inf
         """When a transfer last succeeded."""
+        self.seconds_per_byte = math.inf
+        """The duration of that transfer, divided by the bytes that were in flight."""
 
 
 class Turn:
@@ -81,7 +86,9 @@ class Turn:
         self._limits = limits
         self._window = limits.window
         self._bytes = 0
-        self._has_connection = False
+        self._has_connection = self._is_wide = False
+        self._stall_timer: asyncio.TimerHandle | None = None
+        self._bytes_in_flight = 0
 
     async def take_bytes(self, size: int, send: Send) -> Queued | Failure | None:
         """Makes room for a transfer. The call's timeout runs only while no transfer succeeds."""
@@ -101,6 +108,12 @@ class Turn:
 
     async def take_connection(self, send: Send) -> Queued | None:
         """Claims a connection."""
+        if send.request.is_wide and not self._is_wide:
+            self._is_wide = self._limits.wide_calls.try_take(1)
+            if not self._is_wide:
+                self._release_bytes()
+                self._is_wide = await self._limits.wide_calls.wait(1, lambda: send.send_by)
+                return Queued()
         if self._has_connection or self._limits.connections.try_take(1):
             self._has_connection = True
             return None
@@ -109,9 +122,19 @@ class Turn:
         self._has_connection = await self._limits.connections.wait(1, lambda: send.send_by)
         return Queued()
 
+    def begin_transfer(self) -> None:
+        """Lets the bytes count for twice the time that the link needs. After that, the call waits for its partition."""
+        self._bytes_in_flight = self._window.used if self._bytes else 0
+        seconds = max(2 * self._limits.seconds_per_byte * self._window.limit, STALL_SECONDS_MIN)
+        if self._bytes and self._window is self._limits.window and seconds < math.inf:
+            self._stall_timer = asyncio.get_running_loop().call_later(seconds, self._release_bytes)
+
     def end_attempt(self, send: Send, reply: Answer | Failure) -> None:
         """Releases the bytes, and adapts their limit to the duration of the transfer."""
         window, step = self._window, self._bytes // 2
+        is_success = isinstance(reply, Answer) and reply.status < 300
+        if self._bytes_in_flight and is_success:
+            self._limits.seconds_per_byte = (now() - send.began_at) / self._bytes_in_flight
         # A rejection can take long for other reasons than the link.
         if step and not (isinstance(reply, Answer) and reply.status >= 500):
             seconds = now() - send.began_at
@@ -128,8 +151,12 @@ class Turn:
         self._release_bytes()
         if self._has_connection:
             self._limits.connections.release(1)
+        if self._is_wide:
+            self._limits.wide_calls.release(1)
 
     def _release_bytes(self) -> None:
+        if self._stall_timer:
+            self._stall_timer.cancel()
         if size := self._bytes:
             self._bytes = 0
             self._window.release(size)

@@ -118,3 +118,22 @@ async fn a_connection_with_an_unsent_body_is_not_reused() {
         assert!(sent.await.unwrap().unwrap_err().to_string().contains("413"));
     }
 }
+
+#[tokio::test]
+async fn large_puts_that_stall_on_a_fast_link_do_not_block_others() {
+    let node = MockNode::start("n1").await;
+    node.reply(|request, _| match request.path.contains("stalled") {
+        true => Reply::Hang,
+        false => Reply::Respond(acknowledged("n1", 7)),
+    });
+    let client = Client::new(&[node.address.parse().unwrap()], options())
+        .with_deadline(Duration::from_secs(60));
+    let (value, options) = (Bytes::from(vec![0; 2 << 20]), PutOptions::default());
+    let put = |key: &'static [u8]| client.put(key, value.clone(), &options);
+    put(KEY).await.unwrap();
+    tokio::select! {
+        biased;
+        _ = join_all((0..4).map(|_| put(b"stalled"))) => panic!("the stalled puts have ended"),
+        healthy = put(KEY) => assert_eq!(healthy.unwrap().version, Some(7)),
+    }
+}
