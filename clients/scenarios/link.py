@@ -23,6 +23,9 @@ class Link:
         """The bytes that were relayed in either direction."""
         self.connections = 0
         """The connections that were accepted."""
+        self.open_max = 0
+        """The most connections that were open at the same time."""
+        self._open: set[asyncio.Task[None]] = set()
         self._free_at = [0.0, 0.0]
         self._is_closed = threading.Event()
         listeners = [socket.create_server((host, 0), backlog=1024) for _ in targets]
@@ -50,7 +53,9 @@ class Link:
                 while True:
                     client, _ = await asyncio.get_running_loop().sock_accept(listener)
                     self.connections += 1
-                    relays.create_task(self._relay(client, target))
+                    self._open.add(relay := relays.create_task(self._relay(client, target)))
+                    relay.add_done_callback(self._open.discard)
+                    self.open_max = max(self.open_max, len(self._open))
 
     async def _relay(self, client: socket.socket, target: int) -> None:
         with client, socket.socket() as server, contextlib.suppress(OSError):
