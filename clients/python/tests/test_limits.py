@@ -58,6 +58,21 @@ def test_threads_that_get_no_turn_fail_as_not_applied(
         assert client._transport._connections.free == 12
 
 
+def test_an_abandoned_upload_does_not_keep_using_the_link() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        with (
+            Client(f"127.0.0.1:{listener.getsockname()[1]}", timeout=1) as client,
+            pytest.raises(OutcomeUnknownError),
+        ):
+            client.put("k", bytes(1 << 20))
+        with (
+            listener.accept()[0] as accepted,
+            accepted.makefile("rb") as request,
+            pytest.raises(ConnectionResetError),
+        ):
+            request.read()
+
+
 def test_uploads_that_await_their_responses_do_not_block_others() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
@@ -145,6 +160,19 @@ def test_calls_that_wait_for_a_partition_do_not_block_a_large_put(
 
     monkeypatch.setattr(asynchronous.Pool, "send", send)
     asyncio.run(run())
+
+
+def test_a_slow_handshake_gets_more_time(hung: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def send(_: object, effect: Send, size: int) -> Answer | Failure:
+        attempts.append(effect.seconds)
+        await asyncio.sleep(effect.seconds)
+        return stored(1) if len(attempts) == 3 else Failure("timed out", was_sent=False)
+
+    attempts: list[float] = []
+    monkeypatch.setattr(asynchronous.Pool, "send", send)
+    monkeypatch.setattr("ringkv._core.call.ATTEMPT_SECONDS", 0.05)
+    asyncio.run(AsyncClient(hung, timeout=20).put("k", ""))
+    assert attempts == [0.05, 0.1, 0.2]
 
 
 def test_a_cancelled_watch_counts_against_a_hung_node(hung: str, cluster: Cluster) -> None:

@@ -157,6 +157,14 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
         retries = retries or Retries(nodes, request, last_send_time(ends_at, timeout))
         yield from retries.prepare(node, reply, problem)
         now, tried = nodes.clock(), retries.tried
+        if (
+            not tried
+            and isinstance(reply, Failure)
+            and not reply.was_sent
+            and now - send.began_at >= seconds
+        ):
+            # Every node has failed, so the link may be too slow for a handshake in this time.
+            silence *= 2
 
 
 class Retries:

@@ -34,7 +34,7 @@ from .common import (
     send_once,
 )
 from .parser import new_parser
-from .sockets import SilenceError, connect, disconnect_inherited, start_thread, track
+from .sockets import SilenceError, abort, connect, disconnect_inherited, start_thread, track
 from .thread_limits import Permit, Semaphore
 
 T = TypeVar("T")
@@ -303,7 +303,7 @@ class Transport:
             return failure_of(effect.node, error, was_sent=connection is not None)
         finally:
             if connection:
-                connection.socket.close()
+                abort(connection.socket)
             if node.transfers:
                 node.transfers.pop(id(effect), None)
         return answer

@@ -77,7 +77,7 @@ class Multiplexer:
             # The connection may be half-open, or lead to a hung node behind a load balancer.
             stream.stop()
         if stream is None or time >= stream.retires_at:
-            stream = self._replace_stream(time)
+            stream = self._replace_stream(time, max(send.seconds, OPEN_SECONDS))
             if stream is None:
                 return None
         fields = [request.method, request.target]
@@ -94,7 +94,7 @@ class Multiplexer:
             stream.opening.cancel()
             await asyncio.wait([stream.opening])
 
-    def _replace_stream(self, time: float) -> MultiplexedStream | None:
+    def _replace_stream(self, time: float, seconds: float) -> MultiplexedStream | None:
         if (stream := self._next) and stream.opening.done():
             self._next = None
             if stream.is_open:
@@ -109,7 +109,7 @@ class Multiplexer:
             self._current = None
         is_due = not self._current or time >= self._current.retires_at
         if is_due and not self._next and time >= self._reopens_at:
-            self._next = MultiplexedStream(self._origin, self._registry)
+            self._next = MultiplexedStream(self._origin, self._registry, seconds)
         # After a failure, the next stream will probably fail too, so no call waits for it.
         return self._current or (None if self._backoff.failures else self._next)
 
@@ -117,7 +117,7 @@ class Multiplexer:
 class MultiplexedStream:
     """One stream. It writes the requests of each iteration of the event loop together."""
 
-    def __init__(self, origin: Origin, registry: set[Connection]) -> None:
+    def __init__(self, origin: Origin, registry: set[Connection], seconds: float) -> None:
         self._origin = origin
         self._loop = asyncio.get_running_loop()
         self._connection: Connection | None = None
@@ -134,7 +134,7 @@ class MultiplexedStream:
         self.was_declined = False
         self.is_stopped = False
         """Whether the stream will never accept a request again."""
-        self.opening = self._loop.create_task(self._open(registry))
+        self.opening = self._loop.create_task(self._open(registry, seconds))
         self.opening.add_done_callback(lambda _: None if self.is_open else self.stop())
 
     @property
@@ -169,10 +169,10 @@ class MultiplexedStream:
             if self._connection:
                 self._connection.close()
 
-    async def _open(self, registry: set[Connection]) -> None:
+    async def _open(self, registry: set[Connection], seconds: float) -> None:
         connection = None
         try:
-            connection = await Connection.open(self._origin, OPEN_SECONDS, registry)
+            connection = await Connection.open(self._origin, seconds, registry)
             first_frames = await upgrade(connection, self._origin)
             self._connection, self.activity = connection, connection.activity
             self.retires_at = connection.retires_at

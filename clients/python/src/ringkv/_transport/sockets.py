@@ -8,6 +8,7 @@ import ipaddress
 import os
 import selectors
 import socket
+import struct
 import threading
 import time
 import weakref
@@ -172,6 +173,12 @@ def new_socket(family: socket.AddressFamily) -> socket.socket:
     with contextlib.suppress(AttributeError, OSError):
         created.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
     return created
+
+
+def abort(opened: socket.socket) -> None:
+    """Closes a socket and discards its unsent bytes, which would keep an overloaded link busy."""
+    with opened, contextlib.suppress(OSError):
+        opened.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 def track(opened: S) -> S:
