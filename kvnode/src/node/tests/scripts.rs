@@ -1,6 +1,7 @@
 //! Tests of scripts beside locks, on a single-node cluster.
 
 use bytes::Bytes;
+use kvcore::Rejection;
 use kvcore::partition::transaction::{Prepare, TransactionCommand, TransactionId};
 use kvcore::partition::{Action, Command, Condition, Write};
 use kvredis::transaction::{Step, Transaction, Verdict};
@@ -16,7 +17,7 @@ async fn scripts_that_wait_for_a_lock_do_not_hold_up_a_script_on_a_free_key() {
     let (router, key) = (node.router(), Bytes::from("{t}locked"));
     let partition = router.locate(&key).unwrap().placement.partition;
     let prepare = Prepare {
-        id: TransactionId::default(),
+        id: TransactionId { timestamp_ms: 1, random: 0 },
         home: partition,
         writes: vec![Write {
             key,
@@ -48,5 +49,8 @@ async fn scripts_that_wait_for_a_lock_do_not_hold_up_a_script_on_a_free_key() {
         }
     })
     .await;
+    // A script that waited inside its round would have time to query the home, and pass the lock.
+    let waited = eval("return redis.call('get', '{t}locked')", "{t}other").await;
+    assert!(matches!(waited, Err(Rejection::Locked { .. })), "{waited:?}");
     super::stop_all([node]).await;
 }
