@@ -35,11 +35,13 @@ from .common import (
 )
 from .parser import new_parser
 from .sockets import SilenceError, abort, connect, disconnect_inherited, start_thread, track
-from .thread_limits import Permit, Semaphore
+from .thread_limits import Permit, Semaphore, Turn
 
 T = TypeVar("T")
 
 CONNECTIONS_MAX = 256
+# Hundreds of simultaneous TLS handshakes would all time out, and be repeated.
+NEW_CONNECTIONS_MAX = 8
 # The limit on large bodies that are being written. One body counts as at most a quarter.
 UPLOAD_BYTES_MAX = 8 << 20
 # A connection that has just responded is assumed to be open. A check could be outdated just as soon.
@@ -219,6 +221,7 @@ class Transport:
         self.nodes.shuffle()
         self.close()
         self._connections, self._uploads = Semaphore(CONNECTIONS_MAX), Semaphore(UPLOAD_BYTES_MAX)
+        self._dials = Semaphore(NEW_CONNECTIONS_MAX)
         self._main_thread = threading.main_thread().ident
         self._process = os.getpid()
 
@@ -228,7 +231,11 @@ class Transport:
             self._adopt()
         # The main thread takes no permit, which an exception from a signal handler could leak.
         is_limited = is_limited and threading.get_ident() != self._main_thread
-        connection, upload = Permit(self._connections) if is_limited else None, None
+        turn = (
+            Turn(Permit(self._connections), Permit(self._uploads), Permit(self._dials))
+            if is_limited
+            else None
+        )
         reply: Any = None
         try:
             while True:
@@ -239,17 +246,15 @@ class Transport:
                     return result
                 if not isinstance(effect, Send):
                     reply = self._perform(effect)
-                elif connection is None:
-                    reply = self._send(effect, None)
+                elif turn and not self._take_turn(effect, turn):
+                    reply = Queued(restarts_timeout=False)
                 else:
-                    if len(effect.request.body) > BUFFER_BYTES:
-                        upload = upload or Permit(self._uploads)
-                    reply = self._send_in_turn(effect, connection, upload)
+                    reply = self._send(effect, turn)
+                    if turn:
+                        turn.release()
         finally:
-            if connection:
-                connection.release()
-            if upload:
-                upload.release()
+            if turn:
+                turn.release()
 
     def _perform(self, effect: Listen | Receive | Sleep) -> Any:
         match effect:
@@ -260,19 +265,13 @@ class Transport:
             case Sleep():
                 return time.sleep(effect.seconds)
 
-    def _send_in_turn(
-        self, send: Send, connection: Permit, upload: Permit | None
-    ) -> Answer | Failure | Queued:
-        has_room = not upload or upload.take(
-            min(len(send.request.body), UPLOAD_BYTES_MAX // 4), send
+    def _take_turn(self, send: Send, turn: Turn) -> bool:
+        size = len(send.request.body)
+        return (
+            (size <= BUFFER_BYTES or turn.upload.take(min(size, UPLOAD_BYTES_MAX // 4), send))
+            and turn.connection.take(1, send)
+            and (bool(self._pools[send.node].idle) or turn.dial.take(1, send))
         )
-        if not (has_room and connection.take(1, send)):
-            return Queued(restarts_timeout=False)
-        reply = self._send(send, upload)
-        connection.release()
-        if upload:
-            upload.release()
-        return reply
 
     def _connect(self, pool: Pool, seconds: float) -> Connection:
         pools = list(self._pools.values())
@@ -282,7 +281,7 @@ class Transport:
                     other.close_idle()
         return Connection(pool.origin, seconds)
 
-    def _send(self, effect: Send, upload: Permit | None) -> Answer | Failure:
+    def _send(self, effect: Send, turn: Turn | None) -> Answer | Failure:
         pool, connection = self._pools[effect.node], None
         node = pool.origin.node
         node.record_call(effect.began_at)
@@ -291,9 +290,11 @@ class Transport:
                 # The idle connections may be half-open too.
                 pool.close_idle()
             connection = pool.take() or self._connect(pool, effect.seconds)
+            if turn:
+                turn.dial.release()
             if len(effect.request.body) > SMALL_BYTES_MAX:
                 node.transfers[id(effect)] = len(effect.request.body)
-            connection.request(effect, upload)
+            connection.request(effect, turn.upload if turn else None)
             answer = connection.parser.answer()
             if connection.parser.is_reusable:
                 released, connection = connection, None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
+from dataclasses import dataclass
 
 from .._core.call import last_send_time
 from .._core.effects import Send
@@ -78,3 +79,18 @@ class Permit:
         if amount := self._amount:
             self._amount = 0
             self._semaphore.release(amount)
+
+
+@dataclass(slots=True)
+class Turn:
+    """The permits of one call."""
+
+    connection: Permit
+    upload: Permit
+    dial: Permit
+
+    def release(self) -> None:
+        """Releases them all."""
+        self.dial.release()
+        self.connection.release()
+        self.upload.release()
