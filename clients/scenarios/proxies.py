@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import socket
 import subprocess
 import time
@@ -72,6 +73,9 @@ class LoadBalancer:
 
 def with_tls(kind: str, text: str, pem: Path) -> str:
     """Adapts a configuration to a secure cluster."""
+    if kind != "haproxy-tcp":
+        # The timeout now includes the TLS handshake.
+        text = re.sub("(connect.*) 1s", r"\1 5s", text)
     if kind == "nginx":
         listen = f"0.9:7400 ssl; ssl_certificate {pem}; ssl_certificate_key {pem}; proxy_ssl_protocols TLSv1.3"
         return text.replace("0.9:7400", listen).replace("http://ringkv", "https://ringkv")
