@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -65,11 +66,15 @@ def test_a_slow_link_causes_no_retries(deployment: Deployment) -> None:
     def transfer(name: str) -> None:
         driver, link = deployment.connect(name)
         link.bytes_per_second = FORTY_MEGABITS
-        driver.succeed("put", 20, size=MEGABYTE)
+        # The uploads of all clients would end together, and exceed the nodes' write budget.
+        with uploading:
+            driver.succeed("put", 20, size=MEGABYTE)
+        assert link.bytes < 1.15 * 20 * MEGABYTE, name
         assert driver.succeed("get", 20) == [MEGABYTE] * 20
         driver.succeed("put", 2000, size=10_000)
         assert link.bytes < 1.15 * 60 * MEGABYTE, name
 
+    uploading = threading.Lock()
     concurrently(transfer, list(DRIVERS))
 
 
