@@ -184,6 +184,44 @@ def test_a_polled_watch_leaves_a_hung_node(
         asyncio.run(run(proxy))
 
 
+def test_a_closed_connection_is_freed_without_the_garbage_collector(cluster: Cluster) -> None:
+    run_program(
+        cluster,
+        """
+        import gc
+        from ringkv._transport.connection import Connection
+        async def work():
+            async with ringkv.AsyncClient(endpoint, timeout=20) as client:
+                await client.get("freed")
+        gc.disable()
+        asyncio.run(work())
+        assert not [it for it in gc.get_objects() if isinstance(it, Connection)]
+        """,
+    )
+
+
+def test_each_handshake_of_a_connection_has_its_own_timeout(cluster: Cluster) -> None:
+    run_program(
+        cluster,
+        """
+        class DistantLoop(asyncio.SelectorEventLoop):
+            handshakes = 0
+            def time(self):
+                return super().time() + 20 * self.handshakes
+            async def sock_connect(self, *arguments):
+                self.handshakes += 1
+                return await super().sock_connect(*arguments)
+            async def create_connection(self, *arguments, **options):
+                self.handshakes += 1
+                return await super().create_connection(*arguments, **options)
+        ringkv._core.call.ATTEMPT_SECONDS = 30
+        loop = DistantLoop()
+        loop.run_until_complete(ringkv.AsyncClient(endpoint, timeout=600).get("distant"))
+        assert loop.handshakes == 2
+        """,
+    )
+
+
 def test_a_reset_of_an_idle_tls_connection_is_harmless(tmp_path: Path) -> None:
     async def run(proxy: Proxy) -> None:
         endpoint = proxy.endpoint.removeprefix("http://")

@@ -50,7 +50,7 @@ class Pool:
         self.origin.node.record_call(now())
         try:
             connection = self._take_idle(effect.began_at) or await Connection.open(
-                self.origin, min(effect.seconds, effect.ends_at - now()), self._registry
+                self.origin, effect.seconds, self._registry, effect.ends_at
             )
             if size > SMALL_BYTES_MAX:
                 transfers[id(effect)] = size
@@ -131,6 +131,7 @@ class AsyncTransport:
             self._adopt(None)
         for pool in self._pools.values():
             await pool.multiplexer.close()
+            pool.close_idle()
         connections = list(self._connections)
         for connection in connections:
             connection.close()

@@ -42,10 +42,13 @@ class Connection(asyncio.Protocol):
         self.closed: asyncio.Future[None] = self._loop.create_future()
 
     @classmethod
-    async def open(cls, origin: Origin, seconds: float, registry: set[Connection]) -> Connection:
-        """Opens a connection, which stays in `registry` until it has closed."""
-        async with asyncio.timeout(seconds):
+    async def open(
+        cls, origin: Origin, seconds: float, registry: set[Connection], ends_at: float = math.inf
+    ) -> Connection:
+        """Opens a connection, which stays in `registry` until it has closed. Each handshake gets `seconds`."""
+        async with asyncio.timeout(min(seconds, ends_at - now())):
             opened = await connect_async(origin.resolver, seconds)
+        async with asyncio.timeout(min(seconds, ends_at - now())):
             name = origin.host if origin.tls else None
             _, connection = await asyncio.get_running_loop().create_connection(
                 lambda: cls(origin, opened), sock=opened, ssl=origin.tls, server_hostname=name
@@ -158,6 +161,9 @@ class Connection(asyncio.Protocol):
         if not self.error:
             self.error = ConnectionError(str(exc or "the connection was closed"))
             self.on_progress()
+        # These are reference cycles, which would keep the TLS buffers until the next garbage collection.
+        self.on_progress = self.on_writable = lambda: None
+        self.feed = self.parser.feed
         if not self.closed.done():
             self.closed.set_result(None)
 
