@@ -22,8 +22,14 @@ pub(super) struct State {
     pub newest_answered: Option<Instant>,
     /// When the first call since the last progress began. A cancelled call counts too.
     pub unanswered_since: Option<Instant>,
-    /// Whether the last attempt to connect has failed without a timeout, here or in a proxy.
-    pub is_refusing: bool,
+    pub refusal: Option<Refusal>,
+}
+
+/// Where the last attempt to connect has failed without a timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Refusal {
+    Direct,
+    BehindProxy,
 }
 
 impl Activity {
@@ -45,7 +51,7 @@ impl Activity {
 
     pub fn record_progress(&self, now: Instant) {
         let mut state = self.lock();
-        (state.progressed_at, state.unanswered_since, state.is_refusing) = (Some(now), None, false);
+        (state.progressed_at, state.unanswered_since, state.refusal) = (Some(now), None, None);
     }
 
     pub fn record_response(&self, sent_at: Instant) {
@@ -53,8 +59,8 @@ impl Activity {
         state.newest_answered = state.newest_answered.max(Some(sent_at));
     }
 
-    pub fn set_refusing(&self, is_refusing: bool) {
-        self.lock().is_refusing = is_refusing;
+    pub fn set_refusal(&self, refusal: Option<Refusal>) {
+        self.lock().refusal = refusal;
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

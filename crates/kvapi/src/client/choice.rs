@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use super::activity::Refusal;
 use super::call::{Call, Effect, Target};
 use super::health::{NodeHealth, PROBE_PAUSE, URGENT_PROBE_PAUSE};
 use super::pool::NodePool;
@@ -59,6 +60,16 @@ impl Client {
         self.shared.options.routing == Routing::Spread && call.effect == Effect::Read
     }
 
+    /// A load balancer that has only lost one of its nodes is not dead.
+    fn are_endpoints_dead(&self) -> bool {
+        let is_dead = |pool: Arc<NodePool>| {
+            pool.health(Instant::now()) != NodeHealth::Responsive
+                && pool.activity.state().refusal != Some(Refusal::BehindProxy)
+        };
+        let mut addresses = self.shared.endpoints.iter().map(|it| &**it.authority());
+        addresses.all(|address| self.shared.pools.get(address).is_ok_and(is_dead))
+    }
+
     /// Returns the addresses in the order of preference, each with its [`Choice::is_direct`].
     fn candidates<'a>(
         &'a self,
@@ -88,8 +99,9 @@ impl Client {
                         .any(|it| it.health == Health::Down && it.client_address == *address)
                 };
                 let (down, up) = endpoints.iter().map(|it| &**it.authority()).partition(is_down);
-                let known = nodes.iter().filter(move |_| uses_ring).map(|it| &*it.client_address);
-                shuffled(up).chain(shuffled(down)).chain(known)
+                let known =
+                    nodes.iter().take_while(move |_| uses_ring || self.are_endpoints_dead());
+                shuffled(up).chain(shuffled(down)).chain(known.map(|it| &*it.client_address))
             },
         );
         let owners = owners.map(|(index, is_direct)| (&*nodes[index].client_address, is_direct));

@@ -10,6 +10,7 @@ use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full, Limited};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::activity::Refusal;
 use super::pool::{Connection, NodePool, NotSent, Pools, Sender};
 use super::timeouts::Timeouts;
 use crate::headers::{CONTENT_TYPE_PROBLEM, KV_RING_EPOCH};
@@ -47,7 +48,7 @@ impl Exchange {
             && !response.headers().contains_key(KV_RING_EPOCH)
             && response.headers().get(CONTENT_TYPE).is_none_or(|it| it != CONTENT_TYPE_PROBLEM)
         {
-            pool.activity.set_refusing(true);
+            pool.activity.set_refusal(Some(Refusal::BehindProxy));
             return Self::Broken(pool.describe(format!("a proxy returned {}", response.status())));
         }
         self

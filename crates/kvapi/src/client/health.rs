@@ -36,7 +36,7 @@ pub(super) struct Probe {
 impl NodePool {
     pub fn health(&self, now: Instant) -> NodeHealth {
         let state = self.activity.state();
-        if state.is_refusing {
+        if state.refusal.is_some() {
             NodeHealth::Refusing
         } else if state.unanswered_since.is_some_and(|since| now - since >= self.silence_max()) {
             NodeHealth::Silent

@@ -16,7 +16,7 @@ use hyper_util::rt::TokioIo;
 use retry::jittered;
 use tokio::time::{Instant, timeout};
 
-use super::activity::{Activity, MonitoredStream};
+use super::activity::{Activity, MonitoredStream, Refusal};
 use super::addresses::AddressOrder;
 use super::health::{NodeHealth, Probe};
 use super::limits::{ClientLimits, NodeLimits};
@@ -173,7 +173,7 @@ impl NodePool {
 
     async fn connect(&self, own: Arc<Activity>, node: Arc<Activity>) -> Result<Sender, NotSent> {
         let opened = timeout(self.options.connect_timeout, Box::pin(self.open_socket())).await;
-        self.activity.set_refusing(matches!(opened, Ok(Err(_))));
+        self.activity.set_refusal(matches!(opened, Ok(Err(_))).then_some(Refusal::Direct));
         let socket =
             opened.map_err(|_| self.not_sent("connection timed out"))?.map_err(|error| {
                 NotSent {

@@ -87,12 +87,26 @@ async fn a_client_that_ignores_the_ring_stays_with_its_load_balancer() {
     let [balancer, others @ ..] = cluster.owners_of(KEY);
     balancer.reply(|_, before| match before {
         0 => Reply::Reset,
+        1 => Reply::Respond(Response::builder().status(502).body(Bytes::new()).unwrap()),
         _ => Reply::Respond(value("n1", b"v")),
     });
     let options = ClientOptions { routing: Routing::Any, ..options() };
     let client = Client::connect(&[balancer.address.parse().unwrap()], options).await.unwrap();
     client.get(KEY, GetOptions::default()).await.unwrap();
     assert!(others.iter().all(|it| it.requests().is_empty()));
+}
+
+#[tokio::test]
+async fn a_client_that_ignores_the_ring_survives_its_only_endpoint() {
+    let mut cluster = MockCluster::start().await;
+    let options = ClientOptions { routing: Routing::Any, ..options() };
+    let client = Client::connect(&cluster.endpoints()[..1], options).await.unwrap();
+    cluster.nodes[0].stop().await;
+    cluster.nodes[0].reply(|_, _| Reply::Reset);
+    for node in &cluster.nodes[1..] {
+        node.reply(|_, _| Reply::Respond(value("n2", b"v")));
+    }
+    assert!(client.get(KEY, GetOptions::default()).await.unwrap().into_value().is_some());
 }
 
 #[tokio::test]
