@@ -101,6 +101,7 @@ struct PeerClock {
     ahead_ms: Option<i128>,
     shifted_to_ms: Option<i128>,
     round_trips: VecDeque<Duration>,
+    has_departed: bool,
 }
 
 impl Clocks {
@@ -213,6 +214,13 @@ impl Clocks {
         }
     }
 
+    /// Records which peers have left the cluster.
+    pub fn mark_departed(&mut self, has_departed: impl Fn(NodeId) -> bool) {
+        for (node, other) in &mut self.others {
+            other.has_departed = has_departed(*node);
+        }
+    }
+
     /// Detects that this node started while its clock was stepped forward. If the first two peers
     /// are both behind the local clock, the difference becomes a pending step, which is accepted
     /// only after a minute.
@@ -233,7 +241,8 @@ impl Clocks {
     ///
     /// A silent node's clock is extrapolated from its last sample. If one of `nodes` was never
     /// sampled, or if there are fewer than three, the median is taken over all known clocks, once
-    /// the peers have had time to respond.
+    /// the peers have had time to respond. Departed nodes then only break ties, because nobody can
+    /// correct their clocks.
     ///
     /// With an even number of clocks, the earlier of the two middle values is used, unless it is
     /// more than `BEHIND_MS` behind `before_ms`, the previously known time.
@@ -258,7 +267,10 @@ impl Clocks {
             if self.sampling_since.is_some_and(|sampling_since| now.since(sampling_since) < ROUND) {
                 return None;
             }
-            known = self.others.values().filter_map(ahead).chain([own]).collect();
+            let members = self.others.values().filter(|it| !it.has_departed).filter_map(ahead);
+            let (min, max) = members.fold((own, own), |(min, max), it| (min.min(it), max.max(it)));
+            let clocks = self.others.values().filter_map(ahead).chain([own]);
+            known = clocks.map(|it| it.clamp(min, max)).collect();
         }
         if known.len() <= all / 2 {
             return None;
@@ -343,6 +355,15 @@ mod tests {
                     "{local}, {wrong} is wrong: {cluster_ms}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn departed_nodes_only_break_ties() {
+        for errors in [[0, 0, 1700, 1700, 1700], [0, -1700, 0, 0, 0]] {
+            let (mut clocks, at) = cluster(&errors);
+            clocks[0].mark_departed(|it| it > node(1));
+            assert!(median(&clocks, 0, &[0, 1], at(0, 5000)).abs_diff(NOON + 5000) <= 1);
         }
     }
 
