@@ -5,6 +5,7 @@
 //! decides from the view of group 0's leader, which may be stale, so commands can be rejected.
 //! Sometimes two operators race. The operator's only state is its pending requests.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kvcore::cluster::{
@@ -319,16 +320,21 @@ impl World {
         let removed = |id: &NodeId| {
             view.plans.iter().any(|plan| plan.is_moving() && plan.lost().any(|it| it == *id))
         };
-        let open: Vec<NodeId> = lost.into_iter().filter(|id| !removed(id)).collect();
+        let open: Vec<NodeId> = lost.iter().copied().filter(|id| !removed(id)).collect();
         let evicted = view.evicted_members();
         let are_all_evicted = evicted.len() == view.ring.nodes().len();
         if (evicted.len() > 1 || are_all_evicted) && open.iter().any(|id| evicted.contains(id)) {
             // Remove the evicted nodes together. If that would empty the ring, all other nodes
-            // join.
-            let joins = |id: &&NodeId| are_all_evicted && !view.is_evicted(**id);
+            // join. A recovery does not evict lost nodes that no majority needs, and the operator
+            // overlooks them until the faults are healed.
+            let is_gone =
+                |id: &NodeId| view.is_evicted(*id) || self.is_healing && lost.contains(id);
+            let members = view.ring.nodes().iter().map(|node| node.id);
+            let gone: BTreeSet<NodeId> = members.filter(is_gone).collect();
+            let joins = |id: &&NodeId| gone.len() == view.ring.nodes().len() && !is_gone(id);
             let joining = view.nodes.keys().filter(joins).map(|id| Change::Join(spec(view, *id)));
             let changes: Vec<Change> =
-                evicted.iter().copied().map(Change::Remove).chain(joining).collect();
+                gone.iter().copied().map(Change::Remove).chain(joining).collect();
             self.send_command(leader, ClusterCommand::ClearDraft);
             for change in &changes {
                 self.send_command(leader, ClusterCommand::Stage(change.clone()));
