@@ -74,8 +74,8 @@ clients: test-programs
 	@scripts/scenarios "$(TEST_DIR)/release" -k 'bursts and plaintext and (nginx or http)'
 
 ## make scenarios: test all clients with proxies, slow links and failing nodes; SCENARIOS takes arguments for pytest.
-scenarios:
-	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --example scenario_driver --locked
+scenarios: programs
+	$(CARGO) build $(PROFILE) --workspace --example scenario_driver --locked
 	@scripts/scenarios "$(CARGO_TARGET_DIR)/release" $(SCENARIOS)
 
 ## make redis-libraries: test unmodified Redis libraries against Redis and against a local cluster.
