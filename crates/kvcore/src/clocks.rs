@@ -34,6 +34,8 @@ const SHIFT_MS: u128 = 250;
 
 /// The time within which every live node sends a clock sample.
 const ROUND: Duration = Duration::from_secs(2);
+/// After this much silence, a peer's clock no longer outvotes those of live nodes.
+const STALE_AFTER: Duration = Duration::from_secs(10);
 /// The maximum difference between correct clocks.
 const BEHIND_MS: i128 = 1000;
 
@@ -241,8 +243,8 @@ impl Clocks {
     ///
     /// A silent node's clock is extrapolated from its last sample. If one of `nodes` was never
     /// sampled, or if there are fewer than three, the median is taken over all known clocks, once
-    /// the peers have had time to respond. Departed nodes then only break ties, because nobody can
-    /// correct their clocks.
+    /// the peers have had time to respond. Departed and long-silent nodes then only break ties,
+    /// because their extrapolated clocks drift.
     ///
     /// With an even number of clocks, the earlier of the two middle values is used, unless it is
     /// more than `BEHIND_MS` behind `before_ms`, the previously known time.
@@ -267,7 +269,11 @@ impl Clocks {
             if self.sampling_since.is_some_and(|sampling_since| now.since(sampling_since) < ROUND) {
                 return None;
             }
-            let members = self.others.values().filter(|it| !it.has_departed).filter_map(ahead);
+            let members = self.others.values().filter(|it| !it.has_departed);
+            let is_fresh =
+                |it: &PeerClock| it.last.is_some_and(|(_, at)| now.since(at) < STALE_AFTER);
+            let is_alone = !members.clone().any(|it| is_fresh(it) && it.ahead_ms.is_some());
+            let members = members.filter(|it| is_alone || is_fresh(it)).filter_map(ahead);
             let (min, max) = members.fold((own, own), |(min, max), it| (min.min(it), max.max(it)));
             let clocks = self.others.values().filter_map(ahead).chain([own]);
             known = clocks.map(|it| it.clamp(min, max)).collect();
@@ -356,6 +362,14 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn silent_nodes_do_not_outvote_two_live_nodes() {
+        let (mut clocks, at) = cluster(&[0, 0, 1700, 1700, 1700]);
+        let later = at(0, 30_000);
+        clocks[0].others.get_mut(&node(1)).unwrap().last = Some((later, later));
+        assert!(median(&clocks, 0, &[0, 1], later).abs_diff(NOON + 30_000) <= 1);
     }
 
     #[test]
