@@ -104,8 +104,8 @@ pub struct Settings {
     /// How long both sides keep the data of a failed snapshot transfer that has not resumed. Longer
     /// than a restart, and no longer than a dead node is treated as temporarily absent.
     pub snapshot_retention: Duration,
-    /// The timeout of a leadership transfer under the default election timeout. A transfer that
-    /// times out is aborted and retried.
+    /// The shortest timeout of a leadership transfer. A transfer that times out is aborted and
+    /// retried.
     pub leader_transfer_timeout_min: Duration,
     /// If a sync takes longer than this, the node transfers its leaderships. Scaled.
     pub disk_stall: Duration,
@@ -186,16 +186,16 @@ impl Settings {
         self.election_timeout / u32::try_from(self.election_ticks).expect("a handful of ticks")
     }
 
-    /// Returns how long writes wait for a leadership transfer.
+    /// Returns how long writes wait for a leadership transfer to a voter with this append latency.
     ///
-    /// A longer election timeout implies slow disks or links, and the target needs two syncs: one
-    /// for the log, and one for its vote. If writes resume before the target's vote request
-    /// arrives, the target loses the election, and the partition has no leader for a whole election
-    /// timeout.
+    /// The target needs two round trips and two syncs: for the log, and for its vote. If writes
+    /// resume before its vote request arrives, the target loses the election, and the partition has
+    /// no leader for a whole election timeout. A longer election timeout implies slow disks or
+    /// links, even if an idle partition has not measured them.
     #[must_use]
-    pub fn leader_transfer_timeout(&self) -> Duration {
-        self.leader_transfer_timeout_min
-            + self.election_timeout.saturating_sub(ELECTION_TIMEOUT) / 2
+    pub fn leader_transfer_timeout(&self, latency: Duration) -> Duration {
+        let assumed = self.election_timeout.saturating_sub(ELECTION_TIMEOUT) / 2;
+        (self.leader_transfer_timeout_min + assumed.max(4 * latency)).min(self.no_vote_period())
     }
 
     /// Returns the no-vote period that every follower promises, whatever election timeout its view

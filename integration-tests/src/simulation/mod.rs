@@ -36,6 +36,7 @@ pub mod recovery;
 pub mod report;
 pub mod rng;
 pub mod runner;
+mod slowness;
 mod snapshots;
 pub mod transactions;
 pub mod turn;

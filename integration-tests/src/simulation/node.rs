@@ -14,6 +14,7 @@ use placement::NodeId;
 use super::cores::Cores;
 use super::disk::Disk;
 use super::profile::MILLIS;
+use super::slowness::Slowness;
 use super::transactions::ProcessTransactions;
 use super::world::SimEvent;
 
@@ -112,6 +113,7 @@ pub struct SimNode {
     pub(crate) backlog: Option<VecDeque<SimEvent>>,
     /// Syncs hang until this time.
     pub stalled_until: u64,
+    pub slowness: Slowness,
     /// The node cannot start before this time.
     pub down_until: u64,
     /// Whether the node and its disk are permanently lost.

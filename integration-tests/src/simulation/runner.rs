@@ -48,6 +48,7 @@ impl World {
             let node = &mut self.nodes[number];
             node.stalled_until = 0;
             node.down_until = 0;
+            node.slowness = Default::default();
             let incarnation = node.incarnation;
             self.at(self.now, SimEvent::Resume { node: number, incarnation, one_by_one: false });
             self.at(self.now, SimEvent::Start { node: number });

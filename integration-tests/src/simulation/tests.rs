@@ -12,6 +12,7 @@ mod reviews;
 mod seeds;
 mod shards;
 mod sleep;
+mod slowness;
 mod test_cluster;
 mod timeouts;
 mod transactions;

@@ -197,7 +197,8 @@ impl World {
                     self.deliver(number, Event::DataUnreadable { group, reason });
                 }
                 let digest = (!is_damaged).then_some(digest);
-                let delay = self.rng.within(&(MILLIS..20 * MILLIS));
+                let delay =
+                    self.rng.within(&(MILLIS..20 * MILLIS)) + self.nodes[number].slowness.read;
                 let incarnation = self.nodes[number].incarnation;
                 let event = Event::DigestComputed { group, index, digest };
                 self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
@@ -267,7 +268,7 @@ impl World {
         let is_slow = self.rng.chance(self.setup.profile.slow_per_mille);
         self.counters.prefetches_slow += u64::from(is_slow);
         let delay = if is_slow { 100 * MILLIS..2000 * MILLIS } else { 50 * MICROS..2 * MILLIS };
-        let (delay, incarnation) = (self.rng.within(&delay), node.incarnation);
+        let (delay, incarnation) = (self.rng.within(&delay) + node.slowness.read, node.incarnation);
         let event = Event::Prefetched { ticket, rows };
         self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
     }
@@ -308,8 +309,9 @@ impl World {
             &mut self.rng,
             &mut self.counters,
         );
+        let delay = self.nodes[from].slowness.link + self.nodes[to].slowness.link;
         for (at, envelope) in arrivals {
-            self.at(at, SimEvent::Arrival(envelope));
+            self.at(at + delay, SimEvent::Arrival(envelope));
         }
     }
 
@@ -360,7 +362,7 @@ impl World {
     }
 
     fn start_sync(&mut self, number: usize, sync: SyncId) {
-        let takes = self.rng.within(&self.setup.profile.sync);
+        let takes = self.rng.within(&self.setup.profile.sync) + self.nodes[number].slowness.sync;
         let node = &mut self.nodes[number];
         let incarnation = node.incarnation;
         let through = node.disk.written();

@@ -208,6 +208,7 @@ impl World {
             has_returned: false,
             wipes: 0,
             wall_error_ms: 0,
+            slowness: Default::default(),
         });
         let mut nodes: Vec<SimNode> = nodes.collect();
         if drift > 0 {

@@ -8,6 +8,7 @@ mod peer_requests;
 mod peer_service;
 pub mod service;
 mod start;
+mod stop;
 #[cfg(test)]
 mod tests;
 mod transactions;
@@ -16,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvcore::cluster::Registration;
 use kvcore::decisions::bootstrap::BootstrapSummary;
@@ -24,7 +25,7 @@ use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::event::Alarm;
 use kvcore::group::GroupSummary;
 use kvcore::report::NodeReport;
-use kvcore::{ClusterClock, ClusterId, CoreConfig, Event, Shards};
+use kvcore::{ClusterClock, ClusterId, CoreConfig, Shards};
 use placement::NodeId;
 use storage::snapshot::Snapshots;
 use storage::{Database, DiskGuard, StorageSettings};
@@ -67,15 +68,6 @@ use credentials::maintain_credentials;
 use housekeeping::{run_housekeeping, share_rate_limits, watch_disk, watch_pressure};
 use peer_service::PeerHandler;
 pub use start::{NodeConfig, StartError};
-
-/// Timeout for transferring leaderships. The node then stops regardless.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the core threads and their helper threads to exit.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(4);
-/// Timeout for other tasks to release the store after the core threads have exited.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval for checking whether all leaderships have been transferred.
-const HAND_OVER_POLL: Duration = Duration::from_millis(20);
 
 /// A node's own status.
 #[derive(Clone, Debug)]
@@ -514,49 +506,5 @@ impl Node {
         options: BootstrapOptions,
     ) -> Result<BootstrapSummary, InitError> {
         bootstrap::init(&self.local, &self.peers, &self.seeds, initial_nodes, options).await
-    }
-
-    /// Transfers all leaderships, syncs the store and stops, within ten seconds.
-    pub async fn stop(self) {
-        self.core.deliver(Event::HandOver).await;
-        let deadline = Instant::now() + HAND_OVER_TIMEOUT;
-        while self.has_transferable_leadership() && Instant::now() < deadline {
-            tokio::time::sleep(HAND_OVER_POLL).await;
-        }
-        let left = self.groups.load().leader_count();
-        if left > 0 {
-            tracing::info!("stopping with {left} leaderships that could not be transferred");
-        }
-        self.observing.finish().await;
-        self.router.close();
-        self.watches.stop();
-        let Self {
-            core, database, listener, tasks, threads, router, views, reporter, watches, ..
-        } = self;
-        drop((listener, tasks, router, views, reporter, watches));
-        core.stop();
-        let end = tokio::task::spawn_blocking(move || {
-            // A panic in one of these threads has already aborted the process.
-            threads.into_iter().for_each(|thread| drop(thread.join()));
-            if let Err(error) = database.sync() {
-                tracing::error!(%error, "the final sync failed");
-            }
-            // Aborted tasks release the store shortly afterward.
-            if !database.close(CLOSE_TIMEOUT) {
-                tracing::warn!("the store is still in use");
-            }
-        });
-        if tokio::time::timeout(JOIN_TIMEOUT, end).await.is_err() {
-            tracing::error!("the core thread did not stop in time");
-        }
-    }
-
-    /// Returns whether this node leads a group that has other members.
-    fn has_transferable_leadership(&self) -> bool {
-        let Some(view) = self.local.view().load() else { return false };
-        let groups = self.groups.load();
-        groups
-            .local()
-            .any(|(group, known, _)| known.is_leader && view.state.members(group).len() > 1)
     }
 }

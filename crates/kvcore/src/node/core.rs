@@ -174,7 +174,7 @@ impl<R> Core<R> {
         }
         let next = self.next_tick.min(self.parts.shard.host.lock_deadline());
         if self.parts.hosts().any(Host::is_transferring_leadership) {
-            // A leadership transfer times out in less than a tick.
+            // A leadership transfer can time out in less than a tick.
             return next.min(self.last_turn + self.settings.leader_transfer_timeout_min);
         }
         next

@@ -154,6 +154,9 @@ impl<R> Replica<R> {
             turn.write(WriteOp::DropEntries { group, from, to: old_last.next() });
         }
         self.raft.record_dirty |= terms_changed;
+        if self.raft.is_leader() {
+            self.leadership.latencies.note_appended(&self.raft, turn.now);
+        }
     }
 
     /// Handles a change of leadership or term.

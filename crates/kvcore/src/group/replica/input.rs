@@ -12,7 +12,7 @@ use crate::group::replication::validate;
 use crate::group::snapshot::OfferResult;
 use crate::group::turn::Turn;
 use crate::group::write::throttle;
-use crate::ids::{Generation, GroupId, ReplicaId};
+use crate::ids::{Generation, GroupId, LogIndex, ReplicaId};
 use crate::log_summary::LogSummary;
 use crate::message::{TransferFailure, drop_entries};
 
@@ -102,6 +102,10 @@ impl<R> Replica<R> {
         let sender = message.from;
         if self.raft.is_leader() && self.raft.configuration().contains(ReplicaId(sender)) {
             self.raft.note_alive(ReplicaId(sender), turn);
+            if message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject {
+                let index = LogIndex(message.index);
+                self.leadership.latencies.note_acknowledged(ReplicaId(sender), index, turn);
+            }
         }
         self.proposer.proposals.note_contact();
         self.reads.note_response(&message);

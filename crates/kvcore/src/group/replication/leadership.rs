@@ -15,6 +15,7 @@ use std::time::Duration;
 use raft::eraftpb::{Message, MessageType};
 use xxhash_rust::xxh3::Xxh3;
 
+use super::latency::AppendLatencies;
 use crate::event::Reply;
 use crate::group::raft_group::{RANK_MAX, RaftGroup};
 use crate::group::turn::Turn;
@@ -23,16 +24,21 @@ use crate::rejection::Rejection;
 use crate::settings::Settings;
 use crate::time::Time;
 
+/// After a failed transfer, writes run for this many times as long as they were paused.
+const TRANSFER_BACKOFF: u32 = 4;
+
 /// A leadership transfer in progress.
 #[derive(Debug)]
 struct Transfer<R> {
     since: Time,
+    timeout: Duration,
     reply: Option<R>,
 }
 
 /// The election and lease state that a replica keeps in addition to raft-rs's.
 #[derive(Debug)]
 pub(crate) struct Leadership<R> {
+    pub latencies: AppendLatencies,
     rank: u8,
     /// The time by which all promises from before the restart have expired.
     restart_promise_until: Time,
@@ -40,6 +46,8 @@ pub(crate) struct Leadership<R> {
     promised_until: Option<Time>,
     leader_since: Option<(Term, Time)>,
     transfer: Option<Transfer<R>>,
+    /// When this leader last aborted a transfer, and that transfer's timeout.
+    aborted: Option<(Time, Duration)>,
     /// The term in which a transfer was started. The leader holds no lease in that term.
     no_lease_in: Option<Term>,
     /// A term and its election timeout, in ticks.
@@ -49,11 +57,13 @@ pub(crate) struct Leadership<R> {
 impl<R> Leadership<R> {
     pub fn new(now: Time, rank: u8, settings: &Settings) -> Self {
         Self {
+            latencies: AppendLatencies::default(),
             rank,
             restart_promise_until: now + settings.election_timeout,
             promised_until: None,
             leader_since: None,
             transfer: None,
+            aborted: None,
             no_lease_in: None,
             election_ticks: None,
         }
@@ -87,10 +97,23 @@ impl<R> Leadership<R> {
     /// Records that this replica leads the given term from now on, or does not lead.
     pub fn note_role(&mut self, leader_term: Option<Term>, now: Time) {
         self.leader_since = leader_term.map(|term| (term, now));
+        if leader_term.is_none() {
+            (self.latencies, self.aborted) = Default::default();
+        }
     }
 
     pub fn is_transferring(&self) -> bool {
         self.transfer.is_some()
+    }
+
+    /// Returns whether another transfer may start. The writes that waited for an aborted transfer go first.
+    pub fn may_transfer(&self, now: Time) -> bool {
+        self.transfer.is_none() && self.aborted.is_none_or(|(at, _)| at < now)
+    }
+
+    /// Returns whether only urgent transfers should start, because a transfer has just failed.
+    pub fn is_backing_off(&self, now: Time) -> bool {
+        self.aborted.is_some_and(|(at, timeout)| now < at + timeout * TRANSFER_BACKOFF)
     }
 
     /// Returns whether this replica has led long enough to judge whether another replica should
@@ -191,18 +214,19 @@ impl<R> Leadership<R> {
         }
         raft.gate.set_lease(Time::ZERO);
         self.no_lease_in = Some(raft.term());
-        self.transfer = Some(Transfer { since: turn.now, reply });
+        let timeout = turn.settings.leader_transfer_timeout(self.latencies.of(to));
+        self.transfer = Some(Transfer { since: turn.now, timeout, reply });
         raft.raw.transfer_leader(to.get());
     }
 
     /// Aborts a transfer that has timed out, so that proposals resume.
     pub fn end_overdue_transfer(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
-        let overdue = self.transfer.as_ref().is_some_and(|transfer| {
-            turn.now.since(transfer.since) >= turn.settings.leader_transfer_timeout()
-        });
+        let overdue =
+            self.transfer.as_ref().is_some_and(|it| turn.now.since(it.since) >= it.timeout);
         if overdue && raft.is_leader() {
             raft.raw.raft.abort_leader_transfer();
             let transfer = self.transfer.take().expect("an overdue transfer exists");
+            self.aborted = Some((turn.now, transfer.timeout));
             turn.reply_all(transfer.reply, &Reply::Rejected(Rejection::NotNow));
         }
     }

@@ -2,6 +2,7 @@
 //! of peers.
 
 pub(super) mod heartbeats;
+mod latency;
 pub(super) mod leadership;
 pub(super) mod learner_batches;
 pub(super) mod log_comparison;

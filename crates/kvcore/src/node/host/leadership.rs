@@ -42,7 +42,7 @@ impl<R> Host<R> {
         let mut moves = Vec::new();
         for group in groups {
             let Some(replica) = self.replicas.get(*group) else { continue };
-            if !replica.raft.is_leader() || replica.leadership.is_transferring() {
+            if !replica.raft.is_leader() || !replica.leadership.may_transfer(turn.now) {
                 continue;
             }
             // If all disks are slow, leaderships would otherwise move in circles.
@@ -63,6 +63,8 @@ impl<R> Host<R> {
                 let to = successor(&replica.raft, may_lead)
                     .or_else(|| successor(&replica.raft, is_healthy));
                 moves.extend(to.map(|to| (*group, to)));
+            } else if replica.leadership.is_backing_off(turn.now) {
+                continue;
             } else if avoids_leading && in_progress < in_progress_max {
                 if let Some(to) = successor(&replica.raft, may_lead) {
                     in_progress += 1;
@@ -102,7 +104,8 @@ impl<R> Host<R> {
         let wanted = primary.replica != replica.raft.id
             && replica.leadership.has_led_long_enough(turn.now, turn.settings)
             && replica.raft.configuration().is_staying_voter(primary.replica)
-            && replica.raft.is_caught_up(primary.replica)
+            && (replica.raft.is_caught_up(primary.replica)
+                || replica.leadership.latencies.keeps_up(primary.replica, turn))
             && self.may_lead(primary.node, turn.now)
             && !(self.peers.has_stalled(primary.node, turn.now)
                 && self.peers.has_stalled(self.node, turn.now));

@@ -192,7 +192,9 @@ impl<R> Host<R> {
             GroupStep::LeaveJoint => ConfigurationChange::LeaveJoint,
             GroupStep::Remove(replica) => ConfigurationChange::Remove(replica),
             GroupStep::TransferLeader(to) => {
-                replica.leadership.transfer(&mut replica.raft, to, None, turn);
+                if replica.leadership.may_transfer(turn.now) {
+                    replica.leadership.transfer(&mut replica.raft, to, None, turn);
+                }
                 return;
             }
         };

@@ -1,0 +1,44 @@
+//! Slow disks and links, on all nodes or on a few.
+
+use kvcore::Reply;
+use kvcore::cluster::ClusterCommand;
+
+use super::test_cluster::{TestCluster, group};
+use crate::simulation::profile::{MILLIS, SECONDS};
+use crate::simulation::slowness::Slowness;
+
+impl TestCluster {
+    /// Writes without a pause. Returns the longest time without a leader.
+    fn write_for(&mut self, length: u64) -> u64 {
+        let (end, mut led_at, mut longest) = (self.world.now + length, self.world.now, 0);
+        while self.world.now < end {
+            if let Some(leader) = self.world.leader(group()) {
+                self.put(leader, "k", &self.world.now.to_string());
+                longest =
+                    longest.max(self.world.now - std::mem::replace(&mut led_at, self.world.now));
+            }
+            self.run(4 * MILLIS);
+        }
+        longest
+    }
+}
+
+#[test]
+fn leadership_leaves_and_returns_under_constant_writes() {
+    for (sync, link) in [(10 * MILLIS, 0), (80 * MILLIS, 0), (0, 15 * MILLIS)] {
+        let mut cluster = TestCluster::of(3, 0);
+        for node in &mut cluster.world.nodes {
+            node.slowness = Slowness { sync, link, read: 0 };
+        }
+        let primary = cluster.leader();
+        cluster.write_for(SECONDS);
+        for on in [true, false] {
+            cluster.send_command(ClusterCommand::SetMaintenance { node: cluster.id(primary), on });
+            let leaderless = cluster.write_for(3 * SECONDS);
+            assert!(leaderless < 300 * MILLIS, "{sync}, {link}: {leaderless}");
+            assert_eq!(cluster.leader() != primary, on, "{sync}, {link}");
+        }
+        assert!(!cluster.world.responses.values().any(|it| *it == Reply::Unknown));
+        cluster.heal_and_check();
+    }
+}

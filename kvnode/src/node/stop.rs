@@ -1,0 +1,79 @@
+//! Graceful shutdown.
+
+use std::time::{Duration, Instant};
+
+use kvcore::Event;
+use tokio::time::{sleep, timeout};
+
+use super::Node;
+use crate::runtime::memory::Purpose;
+
+/// Timeout for transferring leaderships. The node then stops regardless.
+pub(super) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the writes that were in progress during the transfers.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the core threads and their helper threads to exit.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for other tasks to release the store after the core threads have exited.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval for checking whether all leaderships have been transferred.
+const HAND_OVER_POLL: Duration = Duration::from_millis(20);
+
+impl Node {
+    /// Transfers all leaderships, syncs the store and stops, within ten seconds.
+    pub async fn stop(self) {
+        self.core.deliver_now(Event::HandOver);
+        let deadline = Instant::now() + HAND_OVER_TIMEOUT;
+        while self.has_transferable_leadership() && Instant::now() < deadline {
+            sleep(HAND_OVER_POLL).await;
+        }
+        let left = self.groups.load().leader_count();
+        if left > 0 {
+            tracing::info!("stopping with {left} leaderships that could not be transferred");
+        } else {
+            let _ = timeout(DRAIN_TIMEOUT, self.drain()).await;
+        }
+        self.observing.finish().await;
+        self.router.close();
+        self.watches.stop();
+        let Self {
+            core, database, listener, tasks, threads, router, views, reporter, watches, ..
+        } = self;
+        drop((listener, tasks, router, views, reporter, watches));
+        core.stop();
+        let end = tokio::task::spawn_blocking(move || {
+            // A panic in one of these threads has already aborted the process.
+            threads.into_iter().for_each(|thread| drop(thread.join()));
+            if let Err(error) = database.sync() {
+                tracing::error!(%error, "the final sync failed");
+            }
+            // Aborted tasks release the store shortly afterward.
+            if !database.close(CLOSE_TIMEOUT) {
+                tracing::warn!("the store is still in use");
+            }
+        });
+        if timeout(JOIN_TIMEOUT, end).await.is_err() {
+            tracing::error!("the core thread did not stop in time");
+        }
+    }
+
+    /// Waits until no write depends on this node. Only the new leaders can commit its last proposals,
+    /// and peers forward writes to it until they know of those leaders.
+    async fn drain(&self) {
+        let is_electing = || self.groups.load().local().any(|(_, it, _)| it.leader.is_none());
+        while is_electing() || self.core.memory().pool(Purpose::Writes).used() > 0 {
+            sleep(HAND_OVER_POLL).await;
+        }
+        let round_trip = self.core.stats().await.slowest_link.map(|(_, it)| it);
+        sleep(HAND_OVER_POLL + 2 * round_trip.unwrap_or_default()).await;
+    }
+
+    /// Returns whether this node leads a group that has other members.
+    fn has_transferable_leadership(&self) -> bool {
+        let Some(view) = self.local.view().load() else { return false };
+        let groups = self.groups.load();
+        groups
+            .local()
+            .any(|(group, known, _)| known.is_leader && view.state.members(group).len() > 1)
+    }
+}
