@@ -119,7 +119,7 @@ pub enum Event<R> {
         group: GroupId,
         /// A bounded number of due rows from the expiry index, earliest first.
         due: Vec<Bytes>,
-        /// If `due` is empty, the next expiry time, in unix milliseconds.
+        /// The expiry time of the next row, in unix milliseconds.
         next_ms: u64,
     },
     /// A view that did not come from a peer's core: the bootstrap view, or a view that the driver
@@ -227,7 +227,7 @@ pub enum Effect<R> {
     /// Deletes a generation's data, which will not be read again, and cancels any transfer into
     /// that generation.
     SweepGeneration { partition: PartitionId, generation: Generation },
-    /// Finds up to [`crate::group::EXPIRED_ROWS_MAX`] expired rows in a partition, then reports
+    /// Finds a partition's first expired rows, up to [`crate::group::EXPIRED_BYTES_MAX`], then reports
     /// `Event::ExpiredFound`.
     FindExpired {
         group: GroupId,
@@ -238,6 +238,7 @@ pub enum Effect<R> {
         from_ms: u64,
         /// The end of the range, inclusive, in unix milliseconds.
         through_ms: u64,
+        rows_max: usize,
     },
     /// Computes the digest of a partition, then reports [`Event::DigestComputed`]. The digest must
     /// cover the store's current state, before any later effect or turn.

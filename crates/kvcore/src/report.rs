@@ -106,7 +106,7 @@ pub struct AlarmReport {
 }
 
 /// The codes of all alarms that nodes report.
-pub const ALARM_CODES: [&str; 17] = [
+pub const ALARM_CODES: [&str; 18] = [
     "forked-epoch",
     "bad-view",
     "unreadable-data",
@@ -124,6 +124,7 @@ pub const ALARM_CODES: [&str; 17] = [
     "data-left-out",
     "locks-stuck",
     "backup-without-cut",
+    "idempotency-limit",
 ];
 
 /// The report on one partition replica.

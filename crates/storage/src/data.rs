@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use kvcore::Generation;
+use kvcore::group::EXPIRED_BYTES_MAX;
 use kvcore::partition::system::Expiration;
 use kvcore::partition::{Need, PartitionDigest, PartitionDigestBuilder, PartitionState, Record};
 use placement::{PartitionBits, PartitionId};
@@ -125,11 +126,12 @@ impl Database {
         options.set_iterate_upper_bound(range.to);
         let mut iterator = self.inner.db.raw_iterator_cf_opt(self.family(Family::Data), options);
         iterator.seek_to_first();
-        let (mut due, mut next_ms) = (Vec::new(), u64::MAX);
+        let (mut due, mut next_ms, mut bytes) = (Vec::new(), u64::MAX, 0);
         while let Some(key) = iterator.key() {
             let row = Bytes::copy_from_slice(&key[DATA_PREFIX_BYTES..]);
             let Some(at_ms) = Expiration::parse(&row).map(|due| due.at_ms) else { break };
-            if at_ms > through_ms || due.len() == rows_max {
+            bytes += row.len();
+            if at_ms > through_ms || due.len() == rows_max || bytes > EXPIRED_BYTES_MAX {
                 next_ms = at_ms;
                 break;
             }

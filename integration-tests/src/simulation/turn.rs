@@ -165,7 +165,7 @@ impl World {
                     return Err(Violation::new("I9", details));
                 }
             }
-            Effect::FindExpired { group, generation, from_ms, through_ms } => {
+            Effect::FindExpired { group, generation, from_ms, through_ms, rows_max: _ } => {
                 let partition = group.partition().expect("nothing in group 0 expires");
                 let rows = self.nodes[number].disk.visible().data.get(&(partition, generation));
                 let found = rows.map(|rows| rows.expired(from_ms, through_ms, EXPIRED_ROWS_MAX));

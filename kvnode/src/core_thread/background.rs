@@ -23,7 +23,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use kvcore::group::EXPIRED_ROWS_MAX;
 use kvcore::partition::PartitionState;
 use kvcore::snapshot::BuiltSnapshot;
 use kvcore::{Event, Generation, GroupId, LogIndex, SnapshotId};
@@ -39,7 +38,7 @@ use crate::runtime::fatal::AbortOnPanic;
 #[derive(Debug)]
 pub(super) enum Job {
     FetchEntries { group: GroupId, low: LogIndex, high: LogIndex, bytes_max: u64 },
-    FindExpired { group: GroupId, generation: Generation, times_ms: (u64, u64) },
+    FindExpired { group: GroupId, generation: Generation, times_ms: (u64, u64), rows_max: usize },
     BuildSnapshot { group: GroupId, is_streamed: bool },
     DropSnapshot { id: SnapshotId },
     SweepGeneration { partition: PartitionId, generation: Generation },
@@ -280,8 +279,8 @@ impl WorkerContext {
                     Err(error) => store_failed(&error),
                 }
             }
-            Job::FindExpired { group, generation, times_ms } => {
-                self.find_expired(group, generation, times_ms);
+            Job::FindExpired { group, generation, times_ms, rows_max } => {
+                self.find_expired(group, generation, times_ms, rows_max);
             }
             Job::BuildSnapshot { group, is_streamed } => {
                 let snapshot = self.build(group, is_streamed).map(Box::new);
@@ -298,9 +297,15 @@ impl WorkerContext {
         }
     }
 
-    fn find_expired(&self, group: GroupId, generation: Generation, times_ms: (u64, u64)) {
+    fn find_expired(
+        &self,
+        group: GroupId,
+        generation: Generation,
+        times_ms: (u64, u64),
+        rows_max: usize,
+    ) {
         let Some(partition) = group.partition() else { return };
-        match self.database.expired(partition, generation, times_ms, EXPIRED_ROWS_MAX) {
+        match self.database.expired(partition, generation, times_ms, rows_max) {
             Ok((due, next_ms)) => {
                 self.core.deliver_blocking(Event::ExpiredFound { group, due, next_ms })
             }

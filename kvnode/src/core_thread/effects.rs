@@ -142,9 +142,9 @@ impl Executor {
                 self.snapshots.cancel(GroupId::of_partition(partition), generation);
                 self.background.start(Job::SweepGeneration { partition, generation });
             }
-            Effect::FindExpired { group, generation, from_ms, through_ms } => {
+            Effect::FindExpired { group, generation, from_ms, through_ms, rows_max } => {
                 let times_ms = (from_ms, through_ms);
-                self.background.start(Job::FindExpired { group, generation, times_ms });
+                self.background.start(Job::FindExpired { group, generation, times_ms, rows_max });
             }
             Effect::ComputeDigest {
                 group,

@@ -178,7 +178,7 @@ pub(super) async fn run_housekeeping(
     reporter: Reporter,
     snapshots: SnapshotSource,
 ) {
-    let ReporterParts { core, database, .. } = reporter.parts().clone();
+    let ReporterParts { core, database, alarms, .. } = reporter.parts().clone();
     let mut last_summary = (None, Instant::now());
     loop {
         let store = database.clone();
@@ -193,6 +193,7 @@ pub(super) async fn run_housekeeping(
         if last_summary.0 != Some(busy_turns) || last_summary.1.elapsed() >= SUMMARIES_AGE_MAX {
             last_summary = (Some(busy_turns), Instant::now());
             reporter.note_summaries(core.summaries().await);
+            super::backlogs::publish(&reporter.summaries(), &alarms);
         }
         reporter.note_requests();
         snapshots.expire_idle();

@@ -1,5 +1,6 @@
 //! A running node: the composition root.
 
+mod backlogs;
 mod compaction;
 mod credentials;
 mod fence;

@@ -65,6 +65,8 @@ pub enum AlarmCondition {
     TlsOptional,
     /// Locks cannot be recovered, because their transactions' homes are unavailable.
     LocksStuck,
+    /// A partition that this node leads has too many idempotency records.
+    IdempotencyLimit,
 }
 
 impl AlarmCondition {
@@ -77,6 +79,7 @@ impl AlarmCondition {
             Self::CredentialsUnusable => "credentials-unusable",
             Self::TlsOptional => "tls-optional",
             Self::LocksStuck => "locks-stuck",
+            Self::IdempotencyLimit => "idempotency-limit",
         }
     }
 }
@@ -119,6 +122,16 @@ impl Alarms {
             None => conditions.remove(&kind),
         };
         before != reason
+    }
+
+    /// Like [`Alarms::set_condition`], and logs when the condition begins and ends.
+    pub(crate) fn set_and_log(&self, kind: AlarmCondition, reason: Option<String>) {
+        match (self.conditions().contains_key(&kind), &reason) {
+            (false, Some(reason)) => tracing::warn!(alarm = kind.code(), "{reason}"),
+            (true, None) => tracing::info!(alarm = kind.code(), "the alarm is cleared"),
+            (false, None) | (true, Some(_)) => {}
+        }
+        self.set_condition(kind, reason);
     }
 
     /// Returns the notices that have not expired.

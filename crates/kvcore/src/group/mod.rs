@@ -31,6 +31,8 @@ pub(crate) use replication::leadership::successor;
 pub(crate) use replication::learner_batches::LearnerBatches;
 pub use snapshot::TransferState;
 pub(crate) use turn::{ClusterFreeSpace, CompletedSyncs, Turn};
-pub use write::expiry::EXPIRED_ROWS_MAX;
+pub use write::expiry::EXPIRED_BYTES_MAX;
+#[cfg(test)]
+pub(crate) use write::expiry::EXPIRY_BATCH_ROWS;
 pub use write::proposals::LOCK_WAIT_MAX;
 pub(crate) use write::proposals::{GroupCommand, Waiter};

@@ -106,6 +106,12 @@ impl Events {
         self.are_kept() && self.with_touches
     }
 
+    /// Returns the number of events that wait to be removed.
+    #[must_use]
+    pub fn backlog(&self) -> u64 {
+        self.after.get().saturating_sub(self.removed.get())
+    }
+
     /// Returns whether a `TrimEvents` command is due at `clock_ms`.
     #[must_use]
     pub fn need_trim(&self, clock_ms: u64) -> bool {

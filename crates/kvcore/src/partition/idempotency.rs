@@ -26,6 +26,14 @@ const BATCHES_MAX: u64 = IDEMPOTENCY_RECORDS_MAX / 10 * 9;
 /// rejections on their own.
 const VALUES_MAX: u64 = IDEMPOTENCY_RECORDS_MAX / 2;
 
+impl PartitionState {
+    /// Returns the weight of the idempotency records, relative to the weight at which rejections begin.
+    #[must_use]
+    pub fn idempotency_usage(&self) -> f64 {
+        self.idempotency_records as f64 / BATCHES_MAX as f64
+    }
+}
+
 /// Executes the writes with `execute`, unless they are a retry. `row` is the key of their
 /// idempotency record.
 pub(super) fn apply<R: Records>(

@@ -70,6 +70,18 @@ const COUNTERS: &[(&str, &str)] = &[
 
 const GAUGES: &[(&str, &str)] = &[
     (
+        "ringkv_events_backlog",
+        "Old watch events that wait to be removed, in the partitions that this node leads.",
+    ),
+    (
+        "ringkv_expiry_lag_seconds",
+        "How far the removal of expired rows is behind, at most, in the partitions that this node leads.",
+    ),
+    (
+        "ringkv_idempotency_usage_ratio",
+        "The highest usage of the limit of idempotency keys, in the partitions that this node leads.",
+    ),
+    (
         "ringkv_background_bytes_per_second_limit",
         "The rate that the pacer allows background work; infinite without clients.",
     ),

@@ -178,6 +178,7 @@ impl StateMachine {
                     retention.note_trimmed();
                 }
                 changes.first_expiry_ms.inspect(|at_ms| expiry.note_expiry(*at_ms));
+                expiry.note_written(changes.expiring_rows, state.clock_ms);
                 Ok(Ok(Outcomes::Partition(outcomes)))
             }
         }

@@ -44,6 +44,8 @@ pub(crate) struct WriteOverlay {
 pub(crate) struct EntryChanges {
     /// The earliest expiry time that the entry has written, in Unix milliseconds.
     pub first_expiry_ms: Option<u64>,
+    /// The rows that it has added to the expiry index.
+    pub expiring_rows: usize,
     /// The keys whose records it has deleted.
     pub removed: LockMask,
     /// The keys whose records it has changed without giving them a new version.
@@ -231,6 +233,7 @@ impl<R, S: Store> Records for TurnRecords<'_, '_, R, S> {
         if let Some(expiration) = Expiration::parse(&row) {
             let first = &mut self.overlay.changes.first_expiry_ms;
             *first = Some(first.unwrap_or(u64::MAX).min(expiration.at_ms));
+            self.overlay.changes.expiring_rows += 1;
         }
         self.change(RowKind::System, row, Some(value));
     }

@@ -62,6 +62,7 @@ impl<R> Replica<R> {
             difference: self.verifier.difference(&self.raft),
             is_set_aside: self.raft.is_set_aside(),
             is_disputed: self.log_matcher.is_disputed(),
+            expiry_lag: self.expiry.lag(),
         }
     }
 

@@ -1,5 +1,7 @@
 //! The summary that a replica exposes to the rest of the node.
 
+use std::time::Duration;
+
 use placement::NodeId;
 
 use crate::cluster::SurvivingReplica;
@@ -55,6 +57,8 @@ pub struct GroupSummary {
     /// Whether the log contradicts that of a leader that has no majority, or that this replica does
     /// not follow.
     pub is_disputed: bool,
+    /// How far this leader is behind with the removal of expired rows.
+    pub expiry_lag: Duration,
 }
 
 impl GroupSummary {

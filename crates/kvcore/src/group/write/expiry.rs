@@ -3,6 +3,9 @@
 //! The leader proposes a command that lists the expired rows, so that all replicas remove them at
 //! the same log index. Readers do not wait for the removal: they compare expiry times with the
 //! partition's clock.
+//!
+//! Removal is slow enough not to delay clients, but never slower than their writes: while rows are
+//! due, each new expiring row earns credit for further removals.
 
 use std::time::Duration;
 
@@ -17,9 +20,14 @@ use crate::partition::Command;
 use crate::partition::system::Expiration;
 use crate::time::Time;
 
-/// The maximum number of rows that one command removes. That is about a millisecond of work, so
-/// other commands are not delayed for long.
-pub const EXPIRED_ROWS_MAX: usize = 128;
+/// The rows that one command removes without credit. That is about a millisecond of work.
+pub(crate) const EXPIRY_BATCH_ROWS: usize = 128;
+/// The credit that a new row earns. It exceeds one so that a backlog drains.
+const CREDIT_PER_ROW: usize = 2;
+/// The most credit that one command uses.
+const CREDIT_MAX: usize = 8192;
+/// The maximum bytes of row keys in one command.
+pub const EXPIRED_BYTES_MAX: usize = 1 << 20;
 /// A search or a command that has not completed within this time is considered lost in a leader
 /// change.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,6 +46,10 @@ pub(crate) struct ExpiryTracker {
     found_ms: u64,
     /// When the search in progress started. Stays set until the rows that it found are removed.
     in_progress_since: Option<Time>,
+    /// The rows that the next command may remove beyond its batches.
+    credit: usize,
+    /// How long the first row that the last search left behind had been due.
+    lag_ms: u64,
 }
 
 impl ExpiryTracker {
@@ -46,6 +58,23 @@ impl ExpiryTracker {
     pub fn note_expiry(&mut self, at_ms: u64) {
         self.next_ms = self.next_ms.min(at_ms);
         self.removed_ms = self.removed_ms.min(at_ms);
+    }
+
+    /// Records that an entry at `clock_ms` has written this many expiring rows.
+    pub fn note_written(&mut self, rows: usize, clock_ms: u64) {
+        if self.next_ms() <= clock_ms {
+            self.credit = (self.credit + CREDIT_PER_ROW * rows).min(CREDIT_MAX);
+        }
+    }
+
+    /// Returns whether writes have earned a command of their own.
+    pub fn has_credit(&self) -> bool {
+        self.credit >= EXPIRY_BATCH_ROWS
+    }
+
+    /// Returns how far removal is behind.
+    pub fn lag(&self) -> Duration {
+        Duration::from_millis(self.lag_ms)
     }
 
     /// Returns when the leader must search again, in Unix milliseconds, or 0 while a search is in
@@ -85,7 +114,7 @@ impl ExpiryTracker {
     pub fn note_removed(&mut self, clock_ms: u64) {
         // Do not skip rows that were written after the search started.
         let removed_ms = self.found_ms.min(clock_ms).min(self.next_ms).max(self.removed_ms);
-        *self = Self { removed_ms, ..Self::default() };
+        *self = Self { removed_ms, credit: self.credit, lag_ms: self.lag_ms, ..Self::default() };
     }
 
     /// Resets the tracker after a snapshot or a leader change.
@@ -109,16 +138,17 @@ impl ExpiryTracker {
         self.is_late(raft.partition_ms(turn))
     }
 
-    /// Requests a search for expired rows from the driver.
-    pub fn start_search<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+    /// Requests a search for this many batches of expired rows, and for those that writes have earned.
+    pub fn start_search<R>(&mut self, raft: &RaftGroup, batches: usize, turn: &mut Turn<'_, R>) {
         self.note_search_started(turn.now);
         let (group, generation) = (raft.group, raft.log().record.generation);
         let (from_ms, through_ms) = (self.removed_ms, raft.partition_ms(turn));
-        turn.effects.push(Effect::FindExpired { group, generation, from_ms, through_ms });
+        let rows_max = batches * EXPIRY_BATCH_ROWS + std::mem::take(&mut self.credit);
+        turn.effects.push(Effect::FindExpired { group, generation, from_ms, through_ms, rows_max });
     }
 
-    /// Proposes the removal of the `due` rows that a search found. If it found none, `next_ms` is
-    /// the next expiry time.
+    /// Proposes the removal of the `due` rows that a search found. `next_ms` is the expiry time of
+    /// the next row.
     pub fn search_completed<R>(
         &mut self,
         raft: &RaftGroup,
@@ -127,6 +157,7 @@ impl ExpiryTracker {
         next_ms: u64,
         turn: &mut Turn<'_, R>,
     ) {
+        self.lag_ms = raft.partition_ms(turn).saturating_sub(next_ms);
         let Some(last) = due.last().and_then(Expiration::parse) else {
             self.note_nothing_before(next_ms);
             return;

@@ -75,6 +75,16 @@ impl GroupCommand {
         matches!(self, Self::Partition(Command::Transaction(step)) if !step.needs_admission())
     }
 
+    /// Returns whether the command removes what writes leave behind. A leader has one of each kind in flight.
+    pub fn is_cleanup(&self) -> bool {
+        matches!(
+            self,
+            Self::Partition(
+                Command::Expire { .. } | Command::TrimEvents | Command::Truncate { .. }
+            )
+        )
+    }
+
     /// Returns whether the command is a client write.
     pub fn changes_keys(&self) -> bool {
         matches!(self, Self::Partition(command) if command.changes_keys())

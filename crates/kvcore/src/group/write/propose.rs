@@ -109,7 +109,8 @@ impl<R> Proposer<R> {
             Some(rejection)
         } else if let Some(rejection) = reject_if_disk_full(raft, &command, turn) {
             Some(rejection)
-        } else if self.waiting.commands.len() >= turn.settings.proposals_per_group_max
+        } else if (self.waiting.commands.len() >= turn.settings.proposals_per_group_max
+            && !command.is_cleanup())
             || (self.proposals.is_stalled() && command.changes_keys())
         {
             Some(Reply::Rejected(Rejection::Overloaded))

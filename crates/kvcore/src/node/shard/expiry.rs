@@ -26,7 +26,8 @@ impl Default for ExpiryRound {
 }
 
 impl ExpiryRound {
-    /// Starts a search for expired rows in the next few partitions that this shard leads.
+    /// Starts a search for expired rows in the next few partitions that this shard leads, and in
+    /// those whose writes have earned one.
     pub fn tick<R>(&mut self, host: &mut Host<R>, turn: &mut Turn<'_, R>) {
         if turn.level < Level::TTL_AND_BATCHES {
             return;
@@ -34,19 +35,26 @@ impl ExpiryRound {
         let all = host.replicas.awake_after(self.last);
         let [searches, late_searches] =
             [SEARCHES_PER_TICK, LATE_SEARCHES_PER_TICK].map(|it| host.shards().share(it));
-        let mut due: Vec<GroupId> = Vec::new();
+        let (mut due, mut scheduled, mut late) = (Vec::new(), 0, 0);
         for replica in all.filter(|replica| replica.expiry.has_expired(&replica.raft, turn)) {
-            if due.len() < searches || replica.expiry.is_removal_late(&replica.raft, turn) {
-                due.push(replica.raft.group);
-            }
-            if due.len() == late_searches {
-                break;
+            let is_late = replica.expiry.is_removal_late(&replica.raft, turn);
+            if scheduled < if is_late { late_searches } else { searches } {
+                (scheduled, late) = (scheduled + 1, late + usize::from(is_late));
+                self.last = replica.raft.group;
+                due.push((replica.raft.group, is_late));
+            } else if replica.expiry.has_credit() {
+                due.push((replica.raft.group, false));
             }
         }
-        for group in due {
-            self.last = group;
+        // A few late partitions share the batches that many would get.
+        let spare = (late_searches - scheduled) / late.max(1);
+        for (group, is_late) in due {
             if let Some(replica) = host.replicas.get_mut(group) {
-                replica.expiry.start_search(&replica.raft, turn);
+                replica.expiry.start_search(
+                    &replica.raft,
+                    if is_late { 1 + spare } else { 1 },
+                    turn,
+                );
             }
         }
     }

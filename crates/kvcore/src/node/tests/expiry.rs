@@ -43,7 +43,7 @@ fn expired_keys_are_hidden_from_readers_and_then_removed_from_every_replica() {
     let (mut trio, leader) = with_leader(0);
     let received_ms = trio.cluster_ms(leader);
     let mut last = 0;
-    for number in 0..crate::group::EXPIRED_ROWS_MAX + 10 {
+    for number in 0..crate::group::EXPIRY_BATCH_ROWS + 10 {
         let text = format!("w{number}");
         let idempotency_key =
             IdempotencyKey { text, position: 0, received_ms, window_ms: 19_000, is_packed: false };
@@ -85,6 +85,22 @@ fn a_new_leader_removes_expired_keys_and_keeps_idempotency_records() {
     assert_eq!(write(&mut trio, next, put("0", 1500, Some(idempotency_key))), expected(true));
     let others: Vec<usize> = (0..3).filter(|&number| number != leader).collect();
     until_empty(&mut trio, &others);
+}
+
+#[test]
+fn removal_keeps_pace_with_writes() {
+    const PER_TICK: u64 = 1000;
+    let (mut trio, leader) = with_leader(0);
+    write(&mut trio, leader, put("0", 100, None));
+    for tick in 0..20 {
+        for number in 0..PER_TICK {
+            let command = put(&format!("{tick}-{number}"), 100, None);
+            trio.send(leader, |reply| Event::write(PARTITION, command, reply));
+        }
+        trio.run_for(Duration::from_millis(100));
+    }
+    let state = trio.summary(leader, group()).expect("it is there").state;
+    assert!(state.version.get() > 18 * PER_TICK && state.expiring < 6 * PER_TICK, "{state:?}");
 }
 
 const HOUR_MS: u64 = 3_600_000;

@@ -13,7 +13,6 @@ use raft::eraftpb::Entry;
 
 use crate::cluster::ClusterState;
 use crate::event::{Effect, Event};
-use crate::group::EXPIRED_ROWS_MAX;
 use crate::ids::{Generation, GroupId, ReplicaId};
 use crate::partition::{
     Need, PartitionDigest, PartitionDigestBuilder, PartitionState, Record, RecordMap,
@@ -101,11 +100,11 @@ impl MemoryStore {
                 let entries = self.log.range(range).map(|(_, it)| it.clone());
                 Event::EntriesFetched { group, low, entries: entries.take_while(fits).collect() }
             }
-            Effect::FindExpired { group, generation, from_ms, through_ms } => {
+            Effect::FindExpired { group, generation, from_ms, through_ms, rows_max } => {
                 let partition = group.partition().expect("nothing in group 0 expires");
                 let system = self.rows(partition, generation.system());
                 let rows = RecordMap { system, ..RecordMap::default() };
-                let (due, next_ms) = rows.expired(from_ms, through_ms, EXPIRED_ROWS_MAX);
+                let (due, next_ms) = rows.expired(from_ms, through_ms, rows_max);
                 Event::ExpiredFound { group, due, next_ms }
             }
             Effect::ComputeDigest { group, index, generation, state, .. } => {
