@@ -199,6 +199,15 @@ groups:
           summary: "{{ $value }} moves of a plan are blocked."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvplanblocked
 
+      # Five minutes covers a node that is briefly too busy to copy or compare.
+      - alert: RingkvMoveStalled
+        expr: max by (cluster, job) (ringkv_alarms_active{code="move-stalled"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A plan waits for a node that is up but makes no progress.
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvmovestalled
+
       # Nodes adopt a ring within seconds. Ten minutes covers a node that is restarting.
       - alert: RingkvEpochNotAdopted
         expr: max by (cluster, job) (ringkv_ring_epoch) - min by (cluster, job) (ringkv_ring_epoch) > 0

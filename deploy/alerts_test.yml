@@ -173,6 +173,7 @@ tests:
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="history-differs"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="duplicate-node"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="unreadable-data"}', values: '0 1x1600' }
+      - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="move-stalled"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="disk-full"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="credentials-unusable"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="tls-optional"}', values: '0 1x1600' }
@@ -203,6 +204,7 @@ tests:
           - { labels: '{alertname="RingkvFaultyMember"}', value: 1 }
           - { labels: '{alertname="RingkvHistoryDiffers"}', value: 1 }
           - { labels: '{alertname="RingkvMembershipUnavailable"}', value: 1 }
+          - { labels: '{alertname="RingkvMoveStalled"}', value: 1 }
           - { labels: '{alertname="RingkvNodeMisconfigured"}', value: 1 }
           - { labels: '{alertname="RingkvNotRepaired"}', value: 1 }
           - { labels: '{alertname="RingkvPlanBlocked"}', value: 1 }

@@ -19,6 +19,7 @@
 
 mod advance;
 mod budget;
+mod comparison;
 mod estimate;
 mod gate;
 mod ids;
@@ -29,10 +30,12 @@ mod reconcile;
 mod rollback;
 pub mod since;
 mod stage;
+mod stall;
 mod why;
 
 pub use advance::{Advance, AdvanceContext, Progress, next_advance, verification_wanted};
 pub use budget::{Budget, admit};
+pub use comparison::ComparisonRoles;
 pub use estimate::{Estimate, Meter, transferred_bytes};
 pub use gate::{Gate, PublishObstacle, RetireObstacle, may_publish, may_retire};
 pub use ids::{LogIndex, Member, PlanId, ReplicaId};
@@ -44,6 +47,7 @@ pub use plan::{Phase, Plan, PlanKind, Signals};
 pub use reconcile::{ChangeObstacle, Desired, GroupStep, LAG_MAX, Next, reconcile};
 pub use rollback::{EarlierGate, installation_wanted};
 pub use stage::{AbortReason, Obstacle, OutOfOrder, Stage, Step, Transition};
+pub use stall::{Awaited, WaitContext};
 pub use why::{Explanation, Remedy, grace_period_commands, readable_bytes, why};
 
 #[cfg(test)]

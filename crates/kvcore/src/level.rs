@@ -164,6 +164,8 @@ impl Level {
     pub const PACKED_RESULTS: Self = Self(16);
     /// Clients can open a multiplexed stream with `Upgrade`.
     pub const UPGRADED_STREAMS: Self = Self(16);
+    /// Leaders report what their stalled moves wait for.
+    pub const STALL_REPORTS: Self = Self(16);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::WOUND_WAIT;

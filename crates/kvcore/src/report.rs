@@ -106,7 +106,7 @@ pub struct AlarmReport {
 }
 
 /// The codes of all alarms that nodes report.
-pub const ALARM_CODES: [&str; 18] = [
+pub const ALARM_CODES: [&str; 19] = [
     "forked-epoch",
     "bad-view",
     "unreadable-data",
@@ -125,6 +125,7 @@ pub const ALARM_CODES: [&str; 18] = [
     "locks-stuck",
     "backup-without-cut",
     "idempotency-limit",
+    "move-stalled",
 ];
 
 /// The report on one partition replica.
@@ -188,6 +189,9 @@ pub struct RaftReport {
     /// How far the partition's time is ahead of the wall clock.
     #[serde(with = "Since::<9>")]
     pub clock_offset: ClockOffset,
+    /// What the partition's moves have long been waiting for. Only a leader reports it.
+    #[serde(with = "Since::<16>")]
+    pub stalled_on: Option<migration::Awaited>,
 }
 
 impl RaftReport {
@@ -229,6 +233,7 @@ impl RaftReport {
             read_only_until_ms: summary.state.offset.to_wall(summary.state.read_only_until_ms),
             is_set_aside: summary.is_set_aside,
             clock_offset: summary.state.offset,
+            stalled_on: summary.stalled_on.filter(|_| level >= Level::STALL_REPORTS),
         }
     }
 }

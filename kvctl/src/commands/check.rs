@@ -497,6 +497,8 @@ fn alarms(status: &ClusterStatus) -> Line {
                 | "node-renamed"
                 | "recovery-ignored"
                 | "backup-without-cut"
+                | "idempotency-limit"
+                | "move-stalled"
         )
     };
     let finding = |alarm: &Alarm| {

@@ -13,6 +13,7 @@ use storage::{Database, DiskGuard, WriteMeter};
 use tokio::sync::watch;
 
 use crate::core_handle::{Activity, CoreHandle, KeptCuts};
+use crate::observability::alarms::AlarmCondition;
 use crate::observability::log_once::LogOnce;
 use crate::rate_limits::Limiter;
 use crate::router::Router;
@@ -20,6 +21,7 @@ use crate::runtime::clock::next_second;
 use crate::runtime::memory::{Memory, Purpose};
 use crate::snapshot::SnapshotSource;
 use crate::status::node_report::{Reporter, ReporterParts};
+use crate::status::stalls;
 
 /// Interval for checking the store and the replicas.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
@@ -194,6 +196,9 @@ pub(super) async fn run_housekeeping(
             last_summary = (Some(busy_turns), Instant::now());
             reporter.note_summaries(core.summaries().await);
             super::backlogs::publish(&reporter.summaries(), &alarms);
+            let stalled =
+                router.view().and_then(|view| stalls::alarm(&view, &reporter.summaries()));
+            alarms.set_and_log(AlarmCondition::MoveStalled, stalled);
         }
         reporter.note_requests();
         snapshots.expire_idle();

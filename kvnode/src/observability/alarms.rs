@@ -67,6 +67,8 @@ pub enum AlarmCondition {
     LocksStuck,
     /// A partition that this node leads has too many idempotency records.
     IdempotencyLimit,
+    /// A move makes no progress in a partition that this node leads.
+    MoveStalled,
 }
 
 impl AlarmCondition {
@@ -80,6 +82,7 @@ impl AlarmCondition {
             Self::TlsOptional => "tls-optional",
             Self::LocksStuck => "locks-stuck",
             Self::IdempotencyLimit => "idempotency-limit",
+            Self::MoveStalled => "move-stalled",
         }
     }
 }

@@ -50,17 +50,17 @@ pub fn next_step(
     let lost = || {
         "partitions have no replica left: `kvctl recover --restart-empty` restarts them without keys".to_owned()
     };
-    let left_out = || {
+    let alarm = |code: &str| {
         let mut alarms =
             nodes.iter().filter_map(|node| node.info.as_ref()).flat_map(|it| &it.alarms);
-        Some(alarms.find(|it| it.code == Notice::DataLeftOut.code())?.detail.clone())
+        Some(alarms.find(|it| it.code == code)?.detail.clone())
     };
     let evicted = view.state.evicted_members().len();
     let has_evicted_owners = evicted == view.state.ring.nodes().len();
     let is_evicting = evicted > 0 && !has_evicted_owners;
     let evict = || "wait a few seconds: evicted nodes are being removed from the ring".to_owned();
     let refill = || "start more nodes, then `kvctl join`: the owners were evicted".to_owned();
-    left_out()
+    alarm(Notice::DataLeftOut.code())
         .or_else(|| reconnect(view, nodes, reports))
         .or_else(|| restart(view, nodes, availability, reports))
         .or_else(|| availability.without_majority.iter().any(is_lost).then(lost))
@@ -70,6 +70,7 @@ pub fn next_step(
         .or_else(|| (availability.partitions_electing > 0).then(elect))
         .or_else(|| free_space(nodes))
         .or_else(|| alarm_advice(nodes, "history-differs"))
+        .or_else(|| alarm(AlarmCondition::MoveStalled.code()))
         .or_else(|| plan.and_then(|plan| plan_step(view, plan)))
         .or_else(|| is_evicting.then(evict))
         .or_else(|| staged(view))

@@ -18,6 +18,7 @@ pub(crate) mod preconditions;
 pub mod preview;
 mod risks;
 pub mod sizes;
+pub(crate) mod stalls;
 mod timing;
 pub mod words;
 

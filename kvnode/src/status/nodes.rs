@@ -145,8 +145,9 @@ pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> V
         let Some(report) = reports.get(&node.id) else { continue };
         alarms.extend(report.alarms.iter().map(|it| {
             let Alarm { code, detail } = alarm(it, Some(view));
-            // `Unrepaired` is about another node than the node that raises it.
-            let is_own = code != AlarmCondition::Unrepaired.code();
+            // These alarms are about another node than the node that raises them.
+            let about_others = [AlarmCondition::Unrepaired, AlarmCondition::MoveStalled];
+            let is_own = about_others.iter().all(|it| it.code() != code);
             Alarm { code, detail: if is_own { format!("{}: {detail}", node.name) } else { detail } }
         }));
     }

@@ -376,7 +376,9 @@ fn explain(view: &View, plan: &Plan, it: &Move, reports: &Reports) -> migration:
     if let Some(explanation) = needed.and_then(|node| explain_unreachable(view, node, reports)) {
         return explanation;
     }
-    set_aside(view, it, reports).unwrap_or_else(|| why_move(view, plan, it))
+    set_aside(view, it, reports)
+        .or_else(|| super::stalls::explain(view, it, reports))
+        .unwrap_or_else(|| why_move(view, plan, it))
 }
 
 /// Verification and the swap wait for every owner that stays, and a replica that is set aside never

@@ -240,6 +240,12 @@ impl<R> Core<R> {
     pub fn node_stats(&self, now: Time) -> NodeStats {
         let host = &self.parts.shard.host;
         let down = self.view().map(|view| view.down_or_evicted()).unwrap_or_default();
+        // A replica that waits for its first snapshot does not know yet that it is a learner.
+        let is_owner = |it: &&Replica<R>| {
+            self.view().is_some_and(|view| {
+                view.members(it.raft.group).iter().any(|owner| owner.replica == it.raft.id)
+            })
+        };
         NodeStats {
             typical_sync: self.parts.disk.typical_sync(now),
             slowest_link: self.clocks.slowest_link(now),
@@ -248,7 +254,11 @@ impl<R> Core<R> {
                 .into_iter()
                 .filter(|node| host.peers.is_healthy(*node, now))
                 .collect(),
-            catching_up: self.replicas().map(|it| u32::from(it.is_catching_up())).sum(),
+            catching_up: self
+                .replicas()
+                .filter(is_owner)
+                .map(|it| u32::from(it.is_catching_up()))
+                .sum(),
         }
     }
 

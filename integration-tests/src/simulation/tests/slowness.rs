@@ -2,6 +2,7 @@
 
 use kvcore::Reply;
 use kvcore::cluster::ClusterCommand;
+use migration::{Awaited, Step};
 
 use super::test_cluster::{TestCluster, group};
 use crate::simulation::profile::{MILLIS, SECONDS};
@@ -41,4 +42,33 @@ fn leadership_leaves_and_returns_under_constant_writes() {
         assert!(!cluster.world.responses.values().any(|it| *it == Reply::Unknown));
         cluster.heal_and_check();
     }
+}
+
+const HUNG_READS: Slowness = Slowness { sync: 0, link: 0, read: 3600 * SECONDS };
+
+#[test]
+fn a_node_whose_reads_hang_is_replaced() {
+    let mut cluster = TestCluster::of(3, 1);
+    let sick = cluster.leader();
+    cluster.write(sick, "k", "v");
+    cluster.run(SECONDS);
+    cluster.world.nodes[sick].slowness = HUNG_READS;
+    let plan = cluster.plan(&[cluster.replace(sick, 3)]);
+    cluster.await_step(Step::Serving);
+    cluster.end_grace(plan);
+    cluster.await_end(plan);
+    cluster.heal_and_check();
+}
+
+#[test]
+fn the_gate_waits_for_a_staying_owner_and_names_it() {
+    let mut cluster = TestCluster::of(3, 1);
+    let [sick, old] = cluster.followers()[..] else { panic!("there are two followers") };
+    cluster.world.nodes[sick].slowness = HUNG_READS;
+    cluster.plan(&[cluster.replace(old, 3)]);
+    cluster.run(30 * SECONDS);
+    cluster.await_step(Step::CatchingUp);
+    let leader = cluster.world.summary(cluster.leader(), group()).expect("it leads");
+    assert_eq!(leader.stalled_on, Some(Awaited::Digest(cluster.id(sick))));
+    cluster.heal_and_check();
 }

@@ -2,4 +2,6 @@
 
 pub(super) mod bootstrap;
 pub(super) mod conf_change;
+mod digests;
+pub(super) mod stall;
 pub(super) mod verify;

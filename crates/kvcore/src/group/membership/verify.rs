@@ -8,10 +8,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use migration::{Installation, Verification};
+use migration::{ComparisonRoles, Installation, Verification};
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::digests::{PendingComparison, compare, matching};
 use crate::configuration::Member;
 use crate::event::{Alarm, Effect};
 use crate::group::raft_group::RaftGroup;
@@ -19,10 +20,10 @@ use crate::group::replication::leadership::Leadership;
 use crate::group::turn::Turn;
 use crate::group::write::proposals::{GroupCommand, Outcomes};
 use crate::group::write::propose::Proposer;
-use crate::ids::{Generation, LogIndex, ReplicaId, Term};
+use crate::ids::{Generation, LogIndex, ReplicaId};
 use crate::level::Level;
 use crate::message::{DigestGeneration, PeerMessage};
-use crate::partition::{Command, Digest, EntryPayload, PartitionDigest, WriteOutcome};
+use crate::partition::{Command, EntryPayload, PartitionDigest, WriteOutcome};
 use crate::storage::Comparison;
 use crate::time::Time;
 
@@ -32,9 +33,9 @@ const DOUBLINGS_MAX: u32 = 16;
 /// Another replica may take this many times as long as the leader to compute its digest, because a
 /// new node computes digests for many leaders.
 const SLOWDOWN_MAX: u32 = 16;
-/// The range that is reported if a replica's data is unreadable.
-const UNREADABLE_RANGE: &str = "all of its data: it cannot be read";
-
+/// A departing replica may take this many times as long as all others. Its digest only saves a rollback
+/// from comparing again.
+const DEPARTING_SLOWDOWN_MAX: u32 = 4;
 /// The range that is reported until a new leader has compared the replicas itself.
 const UNKNOWN_RANGE: &str = "unknown: the replicas are being compared again";
 /// The initial timeout of a scrub, which reads the data at a limited rate.
@@ -52,6 +53,8 @@ pub(crate) struct Verifier {
     last: Option<Verification>,
     /// The number of consecutive comparisons that timed out.
     timeouts: u32,
+    /// The replica that has kept comparisons for a move from ending.
+    late: Option<ReplicaId>,
     /// The due time of the last completed scrub, in Unix milliseconds. It is kept because the
     /// requester's clock may have been ahead of the partition's.
     scrubbed_ms: u64,
@@ -68,27 +71,6 @@ pub(crate) struct Verifier {
 struct Boundary {
     index: LogIndex,
     is_scrub: bool,
-}
-
-#[derive(Debug)]
-struct PendingComparison {
-    term: Term,
-    index: LogIndex,
-    since: Time,
-    /// How long this replica took to compute its own digest.
-    own_duration: Option<Duration>,
-    /// For a scrub, the time at which it became due, in Unix milliseconds. `None` for a comparison
-    /// that a move waits for.
-    scrub_due_ms: Option<u64>,
-    replicas: Vec<Member>,
-    digests: BTreeMap<ReplicaId, Option<PartitionDigest>>,
-    generations: BTreeMap<ReplicaId, u64>,
-}
-
-impl PendingComparison {
-    fn is_scrub(&self) -> bool {
-        self.scrub_due_ms.is_some()
-    }
 }
 
 /// How the replicas of a partition differ.
@@ -109,6 +91,15 @@ impl Verifier {
     /// Returns the result of the last comparison for a move.
     pub fn last(&self) -> Option<&Verification> {
         self.last.as_ref()
+    }
+
+    /// Returns the node whose digest is long overdue, if any.
+    pub fn late_node(&self, raft: &RaftGroup) -> Option<NodeId> {
+        raft.configuration().node_of(self.late?)
+    }
+
+    pub fn forget_late_node(&mut self) {
+        self.late = None;
     }
 
     /// Returns whether a comparison for a move is in progress.
@@ -210,11 +201,11 @@ impl Verifier {
         raft: &mut RaftGroup,
         leadership: &Leadership<R>,
         proposer: &mut Proposer<R>,
-        replicas: Vec<Member>,
+        participants: (Vec<Member>, ComparisonRoles),
         turn: &mut Turn<'_, R>,
     ) {
         if !self.is_busy() {
-            self.compare_with(raft, leadership, proposer, replicas, None, turn);
+            self.compare_with(raft, leadership, proposer, participants, None, turn);
             raft.flush_learner_batches(turn);
         }
     }
@@ -232,7 +223,8 @@ impl Verifier {
         let configuration = raft.configuration();
         let others = configuration.members.iter().filter(|member| member.replica != raft.id);
         let voters = others.filter(|member| configuration.is_voter(member.replica)).copied();
-        self.compare_with(raft, leadership, proposer, voters.collect(), Some(due_ms), turn);
+        let participants = (voters.collect(), ComparisonRoles::default());
+        self.compare_with(raft, leadership, proposer, participants, Some(due_ms), turn);
     }
 
     /// Stops waiting for the digests of a scrub. The partition stays due.
@@ -245,7 +237,7 @@ impl Verifier {
         raft: &mut RaftGroup,
         leadership: &Leadership<R>,
         proposer: &mut Proposer<R>,
-        replicas: Vec<Member>,
+        (replicas, roles): (Vec<Member>, ComparisonRoles),
         scrub_due_ms: Option<u64>,
         turn: &mut Turn<'_, R>,
     ) {
@@ -263,6 +255,8 @@ impl Verifier {
             index: LogIndex(raft.raw.raft.raft_log.last_index()),
             since: turn.now,
             own_duration: None,
+            slowest: None,
+            roles,
             scrub_due_ms,
             replicas,
             digests: BTreeMap::new(),
@@ -302,9 +296,16 @@ impl Verifier {
         Comparison { at_ms: compared.at_ms.max(self.scrubbed_ms), ..compared }
     }
 
-    /// Abandons a comparison after a leader change, the loss of a participant or a timeout.
-    pub fn tick<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+    /// Abandons a comparison after a leader change, the loss of a participant or a timeout. Ends
+    /// it if only departing replicas are late.
+    pub fn tick<R>(
+        &mut self,
+        raft: &RaftGroup,
+        proposer: &mut Proposer<R>,
+        turn: &mut Turn<'_, R>,
+    ) {
         if !raft.is_leader() {
+            self.late = None;
             self.pending = None;
             self.last = None;
             self.installations.clear();
@@ -331,7 +332,17 @@ impl Verifier {
                 || (!pending.digests.contains_key(&member.replica)
                     && !raft.is_alive(member.replica, turn.now))
         };
-        if pending.replicas.iter().any(silent) || (pending.is_scrub() && is_sending_snapshot) {
+        if !pending.is_scrub() && pending.is_late(SLOWDOWN_MAX, for_move, turn.now) {
+            self.late = pending.missing(raft.id).first().copied();
+        }
+        if pending.term == raft.term() && pending.is_sufficient(raft.id) {
+            if pending.is_late(DEPARTING_SLOWDOWN_MAX, for_move, turn.now)
+                || pending.replicas.iter().any(silent)
+            {
+                self.conclude(raft, proposer, turn);
+            }
+        } else if pending.replicas.iter().any(silent) || (pending.is_scrub() && is_sending_snapshot)
+        {
             // A participant was removed, has failed or is receiving a snapshot, so its digest will
             // not arrive.
             self.pending = None;
@@ -408,13 +419,25 @@ impl Verifier {
         if replica == own {
             pending.own_duration = Some(turn.now.since(pending.since));
         }
-        pending.digests.insert(replica, digest);
-        let complete = pending.digests.contains_key(&own)
-            && pending.replicas.iter().all(|member| pending.digests.contains_key(&member.replica));
-        if !complete {
-            return;
+        if replica == own || pending.replicas.iter().any(|it| it.replica == replica) {
+            pending.slowest = Some(turn.now.since(pending.since));
+            pending.digests.insert(replica, digest);
         }
-        let pending = self.pending.take().expect("a comparison is pending");
+        if pending.missing(own).is_empty() {
+            self.conclude(raft, proposer, turn);
+        }
+    }
+
+    /// Ends the pending comparison with the digests that have arrived.
+    fn conclude<R>(
+        &mut self,
+        raft: &RaftGroup,
+        proposer: &mut Proposer<R>,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let mut pending = self.pending.take().expect("a comparison is pending");
+        pending.replicas.retain(|it| pending.digests.contains_key(&it.replica));
+        self.late = None;
         self.timeouts = 0;
         self.scrubbed_ms = self.scrubbed_ms.max(pending.scrub_due_ms.unwrap_or_default());
         let found = compare(raft, &pending);
@@ -470,48 +493,6 @@ impl Verifier {
             turn.effects.push(Effect::DifferenceCleared { group: raft.group });
         }
     }
-}
-
-fn compare(raft: &RaftGroup, pending: &PendingComparison) -> Verification {
-    let index = pending.index;
-    let local_node = raft.configuration().node_of(raft.id);
-    let unreadable = |member: Member| Verification::Differs {
-        index,
-        member,
-        range: UNREADABLE_RANGE.to_owned(),
-    };
-    let Some(Some(own)) = pending.digests.get(&raft.id) else {
-        let node = local_node.expect("a leader is part of its configuration");
-        return unreadable(Member { replica: raft.id, node });
-    };
-    for member in &pending.replicas {
-        let Some(Some(digest)) = pending.digests.get(&member.replica) else {
-            return unreadable(*member);
-        };
-        if let Some(range) = own.first_difference(digest) {
-            return Verification::Differs { index, member: *member, range: range.to_string() };
-        }
-    }
-    let participants = pending.replicas.iter().map(|member| member.replica);
-    let replicas = participants.chain([raft.id]).collect();
-    let generations =
-        pending.generations.iter().map(|(id, generation)| (*id, *generation)).collect();
-    Verification::Agreed { index, digest: own.whole.0, replicas, generations }
-}
-
-/// Groups the nodes by equal digest. A replica with unreadable data matches no other replica.
-fn matching(raft: &RaftGroup, pending: &PendingComparison) -> Vec<Vec<NodeId>> {
-    let mut matching: Vec<(Option<Digest>, Vec<NodeId>)> = Vec::new();
-    let others = pending.replicas.iter().map(|member| member.replica);
-    for replica in [raft.id].into_iter().chain(others) {
-        let Some(node) = raft.configuration().node_of(replica) else { continue };
-        let digest = pending.digests.get(&replica).and_then(Option::as_ref).map(|it| it.whole);
-        match matching.iter_mut().find(|(other, _)| digest.is_some() && *other == digest) {
-            Some((_, nodes)) => nodes.push(node),
-            None => matching.push((digest, vec![node])),
-        }
-    }
-    matching.into_iter().map(|(_, nodes)| nodes).collect()
 }
 
 /// Returns how long to wait for the digests after `timeouts` consecutive comparisons have timed

@@ -23,6 +23,7 @@ pub(crate) use self::sleep::LastContact;
 use super::apply::deferral::Deferral;
 use super::apply::machine::{MachineKind, StateMachine};
 use super::membership::conf_change::ChangeProposer;
+use super::membership::stall::StallTimer;
 use super::membership::verify::Verifier;
 use super::raft_group::{BootContext, RaftGroup};
 use super::read::freshness::Freshness;
@@ -61,6 +62,7 @@ pub(crate) struct Replica<R> {
     pub retention: EventRetention,
     pub changes: ChangeProposer,
     pub verifier: Verifier,
+    pub stall: StallTimer,
     pub log_matcher: LogMatcher,
     /// The value of [`RaftGroup::backlog_bytes`] that the host last counted.
     pub counted_backlog: u64,
@@ -122,6 +124,7 @@ impl<R> Replica<R> {
             retention: EventRetention::default(),
             changes: ChangeProposer::default(),
             verifier: Verifier::default(),
+            stall: StallTimer::default(),
             log_matcher: LogMatcher::default(),
             counted_backlog: 0,
             reported_leader: None,

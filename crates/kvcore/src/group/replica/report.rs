@@ -63,6 +63,7 @@ impl<R> Replica<R> {
             is_set_aside: self.raft.is_set_aside(),
             is_disputed: self.log_matcher.is_disputed(),
             expiry_lag: self.expiry.lag(),
+            stalled_on: self.stall.stalled_on(),
         }
     }
 

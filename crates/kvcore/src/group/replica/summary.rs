@@ -59,6 +59,8 @@ pub struct GroupSummary {
     pub is_disputed: bool,
     /// How far this leader is behind with the removal of expired rows.
     pub expiry_lag: Duration,
+    /// What this leader's moves have long been waiting for.
+    pub stalled_on: Option<migration::Awaited>,
 }
 
 impl GroupSummary {

@@ -72,7 +72,7 @@ impl<R> Replica<R> {
         self.transfers.tick(&mut self.raft, &mut self.offers, turn);
         let wanted = self.transfers.snapshots_in_use(turn.now, turn.settings.snapshot_retention);
         self.offers.tick(&mut self.raft, &wanted, turn);
-        self.verifier.tick(&self.raft, turn);
+        self.verifier.tick(&self.raft, &mut self.proposer, turn);
         self.proposer.propose_truncation(&self.raft, &mut self.transfers, turn);
         self.proposer.propose_time(&self.raft, turn);
         self.retention.tick(&self.raft, &mut self.proposer, turn);

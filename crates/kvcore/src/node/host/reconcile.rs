@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use migration::{
-    Desired, GroupStep, Move, Next, Observed, Stage, Step, installation_wanted, reconcile,
+    Awaited, ComparisonRoles, Desired, GroupStep, Move, Next, Observed, Stage, Step, WaitContext,
+    installation_wanted, reconcile,
 };
 use placement::NodeId;
 
@@ -33,6 +34,10 @@ const RESEND_EVERY_HEARTBEATS: u32 = 1;
 const VERIFICATIONS_MAX: usize = 16;
 /// How long a checksum gate waits for an old replica that is behind.
 const OLD_REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
+/// A move is reported as stalled after this long without progress. Scaled with the election timeout.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// A snapshot may also wait while the throttle admits this much of other snapshots.
+const STALL_BYTES: u64 = 256 << 20;
 
 impl<R> Host<R> {
     /// Applies a new view: updates each replica's election rank, and finds the replicas that the
@@ -75,8 +80,11 @@ impl<R> Host<R> {
                 replica.mark_dirty();
                 if replica.raft.is_leader() && replica.raft.may_serve(turn) {
                     reports.extend(self.reconcile_group(&view, group, resend, turn));
+                    continue;
                 }
             }
+            replica.stall = Default::default();
+            replica.verifier.forget_late_node();
         }
         reports
     }
@@ -143,6 +151,7 @@ impl<R> Host<R> {
             }
         }
         let partition = group.partition()?;
+        self.time_stall(view, group, &observed, &moves, turn);
         // Every write changes some log index. Such changes are reported immediately only if a move
         // waits for them.
         let is_report_due = self.desired.reported.get(&partition).is_none_or(|(reported, at)| {
@@ -154,6 +163,31 @@ impl<R> Host<R> {
         }
         self.desired.reported.insert(partition, (observed.clone(), turn.now));
         Some(GroupReport { partition, term, observed })
+    }
+
+    fn time_stall(
+        &mut self,
+        view: &ClusterState,
+        group: GroupId,
+        observed: &Observed,
+        moves: &[OpenMove],
+        turn: &Turn<'_, R>,
+    ) {
+        let Some(replica) = self.replicas.get_mut(group) else { return };
+        let (mut staying, mut moves) =
+            (view.members(group).to_vec(), moves.iter().map(|open| &open.mv));
+        let roles = ComparisonRoles::of(&staying, moves.clone());
+        staying.retain(|it| !roles.is_departing(it.replica));
+        let late_digest = replica.verifier.late_node(&replica.raft);
+        let context = WaitContext { observed, leader: self.node, staying: &staying, late_digest };
+        let mut wait = moves.find_map(|mv| Awaited::of(mv, &context));
+        let mut timeout = turn.settings.scaled(STALL_TIMEOUT);
+        if let Some((Awaited::Snapshot { .. }, _)) = wait {
+            let throttled = STALL_BYTES.checked_div(view.settings.transfer.bytes_per_second);
+            wait = wait.filter(|_| throttled.is_some() && !view.is_paused());
+            timeout += Duration::from_secs(throttled.unwrap_or(0));
+        }
+        replica.stall.observe(wait, timeout, turn.now);
     }
 
     /// Returns the observed state of a group that this node leads.
@@ -254,7 +288,7 @@ impl<R> Host<R> {
             &mut replica.raft,
             &replica.leadership,
             &mut replica.proposer,
-            participants,
+            (participants, ComparisonRoles::of(view.members(group), moves.iter().map(|it| &it.mv))),
             turn,
         );
     }

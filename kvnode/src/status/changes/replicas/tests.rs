@@ -44,6 +44,7 @@ fn replica(partition: u32, leader: Option<u128>, voters: &[u128]) -> GroupSummar
         difference: None,
         is_set_aside: false,
         is_disputed: false,
+        stalled_on: None,
         expiry_lag: Default::default(),
     }
 }

@@ -1,0 +1,33 @@
+//! Describes the moves that their leaders report as stalled.
+
+use kvcore::group::GroupSummary;
+use kvcore::report::Reports;
+use migration::{Explanation, Move, Stage};
+
+use super::plans::with_names;
+use crate::observability::alarms::format_partitions;
+use crate::view::View;
+
+/// Returns the detail of the alarm for this node's partitions. It names one cause, and `why` lists all.
+pub fn alarm(view: &View, summaries: &[GroupSummary]) -> Option<String> {
+    let awaited = summaries.iter().find_map(|it| it.stalled_on)?;
+    let stalled = summaries.iter().filter(|it| it.stalled_on == Some(awaited));
+    let partitions =
+        format_partitions(&Vec::from_iter(stalled.filter_map(|it| it.group.partition())));
+    let cause = with_names(&awaited, view);
+    Some(format!("moves are stalled in {partitions}, because {cause}: `kvctl migrate why`"))
+}
+
+pub(super) fn explain(view: &View, mv: &Move, reports: &Reports) -> Option<Explanation> {
+    let mut replicas = reports.values().filter_map(|report| {
+        let index = report.replicas.binary_search_by_key(&mv.partition, |it| it.partition);
+        Some(&report.replicas[index.ok()?])
+    });
+    let awaited = replicas.find_map(|it| it.raft.stalled_on)?;
+    matches!(mv.stage, Stage::Running(_)).then(|| Explanation {
+        reason: format!("stalled: {}", with_names(&awaited, view)),
+        command: Some(
+            "check that node's disk and network; if the node is broken, stop it".to_owned(),
+        ),
+    })
+}
