@@ -242,6 +242,15 @@ groups:
           summary: "The disk of {{ $labels.instance }} is nearly full, or will be within a day."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvdiskfillsup
 
+      # Leaderships have already moved. Ten minutes covers the longest probation.
+      - alert: RingkvNodeSick
+        expr: max by (cluster, job, instance) (ringkv_alarms_active{code=~"node-degraded|node-stalled"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is stalled, keeps crashing, or is much slower than its peers."
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvnodesick
+
       # At 0.4 s, a node hands its leaderships to other nodes. Ten minutes covers a burst of writes.
       - alert: RingkvDiskSlow
         expr: >-

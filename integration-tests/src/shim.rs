@@ -72,6 +72,8 @@ pub enum Fault {
     Kill,
     /// The write and all later writes fail with ENOSPC.
     NoSpace,
+    /// The call and all later calls of its class block until the fault is disarmed.
+    Hang(Calls),
 }
 
 impl Shim {
@@ -133,6 +135,7 @@ impl Shim {
             Fault::FailFromThenOn(calls) => (1, calls),
             Fault::Kill => (2, Calls::Syncs),
             Fault::NoSpace => (3, Calls::Writes),
+            Fault::Hang(calls) => (4, calls),
         };
         let directory = format!("{}\0", directory.canonicalize()?.display());
         self.set(name, DIRECTORY_AT, directory.as_bytes())?;

@@ -272,7 +272,7 @@ async fn serve_until_stopped(
     let graceful_shutdown = async {
         // Transfer leaderships while open requests drain, since both take time.
         stop.send_replace(true);
-        node.core().deliver(Event::HandOver).await;
+        node.core().deliver_now(Event::HandOver);
         // A panic in the server would already have aborted the process.
         let _ = server.await;
         if let Some(redis_server) = redis_server {
@@ -395,6 +395,7 @@ fn node_config(
         value_bytes_max: config.value_bytes_max.get(),
         memory_bytes: config.memory_bytes.get(),
         disk_reserve_bytes: config.disk_reserve_bytes.get() as u64,
+        stall_timeout: Some(config.stall_timeout).filter(|it| !it.is_zero()),
         storage: config.storage_settings(),
         settings: config.core_settings(),
         shards: config.core_shards(),

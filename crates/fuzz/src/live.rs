@@ -57,6 +57,7 @@ impl Live {
                 value_bytes_max: 1 << 20,
                 memory_bytes: 1 << 30,
                 disk_reserve_bytes: 0,
+                stall_timeout: None,
                 storage: StorageSettings::default(),
                 settings: Settings::default(),
                 shards: kvcore::Shards::ONE,

@@ -162,13 +162,16 @@ impl Clocks {
 
     /// Returns the live peer with the longest round trip.
     pub fn slowest_link(&self, now: Time) -> Option<(NodeId, Duration)> {
-        let is_measured = |other: &PeerClock| {
+        self.round_trips(now).max_by_key(|(_, round_trip)| *round_trip)
+    }
+
+    /// Returns the current round trip to each live peer.
+    pub fn round_trips(&self, now: Time) -> impl Iterator<Item = (NodeId, Duration)> {
+        let measured = self.others.iter().filter(move |(_, other)| {
             other.round_trips.len() == ROUND_TRIPS
                 && other.last.is_some_and(|(_, received)| now.since(received) < ROUND)
-        };
-        let measured = self.others.iter().filter(|(_, other)| is_measured(other));
-        let links = measured.filter_map(|(node, it)| Some((*node, *it.round_trips.iter().min()?)));
-        links.max_by_key(|(_, round_trip)| *round_trip)
+        });
+        measured.filter_map(|(node, it)| Some((*node, *it.round_trips.iter().min()?)))
     }
 
     /// Returns the local wall clock, excluding any step that is still pending.

@@ -12,6 +12,7 @@ use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, RecoveryInfo}
 use crate::faults::Hold;
 use crate::flow::log_space::DiskHeadroom;
 use crate::flow::{Load, Pressure};
+use crate::health::{ClusterHealth, Measurements, Stall};
 use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
 use crate::message::{FreeSpace, InvalidMessage, PeerMessage, TransferFailure};
@@ -159,6 +160,10 @@ pub enum Event<R> {
     DiskHeadroom(DiskHeadroom),
     /// The store's write pressure changed.
     StorePressure(Pressure),
+    /// The latencies and the workload of the last second.
+    Measured(Measurements),
+    /// What the driver's watchdog currently finds stalled. It may be repeated.
+    Stalled(Option<Stall>),
     /// Pauses plans at a given point, or resumes them with `None`. Only for tests.
     Hold(Option<Hold>),
     /// A message that another shard has sent with [`Effect::ShardMessage`].
@@ -300,6 +305,8 @@ pub enum Effect<R> {
     Fenced(Fence),
     /// This node's write pressure or pace changed.
     LoadChanged(Load),
+    /// The health of this node or of a peer changed.
+    HealthChanged(Arc<ClusterHealth>),
     /// Raises an alarm for the operator.
     Alarm(Alarm),
     /// A Raft message from a peer failed validation and was dropped.

@@ -166,6 +166,8 @@ impl Level {
     pub const UPGRADED_STREAMS: Self = Self(16);
     /// Leaders report what their stalled moves wait for.
     pub const STALL_REPORTS: Self = Self(16);
+    /// Nodes compare their latencies, and leaderships avoid sick and leaving nodes.
+    pub const NODE_HEALTH: Self = Self(16);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::WOUND_WAIT;

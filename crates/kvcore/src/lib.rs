@@ -27,6 +27,7 @@ pub mod event;
 pub mod faults;
 pub mod flow;
 pub mod group;
+pub mod health;
 pub mod identity;
 pub mod ids;
 pub mod level;

@@ -12,6 +12,7 @@ use crate::cluster::{ClusterState, ViewChange};
 use crate::codec::Since;
 use crate::flow::Load;
 use crate::flow::log_space::LogPressure;
+use crate::health::HealthReport;
 use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Revision, Term};
 use crate::log_summary::LogSummary;
 use crate::partition::PartitionDigest;
@@ -310,6 +311,8 @@ pub struct NodeHeartbeat {
     /// The sender's request to truncate logs, if any.
     #[serde(with = "Since::<14>")]
     pub log_pressure: LogPressure,
+    #[serde(with = "Since::<16>")]
+    pub health: HealthReport,
 }
 
 /// The clock readings in a node heartbeat, from which the receiver computes the round trip and the

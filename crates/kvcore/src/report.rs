@@ -14,6 +14,7 @@ use crate::cluster::SurvivingReplica;
 use crate::codec::Since;
 use crate::event::Alarm;
 use crate::group::{Difference, GroupSummary, Role};
+use crate::health::{Sickness, Stall};
 use crate::partition::ClockOffset;
 use crate::{Level, LogIndex, LogPosition, ReplicaId, Term};
 
@@ -64,6 +65,19 @@ pub struct NodeReport {
     /// The bytes that each replica would use on another disk: compressed, and without garbage.
     #[serde(with = "Since::<14>")]
     pub live_bytes: BTreeMap<PartitionId, u64>,
+    #[serde(with = "Since::<16>")]
+    pub sickness: Option<Sickness>,
+}
+
+impl NodeReport {
+    /// Returns what is stalled. The state of the replicas may then be outdated.
+    #[must_use]
+    pub fn stall(&self) -> Option<Stall> {
+        match self.sickness? {
+            Sickness::Stalled(stall) => Some(stall),
+            Sickness::Slow { .. } | Sickness::Recovering { .. } | Sickness::Crashing { .. } => None,
+        }
+    }
 }
 
 /// The core's measurements of a node's disk, links and clock.
@@ -106,7 +120,7 @@ pub struct AlarmReport {
 }
 
 /// The codes of all alarms that nodes report.
-pub const ALARM_CODES: [&str; 19] = [
+pub const ALARM_CODES: [&str; 21] = [
     "forked-epoch",
     "bad-view",
     "unreadable-data",
@@ -126,6 +140,8 @@ pub const ALARM_CODES: [&str; 19] = [
     "backup-without-cut",
     "idempotency-limit",
     "move-stalled",
+    "node-degraded",
+    "node-stalled",
 ];
 
 /// The report on one partition replica.

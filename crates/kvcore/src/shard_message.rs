@@ -14,6 +14,7 @@ use crate::clocks::Clocks;
 use crate::cluster::{ClusterState, SurvivingReplica};
 use crate::faults::Hold;
 use crate::flow::Flow;
+use crate::health::ClusterHealth;
 use crate::ids::Incarnation;
 use crate::message::{FreeSpace, GroupReport, NodeHeartbeat};
 use crate::time::Time;
@@ -74,6 +75,8 @@ pub(crate) enum Change {
     PeerReplaced { node: NodeId, is_chosen: bool },
     /// The free space on this node's disk has crossed a threshold.
     FreeSpace(FreeSpace),
+    /// The health of this node or of a peer has changed.
+    Health(Arc<ClusterHealth>),
     /// The node is shutting down, and transfers its leaderships.
     HandOver,
     /// A test holds plans at a step, or releases them.

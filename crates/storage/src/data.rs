@@ -94,11 +94,13 @@ impl Database {
         extract: impl FnOnce(&[u8]) -> T,
     ) -> Result<Option<Option<T>>, StorageError> {
         let key = keys::data(partition, generation, key);
-        let options = match tier {
-            Tier::Memory => &self.inner.read_cached,
-            Tier::Disk => &self.inner.read,
+        let get =
+            |options| self.inner.db.get_pinned_cf_opt(self.family(Family::Data), &key, options);
+        let row = match tier {
+            Tier::Memory => get(&self.inner.read_cached),
+            Tier::Disk => self.meters().reads.time(|| get(&self.inner.read)),
         };
-        match self.inner.db.get_pinned_cf_opt(self.family(Family::Data), key, options) {
+        match row {
             Ok(row) => Ok(Some(row.map(|row| extract(&row)))),
             Err(error) if tier == Tier::Memory && error.kind() == ErrorKind::Incomplete => Ok(None),
             Err(error) => Err(StorageError::engine("reading a record")(error)),

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -19,6 +18,7 @@ use super::error::{Damage, OpenError, StorageError, is_data_error};
 use super::fatal::store_failed;
 use super::identity::{self, Directory, Identity};
 use super::keys::Family;
+use super::latency::DiskMeters;
 use super::manifest;
 use super::options::{self, StorageSettings};
 use super::outdated;
@@ -62,8 +62,7 @@ pub(super) struct Inner {
     pub(super) census: Mutex<Census>,
     /// Names of table files with a damaged block.
     pub(super) damaged: Mutex<BTreeSet<String>>,
-    /// Whether the last write or probe has failed for lack of space.
-    pub(super) is_out_of_space: AtomicBool,
+    pub(super) meters: Arc<DiskMeters>,
     pub(super) directory: Directory,
 }
 
@@ -147,7 +146,7 @@ impl Database {
                 write_rate,
                 blobs: Blobs::new(directory.level()),
                 census: Mutex::default(),
-                is_out_of_space: AtomicBool::new(false),
+                meters: Arc::default(),
                 damaged: Mutex::new(known_damage.clone()),
                 directory,
             }),
@@ -187,7 +186,7 @@ impl Database {
     /// [`StorageError::Engine`]: it is unknown which writes are durable, so the node must stop.
     pub fn sync(&self) -> Result<(), StorageError> {
         disk_full::write(self, || {
-            let synced = self.inner.db.flush_wal(true);
+            let synced = self.meters().syncs.time(|| self.inner.db.flush_wal(true));
             synced.map_err(StorageError::engine("syncing the write-ahead log"))
         })
     }

@@ -41,7 +41,7 @@ impl Outage {
             result.as_ref().is_err_and(|it| it.is_out_of_space() || it.is_from_earlier_wal_error());
         // This runs on every write, so store the flag only when it changes.
         if database.is_waiting_for_space() != has_failed {
-            database.inner.is_out_of_space.store(has_failed, Ordering::Relaxed);
+            database.meters().is_out_of_space.store(has_failed, Ordering::Relaxed);
         }
         if !has_failed {
             *self = Self::default();
@@ -73,7 +73,7 @@ impl Database {
     /// Whether writes are waiting because the disk has no free space at all.
     #[must_use]
     pub fn is_waiting_for_space(&self) -> bool {
-        self.inner.is_out_of_space.load(Ordering::Relaxed)
+        self.meters().is_waiting_for_space()
     }
 }
 

@@ -177,7 +177,9 @@ impl ReadPoint {
     ) -> Result<CacheLookup, StorageError> {
         let (key, mut options) = (keys::data(partition, generation, key), ReadOptions::default());
         options.set_read_tier(if may_wait { ReadTier::All } else { ReadTier::BlockCache });
-        match self.snapshot.get_pinned_cf_opt(self.database.family(Family::Data), key, options) {
+        let get =
+            || self.snapshot.get_pinned_cf_opt(self.database.family(Family::Data), key, options);
+        match if may_wait { self.database.meters().reads.time(get) } else { get() } {
             Ok(row) => Ok(CacheLookup::Hit(row.map(|row| need.extract(&row)))),
             Err(error) if !may_wait && error.kind() == ErrorKind::Incomplete => {
                 Ok(CacheLookup::NotInMemory)

@@ -65,7 +65,9 @@ impl Database {
             self.flush(&Family::ALL);
         }
         let end = wal::end(&store).ok();
-        if end.is_some() && end <= marked {
+        if let Some(marked) = marked.filter(|it| end.is_some_and(|end| end <= *it)) {
+            // Rewrite the mark, so that an idle disk is measured too. Errors are handled as below.
+            let _ = self.meters().syncs.time(|| write(self.path(), WAL, marked));
             return;
         }
         self.sync_or_exit();
@@ -76,8 +78,16 @@ impl Database {
     }
 }
 
-/// The thread that advances the marks, and checks that the store accepts writes. It stops when this
-/// handle is dropped.
+/// Reads a mark from the disk itself, so that a node without client reads is measured too.
+fn probe_reads(database: &Database) -> io::Result<()> {
+    let file = File::open(database.path().join(WAL))?;
+    #[cfg(target_os = "linux")]
+    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+    database.meters().reads.time(|| file.read_at(&mut [0], 0)).map(drop)
+}
+
+/// The thread that advances the marks, and probes the store and the disk. It stops when this handle is
+/// dropped.
 pub(super) struct MarkThread {
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -91,6 +101,8 @@ impl MarkThread {
             while stopped.recv_timeout(MARK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 outage.probe(&database);
                 database.sync_and_mark();
+                // Only the reads of data decide whether the data is damaged.
+                let _ = probe_reads(&database);
             }
         })?;
         Ok(Self { stop: Some(stop), thread: Some(thread) })

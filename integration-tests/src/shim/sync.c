@@ -36,7 +36,7 @@
 #include <unistd.h>
 
 enum call { READ = 1, WRITE = 2, SYNC = 4 };
-enum fault { FAIL_ONCE, FAIL_FROM_THEN_ON, KILL, NO_SPACE };
+enum fault { FAIL_ONCE, FAIL_FROM_THEN_ON, KILL, NO_SPACE, HANG };
 
 struct control {
     _Atomic uint32_t hold;
@@ -100,6 +100,10 @@ static int is_struck(enum call call, int file) {
     if (strncmp(path, control->directory, strlen(control->directory)) != 0) return 0;
     int64_t passing = atomic_fetch_sub(&control->passing, 1);
     if (passing > 0) return 0;
+    if (control->fault == HANG) {
+        while (atomic_load(&control->calls) & call) usleep(10000);
+        return 0;
+    }
     if (control->fault == KILL) kill(getpid(), SIGKILL);
     return passing == 0 || control->fault != FAIL_ONCE;
 }

@@ -136,6 +136,7 @@ impl World {
     pub(super) fn read_wall_clock(&mut self, number: usize) {
         let unix_ms = self.nodes[number].wall_ms(self.now);
         self.deliver(number, Event::WallClock { unix_ms });
+        self.measure_health(number);
         self.check_evictions(number);
         self.sweep_transactions(number);
         let incarnation = self.nodes[number].incarnation;

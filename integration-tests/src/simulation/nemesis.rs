@@ -124,6 +124,7 @@ impl World {
                     self.network.cut(any, other, until);
                 }
             }
+            Fault::Stall if self.rng.chance(300) => self.slow_down(any),
             Fault::Stall => {
                 let length = self.rng.within(&(50 * MILLIS..3 * SECONDS));
                 self.stall(any, length);

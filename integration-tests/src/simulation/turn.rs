@@ -144,6 +144,7 @@ impl World {
                 );
             }
             Effect::Prefetch(request) => self.prefetch(number, request),
+            Effect::HealthChanged(_) => {}
             Effect::LoadChanged(load) => {
                 self.counters.nodes_behind += u64::from(load.rejects_entries());
             }

@@ -174,7 +174,7 @@ fn inject_fault(
     let stderr = String::from_utf8_lossy(&output.stderr);
     let is_expected = match fault {
         Fault::Kill => output.status.signal() == Some(Signal::KILL.as_raw()),
-        Fault::NoSpace => false,
+        Fault::NoSpace | Fault::Hang(_) => false,
         Fault::FailOnce(_) | Fault::FailFromThenOn(_) => {
             output.status.code() == Some(storage::EXIT_STORE_FAILED)
                 && stderr.contains("Input/output error")

@@ -78,6 +78,7 @@ mod security;
 mod serializable;
 mod shards;
 mod shutdown;
+mod sick_nodes;
 mod small_disks;
 mod staleness;
 mod startup;

@@ -499,6 +499,7 @@ fn alarms(status: &ClusterStatus) -> Line {
                 | "backup-without-cut"
                 | "idempotency-limit"
                 | "move-stalled"
+                | "node-degraded"
         )
     };
     let finding = |alarm: &Alarm| {

@@ -237,6 +237,9 @@ settings! {
     /// other than deletes once a majority of its nodes is this full. Below half of the reserve, the node stops
     /// accepting replicated writes, including deletes.
     disk_reserve_bytes: ByteSize = ByteSize::of(512 << 20);
+    /// How long the disk may hang before the node exits with code 74; 0s disables this. The node exits only while
+    /// other nodes serve all of its partitions.
+    stall_timeout: Duration = Duration::from_secs(60);
     /// Size of the RocksDB block cache; defaults to 1/4 of memory_bytes.
     block_cache_bytes: ByteSize = sizing::block_cache(memory_bytes);
     /// Maximum memory for RocksDB memtables; defaults to 1/8 of memory_bytes, up to 1GiB.
@@ -343,6 +346,7 @@ impl Config {
                     | "worker_threads"
                     | "log_cache_bytes"
                     | "disk_reserve_bytes"
+                    | "stall_timeout"
                     | "compaction_bytes_per_second"
             );
             let is_zero = match &value {

@@ -50,6 +50,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         "Storage",
         &[
             "disk_reserve_bytes",
+            "stall_timeout",
             "block_cache_bytes",
             "memtable_bytes",
             "wal_bytes_max",

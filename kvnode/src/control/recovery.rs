@@ -9,6 +9,7 @@ use futures_util::future::join;
 use kvcore::Level;
 use kvcore::cluster::{ClusterRejection, Continuation, RecoveryId, RecoveryProposal};
 use kvcore::decisions::recovery::{Findings, findings, witness};
+use kvcore::health::Stall;
 use placement::{NodeId, NodeName, PartitionId};
 use tokio::time::sleep;
 
@@ -36,6 +37,14 @@ pub async fn find(
         reports.retain(|node, _| !view.state.is_evicted(*node));
         let found = findings(&view.state, &reports);
         let name = |node| name_of(&view, node);
+        // Its replicas may have newer writes than its report shows.
+        let blocked = reports.iter().find(|(_, it)| it.stall() == Some(Stall::Core));
+        if let Some((node, _)) = blocked.filter(|_| !found.lost_nodes.is_empty()) {
+            return Err(CommandError::Stale(format!(
+                "{} is stalled, and must be restarted or stopped",
+                name(*node)
+            )));
+        }
         let reached = |node: &NodeId| match at_seeds.contains(node) {
             // The node has a new address, and the connections have not followed yet.
             true => Some((name(*node), service.node_name().to_string())),
@@ -179,6 +188,16 @@ mod tests {
             panic!("n3 was proposed for eviction")
         };
         assert!(matches!(error, CommandError::StillReached { .. }), "{error}");
+    }
+
+    #[tokio::test]
+    async fn the_outdated_report_of_a_blocked_survivor_is_not_used() {
+        let (service, mut reports) = (FakeNode::bootstrapped(), reports(&first_view(), &[2, 3]));
+        let sickness = Some(kvcore::health::Sickness::Stalled(Stall::Core));
+        reports.values_mut().for_each(|report| report.sickness = sickness);
+        *service.reports.lock().unwrap() = reports;
+        let rejection = find(&service, Instant::now()).await.unwrap_err();
+        assert!(rejection.to_string().starts_with("n1 is stalled"), "{rejection}");
     }
 
     #[tokio::test]

@@ -47,6 +47,8 @@ struct Shared {
     used: AtomicUsize,
     /// Bytes written since the last adjustment.
     written: AtomicUsize,
+    /// Bytes written before that, and since [`Budget::take_written_bytes`].
+    written_earlier: AtomicU64,
     /// Whether a write completed since the last adjustment took at least half of [`WAIT_MAX`].
     was_slow: AtomicBool,
     allowed: AtomicUsize,
@@ -92,6 +94,7 @@ impl Budget {
         let shared = Shared {
             used: AtomicUsize::new(0),
             written: AtomicUsize::new(0),
+            written_earlier: AtomicU64::new(0),
             was_slow: AtomicBool::new(false),
             allowed: AtomicUsize::new(adaptive.allowed),
             adjust_at: AtomicU64::new(0),
@@ -106,6 +109,11 @@ impl Budget {
     /// Returns the pacer, which receives the latency of each completed write.
     pub(super) fn pacer(&self) -> &Pacer {
         &self.shared.pacer
+    }
+
+    /// Returns roughly the bytes written since the last call.
+    pub(crate) fn take_written_bytes(&self) -> u64 {
+        self.shared.written_earlier.swap(0, Ordering::Relaxed)
     }
 
     /// Reserves budget for a command whose client waits for `timeout`. Returns `None` if the
@@ -169,6 +177,7 @@ impl Shared {
             return;
         }
         let written = self.written.swap(0, Ordering::Relaxed);
+        self.written_earlier.fetch_add(written as u64, Ordering::Relaxed);
         let is_progressing = written > 0 || self.used.load(Ordering::Relaxed) == 0;
         if !self.was_slow.swap(false, Ordering::Relaxed) && is_progressing {
             adaptive.restore_initial();

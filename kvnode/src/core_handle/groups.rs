@@ -1,14 +1,15 @@
 //! The table of Raft groups for readers outside the core: each group's local read gate and leader.
 //!
 //! The core threads are the only writers. They modify a private table while they execute a turn's
-//! effects, then publish the whole table once if anything changed.
+//! effects, then publish the whole table once if anything changed. While a thread is blocked, the
+//! leaders of its groups are published as unknown.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
-use kvcore::GroupId;
 use kvcore::read_gate::ReadGate;
+use kvcore::{GroupId, ShardId, Shards};
 use placement::{NodeId, PartitionId};
 use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, broadcast};
@@ -25,6 +26,16 @@ pub struct Group {
     pub leader: Option<NodeId>,
     /// Whether this node is the leader.
     pub is_leader: bool,
+    /// Whether the group's core thread is blocked.
+    pub is_blocked: bool,
+}
+
+impl Group {
+    /// Whether a local replica keeps [`Group::leader`] up to date.
+    #[must_use]
+    pub fn tracks_leader(&self) -> bool {
+        self.replica.is_some() && !self.is_blocked
+    }
 }
 
 /// A reader's handle to a local replica.
@@ -143,6 +154,7 @@ impl Groups {
 #[derive(Clone, Debug, Default)]
 pub struct GroupTable {
     current: Arc<ArcSwap<Groups>>,
+    private: Arc<Mutex<Groups>>,
     applied: Arc<OnceLock<broadcast::Sender<PartitionId>>>,
 }
 
@@ -164,27 +176,44 @@ impl GroupTable {
     pub fn load_full(&self) -> Arc<Groups> {
         self.current.load_full()
     }
+
+    /// Records which shards' threads are blocked.
+    pub(crate) fn set_blocked(&self, shards: Shards, blocked: &[ShardId]) {
+        for (number, group) in (0u32..).zip(&mut self.lock().groups) {
+            group.is_blocked = blocked.contains(&shards.of(GroupId::from_raw(number)));
+        }
+        self.publish();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Groups> {
+        self.private.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn publish(&self) {
+        // Publish under the lock, so that an older table cannot replace a newer table.
+        let private = self.lock();
+        let mut published = private.clone();
+        for group in published.groups.iter_mut().filter(|it| it.is_blocked) {
+            (group.leader, group.is_leader) = (None, false);
+        }
+        self.current.store(Arc::new(published));
+    }
 }
 
 /// The write side of the table. Each core thread has a clone.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupWriter {
-    groups: Arc<Mutex<Groups>>,
     changed: bool,
     table: GroupTable,
 }
 
 impl GroupWriter {
     pub(crate) fn new(table: GroupTable) -> Self {
-        Self { groups: Arc::default(), changed: false, table }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Groups> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+        Self { changed: false, table }
     }
 
     fn change(&mut self, group: GroupId, change: impl FnOnce(&mut Group)) {
-        change(self.lock().entry(group));
+        change(self.table.lock().entry(group));
         self.changed = true;
     }
 
@@ -222,9 +251,7 @@ impl GroupWriter {
     /// Publishes the table to readers if it changed.
     pub(crate) fn publish(&mut self) {
         if std::mem::take(&mut self.changed) {
-            // Publish under the lock, so that an older table cannot replace a newer table.
-            let groups = self.lock();
-            self.table.current.store(Arc::new(groups.clone()));
+            self.table.publish();
         }
     }
 }

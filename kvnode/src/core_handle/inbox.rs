@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::Input;
 
@@ -25,6 +25,10 @@ struct State {
     /// Number of producers blocked on a full queue.
     blocked: usize,
     is_closed: bool,
+    /// When the shard's thread began its current turn.
+    busy_since: Option<Instant>,
+    /// Whether the watchdog has found the thread blocked.
+    is_stalled: bool,
 }
 
 impl Inbox {
@@ -32,10 +36,14 @@ impl Inbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Enqueues an input. Returns it instead if the queue holds `inputs_max` inputs or is closed.
+    /// Enqueues an input. Returns it instead if the queue holds `inputs_max` inputs or is closed,
+    /// or if the input need not wait for a stalled thread.
     pub(super) fn offer(&self, input: Input, inputs_max: usize) -> Option<Input> {
         let state = self.lock();
-        if state.is_closed || state.inputs.len() >= inputs_max {
+        if state.is_closed
+            || state.inputs.len() >= inputs_max
+            || (state.is_stalled && input.can_be_withdrawn())
+        {
             return Some(input);
         }
         self.push(state, input);
@@ -69,9 +77,29 @@ impl Inbox {
         self.lock().is_closed
     }
 
+    /// Returns how long the thread's current turn has taken so far.
+    pub fn busy_for(&self) -> Option<Duration> {
+        self.lock().busy_since.map(|it| it.elapsed())
+    }
+
+    /// Records whether the thread is stalled. If so, returns the inputs that need not wait for it.
+    pub(super) fn set_stalled(&self, is_stalled: bool) -> VecDeque<Input> {
+        let mut state = self.lock();
+        state.is_stalled = is_stalled;
+        let (withdrawn, kept) =
+            state.inputs.drain(..).partition(|it| is_stalled && it.can_be_withdrawn());
+        state.inputs = kept;
+        withdrawn
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.lock().is_stalled
+    }
+
     /// Waits for an input until `until`, then moves up to `count_max` inputs to `into`.
     pub fn take(&self, until: Instant, count_max: usize, into: &mut Vec<Input>) {
         let mut state = self.lock();
+        state.busy_since = None;
         while state.inputs.is_empty()
             && let Some(remaining) = until.checked_duration_since(Instant::now())
         {
@@ -84,6 +112,7 @@ impl Inbox {
         let count = state.inputs.len().min(count_max);
         into.extend(state.inputs.drain(..count));
         state.is_asleep = false;
+        state.busy_since = Some(Instant::now());
         if state.blocked > 0 {
             self.not_full.notify_all();
         }
@@ -92,7 +121,7 @@ impl Inbox {
     /// Closes the queue when its thread exits. Drops the queued inputs and rejects further inputs.
     pub fn close(&self) {
         let mut state = self.lock();
-        state.is_closed = true;
+        (state.is_closed, state.busy_since) = (true, None);
         let inputs = std::mem::take(&mut state.inputs);
         drop(state);
         self.not_full.notify_all();
@@ -102,8 +131,6 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn taken(inbox: &Inbox, count_max: usize) -> usize {

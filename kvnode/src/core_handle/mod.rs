@@ -6,6 +6,7 @@
 mod budget;
 mod cuts;
 pub mod groups;
+mod health;
 mod inbox;
 mod peer_input;
 pub(crate) mod recoveries;
@@ -23,7 +24,7 @@ use kvcore::report::NodeStats;
 use kvcore::shard_message::ShardMessage;
 use kvcore::{Event, GroupId, Incarnation, Rejection, ReplicaId, Reply, ShardId, Shards};
 use metrics::{Counter, counter};
-use placement::{NodeId, PartitionId};
+use placement::{Epoch, NodeId, PartitionId};
 use tokio::sync::oneshot;
 
 use crate::identity::admission::CoreInbox;
@@ -32,6 +33,7 @@ use crate::runtime::memory::{Memory, Permit, Purpose};
 
 pub use budget::{Budget, Reservation};
 pub use cuts::KeptCuts;
+pub use health::SharedHealth;
 pub use inbox::Inbox;
 use peer_input::PeerInput;
 pub use reply::{ReplyTo, TimedReply};
@@ -42,6 +44,9 @@ const INPUTS_MAX: usize = 16 << 10;
 const CLIENT_INPUTS_MAX: usize = INPUTS_MAX / 2;
 /// Delay between attempts to enqueue an event that must not be lost.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
+
+/// The response on behalf of a blocked thread. It makes the router try another node.
+const BLOCKED: Rejection = Rejection::NotLeader { leader: None, epoch: Epoch::ZERO };
 
 /// An item in a shard's queue.
 #[derive(Debug)]
@@ -62,6 +67,23 @@ pub enum Input {
     Stop,
 }
 
+impl Input {
+    /// Whether this is a query, or a request that another node can serve.
+    fn can_be_withdrawn(&self) -> bool {
+        match self {
+            Self::Event(event) => matches!(
+                event,
+                Event::Write { .. }
+                    | Event::Read { .. }
+                    | Event::ConfirmSleeping { .. }
+                    | Event::Cluster { .. }
+            ),
+            Self::Summaries(_) | Self::Activity(_) | Self::Transfers(_) | Self::Stats(_) => true,
+            Self::Entries(..) | Self::Stop => false,
+        }
+    }
+}
+
 /// Counters of the core's activity.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Activity {
@@ -80,6 +102,7 @@ pub struct CoreHandle {
     inboxes: Arc<[Inbox]>,
     budget: Budget,
     cuts: KeptCuts,
+    health: Arc<SharedHealth>,
     memory: Memory,
     peer_input: PeerInput,
     rejected: Counter,
@@ -94,6 +117,7 @@ impl CoreHandle {
             inboxes: shards.all().map(|_| Inbox::default()).collect(),
             budget: Budget::new(memory.pool(Purpose::Writes).clone()),
             cuts: KeptCuts::default(),
+            health: Arc::default(),
             peer_input: PeerInput::new(memory.pool(Purpose::PeerInput).clone()),
             memory,
             rejected: counter!("ringkv_core_requests_refused_total"),
@@ -116,6 +140,24 @@ impl CoreHandle {
     #[must_use]
     pub fn cuts(&self) -> &KeptCuts {
         &self.cuts
+    }
+
+    #[must_use]
+    pub fn health(&self) -> &SharedHealth {
+        &self.health
+    }
+
+    /// Records which shards' threads are blocked, and rejects the requests that wait for them.
+    pub(crate) fn set_blocked(&self, blocked: &[ShardId]) {
+        for input in
+            self.shards.all().flat_map(|it| self.inbox(it).set_stalled(blocked.contains(&it)))
+        {
+            if let Input::Event(event) = input
+                && let Some(reply) = into_reply(event)
+            {
+                reply.respond(Reply::Rejected(BLOCKED), None);
+            }
+        }
     }
 
     /// Returns the queue that a shard's thread reads.
@@ -174,11 +216,12 @@ impl CoreHandle {
     /// Submits any event that has a reply channel. If the queue is full, the channel immediately
     /// receives `Overloaded`.
     pub fn request(&self, event: Event<ReplyTo>) {
-        self.offer(event, CLIENT_INPUTS_MAX, |_, event| {
+        self.offer(event, CLIENT_INPUTS_MAX, |shard, event| {
             self.rejected.increment(1);
             if let Some(reply) = into_reply(event) {
-                // Only `NotLeader` and `NoReplica` responses carry the epoch.
-                reply.respond(Reply::Rejected(Rejection::Overloaded), None);
+                let rejection =
+                    if self.inbox(shard).is_stalled() { BLOCKED } else { Rejection::Overloaded };
+                reply.respond(Reply::Rejected(rejection), None);
             }
         });
     }
@@ -223,6 +266,11 @@ impl CoreHandle {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
+    }
+
+    /// Submits a rare event even if the queue is full, as it is while the thread is blocked.
+    pub fn deliver_now(&self, event: Event<ReplyTo>) {
+        self.offer(event, usize::MAX, |_, _| {});
     }
 
     /// Submits a message from another shard, even if the queue is full. Shards must never block on
@@ -281,7 +329,7 @@ impl CoreHandle {
 
 impl CoreInbox for CoreHandle {
     fn peer_admitted(&self, node: NodeId, incarnation: Incarnation) {
-        self.deliver_blocking(Event::PeerAdmitted { node, incarnation });
+        self.deliver_now(Event::PeerAdmitted { node, incarnation });
     }
 
     fn fence(&self) {
@@ -315,6 +363,8 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::EntriesFetched { .. }
         | Event::Prefetched { .. }
         | Event::StorePressure(_)
+        | Event::Measured(_)
+        | Event::Stalled(_)
         | Event::SnapshotBuilt { .. }
         | Event::SnapshotChunkSent { .. }
         | Event::SnapshotChunkReceived { .. }

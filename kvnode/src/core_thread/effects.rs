@@ -127,6 +127,7 @@ impl Executor {
             Effect::Warm { partition, generation, rows } => {
                 self.prefetcher.warm(store, partition, generation, rows);
             }
+            Effect::HealthChanged(health) => self.core.health().set_verdicts(health),
             Effect::LoadChanged(load) => self.load.iter_mut().for_each(|it| it.changed(load)),
             Effect::BuildSnapshot { group } => {
                 let is_streamed = self.level() >= Level::STREAMED_SNAPSHOTS;

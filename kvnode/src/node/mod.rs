@@ -8,11 +8,13 @@ mod housekeeping;
 mod peer_requests;
 mod peer_service;
 pub mod service;
+mod stalled_exit;
 mod start;
 mod stop;
 #[cfg(test)]
 mod tests;
 mod transactions;
+mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -69,6 +71,7 @@ use credentials::maintain_credentials;
 use housekeeping::{run_housekeeping, share_rate_limits, watch_disk, watch_pressure};
 use peer_service::PeerHandler;
 pub use start::{NodeConfig, StartError};
+use watchdog::{Watchdog, WatchdogHandle};
 
 /// A node's own status.
 #[derive(Clone, Debug)]
@@ -108,6 +111,7 @@ pub struct Node {
     tasks: Tasks,
     observing: ObserverHandle,
     threads: Vec<JoinHandle<()>>,
+    _watchdog: WatchdogHandle,
     _end: StopOnDrop,
 }
 
@@ -270,6 +274,14 @@ impl Node {
         .map_err(StartError::Thread)?;
         // Until the core has filled its tables, a member would respond that it has no cluster.
         let _ = booted.await;
+        let watchdog = Watchdog {
+            core: core.clone(),
+            groups: groups.clone(),
+            view: local.view().clone(),
+            disk: Arc::clone(database.meters()),
+            alarms: alarms.clone(),
+        };
+        let _watchdog = watchdog.spawn().map_err(StartError::Thread)?;
         let socket = listen::listen(socket).map_err(listen_failed)?;
         let listener =
             Listener::start(socket, local.clone(), Arc::new(service)).map_err(listen_failed)?;
@@ -325,6 +337,9 @@ impl Node {
         tasks.spawn(share_rate_limits(limiter.clone(), Arc::clone(&router)));
         tasks.spawn(housekeeping::await_readiness(Arc::clone(&router)));
         tasks.spawn(run_housekeeping(Arc::clone(&router), reporter.clone(), snapshots));
+        if let Some(timeout) = config.stall_timeout {
+            tasks.spawn(stalled_exit::exit_if_stalled(reporter.clone(), timeout));
+        }
         #[cfg(feature = "faults")]
         if let Some(file) = config.hold_file {
             tasks.spawn(housekeeping::follow_hold(core.clone(), file));
@@ -349,6 +364,7 @@ impl Node {
             router,
             views,
             seeds,
+            _watchdog,
             _end: StopOnDrop(core.clone()),
             core,
             groups,

@@ -51,6 +51,8 @@ pub struct NodeConfig {
     pub memory_bytes: usize,
     /// Client writes are rejected when the disk has less free space.
     pub disk_reserve_bytes: u64,
+    /// The process exits after a stall of this length, if its peers work.
+    pub stall_timeout: Option<Duration>,
     pub storage: StorageSettings,
     /// Timeouts and limits of the core.
     pub settings: Settings,

@@ -56,6 +56,7 @@ fn config(name: &str, dir: &Path) -> NodeConfig {
         value_bytes_max: 1 << 20,
         memory_bytes: 1 << 30,
         disk_reserve_bytes: 0,
+        stall_timeout: None,
         storage: StorageSettings {
             block_cache_bytes: 8 << 20,
             memtable_bytes: 8 << 20,
@@ -244,8 +245,8 @@ async fn a_stopping_node_leaves_no_group_without_a_leader_for_long() {
     }
     // The node stops before the timeout only if all its leaderships were transferred.
     let took = stopping.await.unwrap();
-    assert!(took < super::HAND_OVER_TIMEOUT, "stopping took {took:?}");
-    assert!(slowest < super::HAND_OVER_TIMEOUT, "a write took {slowest:?}");
+    assert!(took < super::stop::HAND_OVER_TIMEOUT, "stopping took {took:?}");
+    assert!(slowest < super::stop::HAND_OVER_TIMEOUT, "a write took {slowest:?}");
     stop_all(cluster.nodes).await;
 }
 

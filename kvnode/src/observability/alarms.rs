@@ -69,6 +69,10 @@ pub enum AlarmCondition {
     IdempotencyLimit,
     /// A move makes no progress in a partition that this node leads.
     MoveStalled,
+    /// This node is much slower than its peers, or on probation.
+    Degraded,
+    /// This node's disk or one of its core threads makes no progress.
+    Stalled,
 }
 
 impl AlarmCondition {
@@ -83,6 +87,8 @@ impl AlarmCondition {
             Self::LocksStuck => "locks-stuck",
             Self::IdempotencyLimit => "idempotency-limit",
             Self::MoveStalled => "move-stalled",
+            Self::Degraded => "node-degraded",
+            Self::Stalled => "node-stalled",
         }
     }
 }

@@ -16,6 +16,7 @@ use storage::{ReadPoint, StorageError};
 use tokio::sync::{Semaphore, broadcast};
 use tokio::time::timeout_at;
 
+use super::hung_reads::unless;
 use super::resolved::complete_at;
 use super::store::LocalStore;
 use crate::core_handle::ReplyTo;
@@ -132,7 +133,7 @@ impl LocalStore {
 
     /// Whether this node has a replica of the partition that was recently in contact with a leader.
     pub fn has_current_events(&self, partition: PartitionId) -> bool {
-        let replica = self.replica(partition);
+        let replica = self.replica(partition).filter(|_| !self.reads_hang());
         replica.is_some_and(|it| it.gate.keeps_up(clock::now(), self.view.scaled(SILENCE_MAX)))
     }
 
@@ -148,8 +149,15 @@ impl LocalStore {
         let mut indexes: Vec<usize> = (0..cursors.len()).collect();
         let mut quiet = BTreeMap::new();
         loop {
-            let candidates = self.candidates(&cursors, &indexes, &mut response).await;
-            for (index, seen) in self.read_page(candidates, &mut response).await {
+            let page = async {
+                let candidates = self.candidates(&cursors, &indexes, &mut response).await;
+                self.read_page(candidates, &mut response).await
+            };
+            let Some(page) = unless(|| self.reads_hang(), page).await else {
+                response.found.unserved = cursors.iter().map(|it| it.partition).collect();
+                break;
+            };
+            for (index, seen) in page {
                 cursors[index].seen = seen;
                 quiet.insert(cursors[index].partition, cursors[index]);
             }

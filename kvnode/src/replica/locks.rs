@@ -119,8 +119,11 @@ impl LocalStore {
         partition: PartitionId,
         read: impl FnOnce(&ReadPoint) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, Rejection> {
-        let (database, _permit) = (self.database.clone(), self.disk_read_permit(0).await);
-        match tokio::task::spawn_blocking(move || read(&database.read_point())).await {
+        let read = async {
+            let (database, _permit) = (self.database.clone(), self.disk_read_permit(0).await);
+            tokio::task::spawn_blocking(move || read(&database.read_point())).await
+        };
+        match self.unless_reads_hang(partition, read).await? {
             Ok(Ok(found)) => Ok(found),
             Ok(Err(error)) if error.is_timeout() => Err(Rejection::DeadlineExceeded),
             Ok(Err(error)) => Err(self.read_failed(partition, &error)),

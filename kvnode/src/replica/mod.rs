@@ -5,6 +5,7 @@ mod counters;
 mod cursors;
 mod events;
 mod follower_reads;
+mod hung_reads;
 mod locks;
 mod multi_key;
 mod overload;

@@ -39,7 +39,8 @@ impl LocalStore {
         let rewritten = match self.rewritten(partition, command) {
             Rewritten::Bytes(bytes) => bytes,
             Rewritten::OnDisk(generation, keys) => {
-                self.rewritten_on_disk(partition, generation, keys).await
+                let read = self.rewritten_on_disk(partition, generation, keys);
+                Box::pin(self.unless_reads_hang(partition, read)).await?
             }
         };
         self.reserve(partition, command, rewritten, deadline)
@@ -111,7 +112,7 @@ impl LocalStore {
         // Clients keep retrying a partition that has no leader. Large retries must not use up the
         // budget.
         if let Some(group) = group.filter(|it| it.replica.is_some() && !it.is_leader)
-            && bytes >= LARGE_COMMAND_BYTES
+            && (bytes >= LARGE_COMMAND_BYTES || group.is_blocked)
         {
             return Err(Rejection::NotLeader { leader: group.leader, epoch: self.view.epoch() });
         }

@@ -153,6 +153,9 @@ impl LocalStore {
         led.iter_mut().for_each(|led| led.clock_ms = led.replica.gate.clock_ms(now));
         let (wait_until, mut arrival) = (serve::lock_deadline(self, deadline), None);
         for _ in 0..ATTEMPTS_MAX {
+            let Some(first) = led.first().map(|it| it.partition) else {
+                return Ok(ScanResult { unserved, ..ScanResult::default() });
+            };
             let parts: Arc<[PartitionInfo]> = led.iter().map(LedPartition::part).collect();
             let (point, locked) = self.read_point_with_locks(&led, &parts);
             let arrival = Arc::clone(arrival.get_or_insert_with(|| Arc::clone(&point)));
@@ -177,7 +180,7 @@ impl LocalStore {
                     let context = ReadContext { point, parts, range, pool, deadline };
                     read(&cursors, &context, &arrival, &locked)
                 };
-                let found = self.scans.threads.run(read).await;
+                let found = self.unless_reads_hang(first, self.scans.threads.run(read)).await?;
                 found.map_err(|stopping| Rejection::Storage { reason: stopping.to_string() })?
             };
             if found.as_ref().is_err_and(|(_, error)| error.is_timeout()) {

@@ -112,14 +112,18 @@ impl LocalStore {
         let mut found = query.run(&rows, SMALL_BYTES_MAX);
         if found.is_err() {
             let snapshot = Arc::new((point, query));
+            let partition = snapshot.1.replica.partition;
+            let from_disk = |bytes_max| {
+                Box::pin(self.unless_reads_hang(partition, self.query_disk(&snapshot, bytes_max)))
+            };
             // Try the small limit first. Most reads are small, and must not wait for the permits of
             // a large read.
             if matches!(found, Err(QueryError::NotInMemory)) {
-                found = Box::pin(self.query_disk(&snapshot, SMALL_BYTES_MAX)).await;
+                found = from_disk(SMALL_BYTES_MAX).await?;
             }
             let bytes_max = snapshot.1.bytes_max();
             if matches!(found, Err(QueryError::TooLarge)) && bytes_max > SMALL_BYTES_MAX {
-                found = Box::pin(self.query_disk(&snapshot, bytes_max)).await;
+                found = from_disk(bytes_max).await?;
             }
         }
         match found {

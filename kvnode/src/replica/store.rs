@@ -324,15 +324,19 @@ impl LocalStore {
     ) -> Result<Option<Bytes>, Rejection> {
         self.counters.disk.increment(1);
         let (database, key) = (self.database.clone(), key.clone());
-        let permit = self.disk_read_permit(self.value_bytes_max).await;
-        let (pacer, began) = (self.core.pacer().clone(), Instant::now());
-        let read = move || {
-            let record = database.get(partition, generation, &key);
-            // Return the permit with the record, so that the record stays accounted for until the
-            // task has received it.
-            (record.inspect(|_| pacer.note_disk_read(began.elapsed())), permit)
+        let pacer = self.core.pacer().clone();
+        let read = async {
+            let (permit, began) =
+                (self.disk_read_permit(self.value_bytes_max).await, Instant::now());
+            let read = move || {
+                let record = database.get(partition, generation, &key);
+                // Return the permit with the record, so that the record stays accounted for until the
+                // task has received it.
+                (record.inspect(|_| pacer.note_disk_read(began.elapsed())), permit)
+            };
+            tokio::task::spawn_blocking(read).await
         };
-        match tokio::task::spawn_blocking(read).await {
+        match Box::pin(self.unless_reads_hang(partition, read)).await? {
             Ok((read, _permit)) => read.map_err(|error| self.read_failed(partition, &error)),
             Err(interrupted) => Err(Rejection::Storage { reason: interrupted.to_string() }),
         }

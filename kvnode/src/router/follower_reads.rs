@@ -83,7 +83,7 @@ impl Router {
         {
             return None;
         }
-        let leader = self.store.remote_leader(partition)?;
+        let leader = self.store.remote_leader(partition).filter(|_| !self.store.is_sick())?;
         let index = match self.store.faults.follower_unasked() {
             true => LogIndex(0),
             false => {

@@ -40,6 +40,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::readiness::{self, LocalGroup};
+use kvcore::health::Sickness;
 use kvcore::partition::{Command, Record, WriteOutcome};
 use kvcore::{GroupId, LogIndex};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Placement};
@@ -272,6 +273,9 @@ impl Router {
         if self.store.database.is_waiting_for_space() {
             return Err(vec!["the disk has no free space: waiting for space".to_owned()]);
         }
+        if let Some(stall) = self.store.core.health().stall().filter(|it| it.stops_replication()) {
+            return Err(vec![Sickness::Stalled(stall).to_string()]);
+        }
         let groups = self.store.groups.load();
         let was_ready = self.was_ready.load(Ordering::Relaxed);
         let local = |group| {
@@ -298,7 +302,7 @@ impl Router {
     pub fn known_leader(&self, group: GroupId) -> Option<NodeId> {
         let groups = self.store.groups.load();
         match groups.get(group) {
-            Some(known) if known.replica.is_some() => known.leader,
+            Some(known) if known.tracks_leader() => known.leader,
             _ => self.hints.get(group),
         }
     }
@@ -331,6 +335,9 @@ impl Router {
         consistency: Consistency,
         options: RequestOptions,
     ) -> Option<ReadResponse> {
+        if consistency == Consistency::Stale && self.store.is_sick() {
+            return None;
+        }
         let response = match (self.store.read_fast(partition, key, consistency), consistency) {
             (Some(response), _) => response,
             // The value is not in memory, but the local disk is still closer than another node.

@@ -158,6 +158,21 @@ impl Router {
                     hint = Some(to);
                     continue;
                 }
+                // The leader may admit the write with a longer timeout. And only another attempt can find
+                // out whether an earlier attempt was applied.
+                Ok(Err(Rejection::Overloaded))
+                    if (*is_outcome_unknown
+                        || (attempt_deadline < deadline
+                            && !Q::IS_READ
+                            && request.bytes() < LARGE_REQUEST_BYTES))
+                        && Instant::now() + backoff.ceiling() < deadline =>
+                {
+                    attempt_timeout = deadline.saturating_duration_since(Instant::now());
+                    sleep(backoff.next_delay()).await;
+                    tried.clear();
+                    hint = Some(to);
+                    continue;
+                }
                 Ok(Err(rejection)) => self.after_rejection(group, &request, rejection),
                 Ok(Ok(response)) => {
                     self.note_leader(group, Some(to));
@@ -188,7 +203,7 @@ impl Router {
     }
 
     /// Picks the next untried node: the `hint`, then the known leader, then the group's members in
-    /// order. Unresponsive nodes and nodes that are not up come last.
+    /// order, fit members first. Unresponsive nodes and nodes that are not up come last.
     pub(super) fn choose(
         &self,
         view: &View,
@@ -197,7 +212,8 @@ impl Router {
         tried: &[NodeId],
     ) -> Option<NodeId> {
         let owners = view.state.members(group).iter().map(|member| member.node);
-        let candidates = hint.into_iter().chain(self.known_leader(group)).chain(owners);
+        let fit = owners.clone().filter(|node| self.store.core.health().is_fit(*node));
+        let candidates = hint.into_iter().chain(self.known_leader(group)).chain(fit).chain(owners);
         let mut candidates = candidates.filter(|node| !tried.contains(node));
         let first = candidates.next()?;
         let is_healthy = |node: &NodeId| self.is_healthy(view, *node);
@@ -231,7 +247,7 @@ impl Router {
     /// Caches a group's leader, unless a local replica already tracks it.
     pub(super) fn note_leader(&self, group: GroupId, leader: Option<NodeId>) {
         let groups = self.store.groups.load();
-        if groups.get(group).is_none_or(|known| known.replica.is_none()) {
+        if groups.get(group).is_none_or(|known| !known.tracks_leader()) {
             self.hints.set(group, leader);
         }
     }

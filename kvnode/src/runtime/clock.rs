@@ -24,6 +24,12 @@ pub fn now() -> Time {
     Time::from_nanos(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
 }
 
+/// Returns the CPU time that the process has used.
+#[must_use]
+pub fn cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
+}
+
 /// Returns the system time in Unix milliseconds. Use it for display, never for ordering.
 #[must_use]
 pub fn wall_ms() -> u64 {

@@ -5,6 +5,7 @@ use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
 use kvapi::upkeep::TimingStatus;
 use kvcore::cluster::{Health, returned_node};
 use kvcore::decisions::links::{Links, witness};
+use kvcore::health::Sickness;
 use kvcore::report::Reports;
 use migration::{Move, Obstacle, Phase, Plan, PlanKind, Stage};
 use placement::{Change, NodeId, NodeState, Redundancy};
@@ -55,6 +56,11 @@ pub fn next_step(
             nodes.iter().filter_map(|node| node.info.as_ref()).flat_map(|it| &it.alarms);
         Some(alarms.find(|it| it.code == code)?.detail.clone())
     };
+    // If the operator has already begun to change the ring, the next step is to complete that.
+    let is_changing = plan.is_some_and(|it| it.is_moving()) || !view.state.draft.is_empty();
+    let sick =
+        |condition: AlarmCondition| alarm_advice(nodes, condition.code()).filter(|_| !is_changing);
+    let has_outlier = reports.values().any(|it| matches!(it.sickness, Some(Sickness::Slow { .. })));
     let evicted = view.state.evicted_members().len();
     let has_evicted_owners = evicted == view.state.ring.nodes().len();
     let is_evicting = evicted > 0 && !has_evicted_owners;
@@ -66,6 +72,8 @@ pub fn next_step(
         .or_else(|| availability.without_majority.iter().any(is_lost).then(lost))
         .or_else(|| nodes.iter().find_map(|node| join_again(view, node.id)))
         .or_else(|| fix_network(view, reports))
+        .or_else(|| sick(AlarmCondition::Stalled).filter(|_| timing.slow.len() < 2))
+        .or_else(|| sick(AlarmCondition::Degraded).filter(|_| has_outlier))
         .or_else(|| fix_slowness(timing))
         .or_else(|| (availability.partitions_electing > 0).then(elect))
         .or_else(|| free_space(nodes))

@@ -11,6 +11,7 @@ use placement::{Availability, NodeId, NodeState, Zone};
 
 use super::plans::name_of;
 use super::words::{all_of, any_of, count, sorted};
+use crate::observability::alarms::AlarmCondition;
 use crate::view::View;
 
 /// Above this many nodes, the risk sentence gives a count instead of names, so that it fits on one
@@ -98,7 +99,18 @@ fn now(
             (format!("{lost} of {all} partitions {verb} no leader"), ": ")
         }
     };
-    are_down.map_or_else(|| text.clone(), |are_down| format!("{text}{cause}{are_down}"))
+    let has_stall = |node: &&NodeStatus| {
+        node.info
+            .iter()
+            .flat_map(|it| &it.alarms)
+            .any(|it| it.code == AlarmCondition::Stalled.code())
+    };
+    let stalled: Vec<_> = nodes.iter().filter(has_stall).map(|node| &node.name).collect();
+    let are_stalled = (!stalled.is_empty()).then(|| {
+        format!("{} {} stalled", all_of(&stalled), if stalled.len() == 1 { "is" } else { "are" })
+    });
+    let causes: Vec<String> = are_down.into_iter().chain(are_stalled).collect();
+    if causes.is_empty() { text } else { format!("{text}{cause}{}", causes.join("; ")) }
 }
 
 /// Describes which further failures would make how many partitions unavailable.

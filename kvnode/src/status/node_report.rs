@@ -8,11 +8,12 @@ use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use kvcore::event::Alarm;
 use kvcore::group::GroupSummary;
+use kvcore::health::{Sickness, Signal};
 use kvcore::message::FreeSpace;
 use kvcore::report::{AlarmReport, NodeReport, NodeStats, RaftReport, ReplicaReport};
 use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
-use storage::{CountedReplica, Database, DiskGuard, ReplicaSize};
+use storage::{CountedReplica, Database, DiskGuard, DiskSpace, ReplicaSize};
 
 use crate::core_handle::CoreHandle;
 use crate::core_handle::groups::GroupTable;
@@ -34,6 +35,7 @@ pub struct Reporter {
     parts: ReporterParts,
     summaries: Arc<ArcSwap<Vec<GroupSummary>>>,
     samples: Arc<Mutex<VecDeque<Sample>>>,
+    disk_usage: Arc<ArcSwap<DiskUsage>>,
 }
 
 /// The components that a report is built from.
@@ -48,6 +50,13 @@ pub(crate) struct ReporterParts {
     pub alarms: Alarms,
 }
 
+/// The part of a report that needs the disk.
+#[derive(Debug)]
+struct DiskUsage {
+    space: Option<DiskSpace>,
+    sizes: BTreeMap<PartitionId, ReplicaSize>,
+}
+
 /// The numbers of reads and writes that each replica had served at one instant.
 #[derive(Clone, Debug)]
 struct Sample {
@@ -57,7 +66,9 @@ struct Sample {
 
 impl Reporter {
     pub(crate) fn new(parts: ReporterParts) -> Self {
-        Self { parts, summaries: Arc::default(), samples: Arc::default() }
+        let usage = DiskUsage { space: parts.disk.space().ok(), sizes: BTreeMap::new() };
+        let disk_usage = Arc::new(ArcSwap::from_pointee(usage));
+        Self { parts, summaries: Arc::default(), samples: Arc::default(), disk_usage }
     }
 
     pub(crate) fn parts(&self) -> &ReporterParts {
@@ -66,7 +77,10 @@ impl Reporter {
 
     /// Stores the latest replica summaries.
     pub(crate) fn note_summaries(&self, summaries: Vec<GroupSummary>) {
-        self.summaries.store(Arc::new(summaries));
+        // A blocked core returns none.
+        if !summaries.is_empty() || self.parts.core.health().stall().is_none() {
+            self.summaries.store(Arc::new(summaries));
+        }
     }
 
     /// Samples the request counts of all replicas. Call it about once per second.
@@ -100,9 +114,36 @@ impl Reporter {
             // The core is too busy to respond.
             summaries = self.summaries().to_vec();
         }
-        let build_report = move || reporter.build_report(&summaries, stats);
+        // A node with a sick disk must still report that, so it uses its last measurement.
+        if let Some(Sickness::Stalled(_) | Sickness::Slow { signal: Signal::Read, .. }) =
+            core.health().sickness()
+        {
+            return self.build_report(&summaries, stats);
+        }
+        let build_report = move || {
+            reporter.measure_disk(&summaries);
+            reporter.build_report(&summaries, stats)
+        };
         // This fails only if the runtime is shutting down, which also ends the caller.
         tokio::task::spawn_blocking(build_report).await.unwrap_or_default()
+    }
+
+    /// May block on disk reads.
+    fn measure_disk(&self, summaries: &[GroupSummary]) {
+        let counted = |it: &GroupSummary| {
+            Some(CountedReplica {
+                partition: it.group.partition()?,
+                generation: it.generation,
+                version: it.state.version,
+            })
+        };
+        let counted: Vec<_> = summaries.iter().filter_map(counted).collect();
+        let sizes =
+            counted.iter().map(|it| it.partition).zip(self.parts.database.replica_sizes(&counted));
+        self.disk_usage.store(Arc::new(DiskUsage {
+            space: self.parts.disk.space().ok(),
+            sizes: sizes.collect(),
+        }));
     }
 
     /// Returns the reports of all nodes in the directory that respond before `deadline`.
@@ -121,10 +162,9 @@ impl Reporter {
         join_all(nodes.map(|node| fetch(*node))).await.into_iter().flatten().collect()
     }
 
-    /// Builds the report. May block on disk reads.
     fn build_report(&self, summaries: &[GroupSummary], stats: NodeStats) -> NodeReport {
         let ReporterParts { local: node, peers, disk, .. } = &self.parts;
-        let space = disk.space().ok();
+        let space = self.disk_usage.load().space;
         let cluster_group = summaries.iter().find(|it| it.group == GroupId::CLUSTER);
         let view = node.view();
         let level = view.with(|view| view.map_or(Level::INITIAL, |view| view.state.level));
@@ -158,6 +198,7 @@ impl Reporter {
                 BTreeMap::new()
             },
             live_bytes,
+            sickness: self.parts.core.health().sickness().filter(|_| level >= Level::NODE_HEALTH),
         }
     }
 
@@ -246,12 +287,9 @@ impl Reporter {
             .filter_map(|summary| Some((summary.group.partition()?, summary)))
             .collect();
         local.sort_by_key(|(partition, _)| *partition);
-        let counted = local.iter().map(|&(partition, summary)| CountedReplica {
-            partition,
-            generation: summary.generation,
-            version: summary.state.version,
-        });
-        let sizes = self.parts.database.replica_sizes(&counted.collect::<Vec<_>>());
+        let usage = self.disk_usage.load();
+        let sizes: Vec<_> =
+            local.iter().map(|(it, _)| usage.sizes.get(it).copied().unwrap_or_default()).collect();
         let replicas = local.iter().zip(&sizes).map(|(&(partition, summary), size)| {
             let (millireads, milliwrites) = rates.get(&partition).copied().unwrap_or_default();
             let (raft, keys, bytes) = (RaftReport::of(summary, level), size.keys, size.bytes);

@@ -34,7 +34,15 @@ impl<'a> Risks<'a> {
     }
 
     pub fn sentences(&self) -> Vec<String> {
-        [self.failures(), self.missing_nodes(), self.targets()].concat()
+        [self.failures(), self.missing_nodes(), self.sick_nodes(), self.targets()].concat()
+    }
+
+    fn sick_nodes(&self) -> Vec<String> {
+        let sentence = |node: NodeId| {
+            let sickness = self.reports.get(&node)?.sickness?;
+            Some(format!("the plan may have to wait for {}: {sickness}", name_of(self.view, node)))
+        };
+        self.plan.target.snapshot().nodes().iter().filter_map(|it| sentence(it.id)).collect()
     }
 
     fn failures(&self) -> Vec<String> {

@@ -13,7 +13,7 @@ use crate::report::Reports;
 pub struct StillNeeded {
     /// The number of partitions that would lose their majority.
     pub partitions: usize,
-    /// The other nodes of those partitions that are down or did not report.
+    /// The other nodes of those partitions that are down, are stalled or did not report.
     pub missing: Vec<NodeName>,
     /// The nodes that are up, but behind.
     pub behind: Vec<NodeName>,
@@ -35,7 +35,7 @@ pub fn check(
 ) -> Result<(), StillNeeded> {
     let current = current_replicas(first, latest);
     let is_up = |other: &NodeId| {
-        latest.contains_key(other)
+        latest.get(other).is_some_and(|report| report.stall().is_none())
             && state.nodes.get(other).is_some_and(|record| record.health == Health::Up)
     };
     let (mut partitions, mut awaited) = (0, BTreeSet::new());

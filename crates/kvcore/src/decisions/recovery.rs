@@ -48,7 +48,10 @@ impl Findings {
 #[must_use]
 pub fn findings(state: &ClusterState, reports: &Reports) -> Findings {
     let is_live = |node| reports.contains_key(&node);
-    let stuck = Survey { state, reports, is_live }.without_majority();
+    // A stalled node still has its data, so it must not cause a recovery.
+    let mut responding = reports.clone();
+    responding.values_mut().for_each(|report| report.sickness = None);
+    let stuck = Survey { state, reports: &responding, is_live }.without_majority();
     let mut lost_nodes = BTreeSet::new();
     let mut group0 = None;
     let mut partitions = BTreeMap::new();

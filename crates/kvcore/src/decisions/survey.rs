@@ -7,6 +7,7 @@ use placement::{Availability, Group, NodeId, PartitionId, Ring, Voter, VoterStat
 
 use super::links::Links;
 use crate::cluster::ClusterState;
+use crate::health::Stall;
 use crate::ids::GroupId;
 use crate::report::{NodeReport, RaftReport, RaftRole, Reports};
 use crate::settings::BEHIND_BYTES;
@@ -75,7 +76,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         for (partition, group) in self.partition_groups() {
             let owner = |node| {
                 let state =
-                    if (self.is_live)(node) { VoterState::Current } else { VoterState::Down };
+                    if self.replicates(node) { VoterState::Current } else { VoterState::Down };
                 Voter { node, state }
             };
             let owners: Vec<Voter> = target.owner_ids(partition).map(owner).collect();
@@ -174,7 +175,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
     /// wins.
     fn leader(&self, replicas: &[Reported<'_>]) -> Option<NodeId> {
         let known = replicas.iter().filter_map(|(_, raft)| Some((raft.term, raft.leader?)));
-        known.filter(|(_, leader)| (self.is_live)(*leader)).max().map(|(_, leader)| leader)
+        known.filter(|(_, leader)| self.replicates(*leader)).max().map(|(_, leader)| leader)
     }
 
     fn replicas(&self) -> BTreeMap<PartitionId, Vec<Reported<'_>>> {
@@ -204,6 +205,14 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         self.group(GroupId::CLUSTER, &reported, &Lag::default())
     }
 
+    fn stall(&self, node: NodeId) -> Option<Stall> {
+        self.reports.get(&node)?.stall()
+    }
+
+    fn replicates(&self, node: NodeId) -> bool {
+        (self.is_live)(node) && !self.stall(node).is_some_and(Stall::stops_replication)
+    }
+
     fn is_full(&self, node: NodeId) -> bool {
         self.reports.get(&node).is_some_and(|report| !report.disk_ok)
     }
@@ -230,13 +239,14 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         let voter = |node: &NodeId| {
             let own = replicas.iter().find(|(holder, _)| holder == node);
             let state = match own {
-                _ if !(self.is_live)(*node) => VoterState::Down,
+                _ if !self.replicates(*node) => VoterState::Down,
                 // An empty replica cannot vote, but a leader, if there is one, will send it a
                 // snapshot.
                 Some((_, raft)) if raft.is_set_aside || (raft.applied == 0 && !has_leader) => {
                     VoterState::Down
                 }
                 Some((_, raft)) if is_behind(*node, raft) => VoterState::Behind,
+                _ if self.stall(*node).is_some() => VoterState::Behind,
                 None if self.reports.contains_key(node) => VoterState::Behind,
                 _ if group != GroupId::CLUSTER && self.is_full(*node) => VoterState::Full,
                 Some(_) | None => VoterState::Current,

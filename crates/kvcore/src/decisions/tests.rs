@@ -12,6 +12,7 @@ use super::recovery;
 use super::survey::Survey;
 use crate::cluster::tests::{bootstrapped, registration};
 use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Health, apply};
+use crate::health::{Sickness, Stall};
 use crate::ids::{ClusterId, GroupId, Revision};
 use crate::level::Level;
 use crate::report::{NodeReport, RaftReport, RaftRole, ReplicaReport, Reports};
@@ -279,4 +280,47 @@ fn a_node_whose_heartbeats_reach_another_node_has_a_witness() {
     assert_eq!(links::witness(&reports, node(2)), None);
     reports.get_mut(&node(3)).unwrap().stats.down_but_reachable.insert(node(2));
     assert_eq!(links::witness(&reports, node(2)), Some(node(3)));
+}
+
+/// Returns the reports of three nodes that follow n1, of which some are stalled.
+fn with_stalled(state: &ClusterState, stalled: &[u128]) -> Reports {
+    let mut reports = reports(state, &[1, 2, 3]);
+    for (id, report) in &mut reports {
+        let rafts =
+            report.replicas.iter_mut().map(|it| &mut it.raft).chain(&mut report.cluster_group);
+        rafts.for_each(|raft| raft.leader = Some(node(1)));
+        report.disk_ok = true;
+        report.sickness =
+            stalled.iter().any(|it| node(*it) == *id).then_some(Sickness::Stalled(Stall::Syncs));
+    }
+    reports
+}
+
+#[test]
+fn a_stalled_node_is_no_redundancy_but_is_not_lost() {
+    let state = three_nodes();
+    let reports = with_stalled(&state, &[3]);
+    let at_risk = Survey { state: &state, reports: &reports, is_live: |_| true }.partitions();
+    assert_eq!(Vec::from_iter(at_risk.stopped_by_node.into_keys()), [node(1), node(2)]);
+    let may_stop =
+        |number| super::maintenance::check(&state, node(number), &reports, &reports).is_ok();
+    assert_eq!([1, 2, 3].map(may_stop), [false, false, true]);
+    assert!(
+        super::recovery::findings(&state, &with_stalled(&state, &[2, 3])).partitions.is_empty()
+    );
+}
+
+#[test]
+fn a_stalled_node_exits_only_if_a_working_majority_follows_another_leader() {
+    let mut state = three_nodes();
+    state.level = crate::Level::NODE_HEALTH;
+    let may_exit = |stalled: &[u128]| {
+        super::stalled_exit::peers_serve_without(
+            &state,
+            node(stalled[0]),
+            &with_stalled(&state, stalled),
+        )
+    };
+    assert!(may_exit(&[3]));
+    assert!(!may_exit(&[1]) && !may_exit(&[3, 2]) && !may_exit(&[3, 2, 1]));
 }

@@ -167,7 +167,9 @@ impl<R> Parts<R> {
             Event::RecoverGroup0 { lost_nodes, reply } => {
                 control.recover_group0(&lost_nodes, reply, turn)
             }
-            Event::HandOver => control.announce(Change::HandOver, turn),
+            Event::HandOver => control.hand_over(turn),
+            Event::Measured(measured) => control.measure_health(measured, turn),
+            Event::Stalled(stall) => control.note_stall(stall, turn),
             Event::Misrouted { per_mille } => control.misrouted_per_mille = per_mille,
             Event::WallClock { unix_ms } => {
                 remote_shards.is_due |= control.read_clock(unix_ms, turn)

@@ -55,6 +55,8 @@ impl Shards {
             | Event::FreeSpace(_)
             | Event::DiskHeadroom(_)
             | Event::StorePressure(_)
+            | Event::Measured(_)
+            | Event::Stalled(_)
             | Event::Hold(_) => 0,
         };
         deliver(shard, event);

@@ -91,7 +91,9 @@ fn a_damaged_target_fetches_another_snapshot_and_the_plan_continues() {
     let leaving = cluster.followers()[0];
     cluster.hold(Some(Hold::At(Step::CatchingUp)));
     cluster.plan(&[cluster.replace(leaving, 3)]);
-    cluster.await_step(Step::CatchingUp);
+    cluster.wait_until("the snapshot", |world| {
+        world.summary(3, group()).is_some_and(|it| it.applied.get() > 0)
+    });
     // The target detects the damage when it computes the digest for the checksum gate.
     assert!(cluster.world.nodes[3].disk.damage(PARTITION));
     cluster.hold(None);

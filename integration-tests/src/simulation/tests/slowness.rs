@@ -2,6 +2,7 @@
 
 use kvcore::Reply;
 use kvcore::cluster::ClusterCommand;
+use kvcore::faults::Hold;
 use migration::{Awaited, Step};
 
 use super::test_cluster::{TestCluster, group};
@@ -42,6 +43,63 @@ fn leadership_leaves_and_returns_under_constant_writes() {
         assert!(!cluster.world.responses.values().any(|it| *it == Reply::Unknown));
         cluster.heal_and_check();
     }
+}
+
+#[test]
+fn an_outlier_leads_only_if_no_better_voter_can() {
+    let slow = |sync, link, read| Slowness {
+        sync: sync * MILLIS,
+        link: link * MILLIS,
+        read: read * MILLIS,
+    };
+    for slowness in [slow(100, 0, 0), slow(0, 50, 0), slow(0, 0, 100)] {
+        let mut cluster = TestCluster::of(3, 0);
+        let (sick, others) = (cluster.leader(), cluster.followers());
+        cluster.run(10 * SECONDS);
+        cluster.world.nodes[sick].slowness = slowness;
+        cluster.run(12 * SECONDS);
+        assert_ne!(cluster.leader(), sick, "{slowness:?}");
+        for on in [true, false] {
+            for &other in &others {
+                cluster
+                    .send_command(ClusterCommand::SetMaintenance { node: cluster.id(other), on });
+                cluster.run(3 * SECONDS);
+            }
+            assert_eq!(cluster.leader() == sick, on, "{slowness:?}");
+        }
+        cluster.world.nodes[sick].slowness = Slowness::default();
+        cluster.run(9 * SECONDS);
+        assert_ne!(cluster.leader(), sick, "{slowness:?}: on probation");
+        cluster.run(9 * SECONDS);
+        assert_eq!(cluster.leader(), sick, "{slowness:?}");
+        cluster.heal_and_check();
+    }
+}
+
+#[test]
+fn leadership_stays_if_all_nodes_slow_down() {
+    let mut cluster = TestCluster::of(3, 0);
+    cluster.run(10 * SECONDS);
+    let term = |it: &TestCluster| it.world.summary(it.leader(), group()).expect("it leads").term;
+    let before = term(&cluster);
+    for delay in [40 * MILLIS, 0] {
+        for node in &mut cluster.world.nodes {
+            node.slowness = Slowness { sync: delay, link: delay / 2, read: delay };
+        }
+        cluster.run(20 * SECONDS);
+    }
+    assert_eq!(term(&cluster), before);
+}
+
+#[test]
+fn leadership_leaves_a_node_before_its_replica() {
+    let mut cluster = TestCluster::of(3, 1);
+    let old = cluster.leader();
+    cluster.hold(Some(Hold::At(Step::Copying)));
+    cluster.plan(&[cluster.replace(old, 3)]);
+    cluster.run(2 * SECONDS);
+    assert_ne!(cluster.leader(), old);
+    cluster.heal_and_check();
 }
 
 const HUNG_READS: Slowness = Slowness { sync: 0, link: 0, read: 3600 * SECONDS };

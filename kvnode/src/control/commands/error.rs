@@ -96,6 +96,6 @@ fn awaited(why: &StillNeeded) -> String {
         Some(first) => {
             format!("catching up: {}. Run `kvctl node wait {first}` first", list(&why.behind))
         }
-        None => format!("unavailable: {}. Start them first", list(&why.missing)),
+        None => format!("unavailable: {}. Start or repair them first", list(&why.missing)),
     }
 }

@@ -94,6 +94,10 @@ const GAUGES: &[(&str, &str)] = &[
     ),
     ("ringkv_memory_limit_bytes", "Size of each pool of the memory budget."),
     ("ringkv_memory_used_bytes", "Bytes in use in each pool of the memory budget."),
+    (
+        "ringkv_health_latency_seconds",
+        "Mean latency of the last second, which the node compares with its peers.",
+    ),
     ("ringkv_replicas_awake", "Replicas that are ticked; those of idle partitions sleep."),
     ("ringkv_copies_running", "Snapshot transfers in progress, by direction."),
     ("ringkv_redis_connections", "Open Redis client connections."),

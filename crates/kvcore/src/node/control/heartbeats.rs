@@ -11,6 +11,7 @@ use crate::event::Effect;
 use crate::flow::log_space::{LogPressure, RetainedLogs};
 use crate::flow::{Limit, Load, Pace, Pressure};
 use crate::group::Turn;
+use crate::health::HealthReport;
 use crate::level::Level;
 use crate::message::{ClockSample, FreeSpace, LedPartitions, NodeHeartbeat, PeerMessage};
 use crate::shard_message::Change;
@@ -38,6 +39,11 @@ impl<R> Control<R> {
             return;
         }
         self.announce(Change::Heartbeat(from, heartbeat), turn);
+        if view.level >= Level::NODE_HEALTH
+            && self.monitor.note_report(from, heartbeat.health, turn.now)
+        {
+            self.publish_health(turn);
+        }
         let stretch = heartbeat_interval(&view, turn).saturating_sub(turn.settings.node_heartbeat);
         turn.flow.record_peer(from, heartbeat.load, turn.now + stretch);
         turn.flow.log_space.record_peer(from, heartbeat.log_pressure);
@@ -125,6 +131,7 @@ impl<R> Control<R> {
                 true => turn.flow.log_space.local(),
                 false => LogPressure::default(),
             },
+            health: HealthReport::default(),
         };
         self.host.peers.record(self.host.node, heartbeat, turn);
         for &to in view.nodes.keys().filter(|&&node| node != self.host.node) {
@@ -132,7 +139,16 @@ impl<R> Control<R> {
                 true => turn.clocks.sample_for(to, turn.now),
                 false => ClockSample::default(),
             };
-            let message = PeerMessage::Heartbeat(NodeHeartbeat { clock, ..heartbeat });
+            let health = match view.level >= Level::NODE_HEALTH {
+                true => self.monitor.report(
+                    to,
+                    self.host.peers.health.own,
+                    self.host.is_handing_over,
+                    turn.now,
+                ),
+                false => HealthReport::default(),
+            };
+            let message = PeerMessage::Heartbeat(NodeHeartbeat { clock, health, ..heartbeat });
             turn.effects.push(Effect::Send { to, message });
         }
         self.evaluate_health(disk_ok, turn);

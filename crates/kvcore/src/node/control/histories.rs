@@ -154,6 +154,8 @@ impl<R> Control<R> {
     ) {
         if let Some(change) = Change::of_admission(&mut self.identity.admitted, node, incarnation) {
             self.announce(change, turn);
+            self.monitor.note_restart(node, turn.now);
+            self.publish_health(turn);
         }
     }
 

@@ -1,6 +1,7 @@
 //! The node's control plane: group 0, the view, node health, plans and clocks. A node has one
 //! control, however many shards it has.
 
+mod health;
 mod heartbeats;
 mod histories;
 mod plans;
@@ -20,6 +21,7 @@ use crate::clocks::{Clocks, ClusterClock};
 use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, SurvivingReplica, ViewChange};
 use crate::event::Effect;
 use crate::group::{GroupCommand, Replica, Turn};
+use crate::health::{LinkMonitor, Monitor};
 use crate::identity::IdentityState;
 use crate::ids::{GroupId, Revision};
 use crate::level::Level;
@@ -45,6 +47,8 @@ pub(super) struct Control<R> {
     announced: Revision,
     /// The failure detector. Present only on group 0's leader.
     health: Option<HealthMonitor>,
+    monitor: Monitor,
+    links: LinkMonitor,
     plans: PlanController,
     to_shards: VecDeque<ControlMessage>,
 }
@@ -88,6 +92,8 @@ impl<R> Control<R> {
             next_heartbeat: now,
             announced: Revision(0),
             health: None,
+            monitor: Monitor::default(),
+            links: LinkMonitor::default(),
             plans: PlanController::default(),
             to_shards: VecDeque::new(),
         }

@@ -149,6 +149,7 @@ impl<R> Control<R> {
         turn.clocks.mark_departed(|node| !next.nodes.contains_key(&node) || next.is_evicted(node));
         turn.effects.push(Effect::ViewChanged(Arc::clone(&next)));
         self.announce(Change::View(next), turn);
+        self.publish_health(turn);
     }
 
     /// Writes the current view to disk, if a deferred write is due.

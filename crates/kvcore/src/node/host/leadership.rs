@@ -1,13 +1,11 @@
 //! Decides which leaderships to transfer to other nodes.
 
-use std::sync::Arc;
-
 use placement::NodeId;
 
 use super::Host;
-use crate::cluster::ClusterState;
 use crate::flow::Pressure;
 use crate::group::{Replica, Turn, successor};
+use crate::health::Fitness;
 use crate::ids::{GroupId, ReplicaId};
 use crate::level::Level;
 use crate::message::FreeSpace;
@@ -21,15 +19,15 @@ impl<R> Host<R> {
     ///
     /// - All leaderships, without a limit, if the node is shutting down or its disk stalls.
     /// - The leadership of a replica that is outside its configuration or has unreadable data.
-    /// - All leaderships, a few at a time, if the node is in maintenance, low on disk space or
-    ///   behind with its writes.
-    /// - Any leadership that belongs to a healthy primary on another node.
+    /// - All leaderships, a few at a time, if other voters have a better [`Fitness`].
+    /// - Any leadership that belongs to a fit primary on another node.
     pub fn tick_leaderships(&mut self, turn: &mut Turn<'_, R>) {
         let transfer_all = self.is_handing_over || turn.is_disk_stalled;
         // Below this level, peers do not report their load, so they may be no better.
         let is_behind = turn.flow.should_hand_over(turn.now)
             && (turn.level >= Level::FLOW_CONTROL || turn.flow.store == Pressure::STALLED);
-        let avoids_leading = self.avoids_leading(self.node) || is_behind;
+        let own = self.fitness(self.node, is_behind);
+        let avoids_leading = own.sheds_leaderships() || self.is_leaving(self.node);
         let all: Vec<GroupId>;
         let groups = if transfer_all || avoids_leading {
             all = self.replicas.iter().map(|it| it.raft.group).collect();
@@ -51,22 +49,21 @@ impl<R> Host<R> {
                     || !(turn.is_disk_slow && self.peers.has_stalled(node, turn.now))
             };
             let node_of = |id| replica.raft.node_of(id).filter(|node| is_better(*node));
-            let is_healthy =
-                |id| node_of(id).is_some_and(|node| self.peers.is_healthy(node, turn.now));
-            let may_lead = |id| node_of(id).is_some_and(|node| self.may_lead(node, turn.now));
+            let fitness_of = |id| self.peer_fitness(node_of(id)?, turn.now);
+            let fittest_above = |floor| {
+                fittest_successor(replica, |id| fitness_of(id).filter(|it| Some(*it) > floor), turn)
+            };
             let outside = !replica.raft.configuration().is_staying_voter(replica.raft.id)
                 && !replica.raft.configuration().is_joint();
             if transfer_all
                 || replica.raft.is_damaged()
                 || (outside && !turn.faults.leader_outside_serves())
             {
-                let to = successor(&replica.raft, may_lead)
-                    .or_else(|| successor(&replica.raft, is_healthy));
-                moves.extend(to.map(|to| (*group, to)));
+                moves.extend(fittest_above(None).map(|to| (*group, to)));
             } else if replica.leadership.is_backing_off(turn.now) {
                 continue;
             } else if avoids_leading && in_progress < in_progress_max {
-                if let Some(to) = successor(&replica.raft, may_lead) {
+                if let Some(to) = fittest_above(Some(own)) {
                     in_progress += 1;
                     moves.push((*group, to));
                 }
@@ -104,28 +101,61 @@ impl<R> Host<R> {
         let wanted = primary.replica != replica.raft.id
             && replica.leadership.has_led_long_enough(turn.now, turn.settings)
             && replica.raft.configuration().is_staying_voter(primary.replica)
-            && (replica.raft.is_caught_up(primary.replica)
-                || replica.leadership.latencies.keeps_up(primary.replica, turn))
-            && self.may_lead(primary.node, turn.now)
+            && can_take_over(replica, primary.replica, turn)
+            && self.peer_fitness(primary.node, turn.now) == Some(Fitness::Fit)
             && !(self.peers.has_stalled(primary.node, turn.now)
                 && self.peers.has_stalled(self.node, turn.now));
         wanted.then_some(primary.replica)
     }
 
-    /// Whether a node should receive leaderships: it is healthy, is not in maintenance, has enough
-    /// free space, and keeps up with writes.
-    fn may_lead(&self, node: NodeId, now: Time) -> bool {
-        self.peers.is_healthy(node, now)
-            && !self.avoids_leading(node)
-            && !self.peers.is_behind(node)
+    /// Returns `None` if the peer cannot lead, because it is silent or its disk stalls.
+    fn peer_fitness(&self, node: NodeId, now: Time) -> Option<Fitness> {
+        self.peers.is_healthy(node, now).then(|| self.fitness(node, self.peers.is_behind(node)))
     }
 
-    /// Whether a node should lead only groups that no other node can lead, because it is in
-    /// maintenance or low on disk space.
-    fn avoids_leading(&self, node: NodeId) -> bool {
-        let in_maintenance = |view: &Arc<ClusterState>| view.maintenance.contains(&node);
-        self.view.as_ref().is_some_and(in_maintenance)
-            || (self.level() >= Level::DISK_REPORTS
-                && self.peers.free_space.of(node) != FreeSpace::Enough)
+    fn fitness(&self, node: NodeId, is_behind: bool) -> Fitness {
+        let Some(view) = &self.view else { return Fitness::Fit };
+        let lacks_space = view.level >= Level::DISK_REPORTS
+            && self.peers.free_space.of(node) != FreeSpace::Enough;
+        if is_behind || lacks_space || view.maintenance.contains(&node) {
+            return Fitness::LastResort;
+        }
+        self.peers.health.fitness(node).min(if self.is_leaving(node) {
+            Fitness::Leaving
+        } else {
+            Fitness::Fit
+        })
     }
+
+    /// Leaders send the snapshots, and the operator may know of a fault that no measurement shows.
+    fn is_leaving(&self, node: NodeId) -> bool {
+        self.view.as_ref().is_some_and(|view| {
+            view.level >= Level::NODE_HEALTH
+                && view.plans.iter().any(|it| it.is_moving() && it.topology.get(node).is_none())
+                && view.ring.topology().get(node).is_some()
+        })
+    }
+}
+
+fn can_take_over<R>(leader: &Replica<R>, voter: ReplicaId, turn: &Turn<'_, R>) -> bool {
+    leader.raft.is_caught_up(voter) || leader.leadership.latencies.keeps_up(voter, turn)
+}
+
+/// Returns the fittest voter that can take over immediately, or else the voter with the longest log.
+/// Voters without a fitness are not eligible.
+fn fittest_successor<R>(
+    leader: &Replica<R>,
+    fitness_of: impl Fn(ReplicaId) -> Option<Fitness>,
+    turn: &Turn<'_, R>,
+) -> Option<ReplicaId> {
+    let ready = |fitness| {
+        successor(&leader.raft, |id| {
+            fitness_of(id) == Some(fitness) && can_take_over(leader, id, turn)
+        })
+    };
+    let any = |fitness| successor(&leader.raft, |id| fitness_of(id) >= Some(fitness));
+    let ready = [Fitness::Fit, Fitness::Leaving, Fitness::Probation, Fitness::Slow]
+        .into_iter()
+        .find_map(ready);
+    ready.or_else(|| any(Fitness::Slow)).or_else(|| any(Fitness::LastResort))
 }

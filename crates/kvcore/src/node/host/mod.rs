@@ -177,6 +177,7 @@ impl<R> Host<R> {
                 self.peers.free_space.local = free_space;
                 self.peers.free_space.note(self.node, free_space);
             }
+            Change::Health(health) => self.peers.health = health,
             Change::HandOver => self.is_handing_over = true,
             Change::Hold(hold) => self.hold = hold,
         }

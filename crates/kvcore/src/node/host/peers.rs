@@ -1,12 +1,14 @@
 //! The state of other nodes, as observed directly from their heartbeats.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use placement::NodeId;
 
 use crate::flow::Pace;
 use crate::group::{ClusterFreeSpace, Turn};
+use crate::health::ClusterHealth;
 use crate::message::NodeHeartbeat;
 use crate::time::Time;
 
@@ -25,6 +27,7 @@ pub(in crate::node) struct Peers {
     stalled_at: BTreeMap<NodeId, Time>,
     healthy_until: BTreeMap<NodeId, Time>,
     pub free_space: ClusterFreeSpace,
+    pub health: Arc<ClusterHealth>,
 }
 
 impl Peers {
@@ -40,6 +43,11 @@ impl Peers {
 
     pub fn last_heartbeat(&self, node: NodeId) -> Option<NodeHeartbeat> {
         self.heartbeats.get(&node).map(|(_, heartbeat)| *heartbeat)
+    }
+
+    /// Whether a node's last heartbeat is fresh.
+    pub fn is_live(&self, node: NodeId, now: Time) -> bool {
+        self.heartbeats.get(&node).is_some_and(|(until, _)| now < *until)
     }
 
     /// Whether a node's last heartbeat is fresh and reported a working disk. Only healthy nodes

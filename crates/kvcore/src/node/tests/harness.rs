@@ -331,6 +331,7 @@ impl Trio {
             Effect::DropSnapshot { .. }
             | Effect::SweepGeneration { .. }
             | Effect::LoadChanged(_)
+            | Effect::HealthChanged(_)
             | Effect::DataReplaced { .. }
             | Effect::LeaderChanged { .. }
             | Effect::ViewChanged(_) => {}

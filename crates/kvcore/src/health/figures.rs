@@ -1,0 +1,164 @@
+//! A node's latencies, and their comparison with those of its peers.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// The number of samples, one per second, that a verdict is based on.
+const WINDOW: usize = 8;
+/// An outlier takes this many times as long as its peers, plus the signal's margin.
+const OUTLIER_FACTOR: u32 = 4;
+/// A smaller workload explains no slowness.
+const BUSY: Workload =
+    Workload { cpu_percent: 20, disk_reads: 50, disk_kib: 16 << 10, led_kib: 1 << 10 };
+
+/// A latency that nodes compare. Variants are encoded by position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Signal {
+    Sync,
+    Read,
+    /// How long an event waits for a core thread, and that thread for a CPU.
+    Turn,
+    /// The delay that all of a node's links have in common.
+    Link,
+}
+
+impl Signal {
+    /// Causes come before their effects: a starved CPU delays everything else.
+    pub(super) const ALL: [Self; 4] = [Self::Turn, Self::Sync, Self::Read, Self::Link];
+
+    /// Smaller differences are normal between healthy machines.
+    pub(crate) fn margin(self) -> Duration {
+        Duration::from_millis(if self == Self::Read { 20 } else { 10 })
+    }
+}
+
+/// The work that a node does per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Workload {
+    /// CPU time, in percent of one core.
+    pub cpu_percent: u32,
+    pub disk_reads: u32,
+    /// All data read from and written to the disk.
+    pub disk_kib: u32,
+    /// The writes that the node has replicated as a leader.
+    pub led_kib: u32,
+}
+
+impl Workload {
+    /// Whether disk requests may have to wait for each other.
+    #[must_use]
+    pub fn is_disk_busy(self) -> bool {
+        self.disk_reads >= BUSY.disk_reads || self.disk_kib >= BUSY.disk_kib
+    }
+}
+
+/// The driver's measurements of one second. Latencies are means, and `None` is unknown.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Measurements {
+    pub sync: Option<Duration>,
+    pub read: Option<Duration>,
+    pub turn: Option<Duration>,
+    pub workload: Workload,
+}
+
+/// A node's recent median latencies and mean workload.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Figures {
+    /// Indexed by [`Signal`].
+    micros: [Option<u32>; 4],
+    workload: Workload,
+}
+
+impl Figures {
+    fn latency(&self, signal: Signal) -> Option<Duration> {
+        self.micros[signal as usize].map(|it| Duration::from_micros(it.into()))
+    }
+
+    /// Whether this node does enough more work than a peer to explain a higher latency. The latency
+    /// would then follow the leaderships.
+    fn is_busier(&self, peer: &Self, signal: Signal) -> bool {
+        let exceeds = |work: fn(Workload) -> u32, percent: u64| {
+            let (own, peer) = (work(self.workload), work(peer.workload));
+            own >= work(BUSY) && u64::from(own) * 100 > u64::from(peer) * percent
+        };
+        let has_read_queue = exceeds(|it| it.disk_reads, 150)
+            && self.latency(Signal::Read) > Some(Signal::Sync.margin());
+        exceeds(|it| it.disk_kib, 150)
+            || match signal {
+                Signal::Sync => has_read_queue,
+                Signal::Read => has_read_queue || exceeds(|it| it.cpu_percent, 150),
+                Signal::Turn => exceeds(|it| it.cpu_percent, 100),
+                Signal::Link => exceeds(|it| it.led_kib, 150) || exceeds(|it| it.cpu_percent, 150),
+            }
+    }
+}
+
+/// The result of comparing one signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Comparison {
+    Unknown,
+    Normal,
+    Outlier { own: Duration, peers: Duration },
+}
+
+/// A node's latest samples.
+#[derive(Debug, Default)]
+pub(super) struct Window {
+    /// The latencies are indexed by [`Signal`].
+    samples: VecDeque<([Option<Duration>; 4], Workload)>,
+    pub figures: Figures,
+}
+
+impl Window {
+    pub fn record(&mut self, measured: Measurements, link: Option<Duration>) {
+        self.samples.truncate(WINDOW - 1);
+        self.samples
+            .push_front(([measured.sync, measured.read, measured.turn, link], measured.workload));
+        for signal in Signal::ALL {
+            let median = self.quartile(signal, 2);
+            self.figures.micros[signal as usize] =
+                median.map(|it| u32::try_from(it.as_micros()).unwrap_or(u32::MAX));
+        }
+        let mean = |work: fn(Workload) -> u32| {
+            let sum: u64 = self.samples.iter().map(|(_, it)| u64::from(work(*it))).sum();
+            u32::try_from(sum / self.samples.len() as u64).unwrap_or(u32::MAX)
+        };
+        self.figures.workload = Workload {
+            cpu_percent: mean(|it| it.cpu_percent),
+            disk_reads: mean(|it| it.disk_reads),
+            disk_kib: mean(|it| it.disk_kib),
+            led_kib: mean(|it| it.led_kib),
+        };
+    }
+
+    fn quartile(&self, signal: Signal, number: usize) -> Option<Duration> {
+        let mut known: Vec<_> =
+            self.samples.iter().filter_map(|(it, _)| it[signal as usize]).collect();
+        known.sort_unstable();
+        (known.len() > WINDOW / 2).then(|| known[known.len() * number / 4])
+    }
+
+    /// Compares the lower quartile with the peers' medians. When all nodes slow down or recover together,
+    /// a node therefore never gets ahead of its peers' reports.
+    pub fn compare(&self, signal: Signal, peers: &[Figures]) -> Comparison {
+        let Some(own) = self.quartile(signal, 1) else { return Comparison::Unknown };
+        if own <= signal.margin() {
+            return Comparison::Normal;
+        }
+        let mut known: Vec<_> =
+            peers.iter().filter_map(|it| Some((it.latency(signal)?, it))).collect();
+        known.sort_by_key(|(latency, _)| *latency);
+        // The lower median, so that two sick nodes of three do not hide each other.
+        let Some(&(peers, peer)) = known.get(known.len().saturating_sub(1) / 2) else {
+            return Comparison::Unknown;
+        };
+        match own > peers * OUTLIER_FACTOR + signal.margin()
+            && !self.figures.is_busier(peer, signal)
+        {
+            true => Comparison::Outlier { own, peers },
+            false => Comparison::Normal,
+        }
+    }
+}
