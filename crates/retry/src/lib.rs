@@ -1,9 +1,14 @@
 //! Exponential backoff with jitter, for all retries outside the deterministic core.
 //!
-//! A [`Backoff`] only computes delays. The caller decides what is safe to retry, and for how long.
+//! A [`Backoff`] only computes delays. The caller decides what is safe to retry, and for how long. A
+//! [`LoadShedder`] decides when a request should not even start.
+
+mod shedding;
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
+
+pub use shedding::LoadShedder;
 
 /// A sequence of delays that double up to a maximum.
 #[derive(Clone, Debug)]

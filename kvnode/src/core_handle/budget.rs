@@ -8,13 +8,16 @@
 //! Only commands that were written count as throughput. One partition may take about half of the
 //! budget, so a partition that has lost its majority leaves the rest to the others until the core
 //! abandons its writes.
+//!
+//! Small commands cost CPU time rather than bytes, so their number is limited by a [`LoadShedder`].
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvcore::Time;
 use placement::PartitionId;
+use retry::LoadShedder;
 
 use crate::pacer::Pacer;
 use crate::runtime::clock;
@@ -55,6 +58,9 @@ struct Shared {
     /// Time of the next adjustment, on the core's clock.
     adjust_at: AtomicU64,
     adaptive: Mutex<AdaptiveLimit>,
+    /// The number of reservations.
+    in_flight: AtomicUsize,
+    shedder: Mutex<LoadShedder>,
     pacer: Pacer,
     pool: Pool,
     partitions: Box<[PartitionUse]>,
@@ -99,6 +105,8 @@ impl Budget {
             allowed: AtomicUsize::new(adaptive.allowed),
             adjust_at: AtomicU64::new(0),
             adaptive: Mutex::new(adaptive),
+            in_flight: AtomicUsize::new(0),
+            shedder: Mutex::default(),
             pacer: Pacer::default(),
             pool,
             partitions: (0..PARTITION_SLOTS).map(|_| PartitionUse::default()).collect(),
@@ -114,6 +122,14 @@ impl Budget {
     /// Returns roughly the bytes written since the last call.
     pub(crate) fn take_written_bytes(&self) -> u64 {
         self.shared.written_earlier.swap(0, Ordering::Relaxed)
+    }
+
+    /// Returns whether a new command would probably be written within `timeout`.
+    #[must_use]
+    pub fn has_time(&self, timeout: Duration, now: Instant) -> bool {
+        let in_flight = self.shared.in_flight.load(Ordering::Relaxed);
+        in_flight < LoadShedder::IN_FLIGHT_MIN
+            || self.shared.shedder().admits(in_flight, timeout, now)
     }
 
     /// Reserves budget for a command whose client waits for `timeout`. Returns `None` if the
@@ -141,6 +157,7 @@ impl Budget {
         let fits = used.saturating_add(counted) <= capacity(allowed, bytes, timeout);
         if fits || used == 0 || (held == 0 && bytes <= TINY_BYTES_MAX) {
             usage.used.fetch_add(counted, Ordering::Relaxed);
+            shared.in_flight.fetch_add(1, Ordering::Relaxed);
             let memory = shared.pool.charge(bytes);
             return Some(Reservation { shared: Arc::clone(shared), slot, memory, counted, since });
         }
@@ -186,6 +203,10 @@ impl Shared {
         self.adjust_at.store((now + ADJUST_INTERVAL).as_nanos(), Ordering::Relaxed);
     }
 
+    fn shedder(&self) -> std::sync::MutexGuard<'_, LoadShedder> {
+        self.shedder.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn lock(&self) -> std::sync::MutexGuard<'_, AdaptiveLimit> {
         self.adaptive.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -198,6 +219,7 @@ impl Reservation {
         shared.written.fetch_add(self.memory.bytes(), Ordering::Relaxed);
         let elapsed = clock::now().since(self.since);
         shared.pacer.note_write(elapsed);
+        shared.shedder().record(elapsed, shared.in_flight.load(Ordering::Relaxed), Instant::now());
         if elapsed >= WAIT_MAX / 2 {
             shared.was_slow.store(true, Ordering::Relaxed);
         }
@@ -211,6 +233,7 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
+        self.shared.in_flight.fetch_sub(1, Ordering::Relaxed);
         self.shared.used.fetch_sub(self.counted, Ordering::Relaxed);
         self.shared.partitions[self.slot].used.fetch_sub(self.counted, Ordering::Relaxed);
     }

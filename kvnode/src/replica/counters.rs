@@ -14,6 +14,7 @@ pub(crate) struct ServedCounters {
     pub(crate) follower: Counter,
     pub(super) disk: Counter,
     pub(crate) writes: Counter,
+    pub(crate) shed: Counter,
     pub(super) lock_waits: Counter,
     /// Deduplicates the log lines of failed reads.
     pub(super) failures: LogOnce<PartitionId>,
@@ -28,6 +29,7 @@ impl Default for ServedCounters {
             stale: served("stale"),
             follower: served("follower"),
             disk: counter!("ringkv_reads_from_disk_total"),
+            shed: counter!("ringkv_writes_shed_total"),
             writes: counter!("ringkv_writes_total"),
             lock_waits: counter!("ringkv_read_lock_waits_total"),
             failures: LogOnce::default(),

@@ -118,7 +118,14 @@ impl LocalStore {
         }
         let led = group.filter(|group| group.is_leader).and_then(|group| group.replica.as_ref());
         led.map_or(Ok(()), |replica| self.reject_if_stuck(partition, &replica.gate, command))?;
-        let timeout = deadline.saturating_duration_since(Instant::now());
+        let now = Instant::now();
+        let timeout = deadline.saturating_duration_since(now);
+        // The timeout of a transaction's step is much shorter than its client's.
+        let may_shed = led.is_some() && !matches!(command, Command::Transaction(_));
+        if may_shed && !self.core.budget().has_time(timeout, now) {
+            self.counters.shed.increment(1);
+            return Err(Rejection::Overloaded);
+        }
         let reserved = self.core.budget().reserve(partition, bytes, timeout);
         let reserved = reserved.ok_or(Rejection::Overloaded)?;
         if let Some(replica) = led {

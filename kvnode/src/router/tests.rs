@@ -227,6 +227,23 @@ fn put(key: &Bytes) -> Command {
     }
 }
 
+fn idempotent(key: &Bytes) -> Command {
+    let idempotent = IdempotencyKey {
+        text: "n".to_owned(),
+        position: 0,
+        received_ms: 0,
+        window_ms: 1000,
+        is_packed: false,
+    };
+    let (key, condition) = (key.clone(), Condition::Always);
+    Command::Write(Write {
+        key,
+        action: Action::Delete,
+        condition,
+        idempotency_key: Some(idempotent),
+    })
+}
+
 fn within(timeout: Duration) -> RequestOptions {
     RequestOptions { direct: false, deadline: Instant::now() + timeout }
 }
@@ -453,22 +470,6 @@ async fn a_local_proposal_that_times_out_has_an_unknown_outcome() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idempotent_write_does_not_wait_for_a_hung_leader() {
-    let idempotent = |key: &Bytes| {
-        let idempotent = IdempotencyKey {
-            text: "n".to_owned(),
-            position: 0,
-            received_ms: 0,
-            window_ms: 1000,
-            is_packed: false,
-        };
-        let (key, condition) = (key.clone(), Condition::Always);
-        Command::Write(Write {
-            key,
-            action: Action::Delete,
-            condition,
-            idempotency_key: Some(idempotent),
-        })
-    };
     let hangs = || Script::new([Reaction::Hang]);
     let setup = setup([Script::default(), hangs(), Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2, 3]);
@@ -501,6 +502,18 @@ async fn an_overloaded_peer_fails_the_write_immediately() {
     let error = setup.router.write(put(&key), within(LONG)).await.unwrap_err();
     assert_eq!(error, RequestError::Overloaded);
     assert_eq!(setup.scripts[2].requests(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idempotent_write_is_shed_only_with_its_whole_timeout() {
+    for (rejections, is_applied) in [(1, true), (2, false)] {
+        let rejections = (0..rejections).map(|_| Reaction::Reject(Rejection::Overloaded));
+        let leader = Script::new(rejections.chain([Reaction::Apply]));
+        let setup = setup([Script::default(), leader, Script::default()]).await;
+        let written =
+            setup.router.write(idempotent(&key_of(&setup.router, &[2])), within(LONG)).await;
+        assert_eq!(written.err(), (!is_applied).then_some(RequestError::Overloaded));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,7 +11,7 @@ use retry::Backoff;
 use tokio::time::Instant;
 
 use super::choice::Choice;
-use super::exchange::{Exchange, exchange_in_turn};
+use super::exchange::{Exchange, SHED, exchange_in_turn};
 use super::health::{NodeHealth, URGENT_PROBE_PAUSE};
 use super::multiplexer::exchange_multiplexed;
 use super::timeouts::Timeouts;
@@ -33,6 +33,8 @@ const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(250);
 /// The cluster replaces a failed leader sooner than this. So if a leader has been unreachable for
 /// longer, only this client's route to it is broken, and another node forwards the call.
 const FORWARD_AFTER: Duration = Duration::from_secs(3);
+/// The same as the `Retry-After` of an overloaded node.
+const SHED_BACKOFF: Duration = Duration::from_secs(1);
 /// A call fails after this many rounds in which every TLS handshake has failed. One round is not
 /// enough, because a load balancer may also have nodes with a valid certificate.
 const MISCONFIGURED_ROUNDS_MAX: u32 = 4;
@@ -177,6 +179,10 @@ impl Client {
                             wait
                         }
                     }
+                }
+                Exchange::Shed => {
+                    state.rejection = Some(Box::new(Problem::new(ProblemCode::Overloaded, SHED)));
+                    Some(SHED_BACKOFF)
                 }
                 Exchange::NotSent(error) => {
                     self.fail_over(call, node, error.reason, &mut state);

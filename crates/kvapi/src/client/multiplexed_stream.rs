@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderValue, Method, Request, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
-use retry::jittered;
+use retry::{LoadShedder, jittered};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
@@ -89,6 +89,7 @@ struct Connection {
     last_id: u64,
     /// The written requests without a response, including those that were cancelled.
     in_flight: BTreeMap<u64, Submission>,
+    shedder: Arc<Mutex<LoadShedder>>,
 }
 
 impl StreamHandle {
@@ -216,6 +217,7 @@ async fn upgrade(pool: &NodePool, mut sender: Sender) -> Result<Connection, Stri
         is_accepting: true,
         last_id: 0,
         in_flight: BTreeMap::new(),
+        shedder: Arc::clone(&pool.multiplexer.shedder),
     })
 }
 
@@ -241,11 +243,14 @@ impl Connection {
 
     fn encode(&mut self, batch: &mut VecDeque<Submission>) {
         let now = Instant::now();
+        let mut shedder = self.shedder.lock().unwrap_or_else(PoisonError::into_inner);
         while self.output.len() < BUFFER_BYTES
             && self.in_flight.len() < CALLS_MAX
             && let Some(mut call) = batch.pop_front()
         {
-            if !call.caller.is_closed() && call.sent_at.set(Some(now)).is_ok() {
+            if !shedder.admits(self.in_flight.len(), call.timeouts.remaining(now), now.into_std()) {
+                let _ = call.caller.send(Delivery::Done(Exchange::Shed));
+            } else if !call.caller.is_closed() && call.sent_at.set(Some(now)).is_ok() {
                 self.last_id += 1;
                 call.timeouts.update_header(call.request.headers_mut(), now);
                 encode_request(&mut self.output, self.last_id, &call.request);
@@ -283,11 +288,11 @@ impl Connection {
     }
 
     fn deliver_all(&mut self) -> io::Result<()> {
-        let mut newest = None;
+        let (mut newest, now) = (None, Instant::now());
         while let Some(frame) =
             Frame::take(&mut self.input, RESPONSE_BYTES_MAX).map_err(io::Error::other)?
         {
-            newest = newest.max(self.deliver(frame)?);
+            newest = newest.max(self.deliver(frame, now)?);
         }
         if let Some(sent_at) = newest {
             self.socket.connection.record_response(sent_at);
@@ -297,7 +302,7 @@ impl Connection {
     }
 
     /// Returns when the request was sent that the frame completes.
-    fn deliver(&mut self, frame: Frame) -> io::Result<Option<Instant>> {
+    fn deliver(&mut self, frame: Frame, now: Instant) -> io::Result<Option<Instant>> {
         let Frame { kind, id, .. } = frame;
         if kind == Kind::GoAway {
             self.is_accepting = false;
@@ -308,9 +313,14 @@ impl Connection {
         let unexpected = || io::Error::other(format!("unexpected {kind:?} frame"));
         let Submission { request, sent_at, caller, .. } =
             self.in_flight.remove(&id).ok_or_else(unexpected)?;
+        let sent_at = sent_at.get().copied().flatten();
         let _ = caller.send(match kind {
             Kind::Response => {
                 let response = frame.into_response().map_err(io::Error::other)?;
+                if let Some(sent_at) = sent_at.filter(|_| !is_rejection(response.status())) {
+                    let mut shedder = self.shedder.lock().unwrap_or_else(PoisonError::into_inner);
+                    shedder.record(now - sent_at, self.in_flight.len(), now.into_std());
+                }
                 Delivery::Done(Exchange::Responded(response))
             }
             Kind::TooLarge if request.method() == Method::GET => {
@@ -319,6 +329,16 @@ impl Connection {
             }
             Kind::Request | Kind::Ping | Kind::TooLarge | Kind::GoAway => return Err(unexpected()),
         });
-        Ok(sent_at.get().copied().flatten())
+        Ok(sent_at)
     }
+}
+
+/// Whether the node has responded without executing the request.
+fn is_rejection(status: StatusCode) -> bool {
+    matches!(
+        status,
+        StatusCode::MISDIRECTED_REQUEST
+            | StatusCode::TOO_MANY_REQUESTS
+            | StatusCode::SERVICE_UNAVAILABLE
+    )
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Request};
-use retry::Backoff;
+use retry::{Backoff, LoadShedder};
 use tokio::time::Instant;
 
 use super::exchange::{Exchange, exchange_in_turn};
@@ -32,6 +32,8 @@ const BYPASSES_MAX: u32 = 256;
 #[derive(Debug, Default)]
 pub(super) struct Multiplexer {
     state: Mutex<State>,
+    /// Outlasts each stream.
+    pub shedder: Arc<Mutex<LoadShedder>>,
     /// Number of key requests in progress, multiplexed or not.
     calls: AtomicUsize,
     /// Number of future gets that bypass the stream.

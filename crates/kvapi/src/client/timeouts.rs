@@ -40,10 +40,15 @@ impl Timeouts {
         Self { began, deadline, response_margin, silence, silence_max: silence, retry_by: began }
     }
 
+    /// Returns the time that the node has for a request that is sent now.
+    pub fn remaining(&self, now: Instant) -> Duration {
+        (self.deadline - now).saturating_sub(self.response_margin)
+    }
+
     /// Sets `KV-Timeout-Ms` for a request that is sent now.
     pub fn set_header(&self, headers: &mut HeaderMap, now: Instant) {
-        let left = (self.deadline - now).saturating_sub(self.response_margin);
-        let milliseconds = u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1);
+        let milliseconds =
+            u64::try_from(self.remaining(now).as_millis()).unwrap_or(u64::MAX).max(1);
         headers.insert(KV_TIMEOUT_MS, HeaderValue::from(milliseconds));
     }
 

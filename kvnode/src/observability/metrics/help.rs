@@ -14,6 +14,10 @@ const COUNTERS: &[(&str, &str)] = &[
         "ringkv_core_messages_dropped_total",
         "Peer messages dropped because the core thread was busy.",
     ),
+    (
+        "ringkv_writes_shed_total",
+        "Writes rejected because they would have waited beyond their timeouts.",
+    ),
     ("ringkv_core_requests_refused_total", "Requests rejected because the core thread was busy."),
     ("ringkv_disk_syncs_total", "Syncs of the write-ahead log."),
     ("ringkv_forwarded_requests_total", "Client requests forwarded to another node."),

@@ -1,0 +1,188 @@
+//! Load shedding by waiting time.
+//!
+//! By Little's law, a new request takes as long as the requests in flight divided by the throughput. A
+//! request that would miss its deadline wastes the work that is spent on it, and its outcome is unknown.
+
+use std::time::{Duration, Instant};
+
+/// A measurement lasts this long, or as long as its mean request.
+const WINDOW_MIN: Duration = Duration::from_millis(50);
+/// An estimate is used for this long, plus twice the length of its window.
+const ESTIMATE_AGE_MAX: Duration = Duration::from_millis(500);
+/// A request may spend this share of its spare time in a queue. The rest covers variance.
+const QUEUE_SHARE: f64 = 0.4;
+/// If the median request waits for less than this share, there is no standing queue.
+const STANDING_SHARE: f64 = 0.05;
+
+/// Predicts whether a request would complete in time.
+#[derive(Debug, Default)]
+pub struct LoadShedder {
+    window: Option<Window>,
+    /// The mean latency without a queue. Distance and slow disks are no overload.
+    base: Duration,
+    /// The maximum of the previous window.
+    in_flight_max: usize,
+    /// Whether a request was rejected in the current window.
+    has_shed: bool,
+    estimate: Option<Estimate>,
+}
+
+#[derive(Debug)]
+struct Window {
+    began: Instant,
+    count: u32,
+    in_flight_max: usize,
+    total: Duration,
+    /// A histogram of the time beyond the base latency, by powers of two of microseconds.
+    buckets: [u32; 32],
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Estimate {
+    per_second: f64,
+    /// The median waiting time, rounded down to its bucket.
+    median: Duration,
+    expires_at: Instant,
+    /// Whether the queue may have been short only because of shedding.
+    is_limiting: bool,
+}
+
+impl LoadShedder {
+    /// This many requests may always be in flight.
+    pub const IN_FLIGHT_MIN: usize = 64;
+
+    /// Records a request that was executed rather than rejected, and how many are still in flight.
+    pub fn record(&mut self, latency: Duration, in_flight: usize, now: Instant) {
+        let window = self.window.get_or_insert_with(|| Window::new(now, in_flight));
+        window.add(latency, self.base);
+        window.in_flight_max = window.in_flight_max.max(in_flight);
+        let (length, mean) =
+            (now.saturating_duration_since(window.began), window.total / window.count);
+        if length < WINDOW_MIN.max(mean) {
+            return;
+        }
+        // The base may rise only while the queue is as short as shedding can make it. A window's
+        // requests may have queued during the previous window.
+        let previous = std::mem::replace(&mut self.in_flight_max, window.in_flight_max);
+        let is_short = previous.max(window.in_flight_max) <= Self::IN_FLIGHT_MIN * 5 / 4;
+        self.base = if is_short { mean } else { self.base.min(mean) };
+        // Under a light load, the throughput does not show the capacity.
+        let is_loaded = window.total.div_duration_f64(length) as usize >= Self::IN_FLIGHT_MIN / 4;
+        self.estimate = (is_loaded && (self.has_shed || !is_short)).then(|| Estimate {
+            per_second: f64::from(window.count) / length.as_secs_f64(),
+            median: window.median(),
+            expires_at: now + ESTIMATE_AGE_MAX + 2 * length,
+            is_limiting: self.has_shed,
+        });
+        self.has_shed = false;
+        *window = Window::new(now, in_flight);
+    }
+
+    /// Returns whether to start a request behind `in_flight` others.
+    pub fn admits(&mut self, in_flight: usize, timeout: Duration, now: Instant) -> bool {
+        let estimate =
+            self.estimate.filter(|it| in_flight >= Self::IN_FLIGHT_MIN && now < it.expires_at);
+        let Some(estimate) = estimate else { return true };
+        let (base, spare) =
+            (self.base.min(timeout).as_secs_f64(), timeout.saturating_sub(self.base).as_secs_f64());
+        // Requests that wait for a lock or an election are in flight, but delay no others.
+        let has_queue =
+            estimate.is_limiting || estimate.median.as_secs_f64() >= spare * STANDING_SHARE;
+        let sheds =
+            has_queue && in_flight as f64 >= estimate.per_second * (base + spare * QUEUE_SHARE);
+        self.has_shed |= sheds;
+        !sheds
+    }
+}
+
+impl Window {
+    fn new(began: Instant, in_flight_max: usize) -> Self {
+        Self { began, count: 0, in_flight_max, total: Duration::ZERO, buckets: [0; 32] }
+    }
+
+    fn add(&mut self, latency: Duration, base: Duration) {
+        self.count += 1;
+        self.total += latency;
+        self.buckets[latency.saturating_sub(base).as_micros().max(1).ilog2().min(31) as usize] += 1;
+    }
+
+    fn median(&self) -> Duration {
+        let mut below = 0;
+        let bucket = self.buckets.iter().position(|count| {
+            below += count;
+            below > self.count / 2
+        });
+        Duration::from_micros(1 << bucket.unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+
+    const TIMEOUT_MS: u64 = 250;
+
+    /// Offers requests for ten seconds to a server that completes ten per millisecond. Returns the
+    /// percentages of its capacity that were in time, late and rejected in the second half.
+    fn offer(per_milli: usize, base_ms: u64, stuck: usize) -> [usize; 3] {
+        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let (mut shedder, mut queue, mut counts) =
+            (LoadShedder::default(), VecDeque::new(), [0; 3]);
+        for now in 0..10_000 {
+            // A light load comes first.
+            let (per_milli, stuck) =
+                if now < 1000 { (usize::from(now % 10 == 0), 0) } else { (per_milli, stuck) };
+            counts = if now == 5000 { [0; 3] } else { counts };
+            for _ in 0..10 {
+                let Some(sent) = queue.pop_front_if(|it| *it + base_ms <= now) else { break };
+                shedder.record(ms(now - sent), stuck + queue.len(), start + ms(now));
+                counts[usize::from(now - sent > TIMEOUT_MS)] += 1;
+            }
+            for _ in 0..per_milli {
+                match shedder.admits(stuck + queue.len(), ms(TIMEOUT_MS), start + ms(now)) {
+                    true => queue.push_back(now),
+                    false => counts[2] += 1,
+                }
+            }
+        }
+        counts.map(|it: usize| (it + 250) / 500)
+    }
+
+    #[test]
+    fn an_overloaded_server_keeps_its_throughput() {
+        assert_eq!(offer(30, 2, 0), [100, 0, 200]);
+        assert_eq!(offer(100, 2, 0), [100, 0, 900]);
+        assert_eq!(offer(30, 150, 0), [100, 0, 200]);
+    }
+
+    #[test]
+    fn a_few_fast_requests_do_not_make_the_others_look_queued() {
+        let (mut shedder, start, ms) =
+            (LoadShedder::default(), Instant::now(), Duration::from_millis);
+        for now in 121..5000 {
+            let in_flight = if now < 1000 { 50 } else { 120 };
+            shedder.record(ms(if now % 10 == 0 { 0 } else { 120 }), in_flight, start + ms(now));
+            assert!(shedder.admits(in_flight, ms(TIMEOUT_MS), start + ms(now)), "{now}");
+        }
+    }
+
+    #[test]
+    fn the_latency_of_an_initial_burst_is_not_taken_for_distance() {
+        let (mut shedder, start, timeout) =
+            (LoadShedder::default(), Instant::now(), Duration::from_millis(TIMEOUT_MS));
+        for round in 1..=2 {
+            (0..1000)
+                .rev()
+                .for_each(|in_flight| shedder.record(timeout, in_flight, start + timeout * round));
+        }
+        assert!(!shedder.admits(500, timeout, start + timeout * 2));
+    }
+
+    #[test]
+    fn distance_and_stuck_requests_are_no_overload() {
+        assert_eq!(offer(9, 200, 0), [90, 0, 0]);
+        assert_eq!(offer(9, 60, 5000), [90, 0, 0]);
+    }
+}
