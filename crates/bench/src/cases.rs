@@ -1,5 +1,5 @@
 //! The parts `large` (more data than memory), `scale` (moving data, many partitions), `cpu`,
-//! `transactions` and `zipfian`. Their cases compare measurements with targets, which the output
+//! `transactions`, `zipfian` and `resilience`. Their cases compare measurements with targets, which the output
 //! calls "bars".
 //!
 //! Each case starts its own clusters. The cases share [`bulk`] to load data, [`writes`] to send
@@ -18,6 +18,8 @@ mod multiplexing;
 mod observe;
 mod overwrite;
 mod partitions;
+mod proxy;
+mod resilience;
 mod shim;
 mod slow_reads;
 mod transactions;
@@ -70,7 +72,7 @@ pub struct Sizes {
     written_keys: u64,
     /// Size of the data set in `overwrite`.
     overwritten_bytes: u64,
-    /// Duration of the load in `overwrite`.
+    /// Duration of the load in `overwrite` and `no-false-alarm`, and half of that in `cleanup`.
     overwrite: Duration,
     /// Bytes that move in `join`, with large values. Each node holds twice as much.
     joined_bytes: u64,
@@ -162,6 +164,11 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::CacheZones => zipfian::cache::against_split(&mut run, zipfian::Delay::Zones),
         Case::ManyReaders => zipfian::cache::many_readers(&mut run),
         Case::Wide => zipfian::wide::run(&mut run),
+        Case::SickNode => resilience::sick::against_stopped(&mut run),
+        Case::NoFalseAlarm => resilience::sick::no_false_alarm(&mut run),
+        Case::Overload => resilience::overload::run(&mut run),
+        Case::Cleanup => resilience::cleanup::run(&mut run),
+        Case::RollingRestart => resilience::restart::run(&mut run),
     };
     // Record the error as a missed target. Otherwise a case that stopped early could appear to
     // pass.

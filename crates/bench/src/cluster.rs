@@ -357,7 +357,17 @@ impl Cluster {
 
     /// Runs `kvctl` against this cluster and returns its stdout.
     pub fn kvctl(&self, arguments: &[&str]) -> Result<String> {
+        self.kvctl_with(&[], arguments)
+    }
+
+    /// Like [`Cluster::kvctl`]. A node that the command starts inherits the environment.
+    pub fn kvctl_with(
+        &self,
+        environment: &[(&str, PathBuf)],
+        arguments: &[&str],
+    ) -> Result<String> {
         let mut command = Command::new(self.config.binaries.join("kvctl"));
+        command.envs(environment.iter().cloned());
         command.args(arguments).env("KVCTL_ENDPOINTS", self.addresses.join(","));
         if arguments[0] == "dev" {
             command.arg("--dir").arg(self.dir.path());
@@ -474,7 +484,7 @@ pub fn wait<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> Result<T> {
 }
 
 /// Returns the value of a metric that has no labels.
-fn metric(address: &str, name: &str) -> Option<f64> {
+pub fn metric(address: &str, name: &str) -> Option<f64> {
     let text = get(address, "/metrics").ok()?;
     let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok();
     text.lines().find_map(value)

@@ -39,13 +39,13 @@ use crate::temp_dir::TempDir;
 /// charts.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Parts to run [default: all but large, scale, cpu, transactions and zipfian].
+    /// Parts to run [default: all but large, scale, cpu, transactions, zipfian and resilience].
     #[arg(value_enum)]
     parts: Vec<Part>,
     /// Measure less: a few minutes instead of half an hour.
     #[arg(long)]
     quick: bool,
-    /// Cases of the parts `large`, `scale`, `cpu`, `transactions` and `zipfian` to run, separated
+    /// Cases of the parts `large`, `scale`, `cpu`, `transactions`, `zipfian` and `resilience` to run, separated
     /// by commas [default: all].
     #[arg(
         long = "case",
@@ -59,7 +59,7 @@ struct Args {
     /// `wide` [default: 5, or 3 with --quick].
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: Option<u8>,
-    /// Duration of each load, except in the parts `changes`, `large`, `scale` and `zipfian`
+    /// Duration of each load, except in the parts `changes`, `large`, `scale`, `zipfian` and `resilience`
     /// [default: 3, or 1 with --quick].
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
     duration: Option<u64>,
@@ -182,9 +182,12 @@ fn measure(args: &Args) -> Result<Session> {
             Part::Partitions => run_part(&mut session, "numbers of partitions", sweep::partitions),
             Part::Cache => run_part(&mut session, "sizes of the cache", sweep::caches),
             Part::Changes => run_part(&mut session, "changes of the cluster", changes::run),
-            Part::Large | Part::Scale | Part::Cpu | Part::Transactions | Part::Zipfian => {
-                run_cases(&mut session, part, args)
-            }
+            Part::Large
+            | Part::Scale
+            | Part::Cpu
+            | Part::Transactions
+            | Part::Zipfian
+            | Part::Resilience => run_cases(&mut session, part, args),
         }
     }
     session.results.sync_times.push(SyncTime::measure(dir.path())?);

@@ -14,7 +14,7 @@ use studies::{Cell, Sheet, Study, in_bytes};
 
 use crate::cluster::System;
 use crate::results::{Part, Results, Sample, Spread};
-use cases::{cpu, large, scale, transactions, zipfian};
+use cases::{cpu, large, resilience, scale, transactions, zipfian};
 use changes::changes;
 use sweeps::{caches, clients, partitions, value_sizes};
 
@@ -33,6 +33,7 @@ pub fn page(results: &Results) -> String {
         cpu(results),
         transactions(results),
         zipfian(results),
+        resilience(results),
         Some(method(results)),
     ];
     let studies: Vec<Study> = parts.into_iter().chain(sweeps).chain(rest).flatten().collect();

@@ -39,6 +39,8 @@ pub enum Part {
     Transactions,
     /// Commands and transactions that contend for popular keys. Runs only if named; see --case.
     Zipfian,
+    /// Sick nodes, overload, clean-up and restarts. Runs only if named; see --case.
+    Resilience,
 }
 
 impl Part {
@@ -48,7 +50,7 @@ impl Part {
     }
 }
 
-/// A case of the parts `large`, `scale`, `cpu`, `transactions` and `zipfian`.
+/// A case of a part that runs only if it is named.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Case {
@@ -112,6 +114,16 @@ pub enum Case {
     ManyReaders,
     /// Transactions of 1,000 keys, alone and beside transfers.
     Wide,
+    /// A slow or stalled node, compared with a stopped node.
+    SickNode,
+    /// Ten minutes of heavy load, in which no node may be called sick.
+    NoFalseAlarm,
+    /// Three and ten times the peak rate of puts.
+    Overload,
+    /// Twenty minutes of idempotent puts with a TTL, on one tag and on all partitions.
+    Cleanup,
+    /// A rolling restart under load, with 30 ms between zones.
+    RollingRestart,
 }
 
 impl Case {
@@ -135,6 +147,11 @@ impl Case {
             | Self::Hold
             | Self::HoldManyPartitions => Part::Transactions,
             Self::Cache | Self::CacheZones | Self::ManyReaders | Self::Wide => Part::Zipfian,
+            Self::SickNode
+            | Self::NoFalseAlarm
+            | Self::Overload
+            | Self::Cleanup
+            | Self::RollingRestart => Part::Resilience,
             Self::SlowReads
             | Self::Gets
             | Self::Listing
@@ -175,6 +192,11 @@ impl Case {
             Self::Cache => "A cache with zipfian keys",
             Self::CacheZones => "A cache with zipfian keys, 5 ms between zones",
             Self::ManyReaders => "200 readers before, during and after writes",
+            Self::SickNode => "One of three nodes is sick",
+            Self::NoFalseAlarm => "Healthy nodes under heavy load",
+            Self::Overload => "Several times the peak load",
+            Self::Cleanup => "Clean-up beside writes at full speed",
+            Self::RollingRestart => "A rolling restart, 30 ms between zones",
             Self::Wide => "Transactions of 1,000 keys beside transfers",
         }
     }

@@ -1,5 +1,5 @@
 // An LD_PRELOAD library that delays pread, and counts the reads and opens of the thread named "core".
-// It can also delay syncs, and redirect loopback connections to other ports.
+// It can also delay syncs and writes, and redirect loopback connections to other ports.
 //
 // All nodes map the control file that RINGKV_READS_CONTROL names. shim.rs reads and writes the same layout.
 #undef _FORTIFY_SOURCE
@@ -14,6 +14,7 @@
 #include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -21,7 +22,7 @@
 
 struct control {
   _Atomic uint64_t delay_micros, reads, core_reads, core_read_opens, core_write_opens;
-  _Atomic uint64_t sync_delay_micros, from_ports[REDIRECTS], to_ports[REDIRECTS];
+  _Atomic uint64_t sync_delay_micros, write_delay_micros, from_ports[REDIRECTS], to_ports[REDIRECTS];
 };
 
 // Calls made before the constructor has run are counted in a private copy.
@@ -43,11 +44,24 @@ static int is_core(void) {
   return strcmp(name, "core") == 0;
 }
 
+// Sleeps in steps, because the delay may be lowered meanwhile.
+static void delay(_Atomic uint64_t *micros) {
+  const uint64_t step = 100000;
+  for (uint64_t slept = 0, total; slept < (total = *micros); slept += step)
+    usleep(total - slept < step ? total - slept : step);
+}
+
+ssize_t write(int file, const void *buffer, size_t bytes) {
+  struct stat status;
+  if (control->write_delay_micros && fstat(file, &status) == 0 && S_ISREG(status.st_mode))
+    delay(&control->write_delay_micros);
+  return syscall(SYS_write, file, buffer, bytes);
+}
+
 ssize_t pread64(int file, void *buffer, size_t bytes, off64_t offset) {
   control->reads++;
   if (is_core()) control->core_reads++;
-  uint64_t delay = control->delay_micros;
-  if (delay) usleep(delay);
+  delay(&control->delay_micros);
   return syscall(SYS_pread64, file, buffer, bytes, offset);
 }
 
@@ -56,8 +70,7 @@ ssize_t pread(int file, void *buffer, size_t bytes, off_t offset) {
 }
 
 static int delayed_sync(long call, int file) {
-  uint64_t delay = control->sync_delay_micros;
-  if (delay) usleep(delay);
+  delay(&control->sync_delay_micros);
   return syscall(call, file);
 }
 

@@ -1,5 +1,5 @@
 //! Compiles and controls `shim.c`, which makes the nodes' disk reads slow and counts them. It can
-//! also delay their syncs, and redirect their connections.
+//! also delay their syncs and writes, and redirect their connections.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -15,7 +15,8 @@ use crate::temp_dir::TempDir;
 const FIELDS: usize = 5;
 /// Byte offsets of the other fields.
 const SYNC_DELAY_OFFSET: u64 = 8 * FIELDS as u64;
-const PORTS_OFFSET: u64 = SYNC_DELAY_OFFSET + 8;
+const WRITE_DELAY_OFFSET: u64 = SYNC_DELAY_OFFSET + 8;
+const PORTS_OFFSET: u64 = WRITE_DELAY_OFFSET + 8;
 /// Number of ports that can be redirected.
 const REDIRECTS: usize = 3;
 
@@ -66,6 +67,13 @@ impl Shim {
     pub fn delay_syncs(&self, delay: Duration) -> Result<()> {
         let micros = u64::try_from(delay.as_micros())?;
         Ok(self.control.write_all_at(&micros.to_ne_bytes(), SYNC_DELAY_OFFSET)?)
+    }
+
+    /// Adds a delay to each read, write and sync of a file. A shorter delay also applies to waiting calls.
+    pub fn delay_all(&self, delay: Duration) -> Result<()> {
+        let micros = u64::try_from(delay.as_micros())?.to_ne_bytes();
+        let mut offsets = [0, SYNC_DELAY_OFFSET, WRITE_DELAY_OFFSET].into_iter();
+        Ok(offsets.try_for_each(|offset| self.control.write_all_at(&micros, offset))?)
     }
 
     /// Redirects new connections from each loopback port in `from` to its counterpart in `to`.

@@ -4,14 +4,13 @@
 
 pub mod cache;
 mod clients;
-mod proxy;
 pub mod wide;
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use self::proxy::Proxy;
+use super::proxy::Proxy;
 use super::shim::Shim;
 use super::{Run, cpu};
 use crate::cluster::{Cluster, ClusterConfig};

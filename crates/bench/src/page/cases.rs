@@ -33,6 +33,11 @@ pub fn transactions(results: &Results) -> Option<Study> {
     section(results, Part::Transactions, ("transactions", "Transactions", &remark))
 }
 
+pub fn resilience(results: &Results) -> Option<Study> {
+    let remark = "Rates count only successful requests. Each figure is from one round.";
+    section(results, Part::Resilience, ("resilience", "Sick nodes and overload", remark))
+}
+
 pub fn zipfian(results: &Results) -> Option<Study> {
     let remark = "Rates count only successful requests; latencies include failed requests.";
     section(results, Part::Zipfian, ("zipfian", "Popular keys", remark))

@@ -4,7 +4,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -27,6 +27,7 @@ pub struct Proxy {
 struct Flags {
     is_used: AtomicBool,
     should_stop: AtomicBool,
+    delay_micros: AtomicU64,
 }
 
 impl Proxy {
@@ -42,12 +43,19 @@ impl Proxy {
                 shared.is_used.store(true, Ordering::Relaxed);
                 // If the server is not up yet, the client sees a closed connection and retries.
                 let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, server_port)).and_then(|server| {
-                    forward(client.try_clone()?, server.try_clone()?, delay)?;
-                    forward(server, client, delay)
+                    forward(client.try_clone()?, server.try_clone()?, Arc::clone(&shared))?;
+                    forward(server, client, Arc::clone(&shared))
                 });
             }
         });
-        Ok(Self { port, flags, acceptor: Some(acceptor) })
+        let proxy = Self { port, flags, acceptor: Some(acceptor) };
+        proxy.set_delay(delay);
+        Ok(proxy)
+    }
+
+    /// Changes the delay, also on open connections.
+    pub fn set_delay(&self, delay: Duration) {
+        self.flags.delay_micros.store(delay.as_micros() as u64, Ordering::Relaxed);
     }
 
     /// Returns whether any client has connected.
@@ -68,12 +76,13 @@ impl Drop for Proxy {
     }
 }
 
-fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
+fn forward(mut from: TcpStream, mut to: TcpStream, flags: Arc<Flags>) -> io::Result<()> {
     to.set_nodelay(true)?;
     let (sender, chunks) = mpsc::sync_channel(CHUNKS_MAX);
     thread::spawn(move || {
         let mut buffer = vec![0; CHUNK_BYTES_MAX];
         while let Ok(length @ 1..) = from.read(&mut buffer) {
+            let delay = Duration::from_micros(flags.delay_micros.load(Ordering::Relaxed));
             if sender.send((Instant::now() + delay, buffer[..length].to_vec())).is_err() {
                 break;
             }
