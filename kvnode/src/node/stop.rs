@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 use kvcore::Event;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout, timeout_at};
 
 use super::Node;
 use crate::runtime::memory::Purpose;
 
 /// Timeout for transferring leaderships. The node then stops regardless.
 pub(super) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the writes that were in progress during the transfers.
+/// Timeout for the new leaders' elections. Writes in progress also get the time that the transfers have left.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the core threads and their helper threads to exit.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(4);
@@ -31,7 +31,7 @@ impl Node {
         if left > 0 {
             tracing::info!("stopping with {left} leaderships that could not be transferred");
         } else {
-            let _ = timeout(DRAIN_TIMEOUT, self.drain()).await;
+            let _ = timeout_at((deadline + DRAIN_TIMEOUT).into(), self.drain()).await;
         }
         self.observing.finish().await;
         self.router.close();
@@ -60,7 +60,11 @@ impl Node {
     /// Waits until no write depends on this node. Only the new leaders can commit its last proposals,
     /// and peers forward writes to it until they know of those leaders.
     async fn drain(&self) {
-        let is_electing = || self.groups.load().local().any(|(_, it, _)| it.leader.is_none());
+        let began = Instant::now();
+        let is_electing = || {
+            began.elapsed() < DRAIN_TIMEOUT
+                && self.groups.load().local().any(|(_, it, _)| it.leader.is_none())
+        };
         while is_electing() || self.core.memory().pool(Purpose::Writes).used() > 0 {
             sleep(HAND_OVER_POLL).await;
         }

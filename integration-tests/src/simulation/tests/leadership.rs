@@ -130,6 +130,8 @@ fn a_read_that_arrives_before_the_leader_committed_in_its_term_is_served() {
 fn a_transfer_that_times_out_is_aborted_and_disables_the_lease_for_its_term() {
     let mut cluster = TestCluster::of(3, 0);
     let leader = cluster.leader();
+    // The timeout follows the latency of this write.
+    cluster.write(leader, "k", "before");
     let followers = cluster.followers();
     let read = cluster.read(leader);
     assert_eq!(cluster.await_response(read), Reply::Readable);

@@ -1,8 +1,8 @@
 //! Slow disks and links, on all nodes or on a few.
 
-use kvcore::Reply;
 use kvcore::cluster::ClusterCommand;
 use kvcore::faults::Hold;
+use kvcore::{Event, Reply};
 use migration::{Awaited, Step};
 
 use super::test_cluster::{TestCluster, group};
@@ -42,6 +42,24 @@ fn leadership_leaves_and_returns_under_constant_writes() {
         }
         assert!(!cluster.world.responses.values().any(|it| *it == Reply::Unknown));
         cluster.heal_and_check();
+    }
+}
+
+#[test]
+fn a_new_leader_on_slow_disks_hands_over_without_a_failed_election() {
+    for led_for in (0..400).step_by(20) {
+        let mut cluster = TestCluster::of(3, 0);
+        for node in &mut cluster.world.nodes {
+            node.slowness = Slowness { sync: 80 * MILLIS, link: 0, read: 0 };
+        }
+        cluster.write_for(SECONDS);
+        let (old, new) = (cluster.leader(), cluster.followers()[0]);
+        cluster.transfer(old, new);
+        cluster.wait_until("the new leader", |world| world.leader(group()) == Some(new));
+        cluster.write_for(led_for * MILLIS);
+        cluster.submit(new, |_| Event::HandOver);
+        let leaderless = cluster.write_for(3 * SECONDS);
+        assert!(leaderless < 300 * MILLIS && cluster.leader() != new, "{led_for}: {leaderless}");
     }
 }
 

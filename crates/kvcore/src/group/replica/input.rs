@@ -104,7 +104,7 @@ impl<R> Replica<R> {
             self.raft.note_alive(ReplicaId(sender), turn);
             if message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject {
                 let index = LogIndex(message.index);
-                self.leadership.latencies.note_acknowledged(ReplicaId(sender), index, turn);
+                self.leadership.note_acknowledged(&self.raft, ReplicaId(sender), index, turn);
             }
         }
         self.proposer.proposals.note_contact();

@@ -11,13 +11,15 @@ use crate::time::Time;
 #[derive(Debug, Default)]
 pub(crate) struct AppendLatencies(Vec<Voter>);
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct Voter {
     replica: ReplicaId,
     /// The entry that is being timed, and when it was appended.
     timed: Option<(LogIndex, Time)>,
     /// The last two latencies, newest first.
     samples: [Option<Duration>; 2],
+    /// The latency of the first entry, which also waits for the logs to be matched.
+    first: Option<Duration>,
 }
 
 impl AppendLatencies {
@@ -25,10 +27,8 @@ impl AppendLatencies {
     pub fn note_appended(&mut self, raft: &RaftGroup, now: Time) {
         let (voters, last) = (&raft.configuration().voters, raft.log().last());
         if !self.0.iter().map(|it| &it.replica).eq(voters) {
-            let new = |&replica| Voter { replica, timed: None, samples: [None; 2] };
-            self.0 = voters.iter().map(new).collect();
-            // A leader's first entry also waits for the logs to be matched.
-            return;
+            let new = |replica| Voter { replica, timed: None, samples: [None; 2], first: None };
+            self.0 = voters.iter().map(|&it| self.voter(it).copied().unwrap_or(new(it))).collect();
         }
         for voter in &mut self.0 {
             voter.timed.get_or_insert((last, now));
@@ -39,16 +39,21 @@ impl AppendLatencies {
         if let Some(voter) = self.0.iter_mut().find(|it| it.replica == from)
             && let Some((_, since)) = voter.timed.take_if(|(timed, _)| *timed <= index)
         {
+            let took = Some(turn.now.since(since));
             // A longer time measures an outage.
-            let took =
-                Some(turn.now.since(since)).filter(|it| *it < turn.settings.election_timeout);
-            voter.samples = [took, voter.samples[0]];
+            let sample = took.filter(|it| *it < turn.settings.election_timeout);
+            match voter.first {
+                Some(_) => voter.samples = [sample, voter.samples[0]],
+                None => voter.first = took,
+            }
         }
     }
 
-    /// Returns a voter's recent latency, or zero if it is unknown.
+    /// Returns a voter's recent latency. A voter without measurements is taken to be as slow as the slowest other voter.
     pub fn of(&self, replica: ReplicaId) -> Duration {
-        self.voter(replica).and_then(|it| it.samples[0].max(it.samples[1])).unwrap_or_default()
+        let latency = |voter: &Voter| voter.samples[0].max(voter.samples[1]).or(voter.first);
+        let slowest = || self.0.iter().filter_map(latency).max();
+        self.voter(replica).and_then(latency).or_else(slowest).unwrap_or_default()
     }
 
     /// Returns whether a voter acknowledges entries at a steady latency, as opposed to catching up

@@ -19,7 +19,7 @@ use super::latency::AppendLatencies;
 use crate::event::Reply;
 use crate::group::raft_group::{RANK_MAX, RaftGroup};
 use crate::group::turn::Turn;
-use crate::ids::{ReplicaId, Term};
+use crate::ids::{LogIndex, ReplicaId, Term};
 use crate::rejection::Rejection;
 use crate::settings::Settings;
 use crate::time::Time;
@@ -32,6 +32,8 @@ const TRANSFER_BACKOFF: u32 = 4;
 struct Transfer<R> {
     since: Time,
     timeout: Duration,
+    /// The target, until it has the whole log and is told to campaign.
+    catching_up: Option<ReplicaId>,
     reply: Option<R>,
 }
 
@@ -215,8 +217,30 @@ impl<R> Leadership<R> {
         raft.gate.set_lease(Time::ZERO);
         self.no_lease_in = Some(raft.term());
         let timeout = turn.settings.leader_transfer_timeout(self.latencies.of(to));
-        self.transfer = Some(Transfer { since: turn.now, timeout, reply });
+        let catching_up = Some(to).filter(|_| !raft.is_caught_up(to));
+        self.transfer = Some(Transfer { since: turn.now, timeout, catching_up, reply });
         raft.raw.transfer_leader(to.get());
+    }
+
+    /// Records a voter's acknowledgement. A transfer's target that now has the whole log gets a new timeout for its
+    /// campaign, which it would lose if writes resumed.
+    pub fn note_acknowledged(
+        &mut self,
+        raft: &RaftGroup,
+        from: ReplicaId,
+        index: LogIndex,
+        turn: &Turn<'_, R>,
+    ) {
+        self.latencies.note_acknowledged(from, index, turn);
+        if let Some(transfer) = &mut self.transfer
+            && transfer
+                .catching_up
+                .take_if(|to| *to == from && index >= raft.log().last())
+                .is_some()
+        {
+            transfer.since = turn.now;
+            transfer.timeout = turn.settings.leader_transfer_timeout(self.latencies.of(from));
+        }
     }
 
     /// Aborts a transfer that has timed out, so that proposals resume.
