@@ -87,4 +87,4 @@ impl Default for ClientLimits {
 
 /// Values of at least this size count against the response buffer. Smaller values are bounded by
 /// the number of connections, and are not worth tracking.
-pub const LARGE_RESPONSE_BYTES: usize = 32 << 10;
+pub const LARGE_RESPONSE_BYTES: usize = crate::runtime::memory::LARGE_BYTES;

@@ -7,7 +7,7 @@ use thiserror::Error;
 use tokio::time::timeout_at;
 
 use super::limits::ClientLimits;
-use super::quotas::Share;
+use crate::runtime::memory::Permit;
 
 /// Minimum average rate of a request body, after an initial allowance of `body_pause_max`.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 10;
@@ -93,7 +93,7 @@ impl ChunkTimer {
     pub async fn next_chunk<T>(
         &mut self,
         chunk: impl Future<Output = T>,
-        memory: Option<&Share>,
+        memory: Option<&Permit>,
     ) -> Option<T> {
         let mut chunk = pin!(chunk);
         let due_at = self.due_at().min(Instant::now() + self.pause_max);
@@ -102,7 +102,7 @@ impl ChunkTimer {
                 return Some(chunk);
             }
             let (now, is_stalled) = (Instant::now(), self.progress.is_stalled(self.bytes));
-            if now >= due_at || (is_stalled && memory.is_some_and(Share::is_contended)) {
+            if now >= due_at || (is_stalled && memory.is_some_and(Permit::is_contended)) {
                 return None;
             }
             self.check_at = now + Progress::CHECK_INTERVAL;

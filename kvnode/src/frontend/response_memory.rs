@@ -14,8 +14,8 @@ use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
 use super::limits::{ClientLimits, LARGE_RESPONSE_BYTES};
-use super::quotas::{Quota, Share};
 use super::response_reservation::ResponseReservation;
+use crate::runtime::memory::{Permit, Pool};
 
 /// Maximum number of retries of a read when another node has no memory to send the value.
 const RETRIES_MAX: usize = 4;
@@ -28,7 +28,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The memory of a response that is being assembled.
 #[derive(Debug)]
 pub struct ResponseMemory<'a> {
-    quota: &'a Arc<Quota>,
+    quota: &'a Pool,
     value_bytes_max: usize,
     deadline: Instant,
     /// The number of values that the response will have.
@@ -41,7 +41,7 @@ pub struct ResponseMemory<'a> {
 #[derive(Debug, Default)]
 struct State {
     /// `None` while the response is small.
-    share: Option<Share>,
+    share: Option<Permit>,
     /// When the response got its share, or last added a value after that.
     progress_at: Option<Instant>,
     bytes: usize,
@@ -50,12 +50,7 @@ struct State {
 
 impl<'a> ResponseMemory<'a> {
     /// Creates the state for a response with `values` values.
-    pub fn new(
-        quota: &'a Arc<Quota>,
-        limits: &ClientLimits,
-        values: usize,
-        deadline: Instant,
-    ) -> Self {
+    pub fn new(quota: &'a Pool, limits: &ClientLimits, values: usize, deadline: Instant) -> Self {
         let (state, waited) = (Mutex::default(), OnceCell::new());
         Self { quota, value_bytes_max: limits.value_bytes_max, deadline, values, state, waited }
     }
@@ -101,8 +96,8 @@ impl<'a> ResponseMemory<'a> {
     }
 
     /// Adds the only value of a response, for which `share` was reserved. Returns whether it fits.
-    pub fn adopt(&self, share: Share, bytes: usize) -> bool {
-        self.lock().share = Some(share).filter(|share| share.count() > 0);
+    pub fn adopt(&self, share: Permit, bytes: usize) -> bool {
+        self.lock().share = Some(share).filter(|share| share.bytes() > 0);
         let fits = self.try_add(bytes);
         self.lock().share.take_if(|_| !fits);
         fits
@@ -119,7 +114,7 @@ impl<'a> ResponseMemory<'a> {
     }
 
     /// Returns the memory reserved for the values, or `None` for a small response.
-    pub fn into_share(self) -> Option<Share> {
+    pub fn into_share(self) -> Option<Permit> {
         let State { share, bytes, .. } =
             self.state.into_inner().unwrap_or_else(PoisonError::into_inner);
         let mut share = share?;
@@ -144,7 +139,7 @@ impl<'a> ResponseMemory<'a> {
     fn is_stalled(&self) -> bool {
         let state = self.lock();
         state.progress_at.is_some_and(|at| at.elapsed() >= STALLED_AFTER)
-            && state.share.as_ref().is_some_and(Share::is_contended)
+            && state.share.as_ref().is_some_and(Permit::is_contended)
     }
 
     fn try_add(&self, bytes: usize) -> bool {
@@ -152,9 +147,9 @@ impl<'a> ResponseMemory<'a> {
         let total = state.bytes + bytes;
         if total >= LARGE_RESPONSE_BYTES {
             if state.share.is_none() {
-                state.share = self.quota.try_reserve(self.estimate(&state, bytes));
+                state.share = self.quota.try_admit(self.estimate(&state, bytes));
             }
-            let fits = |share: &mut Share| total <= share.count() || share.overdraw_to(total);
+            let fits = |share: &mut Permit| total <= share.bytes() || share.overdraw_to(total);
             if !state.share.as_mut().is_some_and(fits) {
                 return false;
             }
@@ -178,7 +173,7 @@ impl<'a> ResponseMemory<'a> {
             state.share.is_none().then(|| self.estimate(&state, bytes))
         };
         let Some(estimate) = estimate else { return };
-        if let Some(share) = self.quota.reserve(estimate, self.deadline).await {
+        if let Some(share) = self.quota.admit(estimate, self.deadline).await {
             let mut state = self.lock();
             state.share = Some(share);
             state.progress_at = Some(Instant::now());
@@ -214,7 +209,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_value_that_does_not_fit_is_dropped_and_read_again() {
-        let (quota, value) = (Quota::new(4 * MIB), Arc::new(()));
+        let (quota, value) = (Pool::new(4 * MIB), Arc::new(()));
         let full = quota.take(4 * MIB).unwrap();
         let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 3, far_deadline());
         let read = || std::future::ready(Arc::clone(&value));
@@ -224,15 +219,15 @@ mod tests {
         drop(full);
         assert!(reading.await.is_some());
         assert_eq!(quota.used(), 3 * MIB, "the other values are expected to be as large");
-        assert_eq!(memory.into_share().unwrap().count(), MIB);
+        assert_eq!(memory.into_share().unwrap().bytes(), MIB);
     }
 
     #[tokio::test]
     async fn a_stalled_read_is_abandoned_while_another_request_waits() {
-        let quota = Quota::new(4 * MIB);
+        let quota = Pool::new(4 * MIB);
         let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 2, far_deadline());
         assert!(memory.read(|| std::future::ready(()), |_| Some(2 * MIB)).await.is_some());
-        let mut other = Box::pin(quota.reserve(MIB, far_deadline()));
+        let mut other = Box::pin(quota.admit(MIB, far_deadline()));
         assert!(other.as_mut().now_or_never().is_none());
         assert!(memory.read(pending::<()>, |_| Some(0)).await.is_none());
         drop(memory);
@@ -241,7 +236,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_overloaded_read_is_retried_a_few_times() {
-        let (quota, reads) = (Quota::new(4 * MIB), Cell::new(0));
+        let (quota, reads) = (Pool::new(4 * MIB), Cell::new(0));
         let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 1, far_deadline());
         let read = || std::future::ready(reads.replace(reads.get() + 1));
         assert_eq!(memory.read(read, |_| None).await, Some(RETRIES_MAX));

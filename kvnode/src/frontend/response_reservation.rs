@@ -6,25 +6,25 @@ use std::time::Instant;
 use futures_util::future::BoxFuture;
 use kvcore::transaction::driver::ResponseBuffer;
 
-use super::quotas::{Quota, Share};
+use crate::runtime::memory::{Permit, Pool};
 
 #[derive(Debug)]
 pub struct ResponseReservation {
-    quota: Arc<Quota>,
-    share: Mutex<Option<Share>>,
+    quota: Pool,
+    share: Mutex<Option<Permit>>,
 }
 
 impl ResponseReservation {
-    pub fn new(quota: &Arc<Quota>) -> Arc<Self> {
-        Arc::new(Self { quota: Arc::clone(quota), share: Mutex::default() })
+    pub fn new(quota: &Pool) -> Arc<Self> {
+        Arc::new(Self { quota: quota.clone(), share: Mutex::default() })
     }
 
     /// Returns what the transaction has reserved, which is nothing if its values are small.
-    pub fn take(&self) -> Share {
-        self.replace(None).unwrap_or_else(|| self.quota.empty_share())
+    pub fn take(&self) -> Permit {
+        self.replace(None).unwrap_or_else(|| self.quota.empty_permit())
     }
 
-    fn replace(&self, share: Option<Share>) -> Option<Share> {
+    fn replace(&self, share: Option<Permit>) -> Option<Permit> {
         std::mem::replace(&mut self.share.lock().unwrap_or_else(PoisonError::into_inner), share)
     }
 }
@@ -33,7 +33,7 @@ impl ResponseBuffer for ResponseReservation {
     fn reserve(&self, bytes: usize, until: Instant) -> BoxFuture<'_, bool> {
         self.replace(None);
         Box::pin(async move {
-            let Some(share) = self.quota.reserve(bytes, until).await else { return false };
+            let Some(share) = self.quota.admit(bytes, until).await else { return false };
             self.replace(Some(share));
             true
         })

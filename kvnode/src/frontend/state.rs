@@ -9,10 +9,10 @@ use kvcore::cluster::AccessTokenId;
 use tokio::sync::{Mutex, watch};
 
 use super::limits::ClientLimits;
-use super::quotas::{ClientQuotas, ConnectionQuotas, Quotas, ReadAhead};
+use super::quotas::{ClientQuotas, ConnectionQuotas, Quotas};
 use super::rejection::ApiError;
 use crate::observability::metrics::Metrics;
-use crate::runtime::memory::{Memory, Pool, Purpose};
+use crate::runtime::memory::{Memory, Pool, Purpose, ReadAhead};
 use crate::service::KeyService;
 use crate::tls::Credentials;
 

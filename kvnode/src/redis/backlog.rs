@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use bytes::{Buf, BytesMut};
 
-use crate::frontend::quotas::ReadAhead;
+use crate::runtime::memory::ReadAhead;
 
 /// The unit in which memory is allocated and counted.
 pub const CHUNK_BYTES: usize = 16 << 10;
@@ -125,13 +125,13 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::frontend::quotas::Quota;
+    use crate::runtime::memory::Pool;
 
     const MIB: usize = 1 << 20;
 
     #[test]
     fn bytes_keep_their_order_and_release_their_memory() {
-        let (quota, mut backlog) = (Quota::new(MIB), Backlog::default());
+        let (quota, mut backlog) = (Pool::new(MIB), Backlog::default());
         backlog.count_against(Some(quota.read_ahead()));
         let sent: Vec<u8> = (0..100_000_u32).map(|it| (it % 251) as u8).collect();
         let mut received = Vec::new();
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn the_second_half_fills_at_a_fixed_rate() {
         let (mut backlog, start) = (Backlog::default(), Instant::now());
-        backlog.count_against(Some(Quota::new(8 * MIB).read_ahead()));
+        backlog.count_against(Some(Pool::new(8 * MIB).read_ahead()));
         let mut mebibytes_after = |seconds| {
             let now = start + Duration::from_secs(seconds);
             while !backlog.is_full() && backlog.is_within_pace(now) {

@@ -14,7 +14,8 @@ use super::serve::RedisServer;
 use super::session::Session;
 use super::transactions::Transactions;
 use crate::frontend::auth::Caller;
-use crate::frontend::quotas::{Quotas, Share};
+use crate::frontend::quotas::Quotas;
+use crate::runtime::memory::Permit;
 
 /// The context in which a connection executes a command.
 pub struct Commands<'a> {
@@ -23,7 +24,7 @@ pub struct Commands<'a> {
     pub quotas: &'a Quotas,
     pub session: &'a mut Session,
     /// The memory that the command has reserved for its reply.
-    pub reply_memory: &'a mut Option<Share>,
+    pub reply_memory: &'a mut Option<Permit>,
 }
 
 impl RedisServer {
@@ -51,7 +52,7 @@ impl Transactions<'_> {
         // Check for reply memory first, because a write cannot be executed again to recover its
         // reply.
         let has_reply_memory =
-            || quotas.responses.empty_share().overdraw_to(frontend.limits().value_bytes_max);
+            || quotas.responses.empty_permit().overdraw_to(frontend.limits().value_bytes_max);
         if operation.writes() && operation.reads() && !has_reply_memory() {
             return Err(no_reply_memory());
         }

@@ -27,11 +27,12 @@ use super::transactions::Transactions;
 use super::unexecuted::{Cause, Unexecuted};
 use crate::frontend::accept::signaled;
 use crate::frontend::auth::Caller;
-use crate::frontend::quotas::{ConnectionQuotas, Quotas, Share};
+use crate::frontend::quotas::{ConnectionQuotas, Quotas};
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::body_rejection;
 use crate::observability::metrics::RedisOperation;
 use crate::observability::rejections;
+use crate::runtime::memory::Permit;
 
 /// Allowance for the parts of a request other than its value, so that a value of the maximum size
 /// still fits.
@@ -84,7 +85,7 @@ pub struct Connection {
     running: usize,
     quotas: ConnectionQuotas,
     /// The memory reserved for large requests.
-    request_memory: Option<Share>,
+    request_memory: Option<Permit>,
 }
 
 impl Connection {
@@ -376,7 +377,7 @@ impl Connection {
             || self.socket.has_backlog()
     }
 
-    fn push(&mut self, mut reply: Reply, memory: Option<Share>) {
+    fn push(&mut self, mut reply: Reply, memory: Option<Permit>) {
         if is_retryable(&reply) && (self.pipelines_writes || self.has_input()) {
             reply = in_pipeline(reply);
         }

@@ -21,12 +21,13 @@ use super::errors::{
     unexpected_result,
 };
 use crate::frontend::auth::{Caller, Permission};
-use crate::frontend::quotas::{Quotas, Share};
+use crate::frontend::quotas::Quotas;
 use crate::frontend::response_memory::ResponseMemory;
 use crate::frontend::state::Frontend;
 use crate::replica::sizes::check_key;
 use crate::router::{Consistency, RequestOptions};
 use crate::rpc::error::RequestError;
+use crate::runtime::memory::Permit;
 
 /// The maximum number of parts of a split command that are written concurrently.
 pub const CONCURRENT_PARTS_MAX: usize = 128;
@@ -84,7 +85,7 @@ impl<'a> Keys<'a> {
         &self,
         operation: Operation,
         quotas: &Quotas,
-        reserved: &mut Option<Share>,
+        reserved: &mut Option<Permit>,
     ) -> Result<Reply, Reply> {
         self.require_operation(&operation)?;
         let limits = self.frontend.limits();

@@ -19,9 +19,9 @@ use super::commands::Commands;
 use super::errors::{api_error_reply, in_pipeline};
 use super::session::require_enabled;
 use crate::frontend::auth::Permission;
-use crate::frontend::quotas::Share;
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::body_rejection;
+use crate::runtime::memory::Permit;
 
 /// An open transaction that holds more than `HELD_BYTES_MAX` for longer than `HOLD_TIMEOUT` is
 /// aborted if other requests are waiting for memory.
@@ -37,7 +37,7 @@ pub struct Multi {
     /// error.
     has_lost_watch: bool,
     /// The memory of the queued commands and the watched keys.
-    memory: Option<Share>,
+    memory: Option<Permit>,
     bytes: usize,
     /// When the memory first exceeded [`HELD_BYTES_MAX`].
     large_since: Option<Instant>,
@@ -60,14 +60,14 @@ impl Multi {
 
     /// Returns the transaction's memory if it is large enough for [`Multi::abort_if_contended`] to
     /// reclaim.
-    pub fn large_memory(&self) -> Option<&Share> {
+    pub fn large_memory(&self) -> Option<&Permit> {
         self.large_since.and(self.memory.as_ref())
     }
 
     /// Aborts a large transaction after `HOLD_TIMEOUT` if other requests are waiting for memory.
     pub fn abort_if_contended(&mut self) {
         if self.large_since.is_some_and(|since| since.elapsed() >= HOLD_TIMEOUT)
-            && self.memory.as_ref().is_some_and(Share::is_contended)
+            && self.memory.as_ref().is_some_and(Permit::is_contended)
         {
             self.fail();
             *self = Self { queue: self.queue.take(), has_lost_watch: true, ..Self::default() };
@@ -146,7 +146,7 @@ impl Commands<'_> {
         if multi.bytes > HELD_BYTES_MAX && multi.large_since.is_none() {
             multi.large_since = Some(Instant::now());
         }
-        let share = multi.memory.get_or_insert_with(|| self.quotas.bodies.empty_share());
+        let share = multi.memory.get_or_insert_with(|| self.quotas.bodies.empty_permit());
         match share.overdraw_to(multi.bytes) {
             true => Ok(()),
             false => Err(api_error_reply(body_rejection(BodyError::Overloaded))),

@@ -13,8 +13,9 @@ use placement::share_tag;
 use super::errors::{is_retryable, request_error_reply, unexpected_result};
 use super::keys::{Keys, read_within};
 use super::serve::RedisServer;
-use crate::frontend::quotas::{Quotas, Share};
+use crate::frontend::quotas::Quotas;
 use crate::frontend::response_memory::ResponseMemory;
+use crate::runtime::memory::Permit;
 
 /// The maximum number of parts of one command that are read or deleted concurrently.
 const PARTS_IN_FLIGHT_MAX: usize = 16;
@@ -32,7 +33,7 @@ impl MultiKey<'_> {
         operations: Vec<Operation>,
         combine: Combine,
         quotas: &Quotas,
-        reserved: &mut Option<Share>,
+        reserved: &mut Option<Permit>,
     ) -> Result<Reply, Reply> {
         operations.iter().try_for_each(|operation| self.keys.require_operation(operation))?;
         if self.server.is_atomic_across_tags()
@@ -53,7 +54,7 @@ impl MultiKey<'_> {
         (operations, combine): (&[Operation], Combine),
         parts: Vec<Part>,
         quotas: &Quotas,
-        reserved: &mut Option<Share>,
+        reserved: &mut Option<Permit>,
     ) -> Result<Reply, Reply> {
         let is_write = operations.iter().any(Operation::writes);
         let mut items = vec![Reply::Number(0); operations.len()];

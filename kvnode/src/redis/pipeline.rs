@@ -15,7 +15,8 @@ use super::keys::Keys;
 use super::transactions::Transactions;
 use super::unexecuted::Cause;
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
-use crate::frontend::quotas::{Quotas, Share};
+use crate::frontend::quotas::Quotas;
+use crate::runtime::memory::Permit;
 
 /// A tag starts no more commands after this time in a round, so that a round never lasts for
 /// several request timeouts.
@@ -36,7 +37,7 @@ pub enum Pipeline {
 /// A single-key operation and the request that it was parsed from.
 pub type PipelinedCommand = (Operation, Step);
 /// A reply, with its reserved memory if it is large.
-pub type CountedReply = (Reply, Option<Share>);
+pub type CountedReply = (Reply, Option<Permit>);
 
 impl Pipeline {
     /// Whether `next` can join the run that begins with `first`.
@@ -95,7 +96,7 @@ impl Run {
     /// Executes one round, which includes the command whose reply is due next.
     pub async fn round(&mut self, client: Transactions<'_>, quotas: &Quotas) {
         let held = self.replies.values().filter_map(|(_, memory)| memory.as_ref());
-        let held: usize = held.map(Share::count).sum();
+        let held: usize = held.map(Permit::bytes).sum();
         let (next, holds_memory, early_bytes) = (self.next, held > 0, AtomicUsize::new(held));
         let ends_at = Instant::now() + ROUND_TIME;
         let round = Round { client, quotas, next, holds_memory, ends_at, early_bytes };
@@ -175,7 +176,7 @@ impl Round<'_> {
             return Some(reserve_reply_memory(reply, false, self.quotas, None));
         }
         let fits = self.early_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= EARLY_BYTES_MAX;
-        let memory = fits.then(|| self.quotas.responses.try_reserve(bytes))??;
+        let memory = fits.then(|| self.quotas.responses.try_admit(bytes))??;
         Some((reply, Some(memory)))
     }
 
@@ -190,13 +191,13 @@ pub fn reserve_reply_memory(
     reply: Reply,
     has_written: bool,
     quotas: &Quotas,
-    reserved: Option<Share>,
+    reserved: Option<Permit>,
 ) -> CountedReply {
     let bytes = reply.value_bytes();
     if bytes <= LARGE_RESPONSE_BYTES {
         return (reply, None);
     }
-    let mut share = reserved.unwrap_or_else(|| quotas.responses.empty_share());
+    let mut share = reserved.unwrap_or_else(|| quotas.responses.empty_permit());
     match share.overdraw_to(bytes) {
         true => (reply, Some(share)),
         false if has_written => (reply_dropped(), None),

@@ -25,10 +25,10 @@ use super::session::Session;
 use super::slots::{Slot, Slots};
 use super::socket::LINGER;
 use crate::frontend::accept::{handshake, pause_after, shutdown_grace, signaled};
-use crate::frontend::quotas::Quota;
 use crate::frontend::state::Frontend;
 use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::resident_bytes;
+use crate::runtime::memory::Pool;
 use crate::service::TransactionService;
 use crate::tls::ConnectionSecurity;
 
@@ -66,7 +66,7 @@ pub struct RedisServer {
     pub(super) options: RedisOptions,
     pub(super) cursors: Cursors,
     slots: Slots,
-    connections: Arc<Quota>,
+    connections: Pool,
     commands: AtomicU64,
     errors: AtomicU64,
     started: Instant,
@@ -86,7 +86,7 @@ impl RedisServer {
         let reply_counters =
             |result: &'static str| counter!("ringkv_redis_commands_total", "result" => result);
         Self {
-            connections: Quota::new(frontend.limits().connections_max),
+            connections: Pool::new(frontend.limits().connections_max),
             frontend,
             cursors: Cursors::default(),
             slots: Slots::default(),

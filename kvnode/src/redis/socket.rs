@@ -16,8 +16,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{sleep_until, timeout};
 
 use super::backlog::{Backlog, CHUNK_BYTES};
-use crate::frontend::quotas::{ReadAhead, Share};
 use crate::frontend::reading::Progress;
+use crate::runtime::memory::{Permit, ReadAhead};
 
 /// How long a reply may be delayed to coalesce it with later replies, so that a pipeline needs few
 /// system calls.
@@ -54,7 +54,7 @@ pub struct Socket {
     /// Whether the TLS layer may hold unsent bytes.
     needs_flush: bool,
     /// The memory of the large replies in the output.
-    reply_memory: Vec<Share>,
+    reply_memory: Vec<Permit>,
     /// Whether a write has failed. Replies are discarded from then on.
     is_broken: bool,
     limits_unsent_bytes: bool,
@@ -142,11 +142,11 @@ impl Socket {
         }
         self.progress_checked_at = Instant::now();
         self.progress.is_stalled(self.sent_bytes)
-            && self.reply_memory.first().is_some_and(Share::is_contended)
+            && self.reply_memory.first().is_some_and(Permit::is_contended)
     }
 
     /// Appends a reply to the output, and keeps its `memory` until it has been sent.
-    pub fn push(&mut self, reply: &Reply, protocol: Protocol, memory: Option<Share>) {
+    pub fn push(&mut self, reply: &Reply, protocol: Protocol, memory: Option<Permit>) {
         if self.is_broken {
             return;
         }

@@ -24,26 +24,20 @@ const WRITE_BYTES_MAX: usize = 4 << 20;
 #[derive(Debug)]
 pub(super) struct Coordination {
     pub state: Mutex<DriverState>,
-    /// Queues the transactions that wait for memory for their values.
-    pub admission: tokio::sync::Mutex<()>,
-    /// Counts the keys of the readers that repeat their passes. The mutex queues them.
-    pub contended_keys: tokio::sync::Mutex<Pool>,
-    /// Counts the bytes of the large transactions that write. The mutex queues them.
-    pub write_bytes: tokio::sync::Mutex<Pool>,
+    /// Counts the keys of the readers that repeat their passes.
+    pub contended_keys: Pool,
+    /// Counts the bytes of the large transactions that write.
+    pub write_bytes: Pool,
     committed: Counter,
 }
 
 impl Default for Coordination {
     fn default() -> Self {
-        let (state, admission) = Default::default();
         let workers = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
-        let contended_keys = Pool::new(workers * CONTENDED_KEYS_PER_WORKER).into();
-        let write_bytes = Pool::new(WRITE_BYTES_MAX).into();
         Self {
-            state,
-            admission,
-            contended_keys,
-            write_bytes,
+            state: Mutex::default(),
+            contended_keys: Pool::new(workers * CONTENDED_KEYS_PER_WORKER),
+            write_bytes: Pool::new(WRITE_BYTES_MAX),
             committed: transactions_total("committed"),
         }
     }

@@ -125,20 +125,22 @@ impl Cluster for Router {
     }
 
     async fn reserve_memory(&self, bytes: usize) -> Permit {
-        let _first_in_line = self.coordination.admission.lock().await;
-        self.store.transactions.pool().reserve_large(bytes).await
+        let pool = self.store.transactions.pool();
+        let mut permit = pool.reserve_in_order(bytes.min(pool.limit() / 2)).await;
+        permit.cover(bytes);
+        permit
     }
 
     async fn admit_contended(&self, keys: usize) -> Permit {
         /// The requests of a pass cost about as much as this many keys.
         const OVERHEAD: usize = 16;
-        let pool = self.coordination.contended_keys.lock().await;
+        let pool = &self.coordination.contended_keys;
         // The widest reader leaves room for others.
-        pool.reserve((OVERHEAD + keys).min(pool.limit() / 2)).await
+        pool.reserve_in_order((OVERHEAD + keys).min(pool.limit() / 2)).await
     }
 
     async fn admit_writes(&self, bytes: usize) -> Permit {
-        self.coordination.write_bytes.lock().await.reserve(bytes).await
+        self.coordination.write_bytes.reserve_in_order(bytes).await
     }
 
     async fn wait_for_leader(

@@ -29,12 +29,13 @@ use tokio::task::AbortHandle;
 
 use super::disk::{DiskClaims, disk_bytes_left};
 use super::limits::{Slots, voter_limits};
-use super::memory::ChunkMemory;
+use super::memory::chunk_memory;
 use super::stalled::StalledSources;
 use super::throttle::{Direction, Throttle};
 use crate::core_handle::CoreHandle;
 use crate::observability::log_once::LogOnce;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::runtime::memory::Pool;
 use crate::runtime::threads::{Stopping, Threads};
 use crate::transport::{CallError, NotSent, Peers};
 use crate::view::{View, ViewHandle};
@@ -92,7 +93,7 @@ struct Fetcher {
 #[derive(Clone, Debug)]
 struct Budget {
     slots: Slots,
-    memory: ChunkMemory,
+    memory: Pool,
     throttle: Arc<Throttle>,
     /// Each kind has its own probes, because a paused move would hold a shared probe and block
     /// voters.
@@ -102,7 +103,7 @@ struct Budget {
 impl Budget {
     fn new(limits: watch::Receiver<TransferLimits>, core: &CoreHandle) -> Self {
         let throttle = Arc::new(Throttle::new(Direction::In, limits.clone()));
-        let memory = ChunkMemory::share_of(core.memory());
+        let memory = chunk_memory(core.memory());
         Self { slots: Slots::new(limits), memory, throttle, stalled: StalledSources::default() }
     }
 }
@@ -327,8 +328,8 @@ impl Fetcher {
         let is_probing = transfer.is_probe && stalled.contains(transfer.source);
         let mut reserved = match is_probing {
             // Transfers from other sources must not wait for this one.
-            true => memory.charge(expected),
-            false => memory.reserve(window * expected).await,
+            true => memory.root().charge(expected),
+            false => memory.reserve_in_order(window * expected).await,
         };
         if !is_probing && stalled.contains(transfer.source) {
             let last = "another transfer from this node timed out".to_owned();

@@ -15,10 +15,11 @@ use storage::snapshot::{ChunkError, Snapshots};
 use tokio::sync::watch;
 
 use super::limits::voter_limits;
-use super::memory::ChunkMemory;
+use super::memory::chunk_memory;
 use super::throttle::{Direction, Throttle};
 use crate::core_handle::CoreHandle;
 use crate::rpc::messages::PeerResponse;
+use crate::runtime::memory::Pool;
 use crate::runtime::threads::Threads;
 use crate::transport::Responder;
 use crate::view::ViewHandle;
@@ -71,7 +72,7 @@ pub(crate) struct SnapshotSource {
     moves: Budget,
     /// The budget for restoring voters that are behind or lost.
     voters: Budget,
-    memory: ChunkMemory,
+    memory: Pool,
     /// The size of the largest recent chunk. A chunk's size is known only once it has been read.
     chunk_bytes: Arc<AtomicUsize>,
     fault: ChunkFault,
@@ -95,7 +96,7 @@ impl SnapshotSource {
         fault: ChunkFault,
     ) -> Self {
         Self {
-            memory: ChunkMemory::share_of(core.memory()),
+            memory: chunk_memory(core.memory()),
             chunk_bytes: Arc::default(),
             snapshots,
             core,
@@ -127,7 +128,7 @@ impl SnapshotSource {
             // other reads need.
             budget.throttle.acquire(0).await;
             let least = TYPICAL_CHUNK_BYTES.max(self.memory.limit() / SERVED_MAX);
-            self.memory.reserve(least.max(self.chunk_bytes.load(Ordering::Relaxed))).await
+            self.memory.reserve_in_order(least.max(self.chunk_bytes.load(Ordering::Relaxed))).await
         };
         let Ok(mut reserved) = tokio::time::timeout(BUDGET_TIMEOUT, reservation).await else {
             responder.reject(Rejection::TransferLimit);

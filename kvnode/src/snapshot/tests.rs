@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::disk::{DiskClaims, Fit, disk_bytes_left};
 use super::limits::Slots;
-use super::memory::ChunkMemory;
+use super::memory::chunk_memory;
 use super::stalled::StalledSources;
 use super::throttle::{Bucket, Direction, Throttle, Verdict};
 use crate::runtime::memory::{Memory, Purpose};
@@ -143,12 +143,12 @@ async fn concurrent_transfers_follow_the_current_limit() {
 #[tokio::test]
 async fn chunks_take_turns_in_their_share_of_the_memory_and_the_largest_one_fits() {
     let memory = Memory::new(128 << 20);
-    let (receiving, serving) = (ChunkMemory::share_of(&memory), ChunkMemory::share_of(&memory));
-    let first = receiving.reserve(1 << 20).await;
-    let mut large = Box::pin(receiving.reserve(17 << 20));
+    let (receiving, serving) = (chunk_memory(&memory), chunk_memory(&memory));
+    let first = receiving.reserve_in_order(1 << 20).await;
+    let mut large = Box::pin(receiving.reserve_in_order(17 << 20));
     assert!((&mut large).now_or_never().is_none());
-    assert!(receiving.reserve(1).now_or_never().is_none(), "it must not overtake");
-    assert!(serving.reserve(1 << 20).now_or_never().is_some());
+    assert!(receiving.reserve_in_order(1).now_or_never().is_none(), "it must not overtake");
+    assert!(serving.reserve_in_order(1 << 20).now_or_never().is_some());
     drop(first);
     let large = large.await;
     assert_eq!(memory.pool(Purpose::Transfers).used(), 17 << 20);

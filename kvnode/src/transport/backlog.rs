@@ -3,10 +3,6 @@
 //! A connection may hold twice as much as the pool has left. So any number of peers that read
 //! nothing never exhaust the pool, and a single busy connection can use most of it.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
-
 use crate::runtime::memory::{Permit, Pool};
 
 /// A connection may always hold this much, so that small writes pass while the pool is exhausted.
@@ -16,47 +12,33 @@ pub(super) const BUFFER_BYTES_KEPT: usize = 256 << 10;
 
 /// The bytes that one connection holds.
 #[derive(Debug)]
-pub(super) struct Backlog {
-    pool: Pool,
-    bytes: Arc<AtomicUsize>,
-}
-
-/// Bytes of a [`Backlog`], released when it is dropped.
-#[derive(Debug)]
-pub(super) struct Queued {
-    permit: Permit,
-    bytes: Arc<AtomicUsize>,
-}
+pub(super) struct Backlog(Pool);
 
 impl Backlog {
     pub fn new(pool: Pool) -> Self {
-        Self { pool, bytes: Arc::default() }
+        Self(pool.child(pool.limit()))
     }
 
     pub fn bytes(&self) -> usize {
-        self.bytes.load(Relaxed)
+        self.0.used()
     }
 
     /// Returns whether the connection has used its share.
     pub fn is_full(&self) -> bool {
-        let bytes = self.bytes();
-        bytes > BYTES_MIN && bytes > 2 * self.pool.limit().saturating_sub(self.pool.used())
+        self.bytes() > BYTES_MIN.max(2 * self.free())
     }
 
     /// Returns whether the pool is exhausted, and this connection is one of the causes.
     pub fn is_overdrawn(&self) -> bool {
-        self.bytes() > BYTES_MIN && self.pool.used() >= self.pool.limit()
+        self.bytes() > BYTES_MIN && self.free() == 0
     }
 
-    pub fn add(&self, bytes: usize) -> Queued {
-        self.bytes.fetch_add(bytes, Relaxed);
-        Queued { permit: self.pool.charge(bytes), bytes: Arc::clone(&self.bytes) }
+    pub fn add(&self, bytes: usize) -> Permit {
+        self.0.charge(bytes)
     }
-}
 
-impl Drop for Queued {
-    fn drop(&mut self) {
-        self.bytes.fetch_sub(self.permit.bytes(), Relaxed);
+    fn free(&self) -> usize {
+        self.0.limit().saturating_sub(self.0.root().used())
     }
 }
 

@@ -14,12 +14,12 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
 use super::admission::FramedConnection;
-use super::backlog::{Backlog, Queued, release_buffer};
+use super::backlog::{Backlog, release_buffer};
 use super::body::{ITEMS_PER_FRAME_MAX, append_message, message_items, message_size};
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
 use super::hello::{AdmittedConnection, Channel};
 use super::link::Link;
-use crate::runtime::memory::Pool;
+use crate::runtime::memory::{Permit, Pool};
 
 /// The most batches that are queued for one peer. Each turn of the core produces one batch.
 const BATCHES_MAX: usize = 1024;
@@ -54,7 +54,7 @@ pub(super) struct OutboxTask {
 #[derive(Debug)]
 struct Batch {
     messages: std::vec::IntoIter<PeerMessage>,
-    _queued: Queued,
+    _queued: Permit,
 }
 
 impl Iterator for Batch {

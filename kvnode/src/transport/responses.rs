@@ -11,13 +11,13 @@ use metrics::counter;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 
-use super::backlog::{Backlog, Queued, release_buffer};
+use super::backlog::{Backlog, release_buffer};
 use super::body::append_response;
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
 use super::outbox::FRAME_BYTES_SOFT;
 use crate::identity::local::LocalNode;
 use crate::rpc::messages::PeerResponse;
-use crate::runtime::memory::Pool;
+use crate::runtime::memory::{Permit, Pool};
 
 /// The most requests in flight on one connection.
 const IN_FLIGHT_MAX: usize = 8192;
@@ -29,7 +29,7 @@ const LARGE_VALUE_BYTES: usize = 32 << 10;
 const BATCH_MAX: usize = 4096;
 
 /// A response that waits to be written: the request's ID, the response and its memory.
-pub(super) type QueuedResponse = (u64, PeerResponse, Queued);
+pub(super) type QueuedResponse = (u64, PeerResponse, Permit);
 
 /// The response queue of one connection.
 #[derive(Debug)]

@@ -9,9 +9,9 @@ use kvcore::partition::KeyEvent;
 use placement::{NodeId, PartitionId};
 
 use super::Scope;
-use super::budget::{Charge, Share};
 use super::freshness::Freshness;
 use super::token::Position;
+use crate::runtime::memory::{Permit, Pool};
 
 /// Allocation overhead of a batch, a token or a key.
 const OVERHEAD_BYTES: usize = 64;
@@ -32,7 +32,7 @@ pub struct Item {
 pub(super) struct Batch {
     pub items: Box<[Item]>,
     pub created_at: Instant,
-    _charge: Charge,
+    _charge: Permit,
 }
 
 /// The contents of a `progress` event.
@@ -49,12 +49,12 @@ pub struct Progress {
 pub(super) struct Token {
     pub progress: Arc<Progress>,
     pub created_at: Instant,
-    _charge: Charge,
+    _charge: Permit,
 }
 
 impl Batch {
     /// Creates a batch. Each partition's events must be in version order.
-    pub fn new(mut items: Vec<Item>, queues: &Share) -> Arc<Self> {
+    pub fn new(mut items: Vec<Item>, queues: &Pool) -> Arc<Self> {
         items.sort_by_key(|item| item.partition);
         let bytes = |item: &Item| size_of::<Item>() + OVERHEAD_BYTES + item.event.key.len();
         let charge = queues.charge(OVERHEAD_BYTES + items.iter().map(bytes).sum::<usize>());
@@ -69,7 +69,7 @@ impl Batch {
 }
 
 impl Token {
-    pub fn new(position: &Position, freshness: Freshness, queues: &Share) -> Arc<Self> {
+    pub fn new(position: &Position, freshness: Freshness, queues: &Pool) -> Arc<Self> {
         let token = position.encode();
         let lists = size_of_val(&freshness.behind[..]) + size_of_val(&freshness.unavailable[..]);
         let charge = queues.charge(OVERHEAD_BYTES + token.len() + lists);

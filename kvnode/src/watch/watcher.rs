@@ -21,8 +21,9 @@ use tokio::sync::Notify;
 
 use super::Scope;
 use super::batch::{Batch, Item, Progress, Token};
-use super::budget::{Budget, Charge, Share};
+use super::budget::Budget;
 use super::token::{ANCHORS_MAX, Position};
+use crate::runtime::memory::{Permit, Pool};
 
 /// Memory of one cursor in a half-full B-tree.
 pub(super) const CURSOR_BYTES: usize = 64;
@@ -128,10 +129,10 @@ pub(super) struct Queue {
     pub is_over: bool,
     /// When the watcher last polled for a notification.
     pub polled_at: Instant,
-    queues_share: Share,
-    cursors_share: Share,
-    entries_charge: Charge,
-    cursors_charge: Charge,
+    queues_share: Pool,
+    cursors_share: Pool,
+    entries_charge: Permit,
+    cursors_charge: Permit,
 }
 
 #[derive(Debug)]

@@ -11,12 +11,12 @@ use kvcore::partition::{IdempotencyKey, StoredResult, Write, WriteOutcome, Write
 
 use super::operations::{failure, op_result, request_problem, unexpected_outcome};
 use super::writes::{idempotency_problem, problem_of, value_missing};
-use crate::frontend::quotas::Share;
 use crate::frontend::rejection::{ApiError, reject, response_buffer_full};
 use crate::http::server::app::App;
 use crate::http::server::responses;
 use crate::router::Served;
 use crate::rpc::error::RequestError;
+use crate::runtime::memory::Permit;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -50,7 +50,7 @@ impl Atomic {
         self,
         app: &App,
         served: Result<Served<WriteOutcome>, RequestError>,
-        mut share: Share,
+        mut share: Permit,
     ) -> Result<Response, ApiError> {
         let served = served.map_err(|error| request_problem(app, error, self.is_idempotent))?;
         let with_origin = |problem: Problem| {
@@ -87,7 +87,7 @@ impl Atomic {
         &self,
         results: Vec<WriteResult>,
         is_replay: bool,
-        share: &mut Share,
+        share: &mut Permit,
     ) -> Vec<OpResult> {
         let mut charged = 0;
         let convert = |(result, (_, is_written)): (WriteResult, &(Bytes, bool))| {
@@ -125,10 +125,10 @@ pub(super) fn batch_key(app: &App, key: IdempotencyKey) -> IdempotencyKey {
 
 /// Charges a read's value to the response buffer. Returns an `overloaded` result instead if the
 /// value does not fit.
-fn charge_response(read: OpResult, charged: &mut usize, response_quota: &mut Share) -> OpResult {
+fn charge_response(read: OpResult, charged: &mut usize, response_quota: &mut Permit) -> OpResult {
     let bytes: usize = [&read.value, &read.value_b64].into_iter().flatten().map(String::len).sum();
     let total = *charged + bytes;
-    if total <= response_quota.count() || response_quota.overdraw_to(total) {
+    if total <= response_quota.bytes() || response_quota.overdraw_to(total) {
         *charged = total;
         read
     } else {

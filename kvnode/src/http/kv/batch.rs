@@ -29,7 +29,6 @@ use super::operations::{
 use super::read_permits::ReadPermits;
 use super::writes::{idempotency_problem, require_extended_writes};
 use crate::frontend::auth::Caller;
-use crate::frontend::quotas::Share;
 use crate::frontend::rejection::{ApiError, reject, response_buffer_full};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
@@ -37,6 +36,7 @@ use crate::http::server::extract::{Deadline, NoParams, Params};
 use crate::http::server::responses;
 use crate::router::{RequestOptions, Served};
 use crate::rpc::error::RequestError;
+use crate::runtime::memory::Permit;
 
 /// Execute a batch of operations.
 ///
@@ -71,12 +71,12 @@ pub async fn batch(
     let response_quota = &app.quotas_of(&extensions).responses;
     body.shrink_to(writes.iter().map(Write::size).sum());
     if request.atomic {
-        return execute_atomically(&app, writes, options, response_quota.empty_share()).await;
+        return execute_atomically(&app, writes, options, response_quota.empty_permit()).await;
     }
     let reads = writes.iter().filter(|write| write.action == Action::Read).count();
     let memory = ResponseMemory::new(response_quota, app.limits(), reads, deadline);
     let mut results = execute_independently(&app, writes, options, body, &memory).await;
-    let share = memory.into_share().unwrap_or_else(|| response_quota.empty_share());
+    let share = memory.into_share().unwrap_or_else(|| response_quota.empty_permit());
     let epoch = app.service().epoch();
     for problem in results.iter_mut().filter_map(|result| result.problem.as_mut()) {
         problem.epoch = problem.epoch.max(epoch);
@@ -89,7 +89,7 @@ async fn execute_atomically(
     app: &App,
     mut writes: Vec<Write>,
     options: RequestOptions,
-    share: Share,
+    share: Permit,
 ) -> Result<Response, ApiError> {
     require_extended_writes(app, "an atomic batch")?;
     let Some(first) = writes.first_mut() else {
@@ -116,7 +116,7 @@ async fn execute_independently(
     app: &App,
     writes: Vec<Write>,
     options: RequestOptions,
-    body: Share,
+    body: Permit,
     memory: &ResponseMemory<'_>,
 ) -> Vec<OpResult> {
     let mut by_key: BTreeMap<Bytes, Vec<(usize, Write)>> = BTreeMap::new();
@@ -211,12 +211,12 @@ struct BatchBudget<'a> {
     reads: ReadPermits,
     write_permits: Semaphore,
     /// The request buffer's share for the operations that have not finished.
-    body: Mutex<Share>,
+    body: Mutex<Permit>,
     response: &'a ResponseMemory<'a>,
 }
 
 impl<'a> BatchBudget<'a> {
-    fn new(body: Share, response: &'a ResponseMemory<'a>, keys: usize) -> Self {
+    fn new(body: Permit, response: &'a ResponseMemory<'a>, keys: usize) -> Self {
         Self {
             response_bytes_left: AtomicUsize::new(BATCH_BYTES_MAX),
             reads: ReadPermits::new(keys),
@@ -230,7 +230,7 @@ impl<'a> BatchBudget<'a> {
     /// memory of the whole batch.
     fn release(&self, bytes: usize) {
         let mut body = self.body.lock().unwrap_or_else(PoisonError::into_inner);
-        let rest = body.count().saturating_sub(bytes);
+        let rest = body.bytes().saturating_sub(bytes);
         body.shrink_to(rest);
     }
 

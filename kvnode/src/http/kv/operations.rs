@@ -16,12 +16,12 @@ use serde::de::DeserializeOwned;
 
 use super::writes::{TtlKeyword, parse_idempotency_key, parse_ttl, problem_of};
 use crate::frontend::auth::{Caller, Permission};
-use crate::frontend::quotas::Share;
 use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
 use crate::http::server::extract::json_with_share;
 use crate::http::server::values::{decode_text_or_base64, text_or_base64};
 use crate::rpc::error::RequestError;
+use crate::runtime::memory::Permit;
 
 /// The extractor for a batch or a transaction, which has a higher size limit than other JSON bodies.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub struct Operations<T> {
     pub(super) request: T,
     pub(super) idempotency_key: Option<IdempotencyKey>,
     /// The body's share of the request buffer.
-    pub(super) body: Share,
+    pub(super) body: Permit,
 }
 
 impl<T: DeserializeOwned + Send + 'static> FromRequest<Arc<App>> for Operations<T> {

@@ -28,7 +28,6 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::scan::parse_key;
 use crate::frontend::auth::{Caller, Permission};
-use crate::frontend::quotas::Share;
 use crate::frontend::rejection::{ApiError, body_rejection, reject, request_rejection};
 use crate::http::server::app::App;
 use crate::http::server::body::read;
@@ -36,6 +35,7 @@ use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::values::text_or_base64;
 use crate::http::server::watchdog::OpenRequest;
 use crate::runtime::clock;
+use crate::runtime::memory::Permit;
 use crate::watch::{
     Item, Notification, PROGRESS_INTERVALS, Position, Progress, Subscription, Unavailable,
     ValueField, WatchError, WatchHandle, Window, encode_anchor,
@@ -341,7 +341,7 @@ struct EventStream {
     started_at: Time,
     caller: Caller,
     prefix: Bytes,
-    _slot: Share,
+    _slot: Permit,
     /// Keeps the request counted as open until the stream ends.
     _open_request: Option<Arc<OpenRequest>>,
 }

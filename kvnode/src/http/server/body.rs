@@ -5,7 +5,6 @@
 //! over HTTP/2, and never see the error.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
@@ -17,8 +16,8 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::timeout;
 
 use crate::frontend::limits::{ClientLimits, DRAIN_BYTES_MAX, DRAIN_TIME_MAX};
-use crate::frontend::quotas::{Quota, Share};
 use crate::frontend::reading::{BodyError, ChunkTimer};
+use crate::runtime::memory::{Permit, Pool};
 
 /// Initial memory for a body, regardless of its declared length. The body gets more as its bytes
 /// arrive.
@@ -30,7 +29,7 @@ pub struct BufferedBody {
     /// The body, in an allocation of exactly its size.
     pub bytes: Bytes,
     /// Must be held for as long as the bytes are in use.
-    pub share: Share,
+    pub share: Permit,
 }
 
 /// The body of one request. When it is dropped, any unread part is drained, within limits.
@@ -105,7 +104,7 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
     body: &mut B,
     version: Version,
     bytes_max: usize,
-    quota: &Arc<Quota>,
+    quota: &Pool,
     limits: &ClientLimits,
 ) -> Result<BufferedBody, BodyError> {
     let too_large = BodyError::TooLarge { bytes_max };
@@ -118,7 +117,7 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
     };
     let length_max = declared.unwrap_or(bytes_max);
     let reserved = INITIAL_BYTES.min(length_max);
-    let mut share = quota.empty_share();
+    let mut share = quota.empty_permit();
     if !share.try_resize(reserved) {
         share = wait_for_memory(quota, reserved, limits).await?;
     }
@@ -134,7 +133,7 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
             // Once an eighth has arrived, the rest is likely to follow, so allocate all of it.
             let growth = if length >= length_max / 8 { length_max } else { bytes.capacity() * 2 };
             let capacity = length.max(growth).min(length_max);
-            if capacity > share.count() && !share.try_resize(capacity) {
+            if capacity > share.bytes() && !share.try_resize(capacity) {
                 // The unread data of a waiting HTTP/2 stream would fill the connection's flow
                 // control window, and stall the streams whose memory it waits for.
                 if version != Version::HTTP_2 {
@@ -142,10 +141,10 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
                     // could deadlock.
                     share.shrink_to(0);
                     share = wait_for_memory(quota, length_max, limits).await?;
-                } else if !share.grow(capacity - share.count()) {
+                } else if !share.grow(capacity - share.bytes()) {
                     // A body as large as the whole quota is admitted only if it holds nothing.
                     share.shrink_to(0);
-                    share = quota.try_reserve(length_max).ok_or(BodyError::Overloaded)?;
+                    share = quota.try_admit(length_max).ok_or(BodyError::Overloaded)?;
                 }
             }
             bytes.reserve_exact(capacity - bytes.len());
@@ -157,18 +156,18 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
 }
 
 async fn wait_for_memory(
-    quota: &Arc<Quota>,
+    quota: &Pool,
     bytes: usize,
     limits: &ClientLimits,
-) -> Result<Share, BodyError> {
+) -> Result<Permit, BodyError> {
     let deadline = Instant::now() + limits.request_timeout;
-    quota.reserve(bytes, deadline).await.ok_or(BodyError::Overloaded)
+    quota.admit(bytes, deadline).await.ok_or(BodyError::Overloaded)
 }
 
 async fn next_chunk<B: Body<Data = Bytes> + Unpin>(
     timer: &mut ChunkTimer,
     body: &mut B,
-    share: &Share,
+    share: &Permit,
 ) -> Result<Option<Bytes>, BodyError> {
     loop {
         match timer.next_chunk(body.frame(), Some(share)).await {
@@ -205,7 +204,7 @@ mod tests {
     #[tokio::test]
     async fn an_http2_body_does_not_wait_for_memory() {
         const MIB: usize = 1 << 20;
-        let (quota, limits) = (Quota::new(MIB), ClientLimits::default());
+        let (quota, limits) = (Pool::new(MIB), ClientLimits::default());
         let _full = quota.take(MIB).unwrap();
         let result = |version| {
             let mut body = Full::new(Bytes::from(vec![0_u8; MIB]));
@@ -218,11 +217,11 @@ mod tests {
     #[tokio::test]
     async fn an_http2_body_as_large_as_the_quota_fits_beside_its_own_headers() {
         const MIB: usize = 1 << 20;
-        let (quota, limits) = (Quota::new(MIB), ClientLimits::default());
+        let (quota, limits) = (Pool::new(MIB), ClientLimits::default());
         let _headers = quota.take(100).unwrap();
         let frame = |_| Ok::<_, ()>(Frame::data(Bytes::from(vec![0_u8; MIB / 64])));
         let mut body = StreamBody::new(futures_util::stream::iter((0..64).map(frame)));
         let body = read(&mut body, Version::HTTP_2, MIB, &quota, &limits).await.unwrap();
-        assert_eq!((body.bytes.len(), body.share.count()), (MIB, MIB));
+        assert_eq!((body.bytes.len(), body.share.bytes()), (MIB, MIB));
     }
 }

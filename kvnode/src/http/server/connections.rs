@@ -35,11 +35,12 @@ use crate::frontend::limits::{
     CONCURRENT_REJECTIONS_MAX, HEAD_BYTES_MAX, LARGE_RESPONSE_BYTES, SHUTDOWN_GRACE,
     STREAMS_PER_CONNECTION_MAX,
 };
-use crate::frontend::quotas::{ConnectionQuotas, Quota};
+use crate::frontend::quotas::ConnectionQuotas;
 use crate::frontend::rejection::reject;
 use crate::http::kv::multiplex::UpgradedStream;
 use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::{Closed, Operation};
+use crate::runtime::memory::Pool;
 
 /// Interval of keepalive pings on a silent HTTP/2 connection, and the timeout for their
 /// acknowledgments.
@@ -56,8 +57,8 @@ const REJECTION_TIME_MAX: Duration = Duration::from_secs(1);
 pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::Receiver<bool>) {
     let builder = Arc::new(builder());
     let app = Arc::clone(&server.app);
-    let connections = Quota::new(app.limits().connections_max);
-    let rejections = Quota::new(CONCURRENT_REJECTIONS_MAX);
+    let connections = Pool::new(app.limits().connections_max);
+    let rejections = Pool::new(CONCURRENT_REJECTIONS_MAX);
     let accept_errors = LogOnce::default();
     let mut tasks = JoinSet::new();
     let mut shutdown_grace = pin!(shutdown_grace(stop.clone()));

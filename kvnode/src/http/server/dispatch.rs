@@ -29,13 +29,14 @@ use super::values::decimal;
 use super::{cors, cross_site, history, routes};
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::limits::HEADERS_MAX;
-use crate::frontend::quotas::{ConnectionQuotas, Share};
+use crate::frontend::quotas::ConnectionQuotas;
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::{ApiError, body_rejection, reject};
 use crate::http::admin::ui;
 use crate::http::kv::multiplex::StreamOrigin;
 use crate::http::kv::{keys, ring};
 use crate::observability::metrics::Operation;
+use crate::runtime::memory::Permit;
 use crate::tls::ConnectionSecurity;
 
 /// The connection that a request arrived on.
@@ -266,7 +267,7 @@ pub(crate) fn finish(
 
 /// Limits the number of headers. Over HTTP/2, where one client can have hundreds of requests in
 /// flight, also charges the headers to the request buffer.
-fn reserve_header_memory(app: &App, head: &Parts) -> Result<Option<Share>, ApiError> {
+fn reserve_header_memory(app: &App, head: &Parts) -> Result<Option<Permit>, ApiError> {
     if head.headers.len() > HEADERS_MAX {
         let detail = format!("too many headers: the limit is {HEADERS_MAX}");
         return Err(reject(ProblemCode::HeadersTooLarge, detail));
@@ -275,7 +276,7 @@ fn reserve_header_memory(app: &App, head: &Parts) -> Result<Option<Share>, ApiEr
         return Ok(None);
     }
     let bytes = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-    let share = app.quotas_of(&head.extensions).bodies.try_reserve(bytes);
+    let share = app.quotas_of(&head.extensions).bodies.try_admit(bytes);
     share.map(Some).ok_or_else(|| body_rejection(BodyError::Overloaded))
 }
 

@@ -21,9 +21,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::app::App;
 use super::body::read;
 use crate::frontend::limits::{ClientLimits, JSON_BYTES_MAX};
-use crate::frontend::quotas::Share;
 use crate::frontend::rejection::{ApiError, body_rejection, reject, shorten};
 use crate::runtime::clock::parse_duration;
+use crate::runtime::memory::Permit;
 
 /// Time reserved for the response to reach the client.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
@@ -146,7 +146,7 @@ pub async fn json_with_share<T: DeserializeOwned + Send + 'static>(
     request: Request,
     app: &App,
     bytes_max: usize,
-) -> Result<(T, Share), ApiError> {
+) -> Result<(T, Permit), ApiError> {
     // Pages of other sites can send any other content type without a CORS preflight. That is why
     // every admin `POST` requires JSON, even if the body is empty.
     if !is_json(request.headers()) {

@@ -8,9 +8,10 @@ use serde::Serialize;
 
 use super::app::App;
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
-use crate::frontend::quotas::{Quotas, Share};
+use crate::frontend::quotas::Quotas;
 use crate::frontend::rejection::{ApiError, response_buffer_full};
 use crate::frontend::response_memory::ResponseMemory;
+use crate::runtime::memory::Permit;
 
 /// Charges a value to the response buffer until the client has read it. Small values are exempt if
 /// the request has no client quotas, because its connection then has one response at a time.
@@ -21,7 +22,7 @@ pub fn charge(app: &App, extensions: &Extensions, value: Bytes) -> Result<Bytes,
     let share = app
         .quotas_of(extensions)
         .responses
-        .try_reserve(value.len())
+        .try_admit(value.len())
         .ok_or_else(response_buffer_full)?;
     Ok(with_share(value, share))
 }
@@ -43,9 +44,9 @@ pub fn charge_read(
 pub async fn document(
     app: &App,
     document: impl Serialize + Send + 'static,
-    mut share: Share,
+    mut share: Permit,
 ) -> Response {
-    let json = app.offload.run(share.count(), move || encode(&document)).await;
+    let json = app.offload.run(share.bytes(), move || encode(&document)).await;
     // The operations have taken effect, so the document is sent even if its encoding does not fit.
     share.overdraw_to(json.len());
     json_response(with_share(json, share))
@@ -83,10 +84,10 @@ fn json_response(json: Bytes) -> Response {
 }
 
 /// Attaches a share to bytes, so that dropping the bytes releases the share.
-pub fn with_share(bytes: Bytes, share: Share) -> Bytes {
+pub fn with_share(bytes: Bytes, share: Permit) -> Bytes {
     struct WithShare {
         bytes: Bytes,
-        _share: Share,
+        _share: Permit,
     }
     impl AsRef<[u8]> for WithShare {
         fn as_ref(&self) -> &[u8] {

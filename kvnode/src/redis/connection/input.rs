@@ -150,10 +150,10 @@ impl Connection {
             self.request_memory = match self.session.multi.large_memory().is_some() {
                 // Do not wait for memory while the open transaction holds some.
                 true => {
-                    let mut share = quotas.bodies.empty_share();
+                    let mut share = quotas.bodies.empty_permit();
                     share.overdraw_to(bytes).then_some(share)
                 }
-                false => self.socket.during(pin!(quotas.bodies.reserve(bytes, deadline))).await,
+                false => self.socket.during(pin!(quotas.bodies.admit(bytes, deadline))).await,
             };
             self.request_memory.is_some()
         };

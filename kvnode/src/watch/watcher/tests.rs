@@ -2,7 +2,6 @@ use placement::NodeId;
 
 use super::*;
 use crate::http::tests::fake::first_view;
-use crate::runtime::memory::Pool;
 use crate::watch::freshness::Freshness;
 use crate::watch::token::History;
 

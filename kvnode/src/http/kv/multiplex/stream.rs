@@ -27,7 +27,7 @@ use tokio::time::{MissedTickBehavior, interval_at, sleep};
 use crate::frontend::accept::signaled;
 use crate::frontend::auth::Caller;
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
-use crate::frontend::quotas::{Quotas, Share};
+use crate::frontend::quotas::Quotas;
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::{ApiError, body_rejection, reject};
 use crate::http::server::app::App;
@@ -36,6 +36,7 @@ use crate::http::server::dispatch::{KeyResponse, finish};
 use crate::http::server::responses::with_share;
 use crate::http::server::watchdog::OpenRequest;
 use crate::observability::metrics::Operation;
+use crate::runtime::memory::Permit;
 use crate::tls::ConnectionSecurity;
 
 /// Unsent response bytes at which a stream stops reading requests.
@@ -77,13 +78,13 @@ struct Buffers<R> {
     last_id: u64,
     output: BytesMut,
     /// The output's part of the response buffer.
-    share: Share,
+    share: Permit,
 }
 
 impl Context {
     pub async fn serve(&self, reader: impl AsyncRead + Unpin, sender: mpsc::Sender<Bytes>) {
         let responses = &self.origin.quotas.responses;
-        let (input, output, share) = (BytesMut::new(), BytesMut::new(), responses.empty_share());
+        let (input, output, share) = (BytesMut::new(), BytesMut::new(), responses.empty_permit());
         let mut buffers = Buffers { reader: Some(reader), input, last_id: 0, output, share };
         let mut calls = FuturesUnordered::new();
         let mut stopping = pin!(signaled(self.app.stopping()));
@@ -108,7 +109,7 @@ impl Context {
                 Some((id, response)) = calls.next() => self.respond(&mut buffers, id, response),
                 permit = sender.reserve(), if has_output => {
                     let Ok(permit) = permit else { return };
-                    let share = std::mem::replace(&mut buffers.share, responses.empty_share());
+                    let share = std::mem::replace(&mut buffers.share, responses.empty_permit());
                     permit.send(with_share(std::mem::take(&mut buffers.output).freeze(), share));
                 }
                 () = &mut stopping, if is_open => buffers.go_away("the node is shutting down"),
@@ -160,7 +161,7 @@ impl Context {
             let detail = "only requests for /v1/kv/{key} and /v1/kv64/{key} can be multiplexed";
             return rejected(malformed(detail.to_owned()), &head.method, Operation::Other);
         };
-        let Some(_memory) = self.origin.quotas.bodies.try_reserve(bytes) else {
+        let Some(_memory) = self.origin.quotas.bodies.try_admit(bytes) else {
             let operation = Operation::on_key(&head.method, head.uri.query());
             return rejected(body_rejection(BodyError::Overloaded), &head.method, operation);
         };
