@@ -21,7 +21,6 @@ use super::errors::{NOAUTH, abandoned, api_error_reply, in_pipeline, is_retryabl
 use super::pipeline::{self, PipelinedCommand, Run};
 use super::serve::RedisServer;
 use super::session::Session;
-use super::slots::Slot;
 use super::socket::Socket;
 use super::transactions::Transactions;
 use super::unexecuted::{Cause, Unexecuted};
@@ -30,6 +29,7 @@ use crate::frontend::auth::Caller;
 use crate::frontend::quotas::{ConnectionQuotas, Quotas};
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::body_rejection;
+use crate::frontend::slots::Slot;
 use crate::observability::metrics::RedisOperation;
 use crate::observability::rejections;
 use crate::runtime::memory::Permit;

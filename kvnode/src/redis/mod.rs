@@ -25,7 +25,6 @@ mod multi_key;
 mod pipeline;
 mod serve;
 mod session;
-mod slots;
 mod socket;
 mod transactions;
 mod unexecuted;

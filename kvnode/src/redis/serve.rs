@@ -22,19 +22,15 @@ use super::connection::Connection;
 use super::cursors::Cursors;
 use super::pipeline::Pipeline;
 use super::session::Session;
-use super::slots::{Slot, Slots};
 use super::socket::LINGER;
 use crate::frontend::accept::{handshake, pause_after, shutdown_grace, signaled};
+use crate::frontend::slots::{Slot, Slots};
 use crate::frontend::state::Frontend;
 use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::resident_bytes;
-use crate::runtime::memory::Pool;
 use crate::service::TransactionService;
 use crate::tls::ConnectionSecurity;
 
-/// `1 / RESERVE_DIVISOR` of the connection slots is kept free, by closing idle connections if
-/// necessary.
-const RESERVE_DIVISOR: usize = 16;
 /// The idle time before TCP keepalive probes start. Clients may keep idle connections open
 /// indefinitely.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
@@ -66,7 +62,6 @@ pub struct RedisServer {
     pub(super) options: RedisOptions,
     pub(super) cursors: Cursors,
     slots: Slots,
-    connections: Pool,
     commands: AtomicU64,
     errors: AtomicU64,
     started: Instant,
@@ -86,10 +81,9 @@ impl RedisServer {
         let reply_counters =
             |result: &'static str| counter!("ringkv_redis_commands_total", "result" => result);
         Self {
-            connections: Pool::new(frontend.limits().connections_max),
+            slots: Slots::new(frontend.limits().connections_max),
             frontend,
             cursors: Cursors::default(),
-            slots: Slots::default(),
             transactions,
             options,
             commands: AtomicU64::new(0),
@@ -145,7 +139,7 @@ impl RedisServer {
             memory_bytes: resident_bytes().unwrap_or_default(),
             databases: Database::count(self.has_databases()),
             uptime_seconds: self.started.elapsed().as_secs(),
-            connections: self.connections.used(),
+            connections: self.slots.used(),
             value_bytes_max: self.frontend.limits().value_bytes_max,
         }
     }
@@ -157,7 +151,6 @@ impl RedisServer {
 /// Returns when all connections are closed.
 pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Receiver<bool>) {
     let server = Arc::new(server);
-    let connections_max = server.frontend.limits().connections_max;
     let accepts = LogOnce::default();
     let mut tasks = JoinSet::new();
     let mut shutdown = pin!(shutdown_grace(stop));
@@ -172,22 +165,16 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
         match accepted {
             Ok((stream, _)) => {
                 accepts.succeeded(&());
-                if server.connections.used() + 1 + connections_max / RESERVE_DIVISOR
-                    >= connections_max
-                {
-                    server.slots.close_longest_idle();
-                }
-                let Some(share) = server.connections.take(1) else {
+                let Some((slot, permit)) = server.slots.admit() else {
                     // Reject inline, because a burst of spawned tasks could hold an unbounded
                     // number of file descriptors. The short reply does not block on a new socket.
                     reject_connection(Stream::Plain(stream), ConnectionSecurity::Open).await;
                     continue;
                 };
-                let (slot, server, closing) =
-                    (server.slots.add(), Arc::clone(&server), closing.clone());
+                let (server, closing) = (Arc::clone(&server), closing.clone());
                 tasks.spawn(async move {
                     connection(stream, server, slot, closing).await;
-                    drop(share);
+                    drop(permit);
                 });
             }
             Err(error) => pause_after(&error, &accepts).await,
@@ -219,6 +206,7 @@ async fn connection(
     let entered = tokio::select! {
         biased;
         entered = handshake(stream, &server.frontend) => entered,
+        () = slot.close.notified() => None,
         () = signaled(closing.clone()) => None,
     };
     let Some((stream, entrance)) = entered else { return };

@@ -21,13 +21,12 @@ use kvapi::ProblemCode;
 use kvapi::multiplex::MULTIPLEX_PATH;
 use kvapi::watch::WATCH_PATH;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::app::App;
 use super::dispatch::{ConnectionInfo, HttpServer};
-use super::slots::{Slot, Slots};
 use super::slow_readers;
 use super::watchdog::{Activity, MonitoredStream, Verdict, Watchdog};
 use crate::frontend::accept::{handshake, pause_after, shutdown_grace, signaled};
@@ -37,6 +36,7 @@ use crate::frontend::limits::{
 };
 use crate::frontend::quotas::ConnectionQuotas;
 use crate::frontend::rejection::reject;
+use crate::frontend::slots::Slots;
 use crate::http::kv::multiplex::UpgradedStream;
 use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::{Closed, Operation};
@@ -45,8 +45,6 @@ use crate::runtime::memory::Pool;
 /// Interval of keepalive pings on a silent HTTP/2 connection, and the timeout for their
 /// acknowledgments.
 const HTTP2_PING: Duration = Duration::from_secs(20);
-/// The connection limit divided by this is kept free, if necessary by closing unused connections.
-const RESERVE_DIVISOR: usize = 16;
 /// Maximum time spent on sending an error to a connection over the limit.
 const REJECTION_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -57,36 +55,23 @@ const REJECTION_TIME_MAX: Duration = Duration::from_secs(1);
 pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::Receiver<bool>) {
     let builder = Arc::new(builder());
     let app = Arc::clone(&server.app);
-    let connections = Pool::new(app.limits().connections_max);
+    let slots = Slots::new(app.limits().connections_max);
     let rejections = Pool::new(CONCURRENT_REJECTIONS_MAX);
     let accept_errors = LogOnce::default();
     let mut tasks = JoinSet::new();
     let mut shutdown_grace = pin!(shutdown_grace(stop.clone()));
     let (close, closing) = watch::channel(false);
-    let mut slots = Slots::default();
-    let mut admit = |stream: TcpStream, tasks: &mut JoinSet<()>| {
+    let admit = |stream: TcpStream, tasks: &mut JoinSet<()>| {
         let builder = Arc::clone(&builder);
         let server = Arc::clone(&server);
-        // Closing a connection takes time, so free a slot before the last one is taken.
-        let connections_max = app.limits().connections_max;
-        if connections.used() + 1 + connections_max / RESERVE_DIVISOR >= connections_max {
-            slots.free_one();
-        }
-        if let Some(slot) = connections.take(1) {
-            let (stop, closing) = (stop.clone(), closing.clone());
-            let (activity, close_when_idle) = (Arc::<Activity>::default(), Arc::new(Notify::new()));
-            let signals = Signals {
-                stop,
-                closing,
-                close_when_idle: Arc::clone(&close_when_idle),
-                activity: Arc::clone(&activity),
-            };
-            let task = tasks.spawn(async move {
+        if let Some((slot, permit)) = slots.admit() {
+            let activity = Arc::new(Activity::new(slot));
+            let signals = Signals { stop: stop.clone(), closing: closing.clone(), activity };
+            tasks.spawn(async move {
                 let _guard = ConnectionGuard::new(&server.app);
                 connection(stream, &server, &builder, signals).await;
-                drop(slot);
+                drop(permit);
             });
-            slots.add(Slot { opened_at: Instant::now(), task, activity, close_when_idle });
         } else {
             app.metrics().http.note_closed(Closed::Rejected);
             if let Some(slot) = rejections.take(1) {
@@ -149,7 +134,6 @@ impl Drop for ConnectionGuard<'_> {
 struct Signals {
     stop: watch::Receiver<bool>,
     closing: watch::Receiver<bool>,
-    close_when_idle: Arc<Notify>,
     activity: Arc<Activity>,
 }
 
@@ -193,12 +177,17 @@ async fn connection(
     stream: TcpStream,
     server: &Arc<HttpServer>,
     builder: &Builder<TokioExecutor>,
-    Signals { stop, closing, close_when_idle, activity }: Signals,
+    Signals { stop, closing, activity }: Signals,
 ) {
     // Fails only if the connection is already closed.
     let _ = stream.set_nodelay(true);
     let address = stream.peer_addr().ok();
-    let Some((stream, entrance)) = handshake(stream, &server.app).await else { return };
+    let secured = tokio::select! {
+        biased;
+        secured = handshake(stream, &server.app) => secured,
+        () = activity.slot.close.notified() => None,
+    };
+    let Some((stream, entrance)) = secured else { return };
     let connection_info =
         Arc::new(ConnectionInfo { entrance, address, quotas: ConnectionQuotas::default() });
     let app = &*server.app;
@@ -290,7 +279,10 @@ async fn connection(
                 tracing::debug!("closed a connection whose unread responses held up other requests");
                 return;
             }
-            () = close_when_idle.notified(), if !is_closing => {
+            () = activity.slot.close.notified(), if !is_closing => {
+                if !activity.has_had_request() {
+                    return;
+                }
                 app.metrics().http.note_closed(Closed::Idle);
                 is_closing = true;
                 watchdog.shorten_idle_timeout(SHUTDOWN_GRACE);

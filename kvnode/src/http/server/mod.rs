@@ -17,7 +17,6 @@ pub mod problem;
 mod read_buffer;
 pub(crate) mod responses;
 mod routes;
-mod slots;
 mod slow;
 mod slow_readers;
 pub(crate) mod values;

@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 use super::first_line::FirstLine;
 use super::read_buffer::ReadLimiter;
 use crate::frontend::limits::ClientLimits;
+use crate::frontend::slots::Slot;
 use crate::observability::metrics::Closed;
 use crate::runtime::memory::Pool;
 
@@ -37,8 +38,8 @@ pub struct Activity {
     /// request.
     bytes_at_end: AtomicU64,
     is_multiplexed: AtomicBool,
-    /// Whether the last two watchdog checks both found the connection idle.
-    is_idle: AtomicBool,
+    /// Idle once two consecutive watchdog checks have found the connection idle.
+    pub(super) slot: Arc<Slot>,
     first_line: FirstLine,
     /// Notified when a response takes memory from the response buffer.
     pub(super) large_response: Notify,
@@ -51,10 +52,15 @@ pub struct OpenRequest {
 }
 
 impl Activity {
+    pub fn new(slot: Arc<Slot>) -> Self {
+        Self { slot, ..Self::default() }
+    }
+
     /// Records the start of a request. On a multiplexed connection, bytes also arrive between
     /// requests.
     #[must_use]
     pub fn begin(self: &Arc<Self>, is_multiplexed: bool) -> OpenRequest {
+        self.slot.mark_busy();
         self.requests_open.fetch_add(1, Ordering::Relaxed);
         self.requests_begun.fetch_add(1, Ordering::Relaxed);
         if is_multiplexed {
@@ -71,11 +77,6 @@ impl Activity {
     /// Returns whether the connection has received any request.
     pub fn has_had_request(&self) -> bool {
         self.requests_begun.load(Ordering::Relaxed) > 0
-    }
-
-    /// Returns whether the connection has had no request for at least one watchdog interval.
-    pub fn is_idle(&self) -> bool {
-        self.is_idle.load(Ordering::Relaxed) && self.requests_open.load(Ordering::Relaxed) == 0
     }
 
     pub fn has_open_requests(&self) -> bool {
@@ -279,8 +280,11 @@ impl Watchdog {
     /// Checks the connection against its timeouts.
     pub fn check(&mut self, now: Instant) -> Verdict {
         let state = self.current_state();
-        let is_idle = state == self.state && matches!(state, ConnectionState::Idle { .. });
-        self.activity.is_idle.store(is_idle, Ordering::Relaxed);
+        if state == self.state && matches!(state, ConnectionState::Idle { .. }) {
+            self.activity.slot.mark_idle();
+        } else if self.activity.has_had_request() {
+            self.activity.slot.mark_busy();
+        }
         if state != self.state {
             self.state = state;
             self.since = now;
