@@ -8,7 +8,7 @@ mod shedding;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-pub use shedding::LoadShedder;
+pub use shedding::{InFlight, LoadShedder};
 
 /// A sequence of delays that double up to a maximum.
 #[derive(Clone, Debug)]

@@ -3,8 +3,13 @@
 //! By Little's law, a new request takes as long as the requests in flight divided by the throughput. A
 //! request that would miss its deadline wastes the work that is spent on it, and its outcome is unknown.
 
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+/// This many requests may always be in flight.
+const IN_FLIGHT_MIN: usize = 64;
 /// A measurement lasts this long, or as long as its mean request.
 const WINDOW_MIN: Duration = Duration::from_millis(50);
 /// An estimate is used for this long, plus twice the length of its window.
@@ -14,16 +19,67 @@ const QUEUE_SHARE: f64 = 0.4;
 /// If the median request waits for less than this share, there is no standing queue.
 const STANDING_SHARE: f64 = 0.05;
 
-/// Predicts whether a request would complete in time.
+/// Predicts whether a request would complete in time. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct LoadShedder(Arc<Shared>);
+
 #[derive(Debug, Default)]
-pub struct LoadShedder {
+struct Shared {
+    in_flight: AtomicUsize,
+    estimator: Mutex<Estimator>,
+}
+
+/// Counts a request until it is dropped.
+#[derive(Debug)]
+pub struct InFlight {
+    shedder: LoadShedder,
+    began: Instant,
+}
+
+impl LoadShedder {
+    /// Returns whether to start a request with this timeout.
+    #[must_use]
+    pub fn admits(&self, timeout: Duration, now: Instant) -> bool {
+        let in_flight = self.0.in_flight.load(Relaxed);
+        in_flight < IN_FLIGHT_MIN || self.estimator().admits(in_flight, timeout, now)
+    }
+
+    /// Starts a request.
+    #[must_use]
+    pub fn begin(&self, now: Instant) -> InFlight {
+        self.0.in_flight.fetch_add(1, Relaxed);
+        InFlight { shedder: self.clone(), began: now }
+    }
+
+    fn estimator(&self) -> MutexGuard<'_, Estimator> {
+        self.0.estimator.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl InFlight {
+    /// Records that the request was executed rather than rejected, and returns its latency.
+    pub fn complete(&self, now: Instant) -> Duration {
+        let latency = now.saturating_duration_since(self.began);
+        self.shedder.estimator().record(latency, self.shedder.0.in_flight.load(Relaxed), now);
+        latency
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.shedder.0.in_flight.fetch_sub(1, Relaxed);
+    }
+}
+
+#[derive(Debug, Default)]
+struct Estimator {
     window: Option<Window>,
     /// The mean latency without a queue. Distance and slow disks are no overload.
     base: Duration,
     /// The maximum of the previous window.
     in_flight_max: usize,
-    /// Whether a request was rejected in the current window.
-    has_shed: bool,
+    /// The longest timeout of the requests that were rejected in the current window.
+    shed_timeout: Option<Duration>,
     estimate: Option<Estimate>,
 }
 
@@ -43,16 +99,13 @@ struct Estimate {
     /// The median waiting time, rounded down to its bucket.
     median: Duration,
     expires_at: Instant,
-    /// Whether the queue may have been short only because of shedding.
-    is_limiting: bool,
+    /// For about this timeout, the queue may have been short only because of shedding.
+    shed_timeout: Option<Duration>,
 }
 
-impl LoadShedder {
-    /// This many requests may always be in flight.
-    pub const IN_FLIGHT_MIN: usize = 64;
-
+impl Estimator {
     /// Records a request that was executed rather than rejected, and how many are still in flight.
-    pub fn record(&mut self, latency: Duration, in_flight: usize, now: Instant) {
+    fn record(&mut self, latency: Duration, in_flight: usize, now: Instant) {
         let window = self.window.get_or_insert_with(|| Window::new(now, in_flight));
         window.add(latency, self.base);
         window.in_flight_max = window.in_flight_max.max(in_flight);
@@ -64,33 +117,32 @@ impl LoadShedder {
         // The base may rise only while the queue is as short as shedding can make it. A window's
         // requests may have queued during the previous window.
         let previous = std::mem::replace(&mut self.in_flight_max, window.in_flight_max);
-        let is_short = previous.max(window.in_flight_max) <= Self::IN_FLIGHT_MIN * 5 / 4;
+        let is_short = previous.max(window.in_flight_max) <= IN_FLIGHT_MIN * 5 / 4;
         self.base = if is_short { mean } else { self.base.min(mean) };
         // Under a light load, the throughput does not show the capacity.
-        let is_loaded = window.total.div_duration_f64(length) as usize >= Self::IN_FLIGHT_MIN / 4;
-        self.estimate = (is_loaded && (self.has_shed || !is_short)).then(|| Estimate {
+        let is_loaded = window.total.div_duration_f64(length) as usize >= IN_FLIGHT_MIN / 4;
+        let shed_timeout = self.shed_timeout.take();
+        self.estimate = (is_loaded && (shed_timeout.is_some() || !is_short)).then(|| Estimate {
             per_second: f64::from(window.count) / length.as_secs_f64(),
             median: window.median(),
             expires_at: now + ESTIMATE_AGE_MAX + 2 * length,
-            is_limiting: self.has_shed,
+            shed_timeout,
         });
-        self.has_shed = false;
         *window = Window::new(now, in_flight);
     }
 
     /// Returns whether to start a request behind `in_flight` others.
-    pub fn admits(&mut self, in_flight: usize, timeout: Duration, now: Instant) -> bool {
-        let estimate =
-            self.estimate.filter(|it| in_flight >= Self::IN_FLIGHT_MIN && now < it.expires_at);
+    fn admits(&mut self, in_flight: usize, timeout: Duration, now: Instant) -> bool {
+        let estimate = self.estimate.filter(|it| in_flight >= IN_FLIGHT_MIN && now < it.expires_at);
         let Some(estimate) = estimate else { return true };
         let (base, spare) =
             (self.base.min(timeout).as_secs_f64(), timeout.saturating_sub(self.base).as_secs_f64());
         // Requests that wait for a lock or an election are in flight, but delay no others.
-        let has_queue =
-            estimate.is_limiting || estimate.median.as_secs_f64() >= spare * STANDING_SHARE;
+        let has_queue = estimate.shed_timeout >= Some(timeout / 2)
+            || estimate.median.as_secs_f64() >= spare * STANDING_SHARE;
         let sheds =
             has_queue && in_flight as f64 >= estimate.per_second * (base + spare * QUEUE_SHARE);
-        self.has_shed |= sheds;
+        self.shed_timeout = self.shed_timeout.max(sheds.then_some(timeout));
         !sheds
     }
 }
@@ -128,8 +180,7 @@ mod tests {
     /// percentages of its capacity that were in time, late and rejected in the second half.
     fn offer(per_milli: usize, base_ms: u64, stuck: usize) -> [usize; 3] {
         let (start, ms) = (Instant::now(), Duration::from_millis);
-        let (mut shedder, mut queue, mut counts) =
-            (LoadShedder::default(), VecDeque::new(), [0; 3]);
+        let (mut shedder, mut queue, mut counts) = (Estimator::default(), VecDeque::new(), [0; 3]);
         for now in 0..10_000 {
             // A light load comes first.
             let (per_milli, stuck) =
@@ -160,7 +211,7 @@ mod tests {
     #[test]
     fn a_few_fast_requests_do_not_make_the_others_look_queued() {
         let (mut shedder, start, ms) =
-            (LoadShedder::default(), Instant::now(), Duration::from_millis);
+            (Estimator::default(), Instant::now(), Duration::from_millis);
         for now in 121..5000 {
             let in_flight = if now < 1000 { 50 } else { 120 };
             shedder.record(ms(if now % 10 == 0 { 0 } else { 120 }), in_flight, start + ms(now));
@@ -171,13 +222,24 @@ mod tests {
     #[test]
     fn the_latency_of_an_initial_burst_is_not_taken_for_distance() {
         let (mut shedder, start, timeout) =
-            (LoadShedder::default(), Instant::now(), Duration::from_millis(TIMEOUT_MS));
+            (Estimator::default(), Instant::now(), Duration::from_millis(TIMEOUT_MS));
         for round in 1..=2 {
             (0..1000)
                 .rev()
                 .for_each(|in_flight| shedder.record(timeout, in_flight, start + timeout * round));
         }
         assert!(!shedder.admits(500, timeout, start + timeout * 2));
+    }
+
+    #[test]
+    fn rejecting_a_short_timeout_does_not_make_stuck_requests_a_queue() {
+        let (mut shedder, start, ms) =
+            (Estimator::default(), Instant::now(), Duration::from_millis);
+        for now in 0..1000 {
+            shedder.record(ms(20), 5000, start + ms(now));
+            assert!(!shedder.admits(5000, ms(10), start + ms(now)) || now < 50);
+            assert!(shedder.admits(5000, ms(5000), start + ms(now)), "{now}");
+        }
     }
 
     #[test]

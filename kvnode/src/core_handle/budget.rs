@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use kvcore::Time;
 use placement::PartitionId;
-use retry::LoadShedder;
+use retry::{InFlight, LoadShedder};
 
 use crate::pacer::Pacer;
 use crate::runtime::clock;
@@ -58,9 +58,7 @@ struct Shared {
     /// Time of the next adjustment, on the core's clock.
     adjust_at: AtomicU64,
     adaptive: Mutex<AdaptiveLimit>,
-    /// The number of reservations.
-    in_flight: AtomicUsize,
-    shedder: Mutex<LoadShedder>,
+    shedder: LoadShedder,
     pacer: Pacer,
     pool: Pool,
     partitions: Box<[PartitionUse]>,
@@ -83,7 +81,7 @@ pub struct Reservation {
     /// Bytes counted against the limit. Capped at half of the limit, so that a huge command is
     /// admitted occasionally and small commands still fit beside it.
     counted: usize,
-    since: Time,
+    in_flight: InFlight,
 }
 
 impl Budget {
@@ -105,8 +103,7 @@ impl Budget {
             allowed: AtomicUsize::new(adaptive.allowed),
             adjust_at: AtomicU64::new(0),
             adaptive: Mutex::new(adaptive),
-            in_flight: AtomicUsize::new(0),
-            shedder: Mutex::default(),
+            shedder: LoadShedder::default(),
             pacer: Pacer::default(),
             pool,
             partitions: (0..PARTITION_SLOTS).map(|_| PartitionUse::default()).collect(),
@@ -127,9 +124,7 @@ impl Budget {
     /// Returns whether a new command would probably be written within `timeout`.
     #[must_use]
     pub fn has_time(&self, timeout: Duration, now: Instant) -> bool {
-        let in_flight = self.shared.in_flight.load(Ordering::Relaxed);
-        in_flight < LoadShedder::IN_FLIGHT_MIN
-            || self.shared.shedder().admits(in_flight, timeout, now)
+        self.shared.shedder.admits(timeout, now)
     }
 
     /// Reserves budget for a command whose client waits for `timeout`. Returns `None` if the
@@ -142,8 +137,7 @@ impl Budget {
         timeout: Duration,
     ) -> Option<Reservation> {
         let shared = &self.shared;
-        let since = clock::now();
-        shared.adjust(since);
+        shared.adjust(clock::now());
         let allowed = shared.allowed.load(Ordering::Relaxed);
         let counted = bytes.min(allowed / 2);
         let slot = partition.as_usize() % PARTITION_SLOTS;
@@ -157,9 +151,15 @@ impl Budget {
         let fits = used.saturating_add(counted) <= capacity(allowed, bytes, timeout);
         if fits || used == 0 || (held == 0 && bytes <= TINY_BYTES_MAX) {
             usage.used.fetch_add(counted, Ordering::Relaxed);
-            shared.in_flight.fetch_add(1, Ordering::Relaxed);
+            let in_flight = shared.shedder.begin(Instant::now());
             let memory = shared.pool.charge(bytes);
-            return Some(Reservation { shared: Arc::clone(shared), slot, memory, counted, since });
+            return Some(Reservation {
+                shared: Arc::clone(shared),
+                slot,
+                memory,
+                counted,
+                in_flight,
+            });
         }
         shared.used.fetch_sub(counted, Ordering::Relaxed);
         shared.lock().was_full = true;
@@ -203,10 +203,6 @@ impl Shared {
         self.adjust_at.store((now + ADJUST_INTERVAL).as_nanos(), Ordering::Relaxed);
     }
 
-    fn shedder(&self) -> std::sync::MutexGuard<'_, LoadShedder> {
-        self.shedder.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn lock(&self) -> std::sync::MutexGuard<'_, AdaptiveLimit> {
         self.adaptive.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -217,9 +213,8 @@ impl Reservation {
     pub(super) fn complete(self) {
         let shared = &self.shared;
         shared.written.fetch_add(self.memory.bytes(), Ordering::Relaxed);
-        let elapsed = clock::now().since(self.since);
+        let elapsed = self.in_flight.complete(Instant::now());
         shared.pacer.note_write(elapsed);
-        shared.shedder().record(elapsed, shared.in_flight.load(Ordering::Relaxed), Instant::now());
         if elapsed >= WAIT_MAX / 2 {
             shared.was_slow.store(true, Ordering::Relaxed);
         }
@@ -233,7 +228,6 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.shared.in_flight.fetch_sub(1, Ordering::Relaxed);
         self.shared.used.fetch_sub(self.counted, Ordering::Relaxed);
         self.shared.partitions[self.slot].used.fetch_sub(self.counted, Ordering::Relaxed);
     }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use placement::{Epoch, PartitionId};
-use retry::Backoff;
+use retry::{Backoff, jittered};
 use tokio::time::Instant;
 
 use super::choice::Choice;
-use super::exchange::{Exchange, SHED, exchange_in_turn};
+use super::exchange::{Exchange, exchange_in_turn};
 use super::health::{NodeHealth, URGENT_PROBE_PAUSE};
 use super::multiplexer::exchange_multiplexed;
 use super::timeouts::Timeouts;
@@ -33,7 +33,7 @@ const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(250);
 /// The cluster replaces a failed leader sooner than this. So if a leader has been unreachable for
 /// longer, only this client's route to it is broken, and another node forwards the call.
 const FORWARD_AFTER: Duration = Duration::from_secs(3);
-/// The same as the `Retry-After` of an overloaded node.
+/// The same as the `Retry-After` of an overloaded node. A call keeps waiting while it has four times as long.
 const SHED_BACKOFF: Duration = Duration::from_secs(1);
 /// A call fails after this many rounds in which every TLS handshake has failed. One round is not
 /// enough, because a load balancer may also have nodes with a valid certificate.
@@ -155,6 +155,14 @@ impl Client {
             };
             choice.is_direct &= !state.needs_forwarding;
             let (node, timeouts) = (&choice.pool.authority, state.timeouts(call.effect, now));
+            let admits = |now: Instant| {
+                choice.pool.multiplexer.shedder.admits(timeouts.remaining(now), now.into_std())
+            };
+            // Only another attempt can resolve an unknown outcome.
+            if self.is_multiplexed(call) && !state.is_unknown && !admits(now) {
+                state.wait_for_capacity(now, admits).await?;
+                continue;
+            }
             let exchange = self.attempt(call, &choice, routes.as_deref(), &timeouts).await;
             state.is_misconfigured &=
                 matches!(&exchange, Exchange::NotSent(it) if it.is_misconfigured);
@@ -179,10 +187,6 @@ impl Client {
                             wait
                         }
                     }
-                }
-                Exchange::Shed => {
-                    state.rejection = Some(Box::new(Problem::new(ProblemCode::Overloaded, SHED)));
-                    Some(SHED_BACKOFF)
                 }
                 Exchange::NotSent(error) => {
                     self.fail_over(call, node, error.reason, &mut state);
@@ -219,12 +223,16 @@ impl Client {
         if pool.activity.record_call(timeouts.began) >= pool.silence_max() {
             pool.close_idle();
         }
-        let is_key = KeyPath::split(call.uri.path()).is_some_and(|path| path.call == KeyCall::Kv);
-        let exchange = match self.multiplexes && is_key {
+        let exchange = match self.is_multiplexed(call) {
             true => exchange_multiplexed(pools, pool, request, timeouts).await,
-            false => exchange_in_turn(pools, pool, &request, 0, timeouts).await,
+            false => Box::pin(exchange_in_turn(pools, pool, &request, 0, timeouts)).await,
         };
         exchange.unless_gateway_error(pool)
+    }
+
+    fn is_multiplexed(&self, call: &Call) -> bool {
+        self.multiplexes
+            && KeyPath::split(call.uri.path()).is_some_and(|path| path.call == KeyCall::Kv)
     }
 
     /// Leaves a node that has not responded.
@@ -390,6 +398,25 @@ impl CallState {
         };
         let silence_max = silence.max((deadline - began) / 2);
         Timeouts { began, deadline, response_margin, silence, silence_max, retry_by }
+    }
+
+    /// Pauses a call that its node would not complete in time, and fails it if that is still so afterward. Without the
+    /// pause, callers that loop would starve the calls in flight.
+    async fn wait_for_capacity(
+        &mut self,
+        now: Instant,
+        admits: impl Fn(Instant) -> bool,
+    ) -> Result<(), ClientError> {
+        let pause = (self.deadline - now) / 4;
+        tokio::time::sleep_until(now + jittered(pause.min(SHED_BACKOFF))).await;
+        let (now, detail) =
+            (Instant::now(), "the node has too many calls of this client to respond in time");
+        self.rejection = Some(Box::new(Problem::new(ProblemCode::Overloaded, detail)));
+        if pause >= SHED_BACKOFF || admits(now) {
+            self.check_time(now)
+        } else {
+            Err(self.final_error())
+        }
     }
 
     /// Returns whether another round over the nodes would fail until an operator acts.

@@ -20,7 +20,6 @@ use crate::multiplex::PART_BYTES_MAX;
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of connections to try for one request, if the node has already closed them.
 const STALE_CONNECTIONS_MAX: usize = 8;
-pub(super) const SHED: &str = "the node has too many calls of this client to respond in time";
 
 /// The result of one attempt.
 #[derive(Debug)]
@@ -31,8 +30,6 @@ pub(super) enum Exchange {
     NotSent(NotSent),
     /// The request may have been sent, in part or in full, but no complete response arrived.
     Broken(String),
-    /// The request was not sent, because the node would not have responded in time.
-    Shed,
 }
 
 impl Exchange {
@@ -40,7 +37,6 @@ impl Exchange {
         match self {
             Self::Responded(response) => Ok(response),
             Self::NotSent(NotSent { reason, .. }) | Self::Broken(reason) => Err(reason),
-            Self::Shed => Err(SHED.to_owned()),
         }
     }
 

@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::{CONNECTION, UPGRADE};
 use http::{HeaderValue, Method, Request, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
-use retry::{LoadShedder, jittered};
+use retry::{InFlight, jittered};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
@@ -71,6 +71,7 @@ struct Submission {
     /// Set by the task when it writes the request, or to `None` by a caller that withdraws it.
     sent_at: Arc<OnceLock<Option<Instant>>>,
     caller: oneshot::Sender<Delivery>,
+    in_flight: InFlight,
 }
 
 /// The requests that have not been written. They return to their callers when this is dropped.
@@ -89,7 +90,6 @@ struct Connection {
     last_id: u64,
     /// The written requests without a response, including those that were cancelled.
     in_flight: BTreeMap<u64, Submission>,
-    shedder: Arc<Mutex<LoadShedder>>,
 }
 
 impl StreamHandle {
@@ -127,8 +127,14 @@ impl StreamHandle {
         timeouts: &Timeouts,
     ) -> Delivery {
         let ((caller, delivery), sent_at) = (oneshot::channel(), Arc::<OnceLock<_>>::default());
-        let submission =
-            Submission { request, timeouts: *timeouts, sent_at: Arc::clone(&sent_at), caller };
+        let in_flight = pool.multiplexer.shedder.begin(timeouts.began.into_std());
+        let submission = Submission {
+            request,
+            timeouts: *timeouts,
+            sent_at: Arc::clone(&sent_at),
+            caller,
+            in_flight,
+        };
         if let Err(rejected) = self.queue.send(submission) {
             return Delivery::Returned(rejected.0.request);
         }
@@ -217,7 +223,6 @@ async fn upgrade(pool: &NodePool, mut sender: Sender) -> Result<Connection, Stri
         is_accepting: true,
         last_id: 0,
         in_flight: BTreeMap::new(),
-        shedder: Arc::clone(&pool.multiplexer.shedder),
     })
 }
 
@@ -243,14 +248,11 @@ impl Connection {
 
     fn encode(&mut self, batch: &mut VecDeque<Submission>) {
         let now = Instant::now();
-        let mut shedder = self.shedder.lock().unwrap_or_else(PoisonError::into_inner);
         while self.output.len() < BUFFER_BYTES
             && self.in_flight.len() < CALLS_MAX
             && let Some(mut call) = batch.pop_front()
         {
-            if !shedder.admits(self.in_flight.len(), call.timeouts.remaining(now), now.into_std()) {
-                let _ = call.caller.send(Delivery::Done(Exchange::Shed));
-            } else if !call.caller.is_closed() && call.sent_at.set(Some(now)).is_ok() {
+            if !call.caller.is_closed() && call.sent_at.set(Some(now)).is_ok() {
                 self.last_id += 1;
                 call.timeouts.update_header(call.request.headers_mut(), now);
                 encode_request(&mut self.output, self.last_id, &call.request);
@@ -311,15 +313,14 @@ impl Connection {
             return Ok(None);
         }
         let unexpected = || io::Error::other(format!("unexpected {kind:?} frame"));
-        let Submission { request, sent_at, caller, .. } =
+        let Submission { request, sent_at, caller, in_flight, .. } =
             self.in_flight.remove(&id).ok_or_else(unexpected)?;
         let sent_at = sent_at.get().copied().flatten();
         let _ = caller.send(match kind {
             Kind::Response => {
                 let response = frame.into_response().map_err(io::Error::other)?;
-                if let Some(sent_at) = sent_at.filter(|_| !is_rejection(response.status())) {
-                    let mut shedder = self.shedder.lock().unwrap_or_else(PoisonError::into_inner);
-                    shedder.record(now - sent_at, self.in_flight.len(), now.into_std());
+                if !is_rejection(response.status()) {
+                    in_flight.complete(now.into_std());
                 }
                 Delivery::Done(Exchange::Responded(response))
             }

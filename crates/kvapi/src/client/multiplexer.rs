@@ -32,8 +32,8 @@ const BYPASSES_MAX: u32 = 256;
 #[derive(Debug, Default)]
 pub(super) struct Multiplexer {
     state: Mutex<State>,
-    /// Outlasts each stream.
-    pub shedder: Arc<Mutex<LoadShedder>>,
+    /// Measures the calls on streams, including their time in the queue.
+    pub shedder: LoadShedder,
     /// Number of key requests in progress, multiplexed or not.
     calls: AtomicUsize,
     /// Number of future gets that bypass the stream.
@@ -94,7 +94,8 @@ pub(super) async fn exchange_multiplexed(
             }
         }
     }
-    let result = exchange_in_turn(pools, pool, &request, value_bytes, timeouts).await;
+    // Boxed to keep the future of a multiplexed call small.
+    let result = Box::pin(exchange_in_turn(pools, pool, &request, value_bytes, timeouts)).await;
     if is_get
         && let Exchange::Responded(response) = &result
         && response.body().len() > PART_BYTES_MAX
