@@ -10,6 +10,7 @@ use kvcore::transaction::{Outcome, Transaction};
 use metrics::{Counter, counter};
 use tokio::runtime::Handle;
 
+use super::shedding::TransactionShedder;
 use super::{Router, Served};
 use crate::replica::sizes::check_write;
 use crate::rpc::error::RequestError;
@@ -28,6 +29,7 @@ pub(super) struct Coordination {
     pub contended_keys: Pool,
     /// Counts the bytes of the large transactions that write.
     pub write_bytes: Pool,
+    pub shedder: TransactionShedder,
     committed: Counter,
 }
 
@@ -38,12 +40,13 @@ impl Default for Coordination {
             state: Mutex::default(),
             contended_keys: Pool::new(workers * CONTENDED_KEYS_PER_WORKER),
             write_bytes: Pool::new(WRITE_BYTES_MAX),
+            shedder: TransactionShedder::default(),
             committed: transactions_total("committed"),
         }
     }
 }
 
-fn transactions_total(outcome: &'static str) -> Counter {
+pub(super) fn transactions_total(outcome: &'static str) -> Counter {
     counter!("ringkv_transactions_total", "outcome" => outcome)
 }
 
@@ -59,7 +62,14 @@ impl Router {
         allowance: &Allowance,
     ) -> Result<Served<WriteOutcome>, RequestError> {
         let began = Instant::now();
+        let admitted = self
+            .coordination
+            .shedder
+            .admit(transaction.writes.iter().map(|it| &it.key), allowance.deadline)?;
         let served = self.execute_checked(transaction, allowance).await;
+        if served.is_ok() {
+            admitted.complete();
+        }
         let served = served.map_err(|error| self.blame_deadline(error, began, allowance.deadline));
         let outcome = match served.as_ref().map(|served| &served.value) {
             Ok(WriteOutcome::Completed { is_replay: true, .. }) => "replayed",

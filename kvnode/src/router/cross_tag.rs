@@ -87,9 +87,11 @@ impl Router {
         scope: Scope,
         deadline: Instant,
     ) -> Result<Verdict, RequestError> {
+        let to_read = transaction.keys_to_read(self.clock_ms());
+        let admitted = self.coordination.shedder.admit(&to_read, deadline)?;
         let mut run = Run {
             router: self,
-            to_read: transaction.keys_to_read(self.clock_ms()),
+            to_read,
             to_lock: BTreeSet::new(),
             transaction: Arc::new(transaction),
             scope,
@@ -100,7 +102,10 @@ impl Router {
         let (cutoff, mut backoff, mut wants_locks) = (clock::cutoff(deadline), BACKOFF, false);
         while Instant::now() < cutoff {
             let setback = match run.attempt(wants_locks).await {
-                Ok(verdict) => return Ok(verdict),
+                Ok(verdict) => {
+                    admitted.complete();
+                    return Ok(verdict);
+                }
                 Err(setback) => setback,
             };
             run.reservation = None;

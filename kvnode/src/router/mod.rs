@@ -26,6 +26,7 @@ mod read_only;
 mod request;
 mod route;
 mod scan;
+mod shedding;
 mod snapshots;
 mod transactions;
 mod unresponsive;

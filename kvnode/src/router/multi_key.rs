@@ -77,6 +77,7 @@ impl Router {
         read: &KeysRead,
         allowance: &Allowance,
     ) -> Result<Option<Vec<Reply>>, RequestError> {
+        let admitted = self.coordination.shedder.admit(&read.keys, allowance.deadline)?;
         let (action, condition) = (Action::Read, Condition::Always);
         let get = |key: &Bytes| Write {
             key: key.clone(),
@@ -91,6 +92,7 @@ impl Router {
             Outcome::ReadLimit => return Ok(None),
             _ => return Err(RequestError::Overloaded),
         };
+        admitted.complete();
         let reply = |result| {
             let WriteResult::Read(row) = result else { return Err(RequestError::Overloaded) };
             let record = row.map(Record::decode).transpose();
