@@ -92,6 +92,10 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>>;
 
+    /// Returns whether this node leads the key, and could not complete a write within `timeout`. The caller must then
+    /// reject the write. [`KeyService::write`] makes the same check.
+    fn sheds(&self, key: &[u8], timeout: Duration) -> bool;
+
     /// Executes a transaction of at least one operation, on any keys. Its outcome has the form of an
     /// atomic batch's. Needs feature level 15.
     fn execute_transaction(

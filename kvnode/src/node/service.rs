@@ -87,6 +87,11 @@ impl KeyService for NodeService {
         })
     }
 
+    fn sheds(&self, key: &[u8], timeout: Duration) -> bool {
+        let partition = self.views().with(|view| Some(view?.ring.partition_of(key)));
+        partition.is_some_and(|it| self.node.router().store().sheds(it, timeout, Instant::now()))
+    }
+
     fn execute_transaction(
         &self,
         transaction: Transaction,

@@ -4,7 +4,7 @@
 //! command of a few bytes may rewrite a megabyte value.
 
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::partition::{Command, Limits};
@@ -60,6 +60,16 @@ impl LocalStore {
             Rewritten::Bytes(bytes) => Some(self.reserve(partition, command, bytes, deadline)),
             Rewritten::OnDisk(..) => None,
         }
+    }
+
+    /// Returns whether to reject a write that would not complete within `timeout`, and counts it.
+    pub(crate) fn sheds(&self, partition: PartitionId, timeout: Duration, now: Instant) -> bool {
+        let sheds = !self.core.budget().has_time(timeout, now)
+            && self.groups.load().of_partition(partition).is_some_and(|it| it.is_leader);
+        if sheds {
+            self.counters.shed.increment(1);
+        }
+        sheds
     }
 
     fn check(&self, partition: PartitionId, command: &Command) -> Result<(), Rejection> {
@@ -120,10 +130,8 @@ impl LocalStore {
         led.map_or(Ok(()), |replica| self.reject_if_stuck(partition, &replica.gate, command))?;
         let now = Instant::now();
         let timeout = deadline.saturating_duration_since(now);
-        // The timeout of a transaction's step is much shorter than its client's.
-        let may_shed = led.is_some() && !matches!(command, Command::Transaction(_));
-        if may_shed && !self.core.budget().has_time(timeout, now) {
-            self.counters.shed.increment(1);
+        // A transaction is shed as a whole, by its coordinator.
+        if !matches!(command, Command::Transaction(_)) && self.sheds(partition, timeout, now) {
             return Err(Rejection::Overloaded);
         }
         let reserved = self.core.budget().reserve(partition, bytes, timeout);

@@ -4,7 +4,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 /// Connections that may wait to be accepted.
 const BACKLOG: u32 = 1024;
@@ -24,4 +24,65 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
 /// Fails if another process has bound the same address and listened first.
 pub fn listen(socket: TcpSocket) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
+}
+
+/// Returns whether the client of an unread connection has waited for a while, and then closed it. A client that closes
+/// its side right after its request may still want the response.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "no safe wrapper exists for TCP_INFO")]
+pub fn is_abandoned(stream: &TcpStream) -> bool {
+    use std::os::fd::AsRawFd;
+
+    const ESTABLISHED: u8 = 1;
+    const WAIT_MIN_MS: u32 = 30;
+    let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
+    // SAFETY: all zeros are a valid `tcp_info`, and the kernel writes at most `length` bytes. After a failure, the
+    // zeros mean that the client has not waited.
+    let info = unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        libc::getsockopt(
+            stream.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            (&raw mut info).cast(),
+            &raw mut length,
+        );
+        info
+    };
+    info.tcpi_state != ESTABLISHED
+        && info.tcpi_last_data_recv.saturating_sub(info.tcpi_last_ack_recv) >= WAIT_MIN_MS
+}
+
+/// Only Linux reports these times.
+#[cfg(not(target_os = "linux"))]
+pub fn is_abandoned(_: &TcpStream) -> bool {
+    false
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_client_that_has_waited_and_left_has_abandoned_its_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for is_half_close in [false, true] {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let (mut accepted, _) = listener.accept().await.unwrap();
+            // Sends the request and the end of the stream in one segment.
+            let flags = if is_half_close { libc::MSG_MORE } else { 0 };
+            socket2::SockRef::from(&client).send_with_flags(b"request", flags).unwrap();
+            if !is_half_close {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                assert!(!is_abandoned(&accepted));
+            }
+            client.shutdown().await.unwrap();
+            accepted.read_to_end(&mut Vec::new()).await.unwrap();
+            assert_eq!(is_abandoned(&accepted), !is_half_close);
+        }
+    }
 }

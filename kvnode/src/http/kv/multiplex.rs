@@ -1,6 +1,7 @@
 //! `/v1/multiplex`: opens a [stream] of single-key requests, on an upgraded connection or in the
 //! bodies of a `POST`.
 
+mod shedding;
 mod stream;
 
 use std::convert::Infallible;

@@ -65,11 +65,15 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
         let builder = Arc::clone(&builder);
         let server = Arc::clone(&server);
         if let Some((slot, permit)) = slots.admit() {
-            let activity = Arc::new(Activity::new(slot));
-            let signals = Signals { stop: stop.clone(), closing: closing.clone(), activity };
+            let (stop, closing) = (stop.clone(), closing.clone());
             tasks.spawn(async move {
                 let _guard = ConnectionGuard::new(&server.app);
-                connection(stream, &server, &builder, signals).await;
+                if server.overload.admit(&stream).await {
+                    let signals =
+                        Signals { stop, closing, activity: Arc::new(Activity::new(slot)) };
+                    // Boxed, so that a connection that is never served stays cheap.
+                    Box::pin(connection(stream, &server, &builder, signals)).await;
+                }
                 drop(permit);
             });
         } else {

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use http::header::{ALLOW, CONTENT_LENGTH, HeaderValue};
+use http::header::{ALLOW, CONNECTION, CONTENT_LENGTH, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, StatusCode, Version};
 use hyper::body::{Body as _, Incoming};
@@ -25,6 +25,8 @@ use super::app::App;
 use super::audit::AuditEntry;
 use super::authorization::required_permission;
 use super::body::RequestBody;
+use super::extract::Deadline;
+use super::overload::{OverloadControl, Overloaded};
 use super::values::decimal;
 use super::{cors, cross_site, history, routes};
 use crate::frontend::auth::{Caller, Permission};
@@ -54,12 +56,17 @@ pub struct ConnectionInfo {
 pub struct HttpServer {
     pub app: Arc<App>,
     router: axum::Router,
+    pub(super) overload: OverloadControl,
 }
 
 impl HttpServer {
     #[must_use]
     pub fn new(app: Arc<App>) -> Arc<Self> {
-        Arc::new(Self { router: routes::router(Arc::clone(&app)), app })
+        Arc::new(Self {
+            router: routes::router(Arc::clone(&app)),
+            app,
+            overload: OverloadControl::default(),
+        })
     }
 
     /// Handles one request.
@@ -71,15 +78,32 @@ impl HttpServer {
         let origins = &self.app.security.allowed_origins;
         let origin = (!origins.is_empty())
             .then(|| cors::allowed_origin(origins, request.headers()).cloned());
-        let mut response = self.dispatch(request, connection).await;
+        let (started, version) = (Instant::now(), request.version());
+        let timeout = kvapi::headers::timeout(request.headers()).ok().flatten();
+        let mut response = self.dispatch(request, connection, started).await;
+        if !response.status().is_server_error() {
+            self.overload.note_served();
+        } else if response.extensions().get::<Overloaded>().is_some() {
+            let timeout = timeout.map(|it| Deadline::timeout(Some(it), self.app.limits()));
+            if Box::pin(self.overload.delay_rejection(started, timeout)).await
+                && version != Version::HTTP_2
+            {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+        }
         if let Some(origin) = origin {
             cors::add_headers(&mut response, origin);
         }
         response
     }
 
-    async fn dispatch(&self, request: Request<Incoming>, connection: &ConnectionInfo) -> Response {
-        let (app, started) = (&*self.app, Instant::now());
+    async fn dispatch(
+        &self,
+        request: Request<Incoming>,
+        connection: &ConnectionInfo,
+        started: Instant,
+    ) -> Response {
+        let app = &*self.app;
         let (mut head, incoming) = request.into_parts();
         let mut body = RequestBody::new(&head, incoming);
         if let Some(response) = cors::preflight(&app.security.allowed_origins, &head) {
@@ -252,6 +276,9 @@ pub(crate) fn finish(
     started: Instant,
 ) -> Response {
     if let Some(rejection) = response.extensions_mut().remove::<ApiError>() {
+        if rejection.code == ProblemCode::Overloaded {
+            response.extensions_mut().insert(Overloaded);
+        }
         app.write_problem(rejection, &mut response);
     }
     if !response.headers().contains_key(KV_RING_EPOCH) {

@@ -89,11 +89,13 @@ impl Deadline {
             let detail = format!("`{KV_TIMEOUT_MS}` must be a positive number of milliseconds");
             reject(ProblemCode::MalformedRequest, detail)
         })?;
-        // The response must arrive before the client times out.
-        let with_margin =
-            |client_timeout: Duration| client_timeout - (client_timeout / 10).min(RESPONSE_MARGIN);
+        Ok(Self(Instant::now() + Self::timeout(client_timeout, limits)))
+    }
+
+    /// Returns the time that a request may take. The response must arrive before the client times out.
+    pub fn timeout(client_timeout: Option<Duration>, limits: &ClientLimits) -> Duration {
         let longest = limits.request_timeout;
-        Ok(Self(Instant::now() + client_timeout.map_or(longest, |it| with_margin(it).min(longest))))
+        client_timeout.map_or(longest, |it| (it - (it / 10).min(RESPONSE_MARGIN)).min(longest))
     }
 }
 

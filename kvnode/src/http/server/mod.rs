@@ -13,6 +13,7 @@ pub(crate) mod extract;
 mod first_line;
 mod history;
 mod offload;
+pub(super) mod overload;
 pub mod problem;
 mod read_buffer;
 pub(crate) mod responses;

@@ -203,6 +203,10 @@ impl KeyService for FakeNode {
         })
     }
 
+    fn sheds(&self, key: &[u8], timeout: Duration) -> bool {
+        key == b"!slow" && timeout < Duration::from_secs(1)
+    }
+
     fn execute_transaction(
         &self,
         Transaction { mut writes, idempotency_key }: Transaction,

@@ -159,6 +159,29 @@ async fn a_multiplexed_request_gets_the_response_of_a_single_request() {
 }
 
 #[tokio::test]
+async fn an_overloaded_stream_sheds_only_writes_without_enough_time() {
+    let server = TestServer::bootstrapped().await;
+    let mut stream = TestStream::open(&server).await;
+    assert_eq!(stream.call("PUT", "/v1/kv/!overloaded", "").await.status(), 503);
+    for (method, uri, timeout_ms, status) in [
+        ("PUT", "/v1/kv/%21slow?ttl=5", "250", 503),
+        ("DELETE", "/v1/kv/!slow", "250", 503),
+        ("GET", "/v1/kv/!slow", "250", 404),
+        ("PUT", "/v1/kv/!slow", "soon", 400),
+        ("PUT", "/v1/kv/!slow", "3000", 204),
+        ("PUT", "/v1/kv/other", "250", 204),
+    ] {
+        let id = stream.send(
+            Request::builder().method(method).uri(uri).header("kv-timeout-ms", timeout_ms),
+            "",
+        );
+        let response = stream.expect(Kind::Response, id).await.into_response().unwrap();
+        assert_eq!(response.status(), status, "{method} {uri} within {timeout_ms}");
+    }
+    assert_eq!(writes(&server), 3);
+}
+
+#[tokio::test]
 async fn a_slow_request_delays_no_other_and_has_its_own_timeout() {
     let server = TestServer::bootstrapped().await;
     let mut stream = TestStream::open(&server).await;

@@ -6,9 +6,10 @@
 //! That task stops reading while [`CALLS_MAX`] requests or [`BACKLOG_BYTES_MAX`] of responses are
 //! pending.
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use axum::response::{IntoResponse, Response};
@@ -24,6 +25,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval_at, sleep};
 
+use super::shedding::{ShedResponse, sheds};
 use crate::frontend::accept::signaled;
 use crate::frontend::auth::Caller;
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
@@ -33,6 +35,7 @@ use crate::frontend::rejection::{ApiError, body_rejection, reject};
 use crate::http::server::app::App;
 use crate::http::server::body::RequestBody;
 use crate::http::server::dispatch::{KeyResponse, finish};
+use crate::http::server::overload::Overloaded;
 use crate::http::server::responses::with_share;
 use crate::http::server::watchdog::OpenRequest;
 use crate::observability::metrics::Operation;
@@ -79,13 +82,16 @@ struct Buffers<R> {
     output: BytesMut,
     /// The output's part of the response buffer.
     share: Permit,
+    /// Set for a while after a rejection. Only then are requests checked before they are parsed.
+    shed: Option<ShedResponse>,
 }
 
 impl Context {
     pub async fn serve(&self, reader: impl AsyncRead + Unpin, sender: mpsc::Sender<Bytes>) {
         let responses = &self.origin.quotas.responses;
         let (input, output, share) = (BytesMut::new(), BytesMut::new(), responses.empty_permit());
-        let mut buffers = Buffers { reader: Some(reader), input, last_id: 0, output, share };
+        let mut buffers =
+            Buffers { reader: Some(reader), input, last_id: 0, output, share, shed: None };
         let mut calls = FuturesUnordered::new();
         let mut stopping = pin!(signaled(self.app.stopping()));
         let mut aged = pin!(sleep(self.age_max));
@@ -97,7 +103,22 @@ impl Context {
             while buffers.has_capacity(calls.len())
                 && let Some(frame) = buffers.next_request()
             {
+                let Some(shed) = &mut buffers.shed else {
+                    calls.push(self.execute(frame));
+                    continue;
+                };
+                if sheds(&self.app, &frame) || calls.len() >= CALLS_MAX {
+                    encode_response(&mut buffers.output, frame.id, shed.get(&self.app));
+                    self.charge_output(&mut buffers);
+                    continue;
+                }
+                // Start the request, so that it counts in the decision on the next request.
                 calls.push(self.execute(frame));
+                if let Poll::Ready(Some((id, response))) =
+                    poll_fn(|cx| Poll::Ready(calls.poll_next_unpin(cx))).await
+                {
+                    self.respond(&mut buffers, id, response);
+                }
             }
             let (is_open, has_output) = (buffers.reader.is_some(), !buffers.output.is_empty());
             if !is_open && !has_output && calls.is_empty() {
@@ -115,6 +136,7 @@ impl Context {
                 () = &mut stopping, if is_open => buffers.go_away("the node is shutting down"),
                 () = &mut aged, if is_open => buffers.go_away("the stream has reached its maximum age"),
                 _ = ticks.tick() => {
+                    buffers.shed = None;
                     let had_request = std::mem::replace(&mut last_id_at_tick, buffers.last_id)
                         != buffers.last_id;
                     match (had_request || !calls.is_empty(), is_open) {
@@ -189,11 +211,20 @@ impl Context {
         response: Result<http::Response<Bytes>, TooLarge>,
     ) {
         match response {
-            Ok(response) => encode_response(&mut buffers.output, id, &response),
+            Ok(response) => {
+                if response.extensions().get::<Overloaded>().is_some() {
+                    buffers.shed.get_or_insert_with(|| ShedResponse::new(&self.app));
+                }
+                encode_response(&mut buffers.output, id, &response);
+            }
             Err(TooLarge(size)) => {
                 encode_control(&mut buffers.output, Kind::TooLarge, id, &size.to_string())
             }
         }
+        self.charge_output(buffers);
+    }
+
+    fn charge_output<R>(&self, buffers: &mut Buffers<R>) {
         // The request has taken effect, so its response is sent even if it does not fit. Further
         // values are then rejected when they are read.
         buffers.share.overdraw_to(buffers.output.len());
@@ -207,7 +238,10 @@ impl Context {
 
 impl<R: AsyncRead + Unpin> Buffers<R> {
     fn has_capacity(&self, calls: usize) -> bool {
-        self.reader.is_some() && calls < CALLS_MAX && self.output.len() < BACKLOG_BYTES_MAX
+        // Under overload, unread requests would time out in the socket.
+        self.reader.is_some()
+            && (calls < CALLS_MAX || self.shed.is_some())
+            && self.output.len() < BACKLOG_BYTES_MAX
     }
 
     /// Returns the next request that has arrived, and answers the pings before it.
