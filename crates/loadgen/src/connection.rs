@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use kvapi::Security;
-use kvapi::headers::{KV_RING_EPOCH, KV_ROUTE};
+use kvapi::headers::{KV_RING_EPOCH, KV_ROUTE, KV_TIMEOUT_MS};
 use kvapi::stream::Stream;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
@@ -20,6 +20,9 @@ type Driver = http1::Connection<TokioIo<Stream>, Full<Bytes>>;
 
 /// Maximum number of bytes kept from the body of an error response.
 const ERROR_BODY_BYTES_MAX: usize = 64 << 10;
+
+/// The default `request_timeout`. Only a shorter timeout needs a header.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An open connection to a node.
 pub struct Connection {
@@ -106,6 +109,7 @@ impl Connection {
         address: &str,
         is_direct: bool,
         security: Option<&Security>,
+        timeout: Duration,
     ) -> Result<Self, ConnectionError> {
         let host = HeaderValue::from_str(address).map_err(|_| ConnectionError::NotSent)?;
         let stream = TcpStream::connect(address).await.map_err(|_| ConnectionError::NotSent)?;
@@ -121,6 +125,9 @@ impl Connection {
         headers.insert(header::HOST, host);
         let authorization = security.and_then(Security::authorization);
         headers.extend(authorization.map(|value| (header::AUTHORIZATION, value.clone())));
+        if timeout < NODE_TIMEOUT {
+            headers.insert(KV_TIMEOUT_MS, HeaderValue::from((timeout.as_millis() as u64).max(1)));
+        }
         if is_direct {
             headers.insert(KV_ROUTE, HeaderValue::from_static("direct"));
         }

@@ -9,6 +9,7 @@
 //! Start at [`run()`], which executes a [`Plan`] through any [`Client`].
 
 mod connection;
+mod flood;
 mod hangup;
 mod library;
 mod plan;
@@ -21,6 +22,7 @@ mod timeline;
 mod worker;
 
 pub use connection::{ConnectionError, HttpResponse, Watchdog};
+pub use flood::flood;
 pub use hangup::is_hangup_ignored;
 pub use library::run_library;
 pub use plan::{Distribution, KeySets, Kind, Operation, Plan, PlanOptions};

@@ -10,7 +10,7 @@ use kvapi::batch::{BatchOp, OpKind};
 use kvapi::headers::IDEMPOTENCY_KEY;
 use kvapi::paths::encode_key64;
 use kvapi::txn::{TXN_PATH, TxnRequest};
-use kvapi::{Outcome, Problem, RouteTable, Security};
+use kvapi::{Outcome, Problem, ProblemCode, RouteTable, Security};
 use placement::PartitionId;
 use tokio::time::Instant;
 
@@ -168,7 +168,7 @@ impl RingkvClient {
                     }
                     leader.filter(|_| redirects <= IMMEDIATE_REDIRECTS_MAX)
                 }
-                Ok(response) if response.status == 503 => {
+                Ok(response) if response.status == 503 && !is_overloaded(&response.error_body) => {
                     table.forget(partition, node);
                     None
                 }
@@ -206,7 +206,12 @@ impl RingkvClient {
             let mut connection = match self.connections[slot].take() {
                 Some(connection) => connection,
                 None => {
-                    let opening = Connection::open(address, is_direct, target.security.as_ref());
+                    let opening = Connection::open(
+                        address,
+                        is_direct,
+                        target.security.as_ref(),
+                        target.timeout,
+                    );
                     match tokio::time::timeout(target.timeout, opening).await {
                         Ok(Ok(connection)) => connection,
                         Ok(Err(_)) | Err(_) => return Err(ConnectionError::NotSent),
@@ -335,6 +340,10 @@ pub fn classify(kind: Kind, response: &Result<HttpResponse, ConnectionError>) ->
             (status, _) => Completion::Status(status),
         },
     }
+}
+
+fn is_overloaded(error_body: &[u8]) -> bool {
+    serde_json::from_slice::<Problem>(error_body).is_ok_and(|it| it.code == ProblemCode::Overloaded)
 }
 
 fn is_not_applied(error_body: &[u8]) -> bool {

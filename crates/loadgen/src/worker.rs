@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::plan::{Operation, Plan};
 use super::stats::{Completion, Stats};
 
-/// Pause after a failed request, to avoid a retry storm during an outage.
+/// Pause after a failed request in a closed loop, to avoid a retry storm during an outage.
 pub const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Timeout for preloading one key, across all attempts. Exceeding it aborts the preload.
 const PRELOAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -118,7 +118,7 @@ impl<C: Client> Worker<C> {
                 if is_last {
                     self.stats().record(operation.kind, end, started.elapsed(), redirects);
                 }
-                if !succeeded {
+                if !succeeded && !matches!(load.pace, Pace::Open { .. }) {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 if is_last {

@@ -8,10 +8,13 @@ use anyhow::{Context, bail, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
+use integration_tests::metrics;
 use integration_tests::plans::{PLAN_DEADLINE, finish, kvctl_ok, serve, wait_check};
 use integration_tests::wait::hold;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::ProblemCode;
+use loadgen::{Distribution, Plan, PlanOptions, flood};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 /// A writer's request timeout, and the longest allowed gap between its acknowledgements.
@@ -221,4 +224,75 @@ async fn write_until(
         stats.longest = stats.longest.max(began.elapsed());
     }
     Ok(stats)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_overloaded_cluster_rejects_the_puts_that_would_be_late() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions {
+        partitions: 8,
+        is_secure: false,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let routes = cluster.client().refresh().await?;
+    let (distribution, key_prefix) = (Distribution::Uniform, "flood-".to_owned());
+    let plan = Plan::new(PlanOptions {
+        seed: 0,
+        keys: 1,
+        read_share: 0.0,
+        distribution,
+        value_bytes: 100,
+        key_prefix,
+    });
+    let throttle = async || -> anyhow::Result<()> {
+        loop {
+            for (signal, millis) in [(Signal::STOP, 15), (Signal::CONT, 5)] {
+                cluster.nodes().iter().try_for_each(|it| it.signal(signal))?;
+                hold(Duration::from_millis(millis)).await;
+            }
+        }
+    };
+    let overload = async {
+        // The capacity depends on the machine and the build.
+        let mut rate = 4000.0;
+        loop {
+            let report =
+                flood(&routes, &plan, rate, Duration::from_secs(3), Duration::from_millis(500))
+                    .await?;
+            println!("{rate} puts/s: {} in time, {:?}", report.operations, report.errors);
+            if report.errors.values().sum::<u64>() > report.operations / 2 {
+                return anyhow::Ok(report);
+            }
+            rate *= 2.0;
+        }
+    };
+    let report = tokio::select! {
+        Err(error) = throttle() => return Err(error),
+        report = overload => report?,
+    };
+    cluster.nodes().iter().try_for_each(|it| it.resume())?;
+    let unknown = report.errors.values().sum::<u64>() - report.retryable;
+    ensure!(unknown < report.retryable.min(report.operations), "{report:?}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_keys_of_one_tag_are_removed_as_fast_as_they_are_written() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    let (mut wire, began, mut written) =
+        (Wire::new(cluster.node(0).client_address()), Instant::now(), 0);
+    while began.elapsed() < Duration::from_secs(5) {
+        let put = |number| json!({"op": "put", "key": format!("{{hot}}{number}"), "value": "", "ttl": 0.05});
+        let ops: Vec<Value> = (written..written + 500).map(put).collect();
+        let batch = Request::post_json("/v1/batch", &json!({"ops": ops, "atomic": true}));
+        let response = wire.exchange(&batch, REQUEST_DEADLINE).await;
+        ensure!(
+            matches!(&response, Exchange::Responded(reply) if reply.status == 200),
+            "{response:?}"
+        );
+        written += 500;
+    }
+    let stored = metrics::total(&cluster, "ringkv_keys{role=\"leader\"}").await?;
+    ensure!(stored < f64::from(written) / 3.0, "{stored} of {written} keys are still stored");
+    cluster.finish()
 }

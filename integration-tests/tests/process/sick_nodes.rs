@@ -133,6 +133,7 @@ async fn hung_reads_are_served_by_other_replicas_and_the_node_can_be_replaced() 
     shim.arm("n1", &cluster.node(SICK).data_dir.join("db"), Fault::Hang(Calls::Reads), 0)?;
     ledger.check_everywhere(&cluster).await?;
     wait_sick(&cluster, "node-stalled", "disk reads hang").await?;
+    cluster.http_get(SICK, "/v1/kv?prefix=cold").await?;
     let status = cluster.status(SICK).await?;
     ensure!(status.hint.as_ref().is_some_and(|it| it.starts_with("n1: ")), "{:?}", status.hint);
     ensure!(status.alarms.iter().all(|it| it.code != "unreadable-data"), "{:?}", status.alarms);
