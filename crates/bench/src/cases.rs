@@ -140,7 +140,7 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::FullDisk => full_disk::run(&mut run),
         Case::Written => written::run(&mut run),
         Case::Overwrite => overwrite::run(&mut run, &options.compaction_limit),
-        Case::Join => join::run(&mut run),
+        Case::Join => join::run(&mut run, options.baseline.as_deref()),
         Case::Background => background::run(&mut run),
         Case::ManyPartitions => partitions::run(&mut run),
         Case::Baseline => cpu::baseline(&mut run, options.baseline.as_deref()),
@@ -167,7 +167,8 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::SickNode => resilience::sick::against_stopped(&mut run),
         Case::NoFalseAlarm => resilience::sick::no_false_alarm(&mut run),
         Case::Overload => resilience::overload::run(&mut run),
-        Case::Cleanup => resilience::cleanup::run(&mut run),
+        Case::Cleanup => resilience::cleanup::run(&mut run, ""),
+        Case::CleanupOneTag => resilience::cleanup::run(&mut run, "{hot}"),
         Case::RollingRestart => resilience::restart::run(&mut run),
     };
     // Record the error as a missed target. Otherwise a case that stopped early could appear to

@@ -78,7 +78,7 @@ struct Args {
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
     /// Directory with the kvnode and kvctl of an earlier release, for the cases `baseline`,
-    /// `backup`, `plain` and `uniform`.
+    /// `backup`, `join`, `plain` and `uniform`.
     #[arg(long, value_name = "DIR")]
     baseline: Option<PathBuf>,
     /// File for the HTML page; the results are written next to it as JSON.

@@ -120,8 +120,10 @@ pub enum Case {
     NoFalseAlarm,
     /// Three and ten times the peak rate of puts.
     Overload,
-    /// Twenty minutes of idempotent puts with a TTL, on one tag and on all partitions.
+    /// Twenty minutes of idempotent puts with a TTL, on all partitions.
     Cleanup,
+    /// The same in one partition.
+    CleanupOneTag,
     /// A rolling restart under load, with 30 ms between zones.
     RollingRestart,
 }
@@ -151,6 +153,7 @@ impl Case {
             | Self::NoFalseAlarm
             | Self::Overload
             | Self::Cleanup
+            | Self::CleanupOneTag
             | Self::RollingRestart => Part::Resilience,
             Self::SlowReads
             | Self::Gets
@@ -196,6 +199,7 @@ impl Case {
             Self::NoFalseAlarm => "Healthy nodes under heavy load",
             Self::Overload => "Several times the peak load",
             Self::Cleanup => "Clean-up beside writes at full speed",
+            Self::CleanupOneTag => "Clean-up beside writes at full speed, on one tag",
             Self::RollingRestart => "A rolling restart, 30 ms between zones",
             Self::Wide => "Transactions of 1,000 keys beside transfers",
         }

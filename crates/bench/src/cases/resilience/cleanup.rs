@@ -1,4 +1,4 @@
-//! The case `cleanup`: idempotent puts of new keys with a TTL, at full speed.
+//! The cases `cleanup` and `cleanup-one-tag`: idempotent puts of new keys with a TTL, at full speed.
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -12,39 +12,31 @@ use crate::session::Load;
 
 const CALLS: usize = 256;
 
-pub fn run(run: &mut Run) -> Result<()> {
-    for (name, tag) in [("one tag", "{hot}"), ("all partitions", "")] {
-        let cluster = Cluster::ringkv(&run.session.config, &[])?;
-        let mut rates = Vec::new();
-        for quarter in 1..=4 {
-            let (client, ttl) =
-                (cluster.client()?, Ttl::Millis(run.sizes.ttl.as_millis().try_into()?));
-            let writer =
-                |_| Writer { client: client.clone(), prefix: format!("{tag}{quarter}"), ttl };
-            let (plan, options) =
-                (Load::small("put", 0.0, CALLS, 1).plan(0), run.session.run_options(CALLS));
-            let report =
-                loadgen::run(&plan, Schedule::Closed(run.sizes.overwrite / 2), &options, writer)?;
-            run.session.check_interrupted()?;
-            let lags =
-                cluster.addresses().iter().filter_map(|it| metric(it, "ringkv_expiry_lag_seconds"));
-            let text = format!(
-                "{:.0} puts/s, {} failed, expiry {:.0} s behind, {} MiB of memory, {} MiB on disk",
-                report.per_second,
-                failures(&report),
-                lags.fold(0.0, f64::max),
-                cluster.usage().resident_bytes >> 20,
-                NODES.iter().map(|it| cluster.disk_bytes_of(it)).sum::<u64>() >> 20,
-            );
-            run.record(&format!("{name}, quarter {quarter}"), text);
-            rates.push(report.per_second);
-        }
-        run.record_share(
-            &format!("{name}, the last quarter's rate against the second's"),
-            (rates[3], rates[1]),
-            80.0,
+pub fn run(run: &mut Run, tag: &str) -> Result<()> {
+    let cluster = Cluster::ringkv(&run.session.config, &[])?;
+    let mut rates = Vec::new();
+    for quarter in 1..=4 {
+        let (client, ttl) = (cluster.client()?, Ttl::Millis(run.sizes.ttl.as_millis().try_into()?));
+        let writer = |_| Writer { client: client.clone(), prefix: format!("{tag}{quarter}"), ttl };
+        let (plan, options) =
+            (Load::small("put", 0.0, CALLS, 1).plan(0), run.session.run_options(CALLS));
+        let report =
+            loadgen::run(&plan, Schedule::Closed(run.sizes.overwrite / 2), &options, writer)?;
+        run.session.check_interrupted()?;
+        let lags =
+            cluster.addresses().iter().filter_map(|it| metric(it, "ringkv_expiry_lag_seconds"));
+        let text = format!(
+            "{:.0} puts/s, {} failed, expiry {:.0} s behind, {} MiB of memory, {} MiB on disk",
+            report.per_second,
+            failures(&report),
+            lags.fold(0.0, f64::max),
+            cluster.usage().resident_bytes >> 20,
+            NODES.iter().map(|it| cluster.disk_bytes_of(it)).sum::<u64>() >> 20,
         );
+        run.record(&format!("quarter {quarter}"), text);
+        rates.push(report.per_second);
     }
+    run.record_share("the last quarter's rate against the second's", (rates[3], rates[1]), 80.0);
     Ok(())
 }
 

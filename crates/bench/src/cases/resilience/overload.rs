@@ -1,10 +1,11 @@
 //! The case `overload`: puts at several times the peak rate, against nodes that get little CPU time.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use kvapi::Consistency;
+use kvapi::admin::STATUS_PATH;
 use loadgen::{Report, RingkvClient, Schedule, Target};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -14,43 +15,57 @@ use crate::cluster::Cluster;
 use crate::session::Load;
 
 /// The rest of the time is for the load generator.
-const CPU_SHARE: f64 = 0.15;
+const CPU_SHARE: f64 = 0.3;
 const CPU_PERIOD: Duration = Duration::from_millis(20);
-/// The calls in flight at the peak.
-const PEAK_CALLS: usize = 500;
-/// Each client's name, whether it is the Rust client, and its maximum number of calls in flight.
-const CLIENTS: [(&str, bool, usize); 2] =
-    [("the Rust client", true, 40_000), ("plain HTTP", false, 3000)];
+/// The calls in flight at the peak, and at most.
+const PEAK_CALLS: usize = 1000;
+const LIBRARY_CALLS_MAX: usize = 200_000;
+const CONNECTIONS_MAX: usize = 2000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Generator {
+    Library,
+    Streams,
+    Http,
+    Transactions,
+}
+
+const GENERATORS: [(&str, Generator); 4] = [
+    ("the Rust client", Generator::Library),
+    ("streams without limits", Generator::Streams),
+    ("HTTP/1.1", Generator::Http),
+    ("transactions", Generator::Transactions),
+];
 
 pub fn run(run: &mut Run) -> Result<()> {
     let files = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files })?;
-    for deadline in [Duration::from_millis(250), Duration::from_secs(5)] {
-        // The plain HTTP client sends no timeout.
-        let timeout = format!("--request-timeout={}ms", deadline.as_millis() * 9 / 10);
-        let cluster =
-            Cluster::ringkv(&run.session.config, &["--partitions", "16", "--", &timeout])?;
-        for (client, is_library, calls_max) in CLIENTS {
-            let sender = Sender { cluster: &cluster, deadline, is_library };
-            let peak =
-                sender.put(run, PEAK_CALLS, Schedule::Closed(run.sizes.load / 2))?.per_second;
+    let deadlines = [Duration::from_millis(250), Duration::from_secs(5)];
+    for (name, generator) in GENERATORS {
+        let cluster = Cluster::ringkv(&run.session.config, &["--partitions", "16"])?;
+        let sender = |deadline| Sender { cluster: &cluster, deadline, generator };
+        let peak =
+            sender(deadlines[1]).measure(run, Schedule::Closed(run.sizes.load / 2))?.0.per_second;
+        let mut slowest_status = Duration::ZERO;
+        for deadline in deadlines {
             for (factor, percent_min) in [(3.0, 70.0), (10.0, 50.0)] {
-                let report =
-                    sender.put(run, calls_max, Schedule::Open(factor * peak, run.sizes.load))?;
-                let name = format!("{client}, {deadline:?}, {factor} times the peak");
+                let (report, status) =
+                    sender(deadline).measure(run, Schedule::Open(factor * peak, run.sizes.load))?;
+                slowest_status = slowest_status.max(status);
+                let name = format!("{name}, {deadline:?}, {factor} times the peak");
                 run.record_share(&format!("{name}, rate"), (report.per_second, peak), percent_min);
-                if failures(&report) > 0 {
-                    eprintln!("  ... {:?}", report.errors);
-                    let unsent = report.errors.get("connect").copied().unwrap_or(0);
-                    let counts = ((report.retryable + unsent) as f64, failures(&report) as f64);
-                    run.record_share(
-                        &format!("{name}, failures that were not applied"),
-                        counts,
-                        90.0,
-                    );
+                eprintln!("  ... {:?}", report.errors);
+                let count = |kind| report.errors.get(kind).copied().unwrap_or(0);
+                // Operations that the generator could not start say nothing about the nodes.
+                let (failed, not_applied) =
+                    (failures(&report) - count("not-started"), report.retryable + count("connect"));
+                if failed > 0 {
+                    let name = format!("{name}, failures that were not applied");
+                    run.record_share(&name, (not_applied as f64, failed as f64), 90.0);
                 }
             }
         }
+        run.record(&format!("{name}, the slowest status request"), format!("{slowest_status:.1?}"));
     }
     Ok(())
 }
@@ -58,26 +73,64 @@ pub fn run(run: &mut Run) -> Result<()> {
 struct Sender<'a> {
     cluster: &'a Cluster,
     deadline: Duration,
-    is_library: bool,
+    generator: Generator,
 }
 
 impl Sender<'_> {
-    fn put(&self, run: &Run, calls: usize, schedule: Schedule) -> Result<Report> {
+    /// Also returns the longest time that a request for the cluster's status has taken.
+    fn measure(&self, run: &Run, schedule: Schedule) -> Result<(Report, Duration)> {
         run.session.settle(self.cluster)?;
-        let (plan, options) =
-            (Load::small("put", 0.0, calls, 100_000).plan(0), run.session.run_options(calls));
-        let target = self.cluster.ringkv_target().context("the cluster is not ringkv")?;
-        let target = Arc::new(Target { timeout: self.deadline, ..target.clone() });
+        let (servers, mut slowest) = (self.cluster.servers(), Duration::ZERO);
+        let poll_status = || {
+            std::thread::sleep(Duration::from_millis(500));
+            let began = Instant::now();
+            slowest = slowest.max(
+                self.cluster.admin_get(STATUS_PATH).map_or(Duration::MAX, |_| began.elapsed()),
+            );
+        };
+        let throttled =
+            || beside(|| throttle(servers, CPU_SHARE, CPU_PERIOD), || self.send(run, schedule));
+        Ok((beside(poll_status, throttled)?, slowest))
+    }
+
+    fn send(&self, run: &Run, schedule: Schedule) -> Result<Report> {
+        let calls = match (schedule, self.generator) {
+            (Schedule::Open(rate, _), Generator::Library) => {
+                LIBRARY_CALLS_MAX.min((rate * self.deadline.as_secs_f64() / 2.0) as usize)
+            }
+            (Schedule::Open(..), _) => CONNECTIONS_MAX,
+            _ => PEAK_CALLS,
+        };
+        let mut load = Load::small("put", 0.0, calls, 100_000);
+        if self.generator == Generator::Transactions {
+            load.key_sets = Some((0..load.keys).map(|key| vec![2 * key, 2 * key + 1]).collect());
+        }
+        let (plan, options) = (load.plan(0), run.session.run_options(calls));
         let library =
             || self.cluster.client().expect("the addresses are valid").with_deadline(self.deadline);
-        let plain = |number| RingkvClient::new(Arc::clone(&target), Arc::clone(&plan), number);
-        let send = || match self.is_library {
-            true => {
-                loadgen::run_library(&plan, schedule, &options, Consistency::default(), &library)
+        match (self.generator, schedule) {
+            (Generator::Streams, Schedule::Open(rate, length)) => {
+                tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(
+                    async {
+                        let routes = self.cluster.client()?.refresh().await?;
+                        Ok(loadgen::flood(&routes, &plan, rate, length, self.deadline).await?)
+                    },
+                )
             }
-            false => loadgen::run(&plan, schedule, &options, plain),
-        };
-        let servers = self.cluster.servers();
-        Ok(beside(|| throttle(servers, CPU_SHARE, CPU_PERIOD), send)?)
+            (Generator::Library | Generator::Streams, _) => Ok(loadgen::run_library(
+                &plan,
+                schedule,
+                &options,
+                Consistency::default(),
+                &library,
+            )?),
+            (Generator::Http | Generator::Transactions, _) => {
+                let target = self.cluster.ringkv_target().context("the cluster is not ringkv")?;
+                let target = Arc::new(Target { timeout: self.deadline, ..target.clone() });
+                let client =
+                    |number| RingkvClient::new(Arc::clone(&target), Arc::clone(&plan), number);
+                Ok(loadgen::run_ringkv(&plan, schedule, &options, &client)?)
+            }
+        }
     }
 }
