@@ -35,6 +35,7 @@ mod new_cluster;
 mod options;
 mod outdated;
 mod page;
+mod periodic;
 mod pressure;
 mod read_point;
 mod sidecar;

@@ -18,7 +18,7 @@ use kvcore::{ShardId, Shards, SyncId};
 use super::database::Database;
 use super::error::StorageError;
 use super::fatal::store_failed;
-use super::synced::MarkThread;
+use super::periodic::PeriodicThread;
 
 /// The maximum time that a sync waits for other shards' requests.
 const GATHER_MAX: Duration = Duration::from_millis(2);
@@ -27,7 +27,7 @@ const GATHER_MAX: Duration = Duration::from_millis(2);
 pub struct SyncThread {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
-    marker: Option<MarkThread>,
+    periodic: Vec<PeriodicThread>,
     shards: Shards,
 }
 
@@ -72,13 +72,16 @@ impl SyncThread {
         shards: Shards,
         report: impl Fn(SyncId) + Send + 'static,
     ) -> std::io::Result<Self> {
-        let marker = MarkThread::spawn(database.clone())?;
+        let periodic = vec![
+            PeriodicThread::marking(database.clone())?,
+            PeriodicThread::probing_reads(database.clone())?,
+        ];
         let sync = move || {
             database.sync_or_exit();
             Ok(())
         };
         let mut thread = Self::spawn_with(shards, sync, report)?;
-        thread.marker = Some(marker);
+        thread.periodic = periodic;
         Ok(thread)
     }
 
@@ -93,7 +96,7 @@ impl SyncThread {
             let shared = shared.clone();
             move || run(&shared, shards, sync, report)
         })?;
-        Ok(Self { shared, thread: Some(thread), marker: None, shards })
+        Ok(Self { shared, thread: Some(thread), periodic: Vec::new(), shards })
     }
 
     /// Requests that everything written so far be made durable. Never waits for the disk.

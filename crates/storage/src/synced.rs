@@ -9,14 +9,10 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::MutexGuard;
-use std::thread::JoinHandle;
-use std::time::Duration;
 
-use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::database::Database;
-use super::disk_full::Outage;
 use super::keys::Family;
 use super::manifest;
 use super::wal::{self, Position};
@@ -24,8 +20,6 @@ use super::wal::{self, Position};
 /// The file names of the marks.
 pub(super) const WAL: &str = "SYNCED";
 pub(super) const MANIFEST: &str = "SYNCED-MANIFEST";
-/// Each update costs two syncs.
-const MARK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads a mark from a data directory; `None` if it is missing or corrupt.
 pub(super) fn read_mark(directory: &Path, name: &str) -> Option<Position> {
@@ -74,46 +68,6 @@ impl Database {
         if let Some(Err(error)) = end.map(|end| write(self.path(), WAL, end)) {
             // The old mark is still valid, and a full or broken disk is reported elsewhere.
             tracing::debug!(%error, "cannot update the sync marker of the write-ahead log");
-        }
-    }
-}
-
-/// Reads a mark from the disk itself, so that a node without client reads is measured too.
-fn probe_reads(database: &Database) -> io::Result<()> {
-    let file = File::open(database.path().join(WAL))?;
-    #[cfg(target_os = "linux")]
-    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
-    database.meters().reads.time(|| file.read_at(&mut [0], 0)).map(drop)
-}
-
-/// The thread that advances the marks, and probes the store and the disk. It stops when this handle is
-/// dropped.
-pub(super) struct MarkThread {
-    stop: Option<Sender<()>>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl MarkThread {
-    pub fn spawn(database: Database) -> io::Result<Self> {
-        let (stop, stopped) = bounded(0);
-        let thread = std::thread::Builder::new().name("sync-mark".to_owned()).spawn(move || {
-            let mut outage = Outage::default();
-            while stopped.recv_timeout(MARK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                outage.probe(&database);
-                database.sync_and_mark();
-                // Only the reads of data decide whether the data is damaged.
-                let _ = probe_reads(&database);
-            }
-        })?;
-        Ok(Self { stop: Some(stop), thread: Some(thread) })
-    }
-}
-
-impl Drop for MarkThread {
-    fn drop(&mut self) {
-        self.stop.take();
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread that marks the log panicked");
         }
     }
 }
