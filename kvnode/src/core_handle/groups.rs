@@ -6,6 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Instant;
 
 use arc_swap::{ArcSwap, Guard};
 use kvcore::read_gate::ReadGate;
@@ -28,6 +29,8 @@ pub struct Group {
     pub is_leader: bool,
     /// Whether the group's core thread is blocked.
     pub is_blocked: bool,
+    /// When the replica last went from having a leader to having none.
+    pub lost_leader_at: Option<Instant>,
 }
 
 impl Group {
@@ -231,7 +234,12 @@ impl GroupWriter {
         leader: Option<NodeId>,
         is_leader: bool,
     ) {
-        self.change(group, |entry| (entry.leader, entry.is_leader) = (leader, is_leader));
+        self.change(group, |entry| {
+            if entry.leader.is_some() && leader.is_none() {
+                entry.lost_leader_at = Some(Instant::now());
+            }
+            (entry.leader, entry.is_leader) = (leader, is_leader);
+        });
     }
 
     pub(crate) fn applied(&self, partition: PartitionId) {

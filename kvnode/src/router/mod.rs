@@ -43,6 +43,7 @@ use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::decisions::readiness::{self, LocalGroup};
 use kvcore::health::Sickness;
 use kvcore::partition::{Command, Record, WriteOutcome};
+use kvcore::settings::ELECTION_TIMEOUT;
 use kvcore::{GroupId, LogIndex};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Placement};
 use tokio::sync::Semaphore;
@@ -278,10 +279,18 @@ impl Router {
             return Err(vec![Sickness::Stalled(stall).to_string()]);
         }
         let groups = self.store.groups.load();
+        let election_max = self.node.view().scaled(2 * ELECTION_TIMEOUT);
         let was_ready = self.was_ready.load(Ordering::Relaxed);
         let local = |group| {
             let known = groups.get(group)?;
-            Some(LocalGroup::of(known.leader.is_some(), &known.replica.as_ref()?.gate, was_ready))
+            // An election affects all replicas, so a series of transfers would make all nodes unready.
+            let is_brief =
+                was_ready && known.lost_leader_at.is_some_and(|at| at.elapsed() < election_max);
+            Some(LocalGroup::of(
+                known.leader.is_some() || is_brief,
+                &known.replica.as_ref()?.gate,
+                was_ready,
+            ))
         };
         let local = |group| local(group).unwrap_or(LocalGroup::Missing);
         readiness::check(&view.state, self.node.id(), &self.peers.failing_for(), local)?;
