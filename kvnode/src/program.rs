@@ -57,7 +57,7 @@ enum Failure {
     Offline(#[from] offline::Error),
     #[error("{}", .0.explain(.1))]
     Fenced(Box<Fenced>, PathBuf),
-    #[error("the node did not stop within {} s", STOP_TIMEOUT.as_secs_f32())]
+    #[error("the node did not stop in time")]
     ShutdownTimeout,
 }
 
@@ -283,12 +283,19 @@ async fn serve_until_stopped(
         match Arc::into_inner(node) {
             Some(node) => node.stop().await,
             None => {
-                tracing::error!("a request outlived its connection; skipping the graceful shutdown")
+                tracing::error!(
+                    "a request outlived its connection; skipping the graceful shutdown"
+                );
+                true
             }
         }
     };
     tokio::select! {
-        result = tokio::time::timeout(STOP_TIMEOUT, graceful_shutdown) => result.map_err(|_| Failure::ShutdownTimeout)?,
+        result = tokio::time::timeout(STOP_TIMEOUT, graceful_shutdown) => {
+            if result != Ok(true) {
+                return Err(Failure::ShutdownTimeout);
+            }
+        }
         name = next_signal(&mut terminate, &mut interrupt) => {
             tracing::warn!("stopping immediately: second {name}");
         }

@@ -6,6 +6,7 @@ use kvcore::decisions::stalled_exit::peers_serve_without;
 use kvcore::health::Sickness;
 
 use crate::runtime::clock::next_second;
+use crate::runtime::listen;
 use crate::status::node_report::{Reporter, ReporterParts};
 
 /// The number of intervals into which the timeout is divided. Checks are counted instead of timed, so
@@ -32,6 +33,7 @@ pub(super) async fn exit_if_stalled(reporter: Reporter, timeout: Duration) {
                  Start the node again once the disk works, or replace it with `kvctl replace`",
                 Sickness::Stalled(stall)
             )));
+            listen::disconnect_all();
             storage::exit(storage::EXIT_STORE_FAILED);
         }
         // Any progress in between restarts the count.

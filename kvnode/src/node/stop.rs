@@ -20,8 +20,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const HAND_OVER_POLL: Duration = Duration::from_millis(20);
 
 impl Node {
-    /// Transfers all leaderships, syncs the store and stops, within ten seconds.
-    pub async fn stop(self) {
+    /// Transfers all leaderships, syncs the store and stops, within ten seconds. Returns false if a thread hangs.
+    pub async fn stop(self) -> bool {
         self.core.deliver_now(Event::HandOver);
         let deadline = Instant::now() + HAND_OVER_TIMEOUT;
         while self.has_transferable_leadership() && Instant::now() < deadline {
@@ -52,9 +52,10 @@ impl Node {
                 tracing::warn!("the store is still in use");
             }
         });
-        if timeout(JOIN_TIMEOUT, end).await.is_err() {
-            tracing::error!("the core thread did not stop in time");
-        }
+        timeout(JOIN_TIMEOUT, end)
+            .await
+            .inspect_err(|_| tracing::error!("the core thread did not stop in time"))
+            .is_ok()
     }
 
     /// Waits until no write depends on this node. Only the new leaders can commit its last proposals,

@@ -2,8 +2,10 @@
 //! clients get "connection refused" immediately, and try another node.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
+use std::os::fd::{BorrowedFd, RawFd};
 
+use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 /// Connections that may wait to be accepted.
@@ -24,6 +26,25 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
 /// Fails if another process has bound the same address and listened first.
 pub fn listen(socket: TcpSocket) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
+}
+
+/// Shuts down all network sockets before an exit. They stay open for as long as a thread hangs in the kernel, and
+/// clients would wait for them.
+pub fn disconnect_all() {
+    let open = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    open.filter_map(|it| it.file_name().to_str()?.parse().ok())
+        .filter(|it| *it > 2)
+        .for_each(disconnect);
+}
+
+#[expect(unsafe_code, reason = "the sockets belong to many tasks")]
+fn disconnect(descriptor: RawFd) {
+    // SAFETY: if the descriptor has been closed, the calls fail, or shut down another socket of the exiting process.
+    let descriptor = unsafe { BorrowedFd::borrow_raw(descriptor) };
+    let socket = SockRef::from(&descriptor);
+    if socket.local_addr().is_ok_and(|it| it.as_socket().is_some()) {
+        let _ = socket.shutdown(Shutdown::Both);
+    }
 }
 
 /// Returns whether the client of an unread connection has waited for a while, and then closed it. A client that closes
@@ -67,6 +88,17 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn a_disconnected_listener_refuses_connections_while_it_is_open() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        disconnect(std::os::fd::AsRawFd::as_raw_fd(&listener));
+        assert_eq!(
+            std::net::TcpStream::connect(address).unwrap_err().kind(),
+            io::ErrorKind::ConnectionRefused
+        );
+    }
+
     #[tokio::test]
     async fn only_a_client_that_has_waited_and_left_has_abandoned_its_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -75,7 +107,7 @@ mod tests {
             let (mut accepted, _) = listener.accept().await.unwrap();
             // Sends the request and the end of the stream in one segment.
             let flags = if is_half_close { libc::MSG_MORE } else { 0 };
-            socket2::SockRef::from(&client).send_with_flags(b"request", flags).unwrap();
+            SockRef::from(&client).send_with_flags(b"request", flags).unwrap();
             if !is_half_close {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 assert!(!is_abandoned(&accepted));
