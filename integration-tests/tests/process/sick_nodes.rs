@@ -83,6 +83,10 @@ async fn a_slow_disk_loses_its_leaderships_and_regains_them_while_idle() -> anyh
     check_no_failure(writes).await?;
     let check = kvctl_ok(&cluster, &["check"]).await?;
     ensure!(check.lines().any(|it| it.starts_with("WARN") && it.contains("n1")), "{check}");
+    let warning =
+        String::from_utf8(kvctl(&cluster, &["node", "maintenance", "on", "n2"]).await?.stderr)?;
+    ensure!(warning.contains("n1 is degraded"), "{warning}");
+    kvctl_ok(&cluster, &["node", "maintenance", "off", "n2"]).await?;
     shim.delay("n1", Duration::ZERO)?;
     wait_leading(&cluster, true).await?;
     cluster.finish()
@@ -133,7 +137,6 @@ async fn hung_reads_are_served_by_other_replicas_and_the_node_can_be_replaced() 
     shim.arm("n1", &cluster.node(SICK).data_dir.join("db"), Fault::Hang(Calls::Reads), 0)?;
     ledger.check_everywhere(&cluster).await?;
     wait_sick(&cluster, "node-stalled", "disk reads hang").await?;
-    cluster.http_get(SICK, "/v1/kv?prefix=cold").await?;
     let status = cluster.status(SICK).await?;
     ensure!(status.hint.as_ref().is_some_and(|it| it.starts_with("n1: ")), "{:?}", status.hint);
     ensure!(status.alarms.iter().all(|it| it.code != "unreadable-data"), "{:?}", status.alarms);
@@ -148,6 +151,23 @@ async fn hung_reads_are_served_by_other_replicas_and_the_node_can_be_replaced() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hung_reads_are_detected_without_client_reads() -> anyhow::Result<()> {
+    let (shim, cluster) = start(&[]).await?;
+    check_no_failure(load(&cluster.addresses(), "cold")).await?;
+    kvctl_ok(&cluster, &["compact"]).await?;
+    shim.arm("n1", &cluster.node(SICK).data_dir.join("db"), Fault::Hang(Calls::Reads), 0)?;
+    wait_sick(&cluster, "node-stalled", "disk reads hang").await?;
+    for path in ["/v1/kv?prefix=cold", "/metrics"] {
+        cluster.http_get(SICK, path).await?;
+    }
+    let status = String::from_utf8(kvctl(&cluster, &["status"]).await?.stdout)?;
+    ensure!(status.contains("n1 is stalled on 8"), "{status}");
+    let (_, ended) = cluster.node(SICK).terminate(READY_DEADLINE).await?;
+    ensure!(ended.code() == Some(18), "{ended}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_node_is_not_ready_and_forwards_requests() -> anyhow::Result<()> {
     let (shim, cluster) = start(&["--stall-timeout=0s"]).await?;
     let (background, _) = load(&cluster.addresses(), "before");
@@ -157,6 +177,7 @@ async fn a_frozen_node_is_not_ready_and_forwards_requests() -> anyhow::Result<()
     let ledger = check_no_failure(load(&cluster.addresses()[..=SICK], "through")).await?;
     ledger.check_through(&cluster.addresses(), SICK).await?;
     ensure!(cluster.status(SICK).await?.availability.stopped_by_node.len() == 2);
+    ensure!(cluster.info(SICK).await?.leaders == 0);
     shim.disarm("n1")?;
     cluster.wait_node_ready(SICK).await?;
     background.stop().await?;
@@ -217,12 +238,53 @@ async fn leaderships_leave_and_return_under_load_on_slow_disks() -> anyhow::Resu
     let ledger = Arc::default();
     let writes = Load::start(&cluster.addresses()[HEALTHY..], &options, &ledger);
     ledger.wait_acknowledged(500).await?;
-    for switch in ["on", "off"] {
-        kvctl_ok(&cluster, &["node", "maintenance", switch, "n1"]).await?;
-        wait_leading(&cluster, switch == "off").await?;
+    let maintain = async {
+        for switch in ["on", "off"] {
+            kvctl_ok(&cluster, &["node", "maintenance", switch, "n1"]).await?;
+            wait_leading(&cluster, switch == "off").await?;
+        }
+        anyhow::Ok(())
+    };
+    let unready = wait_for("n2 to be unready", PLAN_DEADLINE, async || {
+        cluster.http_get(HEALTHY, "/readyz").await.err().ok_or_else(String::new)
+    });
+    tokio::select! {
+        maintained = maintain => maintained?,
+        Ok(error) = unready => return Err(error),
     }
     cluster.node(SICK).terminate(READY_DEADLINE).await?;
     check_no_failure((writes, ledger)).await?;
     ensure!(cluster.nodes().iter().all(|it| !it.log().contains("node-degraded")));
     cluster.finish()
+}
+
+mod from_f6fbd81 {
+    use integration_tests::cluster::{find_binary, released_binary};
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_stalled_node_is_no_redundancy_during_an_upgrade() -> anyhow::Result<()> {
+        let (shim, binary) = (Shim::build()?, Some(released_binary("kvnode", "f6fbd81")?));
+        let cluster = Cluster::start(ClusterOptions {
+            partitions: 8,
+            binary,
+            preload: Some(shim.clone()),
+            ..ClusterOptions::default()
+        })
+        .await?;
+        for node in [SICK, HEALTHY] {
+            cluster.node(node).terminate(READY_DEADLINE).await?;
+            cluster.node(node).set_binary(&find_binary("kvnode", "KVNODE")?);
+            cluster.restart(node).await?;
+        }
+        let (writes, _) = load(&cluster.addresses(), "mixed");
+        shim.hold("n1", true)?;
+        wait_sick(&cluster, "node-stalled", "disk syncs hang").await?;
+        let at_risk = cluster.status(HEALTHY).await?.availability.stopped_by_node;
+        ensure!(at_risk.values().eq(&[8, 8]), "{at_risk:?}");
+        shim.hold("n1", false)?;
+        writes.stop().await?;
+        cluster.finish()
+    }
 }

@@ -161,7 +161,11 @@ fn membership(status: &ClusterStatus) -> Line {
     let voters = &status.group0.voters;
     let is_up = |name: &&NodeName| node_reports(status).any(|(node, _)| node.name == **name);
     let (up, all) = (voters.iter().filter(is_up).count(), voters.len());
-    let finding = format!("changes are blocked: {} of {all} voters are down", all - up);
+    let stalled =
+        voters.iter().filter(|it| super::status::has_alarm(status, it, "node-stalled")).count();
+    let state = if stalled > 0 { "down or stalled" } else { "down" };
+    let finding =
+        format!("changes are blocked: {} of {all} voters are {state}", all - up + stalled);
     let findings = match status.availability.can_change_membership {
         true => vec![],
         false => vec![(Verdict::Fail, finding)],

@@ -10,7 +10,7 @@ use kvapi::upkeep::{MAINTENANCE_PATH, MaintenanceAnswer, MaintenanceRequest};
 use placement::NodeName;
 
 use crate::commands::plan::bytes;
-use crate::commands::status::{find_node, health_cell, stage_name};
+use crate::commands::status::{find_node, has_alarm, health_cell, stage_name};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::input::parse_duration;
@@ -109,6 +109,14 @@ async fn show(globals: &Globals, name: &str) -> Result<(), Failure> {
 async fn set_maintenance(globals: &Globals, node: NodeName, on: bool) -> Result<(), Failure> {
     let request = MaintenanceRequest { node: node.clone(), on };
     let response: MaintenanceAnswer = globals.client().order(MAINTENANCE_PATH, &request).await?;
+    if on && let Ok(status) = globals.client().status().await {
+        let others = status.nodes.iter().map(|it| &it.name).filter(|it| **it != node);
+        for sick in others.filter(|it| has_alarm(&status, it, "node-degraded")) {
+            output::note(&format!(
+                "warning: {sick} is degraded, so requests may be slow while {node} is in maintenance"
+            ));
+        }
+    }
     if globals.output == Format::Json {
         return output::json(&response);
     }

@@ -11,6 +11,7 @@ use kvapi::plans::{MoveStage, PlanPhase};
 use kvapi::{
     Alarm, Client, ClientError, ClusterStatus, NodeCondition, NodeInfo, NodeStage, NodeStatus,
 };
+use placement::NodeName;
 use serde::Serialize;
 
 use crate::commands::plan::bytes;
@@ -231,11 +232,18 @@ fn mixed_versions<'a>(versions: impl IntoIterator<Item = (&'a str, &'a str)>) ->
     entry("upgrade", &format!("nodes run different versions: {}", parts.join("; ")))
 }
 
+pub fn has_alarm(status: &ClusterStatus, node: &NodeName, code: &str) -> bool {
+    let info = status.nodes.iter().filter(|it| it.name == *node).flat_map(|it| &it.info);
+    info.flat_map(|it| &it.alarms).any(|it| it.code == code)
+}
+
 /// Formats a suffix with the live nodes that are behind, such as `: n3 is catching up on 12`.
 pub fn catching_up(status: &ClusterStatus) -> String {
     let behind = status.availability.nodes_behind.iter();
+    let state =
+        |name| if has_alarm(status, name, "node-stalled") { "stalled" } else { "catching up" };
     let parts: Vec<_> =
-        behind.map(|(name, count)| format!("{name} is catching up on {count}")).collect();
+        behind.map(|(name, count)| format!("{name} is {} on {count}", state(name))).collect();
     if parts.is_empty() { String::new() } else { format!(": {}", parts.join(", ")) }
 }
 

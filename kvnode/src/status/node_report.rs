@@ -1,24 +1,26 @@
 //! Builds this node's report, and requests the reports of other nodes.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use kvcore::event::Alarm;
-use kvcore::group::GroupSummary;
-use kvcore::health::{Sickness, Signal};
+use kvcore::group::{GroupSummary, Role};
+use kvcore::health::{Sickness, Signal, Stall};
 use kvcore::message::FreeSpace;
 use kvcore::report::{AlarmReport, NodeReport, NodeStats, RaftReport, ReplicaReport};
 use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
 use storage::{CountedReplica, Database, DiskGuard, DiskSpace, ReplicaSize};
+use tokio::time::timeout;
 
 use crate::core_handle::CoreHandle;
 use crate::core_handle::groups::GroupTable;
 use crate::identity::local::LocalNode;
-use crate::observability::alarms::{Alarms, format_partitions};
+use crate::observability::alarms::{AlarmCondition, Alarms, format_partitions};
 use crate::observability::rejections;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::clock;
@@ -28,6 +30,7 @@ use crate::view::View;
 /// Number of request count samples from which rates are computed. Housekeeping takes one per
 /// second.
 const SAMPLES_MAX: usize = 10;
+const SICK_DISK_WAIT: Duration = Duration::from_millis(100);
 
 /// Builds this node's report and collects the reports of other nodes. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -36,6 +39,8 @@ pub struct Reporter {
     summaries: Arc<ArcSwap<Vec<GroupSummary>>>,
     samples: Arc<Mutex<VecDeque<Sample>>>,
     disk_usage: Arc<ArcSwap<DiskUsage>>,
+    /// Held while the disk is measured, so that a hung disk blocks only one thread.
+    measuring: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The components that a report is built from.
@@ -68,7 +73,13 @@ impl Reporter {
     pub(crate) fn new(parts: ReporterParts) -> Self {
         let usage = DiskUsage { space: parts.disk.space().ok(), sizes: BTreeMap::new() };
         let disk_usage = Arc::new(ArcSwap::from_pointee(usage));
-        Self { parts, summaries: Arc::default(), samples: Arc::default(), disk_usage }
+        Self {
+            parts,
+            summaries: Arc::default(),
+            samples: Arc::default(),
+            disk_usage,
+            measuring: Arc::default(),
+        }
     }
 
     pub(crate) fn parts(&self) -> &ReporterParts {
@@ -107,25 +118,39 @@ impl Reporter {
 
     /// Builds this node's current report.
     pub async fn own(&self) -> NodeReport {
-        let reporter = self.clone();
         let core = &self.parts.core;
         let (mut summaries, stats) = tokio::join!(core.summaries(), core.stats());
         if summaries.is_empty() {
             // The core is too busy to respond.
             summaries = self.summaries().to_vec();
         }
-        // A node with a sick disk must still report that, so it uses its last measurement.
-        if let Some(Sickness::Stalled(_) | Sickness::Slow { signal: Signal::Read, .. }) =
-            core.health().sickness()
-        {
-            return self.build_report(&summaries, stats);
+        // A blocked thread cannot step down.
+        let groups = self.parts.groups.load_full();
+        let blocked =
+            summaries.iter_mut().filter(|it| groups.get(it.group).is_some_and(|it| it.is_blocked));
+        for summary in blocked.filter(|it| it.role == Role::Leader) {
+            (summary.role, summary.leader) = (Role::Follower, None);
         }
-        let build_report = move || {
-            reporter.measure_disk(&summaries);
-            reporter.build_report(&summaries, stats)
+        let summaries = Arc::new(summaries);
+        let mut measured = pin!(async {
+            let (reporter, summaries) = (self.clone(), Arc::clone(&summaries));
+            let guard = Arc::clone(&self.measuring).lock_owned().await;
+            let measure = move || {
+                reporter.measure_disk(&summaries);
+                drop(guard);
+            };
+            // This fails only if the runtime is shutting down, which also ends the caller.
+            let _ = tokio::task::spawn_blocking(measure).await;
+        });
+        // A node with a sick disk must still report that, so it falls back to its last measurement.
+        let is_sick = || {
+            matches!(
+                core.health().sickness(),
+                Some(Sickness::Stalled(_) | Sickness::Slow { signal: Signal::Read, .. })
+            )
         };
-        // This fails only if the runtime is shutting down, which also ends the caller.
-        tokio::task::spawn_blocking(build_report).await.unwrap_or_default()
+        while timeout(SICK_DISK_WAIT, &mut measured).await.is_err() && !is_sick() {}
+        self.build_report(&summaries, stats)
     }
 
     /// May block on disk reads.
@@ -159,7 +184,12 @@ impl Reporter {
         };
         // Skip evicted nodes: they are about to stop, if they are running at all.
         let nodes = view.state.nodes.keys().filter(|node| !view.state.is_evicted(**node));
-        join_all(nodes.map(|node| fetch(*node))).await.into_iter().flatten().collect()
+        let reports = join_all(nodes.map(|node| fetch(*node))).await.into_iter().flatten();
+        reports
+            .map(|(node, it)| {
+                (node, NodeReport { sickness: it.sickness.or_else(|| stall_in(&it.alarms)), ..it })
+            })
+            .collect()
     }
 
     fn build_report(&self, summaries: &[GroupSummary], stats: NodeStats) -> NodeReport {
@@ -309,6 +339,13 @@ impl Reporter {
     }
 }
 
+/// Below feature level 16, only an alarm reports a stall.
+fn stall_in(alarms: &[AlarmReport]) -> Option<Sickness> {
+    let alarm = alarms.iter().find(|it| it.code == AlarmCondition::Stalled.code())?;
+    let stalls = [Stall::Core, Stall::Syncs, Stall::Reads].map(Sickness::Stalled);
+    stalls.into_iter().find(|it| alarm.detail.starts_with(&it.to_string()))
+}
+
 fn rates_between(first: &Sample, last: &Sample) -> BTreeMap<PartitionId, (u64, u64)> {
     let millis = u64::try_from(last.at.duration_since(first.at).as_millis()).unwrap_or(u64::MAX);
     if millis == 0 {
@@ -330,8 +367,6 @@ fn rates_between(first: &Sample, last: &Sample) -> BTreeMap<PartitionId, (u64, u
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

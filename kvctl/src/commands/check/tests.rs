@@ -312,3 +312,16 @@ fn a_single_node_is_described_in_the_singular() {
         (Verdict::Warn, "one replica per partition, in one zone")
     );
 }
+
+#[test]
+fn stalled_voters_explain_blocked_membership_changes() {
+    let mut status = status(&ring());
+    status.availability.can_change_membership = false;
+    for info in status.nodes[1..].iter_mut().flat_map(|it| &mut it.info) {
+        info.alarms.push(Alarm { code: "node-stalled".to_owned(), detail: String::new() });
+    }
+    assert_eq!(
+        membership(&status).detail,
+        "changes are blocked: 2 of 3 voters are down or stalled"
+    );
+}
