@@ -154,3 +154,11 @@ def test_a_certificate_for_another_address_fails_before_the_timeout(
     assert "certificate" in failure
     assert "address" in failure
     assert link.connections < 30
+
+
+@pytest.mark.parametrize("cluster", ["tls"], indirect=True)
+@pytest.mark.parametrize("deployment", ["haproxy-tcp"], indirect=True)
+def test_a_handshake_may_outlast_the_connect_timeout(deployment: Deployment) -> None:
+    driver, link = deployment.connect("rust")
+    link.bytes_per_second = 800
+    driver.succeed("put", 1, timeout=30)

@@ -106,7 +106,7 @@ pub struct ClientOptions {
     pub routing: Routing,
     /// Timeout for a whole call, including retries.
     pub deadline: Duration,
-    /// Timeout for opening a connection.
+    /// Timeout for opening a connection. It grows while a call reaches no node in time.
     pub connect_timeout: Duration,
     /// How long a node may stay silent on a key read or an idempotent write before the client tries
     /// another node. Other writes wait until the deadline, because they must not be sent twice.

@@ -38,6 +38,7 @@ const SHED_BACKOFF: Duration = Duration::from_secs(1);
 /// A call fails after this many rounds in which every TLS handshake has failed. One round is not
 /// enough, because a load balancer may also have nodes with a valid certificate.
 const MISCONFIGURED_ROUNDS_MAX: u32 = 4;
+const STRETCH_MAX: u32 = 8;
 
 /// A call's effect on the data, which determines whether it can be retried after an unknown
 /// outcome.
@@ -111,6 +112,10 @@ struct CallState {
     backoff: Backoff,
     /// The silence that ends an attempt.
     silence: Duration,
+    /// The factor for the silence and the connect timeout.
+    stretch: u32,
+    /// Whether a connection has timed out in this round over the nodes.
+    has_connect_timeout: bool,
     redirects: u32,
     /// Whether nodes should forward the call to its leader.
     needs_forwarding: bool,
@@ -135,6 +140,8 @@ impl Client {
             avoided: call.avoided.clone(),
             backoff: self.backoff(),
             silence: self.attempt_timeout(call).min(self.deadline),
+            stretch: 1,
+            has_connect_timeout: false,
             redirects: 0,
             needs_forwarding: false,
             is_misconfigured: true,
@@ -149,7 +156,7 @@ impl Client {
                 if state.is_hopeless() {
                     return Err(state.final_error());
                 }
-                state.avoided.clear();
+                state.begin_round();
                 self.back_off(&mut state, Duration::ZERO).await?;
                 continue;
             };
@@ -189,6 +196,7 @@ impl Client {
                     }
                 }
                 Exchange::NotSent(error) => {
+                    state.has_connect_timeout |= error.is_connect_timeout;
                     self.fail_over(call, node, error.reason, &mut state);
                     state.check_time(Instant::now())?;
                     None
@@ -387,8 +395,18 @@ impl Client {
 }
 
 impl CallState {
+    /// If no node has responded, the link or a proxy may be too slow for a handshake. Abandoning further handshakes would
+    /// keep it so.
+    fn begin_round(&mut self) {
+        self.avoided.clear();
+        if std::mem::take(&mut self.has_connect_timeout) && self.rejection.is_none() {
+            self.stretch = (2 * self.stretch).min(STRETCH_MAX);
+        }
+    }
+
     fn timeouts(&self, effect: Effect, began: Instant) -> Timeouts {
-        let Self { deadline, response_margin, silence, .. } = *self;
+        let Self { deadline, response_margin, silence, stretch, .. } = *self;
+        let silence = silence * stretch;
         // Without time for another attempt, this attempt must not miss its response.
         let next_at_least = self.backoff.ceiling() + response_margin * 2 + silence / 4;
         // A node that forwards may wait for an election, and then reports that nothing was applied.
@@ -397,7 +415,7 @@ impl CallState {
             false => began + (deadline - began).saturating_sub(next_at_least),
         };
         let silence_max = silence.max((deadline - began) / 2);
-        Timeouts { began, deadline, response_margin, silence, silence_max, retry_by }
+        Timeouts { began, deadline, response_margin, silence, silence_max, retry_by, stretch }
     }
 
     /// Pauses a call that its node would not complete in time, and fails it if that is still so afterward. Without the

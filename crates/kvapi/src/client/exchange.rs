@@ -126,7 +126,12 @@ async fn try_connections(
             Some(connection) => connection,
             None => {
                 before_dial();
-                match timeout_at(timeouts.send_by(), Box::pin(pool.dial(Arc::default()))).await {
+                match timeout_at(
+                    timeouts.send_by(),
+                    Box::pin(pool.dial(Arc::default(), timeouts.stretch)),
+                )
+                .await
+                {
                     Ok(Ok(connection)) => connection,
                     Ok(Err(error)) => return Exchange::NotSent(error),
                     Err(_) => return Exchange::NotSent(pool.not_sent("connection timed out")),

@@ -94,7 +94,7 @@ struct Connection {
 
 impl StreamHandle {
     /// Opens a stream in the background.
-    pub fn open(pool: Arc<NodePool>) -> Arc<Self> {
+    pub fn open(pool: Arc<NodePool>, stretch: u32) -> Arc<Self> {
         let ((queue, receiver), (_in_use, unused)) = (unbounded_channel(), oneshot::channel());
         let (opening, activity) = Default::default();
         let retires_at = Instant::now() + jittered(AGE_MAX);
@@ -103,7 +103,7 @@ impl StreamHandle {
         let (opening, activity) = (Arc::clone(&handle.opening), Arc::clone(&handle.activity));
         tokio::spawn(async move {
             let authority = Arc::clone(&pool.authority);
-            let opened = Box::pin(connect(pool, activity)).await;
+            let opened = Box::pin(connect(pool, activity, stretch)).await;
             let _ = opening.set(opened.as_ref().err().cloned().unwrap_or(Opening::Upgraded));
             let Ok(mut connection) = opened else { return };
             let served = tokio::select! {
@@ -194,8 +194,12 @@ impl Drop for Queue {
     }
 }
 
-async fn connect(pool: Arc<NodePool>, activity: Arc<Activity>) -> Result<Connection, Opening> {
-    let sender = pool.dial(activity).await.map_err(Opening::Unreachable)?.sender;
+async fn connect(
+    pool: Arc<NodePool>,
+    activity: Arc<Activity>,
+    stretch: u32,
+) -> Result<Connection, Opening> {
+    let sender = pool.dial(activity, stretch).await.map_err(Opening::Unreachable)?.sender;
     let upgraded = timeout(pool.options.read_attempt_timeout, upgrade(&pool, sender)).await;
     upgraded.unwrap_or_else(|_| Err("no response".to_owned())).map_err(|reason| {
         tracing::debug!(node = &*pool.authority, reason, "not multiplexing calls");

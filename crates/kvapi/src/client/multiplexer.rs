@@ -83,7 +83,9 @@ pub(super) async fn exchange_multiplexed(
         value_bytes = multiplexer.value_bytes.load(Ordering::Relaxed);
     } else if fits(&request) {
         for _ in 0..STREAMS_PER_ATTEMPT {
-            let Some(stream) = multiplexer.stream(pool, is_concurrent) else { break };
+            let Some(stream) = multiplexer.stream(pool, is_concurrent, timeouts.stretch) else {
+                break;
+            };
             match stream.exchange(pool, request, timeouts).await {
                 Delivery::Done(exchange) => return exchange,
                 Delivery::Returned(returned) => request = returned,
@@ -107,7 +109,12 @@ pub(super) async fn exchange_multiplexed(
 
 impl Multiplexer {
     /// Returns the stream, which may still be opening. Opens a stream if `may_open` is true.
-    fn stream(&self, pool: &Arc<NodePool>, may_open: bool) -> Option<Arc<StreamHandle>> {
+    fn stream(
+        &self,
+        pool: &Arc<NodePool>,
+        may_open: bool,
+        stretch: u32,
+    ) -> Option<Arc<StreamHandle>> {
         let (now, mut state) = (Instant::now(), self.lock());
         if let Some(next) = state.next.take_if(|it| it.opening.get().is_some() || it.is_closed()) {
             match next.opening.get() {
@@ -131,7 +138,7 @@ impl Multiplexer {
                 // While the stream carries all calls, nothing else retires these connections.
                 pool.close_idle();
             }
-            state.next = Some(StreamHandle::open(Arc::clone(pool)));
+            state.next = Some(StreamHandle::open(Arc::clone(pool), stretch));
         }
         // After a failure, the next stream will probably fail too, so no call waits for it.
         let next = state.next.as_ref().filter(|_| state.reopens_at.is_none());

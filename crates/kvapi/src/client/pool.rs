@@ -51,6 +51,7 @@ pub(super) struct NotSent {
     pub reason: String,
     /// Whether the TLS handshake has failed in a way that needs an operator.
     pub is_misconfigured: bool,
+    pub is_connect_timeout: bool,
 }
 
 /// The pools of one client.
@@ -151,15 +152,16 @@ impl NodePool {
         self.idle().clear();
     }
 
-    /// Opens a connection for requests or for an upgrade.
-    pub async fn dial(&self, activity: Arc<Activity>) -> Result<Connection, NotSent> {
-        let sender = self.connect(Arc::clone(&activity), Arc::clone(&self.activity)).await?;
+    /// Opens a connection for requests or for an upgrade, within `stretch` times the connect timeout.
+    pub async fn dial(&self, activity: Arc<Activity>, stretch: u32) -> Result<Connection, NotSent> {
+        let sender =
+            self.connect(Arc::clone(&activity), Arc::clone(&self.activity), stretch).await?;
         Ok(Connection { sender, activity, retires_at: Instant::now() + jittered(AGE_MAX) })
     }
 
     /// Opens a connection for an endless response, which must not count as progress of other calls.
     pub async fn dial_unmonitored(&self) -> Result<Sender, String> {
-        self.connect(Arc::default(), Arc::default()).await.map_err(|error| error.reason)
+        self.connect(Arc::default(), Arc::default(), 1).await.map_err(|error| error.reason)
     }
 
     /// Prefixes a message with the node's address.
@@ -168,19 +170,31 @@ impl NodePool {
     }
 
     pub fn not_sent(&self, reason: impl std::fmt::Display) -> NotSent {
-        NotSent { reason: self.describe(reason), is_misconfigured: false }
+        NotSent {
+            reason: self.describe(reason),
+            is_misconfigured: false,
+            is_connect_timeout: false,
+        }
     }
 
-    async fn connect(&self, own: Arc<Activity>, node: Arc<Activity>) -> Result<Sender, NotSent> {
-        let opened = timeout(self.options.connect_timeout, Box::pin(self.open_socket())).await;
+    async fn connect(
+        &self,
+        own: Arc<Activity>,
+        node: Arc<Activity>,
+        stretch: u32,
+    ) -> Result<Sender, NotSent> {
+        let opened = timeout(
+            self.options.connect_timeout.saturating_mul(stretch),
+            Box::pin(self.open_socket()),
+        )
+        .await;
         self.activity.set_refusal(matches!(opened, Ok(Err(_))).then_some(Refusal::Direct));
-        let socket =
-            opened.map_err(|_| self.not_sent("connection timed out"))?.map_err(|error| {
-                NotSent {
-                    is_misconfigured: error.kind() == io::ErrorKind::InvalidData,
-                    ..self.not_sent(error)
-                }
-            })?;
+        let timed_out =
+            |_| NotSent { is_connect_timeout: true, ..self.not_sent("connection timed out") };
+        let socket = opened.map_err(timed_out)?.map_err(|error| NotSent {
+            is_misconfigured: error.kind() == io::ErrorKind::InvalidData,
+            ..self.not_sent(error)
+        })?;
         let socket = TokioIo::new(MonitoredStream::new(socket, own, node));
         let (sender, connection) =
             http1::handshake(socket).await.map_err(|it| self.not_sent(it))?;

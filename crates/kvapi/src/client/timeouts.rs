@@ -30,6 +30,8 @@ pub(super) struct Timeouts {
     pub silence_max: Duration,
     /// From this time on, a request that was sent waits until the deadline.
     pub retry_by: Instant,
+    /// The factor for the connect timeout.
+    pub stretch: u32,
 }
 
 impl Timeouts {
@@ -37,7 +39,15 @@ impl Timeouts {
     pub fn until(deadline: Instant) -> Self {
         let began = Instant::now();
         let (silence, response_margin) = (deadline - began, Duration::ZERO);
-        Self { began, deadline, response_margin, silence, silence_max: silence, retry_by: began }
+        Self {
+            began,
+            deadline,
+            response_margin,
+            silence,
+            silence_max: silence,
+            retry_by: began,
+            stretch: 1,
+        }
     }
 
     /// Returns the time that the node has for a request that is sent now.
