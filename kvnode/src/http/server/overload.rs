@@ -5,7 +5,7 @@
 //! 1. A few rejections are immediate.
 //! 2. Further rejections are delayed, which bounds the rate of each connection.
 //! 3. If they still outnumber the served requests while the network threads lag, their connections are closed, and new
-//!    connections wait. A connection whose client gives up meanwhile is never read.
+//!    connections wait. A connection whose client disconnects meanwhile is never read.
 
 use std::sync::atomic::AtomicI32;
 use std::sync::atomic::Ordering::Relaxed;
@@ -83,7 +83,7 @@ impl OverloadControl {
         closes && self.lags(due)
     }
 
-    /// Waits until a new connection may be served. Returns false if its client has given up.
+    /// Waits until a new connection may be served. Returns false if its client has disconnected.
     pub async fn admit(&self, stream: &TcpStream) -> bool {
         let now = Instant::now();
         if is_abandoned(stream) {

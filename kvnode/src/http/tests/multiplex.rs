@@ -177,6 +177,11 @@ async fn an_overloaded_stream_sheds_only_writes_without_enough_time() {
         );
         let response = stream.expect(Kind::Response, id).await.into_response().unwrap();
         assert_eq!(response.status(), status, "{method} {uri} within {timeout_ms}");
+        if status == 503 {
+            let problem: kvapi::Problem = serde_json::from_slice(response.body()).unwrap();
+            assert_eq!(response.headers()["kv-partition"], problem.partition.unwrap().to_string());
+            assert!(response.headers().contains_key("kv-served-by"));
+        }
     }
     assert_eq!(writes(&server), 3);
 }

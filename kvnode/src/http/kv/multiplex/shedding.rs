@@ -4,55 +4,80 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};
-use kvapi::headers::KV_TIMEOUT_MS;
+use kvapi::headers::{KV_PARTITION, KV_SERVED_BY, KV_TIMEOUT_MS};
 use kvapi::multiplex::Frame;
 use kvapi::{KeyCall, KeyPath};
-use placement::Epoch;
+use placement::{Epoch, PartitionId};
 
 use crate::frontend::rejection::request_rejection;
 use crate::http::server::app::App;
 use crate::http::server::extract::Deadline;
 use crate::http::server::problem::RETRY_AFTER_SECONDS;
+use crate::http::server::values::decimal;
 use crate::observability::metrics::Operation;
 use crate::rpc::error::RequestError;
 
-/// The response that all shed writes of a stream share.
-pub(super) struct ShedResponse(Epoch, Response<Bytes>);
+/// Encodes the rejections of one stream.
+pub(super) struct Shedder {
+    epoch: Epoch,
+    response: Response<Bytes>,
+    /// The problem without a partition.
+    problem: Bytes,
+}
 
-impl ShedResponse {
+impl Shedder {
     pub fn new(app: &App) -> Self {
         let (epoch, problem) = (
             app.service().epoch(),
             request_rejection(RequestError::Overloaded, None).into_problem(),
         );
-        Self(epoch, problem.with_epoch(epoch).to_response(RETRY_AFTER_SECONDS))
+        let mut response = problem.with_epoch(epoch).to_response(RETRY_AFTER_SECONDS);
+        response.headers_mut().insert(KV_SERVED_BY, app.node_name_header().clone());
+        Self { epoch, problem: response.body().clone(), response }
     }
 
-    pub fn get(&mut self, app: &App) -> &Response<Bytes> {
-        if self.0 != app.service().epoch() {
+    /// Returns the rejection of a write that would be late, or of any request if the stream is full.
+    pub fn reject(&mut self, app: &App, frame: &Frame, is_full: bool) -> Option<&Response<Bytes>> {
+        let Some(KeyRequest { operation, is_write, key, timeout }) = parse(&frame.head) else {
+            return is_full.then(|| self.response(app, None));
+        };
+        let is_late =
+            is_write && app.service().sheds(&key, Deadline::timeout(timeout, app.limits()));
+        (is_late || is_full).then(|| {
+            app.metrics().http.note(operation, StatusCode::SERVICE_UNAVAILABLE, Duration::ZERO);
+            self.response(app, app.service().view().map(|view| view.ring.partition_of(&key)))
+        })
+    }
+
+    fn response(&mut self, app: &App, partition: Option<PartitionId>) -> &Response<Bytes> {
+        if self.epoch != app.service().epoch() {
             *self = Self::new(app);
         }
-        &self.1
+        if let Some(number) = partition.map(|it| decimal(it.get().into())) {
+            // Serializing the whole problem would cost more than the rest of the rejection.
+            *self.response.body_mut() =
+                [b"{\"partition\":", number.as_bytes(), b",", &self.problem[1..]].concat().into();
+            self.response.headers_mut().insert(KV_PARTITION, number);
+        } else {
+            *self.response.body_mut() = self.problem.clone();
+            self.response.headers_mut().remove(KV_PARTITION);
+        }
+        &self.response
     }
 }
 
-/// Returns whether to reject a request, and counts it. Unusual requests take the normal path.
-pub(super) fn sheds(app: &App, frame: &Frame) -> bool {
-    let Some((operation, key, timeout)) = parse_write(&frame.head) else { return false };
-    let sheds = app.service().sheds(&key, Deadline::timeout(timeout, app.limits()));
-    if sheds {
-        app.metrics().http.note(operation, StatusCode::SERVICE_UNAVAILABLE, Duration::ZERO);
-    }
-    sheds
+struct KeyRequest {
+    operation: Operation,
+    is_write: bool,
+    key: Bytes,
+    timeout: Option<Duration>,
 }
 
-fn parse_write(head: &[u8]) -> Option<(Operation, Bytes, Option<Duration>)> {
+/// Returns `None` for unusual requests, which take the normal path.
+fn parse(head: &[u8]) -> Option<KeyRequest> {
     let mut fields = str::from_utf8(head).ok()?.split('\n');
-    let method = fields
-        .next()?
-        .parse()
-        .ok()
-        .filter(|it| matches!(*it, Method::PUT | Method::POST | Method::DELETE))?;
+    let method = fields.next()?.parse().ok()?;
+    let is_write = matches!(method, Method::PUT | Method::POST | Method::DELETE);
     let mut target = fields.next()?.splitn(2, '?');
     let key = KeyPath::split(target.next()?).filter(|it| it.call == KeyCall::Kv)?.key().ok()?;
     let mut timeout = None;
@@ -61,5 +86,10 @@ fn parse_write(head: &[u8]) -> Option<(Operation, Bytes, Option<Duration>)> {
             timeout = Some(Duration::from_millis(value.parse().ok()?));
         }
     }
-    Some((Operation::on_key(&method, target.next()), key, timeout))
+    Some(KeyRequest {
+        operation: Operation::on_key(&method, target.next()),
+        is_write,
+        key,
+        timeout,
+    })
 }

@@ -25,7 +25,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval_at, sleep};
 
-use super::shedding::{ShedResponse, sheds};
+use super::shedding::Shedder;
 use crate::frontend::accept::signaled;
 use crate::frontend::auth::Caller;
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
@@ -83,7 +83,7 @@ struct Buffers<R> {
     /// The output's part of the response buffer.
     share: Permit,
     /// Set for a while after a rejection. Only then are requests checked before they are parsed.
-    shed: Option<ShedResponse>,
+    shed: Option<Shedder>,
 }
 
 impl Context {
@@ -107,8 +107,8 @@ impl Context {
                     calls.push(self.execute(frame));
                     continue;
                 };
-                if sheds(&self.app, &frame) || calls.len() >= CALLS_MAX {
-                    encode_response(&mut buffers.output, frame.id, shed.get(&self.app));
+                if let Some(rejection) = shed.reject(&self.app, &frame, calls.len() >= CALLS_MAX) {
+                    encode_response(&mut buffers.output, frame.id, rejection);
                     self.charge_output(&mut buffers);
                     continue;
                 }
@@ -213,7 +213,7 @@ impl Context {
         match response {
             Ok(response) => {
                 if response.extensions().get::<Overloaded>().is_some() {
-                    buffers.shed.get_or_insert_with(|| ShedResponse::new(&self.app));
+                    buffers.shed.get_or_insert_with(|| Shedder::new(&self.app));
                 }
                 encode_response(&mut buffers.output, id, &response);
             }
