@@ -33,8 +33,7 @@ impl Database {
     /// Syncs the manifest, and advances its mark to the end.
     pub(super) fn mark_manifest(&self, _incoming: &MutexGuard<'_, ()>) {
         let end = manifest::sync(&self.inner.directory.store(), read_mark(self.path(), MANIFEST));
-        let marked =
-            end.and_then(|end| end.map_or(Ok(()), |end| write(self.path(), MANIFEST, end)));
+        let marked = end.and_then(|end| end.map_or(Ok(()), |end| self.write_mark(MANIFEST, end)));
         if let Err(error) = marked {
             tracing::debug!(%error, "the mark of the manifest stays behind");
         }
@@ -61,14 +60,19 @@ impl Database {
         let end = wal::end(&store).ok();
         if let Some(marked) = marked.filter(|it| end.is_some_and(|end| end <= *it)) {
             // Rewrite the mark, so that an idle disk is measured too. Errors are handled as below.
-            let _ = self.meters().syncs.time(|| write(self.path(), WAL, marked));
+            let _ = self.write_mark(WAL, marked);
             return;
         }
         self.sync_or_exit();
-        if let Some(Err(error)) = end.map(|end| write(self.path(), WAL, end)) {
+        if let Some(Err(error)) = end.map(|end| self.write_mark(WAL, end)) {
             // The old mark is still valid, and a full or broken disk is reported elsewhere.
             tracing::debug!(%error, "cannot update the sync marker of the write-ahead log");
         }
+    }
+
+    /// Counts as a sync. On a frozen volume, this write may be the only call that blocks.
+    fn write_mark(&self, name: &str, position: Position) -> io::Result<()> {
+        self.meters().syncs.time(|| write(self.path(), name, position))
     }
 }
 
