@@ -8,7 +8,7 @@ use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::network::{LinkFault, Links};
-use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok, serve};
+use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok, serve, wait_check};
 use integration_tests::shim::{Calls, Fault, Shim};
 use integration_tests::wait::{hold, wait_for};
 use storage::EXIT_STORE_FAILED;
@@ -146,6 +146,7 @@ async fn hung_reads_are_served_by_other_replicas_and_the_node_can_be_replaced() 
     kvctl_ok(&cluster, &["replace", "n1", "n4"]).await?;
     serve(&cluster, 0).await?;
     ledger.check_everywhere(&cluster).await?;
+    wait_check(&cluster, PLAN_DEADLINE).await?;
     shim.disarm("n1")?;
     cluster.finish()
 }
@@ -181,6 +182,18 @@ async fn a_frozen_node_is_not_ready_and_forwards_requests() -> anyhow::Result<()
     shim.disarm("n1")?;
     cluster.wait_node_ready(SICK).await?;
     background.stop().await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hung_write_of_the_sync_mark_is_a_stall() -> anyhow::Result<()> {
+    let (shim, cluster) = start(&[]).await?;
+    let (writes, ledger) = load(&cluster.addresses(), "mark");
+    ledger.wait_acknowledged(100).await?;
+    shim.arm("n1", &cluster.node(SICK).data_dir.join("SYNCED"), Fault::Hang(Calls::Writes), 0)?;
+    wait_sick(&cluster, "node-stalled", "disk syncs hang").await?;
+    shim.disarm("n1")?;
+    writes.stop().await?;
     cluster.finish()
 }
 
@@ -224,6 +237,8 @@ async fn a_node_that_keeps_crashing_gets_no_leaderships() -> anyhow::Result<()> 
         cluster.restart(SICK).await?;
     }
     wait_sick(&cluster, "node-degraded", "it has crashed repeatedly").await?;
+    let hint = cluster.status(HEALTHY).await?.hint;
+    ensure!(hint.as_ref().is_some_and(|it| it.starts_with("n1 has crashed")), "{hint:?}");
     hold(Duration::from_secs(3)).await;
     ensure!(led(&cluster).await? == 0);
     cluster.finish()

@@ -506,8 +506,16 @@ fn alarms(status: &ClusterStatus) -> Line {
                 | "node-degraded"
         )
     };
+    // Like a down node, a stalled node is only a warning once it is leaving.
+    let is_leaving = |alarm: &Alarm| {
+        let mut leaving = node_reports(status)
+            .filter(|(it, _)| matches!(it.state, NodeState::Draining | NodeState::Removed));
+        alarm.code == "node-stalled"
+            && leaving.any(|(it, _)| alarm.detail.starts_with(&format!("{}: ", it.name)))
+    };
     let finding = |alarm: &Alarm| {
-        let verdict = if can_wait(&alarm.code) { Verdict::Warn } else { Verdict::Fail };
+        let verdict =
+            if can_wait(&alarm.code) || is_leaving(alarm) { Verdict::Warn } else { Verdict::Fail };
         (verdict, format!("{}: {}", alarm.code, alarm.detail))
     };
     let findings: Vec<_> = uncovered.map(finding).collect();

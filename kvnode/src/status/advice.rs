@@ -86,6 +86,7 @@ pub fn next_step(
         .or_else(|| end_maintenance(view))
         .or_else(|| grow(view, nodes, &view.ring.redundancy(), reports))
         .or_else(|| has_evicted_owners.then(refill))
+        .or_else(|| find_crash_cause(view, reports))
         .or_else(|| plan.and_then(|plan| grace(view, plan)))
 }
 
@@ -110,6 +111,15 @@ fn fix_network(view: &View, reports: &Reports) -> Option<String> {
         count => format!(", and between {} more pairs of nodes", count - 1),
     };
     Some(format!("fix the network between {}{more}", pairs.first()?))
+}
+
+fn find_crash_cause(view: &View, reports: &Reports) -> Option<String> {
+    let (node, _) =
+        reports.iter().find(|(_, it)| matches!(it.sickness, Some(Sickness::Crashing { .. })))?;
+    Some(format!(
+        "{} has crashed repeatedly: check its log, and whether it runs out of memory",
+        name_of(view, *node)
+    ))
 }
 
 fn fix_slowness(timing: &TimingStatus) -> Option<String> {
