@@ -226,6 +226,80 @@ async fn write_until(
     Ok(stats)
 }
 
+/// Runs `load` while the nodes are stopped for three quarters of the time.
+async fn throttled<T>(
+    cluster: &Cluster,
+    load: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let throttle = async || -> anyhow::Result<()> {
+        loop {
+            for (signal, millis) in [(Signal::STOP, 15), (Signal::CONT, 5)] {
+                cluster.nodes().iter().try_for_each(|it| it.signal(signal))?;
+                hold(Duration::from_millis(millis)).await;
+            }
+        }
+    };
+    let result = tokio::select! {
+        Err(error) = throttle() => Err(error),
+        result = load => result,
+    };
+    cluster.nodes().iter().try_for_each(|it| it.resume())?;
+    result
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn http_clients_that_retry_immediately_get_a_bounded_number_of_rejections()
+-> anyhow::Result<()> {
+    const CLIENTS: u32 = 400;
+    const SECONDS: u32 = 4;
+    let cluster = Cluster::start(ClusterOptions {
+        partitions: 8,
+        is_secure: false,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let client = async |timeout_ms: u32| {
+        let put = Request::put("/v1/kv/hot", vec![1; 16 << 10])
+            .header("KV-Timeout-Ms", timeout_ms.to_string());
+        let (mut wire, began, mut statuses) =
+            (Wire::new(cluster.node(0).client_address()), Instant::now(), Vec::new());
+        while began.elapsed().as_secs() < SECONDS.into() {
+            if let Exchange::Responded(reply) = wire.exchange(&put, REQUEST_DEADLINE).await {
+                statuses.push((reply.status, reply.problem().map(|it| it.code)));
+            }
+        }
+        statuses
+    };
+    let overload = async {
+        // The capacity depends on the machine and the build.
+        for timeout_ms in [1000, 400, 150, 50] {
+            let responses =
+                futures_util::future::join_all((0..CLIENTS).map(|_| client(timeout_ms)))
+                    .await
+                    .concat();
+            let count = |response| responses.iter().filter(|it| **it == response).count() as u32;
+            let (written, rejected) =
+                (count((204, None)), count((503, Some(ProblemCode::Overloaded))));
+            println!(
+                "{timeout_ms} ms: {written} written and {rejected} rejected of {}",
+                responses.len()
+            );
+            if rejected > CLIENTS {
+                // Beyond a hundred a second, a rejection takes at least half of its timeout.
+                ensure!(
+                    written > 0
+                        && rejected
+                            < 100 * (SECONDS + 2) + CLIENTS * (2000 * SECONDS / timeout_ms + 1)
+                );
+                return Ok(());
+            }
+        }
+        bail!("there was no overload")
+    };
+    throttled(&cluster, overload).await?;
+    cluster.finish()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_overloaded_cluster_rejects_the_puts_that_would_be_late() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions {
@@ -244,14 +318,6 @@ async fn an_overloaded_cluster_rejects_the_puts_that_would_be_late() -> anyhow::
         value_bytes: 100,
         key_prefix,
     });
-    let throttle = async || -> anyhow::Result<()> {
-        loop {
-            for (signal, millis) in [(Signal::STOP, 15), (Signal::CONT, 5)] {
-                cluster.nodes().iter().try_for_each(|it| it.signal(signal))?;
-                hold(Duration::from_millis(millis)).await;
-            }
-        }
-    };
     let overload = async {
         // The capacity depends on the machine and the build.
         let mut rate = 4000.0;
@@ -266,11 +332,7 @@ async fn an_overloaded_cluster_rejects_the_puts_that_would_be_late() -> anyhow::
             rate *= 2.0;
         }
     };
-    let report = tokio::select! {
-        Err(error) = throttle() => return Err(error),
-        report = overload => report?,
-    };
-    cluster.nodes().iter().try_for_each(|it| it.resume())?;
+    let report = throttled(&cluster, overload).await?;
     let unknown = report.errors.values().sum::<u64>() - report.retryable;
     ensure!(unknown < report.retryable.min(report.operations), "{report:?}");
     cluster.finish()
