@@ -6,14 +6,15 @@ use kvapi::{PutOptions, Ttl};
 use loadgen::{Client, Completion, Operation, Schedule};
 
 use super::{NODES, failures};
-use crate::cases::Run;
+use crate::cases::{FIXED_MEMORY, Run};
 use crate::cluster::{Cluster, metric};
 use crate::session::Load;
 
 const CALLS: usize = 256;
 
 pub fn run(run: &mut Run, tag: &str) -> Result<()> {
-    let cluster = Cluster::ringkv(&run.session.config, &[])?;
+    // A small block cache fills early, so that it does not look like a leak.
+    let cluster = Cluster::ringkv(&run.session.config, &FIXED_MEMORY)?;
     let mut rates = Vec::new();
     for quarter in 1..=4 {
         let (client, ttl) = (cluster.client()?, Ttl::Millis(run.sizes.ttl.as_millis().try_into()?));
