@@ -33,6 +33,8 @@ pub const KV_IDEMPOTENCY_WINDOW: HeaderName = HeaderName::from_static("kv-idempo
 pub const KV_IDEMPOTENT_REPLAY: HeaderName = HeaderName::from_static("kv-idempotent-replay");
 /// When the value expires, in Unix milliseconds.
 pub const KV_EXPIRES_AT: HeaderName = HeaderName::from_static("kv-expires-at");
+/// In the response to `GET /v1/ring`: the cluster time, in Unix milliseconds.
+pub const KV_TIME_MS: HeaderName = HeaderName::from_static("kv-time-ms");
 
 /// Content type of a value stored without one.
 pub const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";

@@ -1,5 +1,51 @@
 //! Timestamps, shared by the server's hints and the command line.
 
+use std::time::{Instant, UNIX_EPOCH};
+
+use http::HeaderMap;
+use http::header::DATE;
+
+use crate::headers::KV_TIME_MS;
+
+/// A `Date` header is rounded down to the second, and may be cached for another.
+const DATE_LAG_MS_MAX: u64 = 2000;
+
+/// Another machine's clock, which was read once. It continues on the monotonic clock, so it can only fall behind.
+#[derive(Clone, Copy, Debug)]
+pub struct RemoteClock {
+    unix_ms: u64,
+    read_at: Instant,
+}
+
+impl RemoteClock {
+    /// Creates a clock that shows this time now.
+    #[must_use]
+    pub fn at(unix_ms: u64) -> Self {
+        Self { unix_ms, read_at: Instant::now() }
+    }
+
+    /// The current time in Unix milliseconds.
+    #[must_use]
+    pub fn now_ms(self) -> u64 {
+        self.unix_ms
+            .saturating_add(u64::try_from(self.read_at.elapsed().as_millis()).unwrap_or(u64::MAX))
+    }
+
+    /// Nodes before version 0.4.0 send only `Date`. If the local clock agrees with it, that is more precise.
+    pub(crate) fn of_response(headers: &HeaderMap, local_ms: u64) -> Self {
+        let text = |name| headers.get(name)?.to_str().ok();
+        let by_date = || {
+            let date =
+                httpdate::parse_http_date(text(DATE)?).ok()?.duration_since(UNIX_EPOCH).ok()?;
+            Some(date.as_secs() * 1000)
+                .filter(|it| !(*it..it + DATE_LAG_MS_MAX).contains(&local_ms))
+        };
+        Self::at(
+            text(KV_TIME_MS).and_then(|it| it.parse().ok()).or_else(by_date).unwrap_or(local_ms),
+        )
+    }
+}
+
 /// Formats Unix milliseconds as a UTC time, to the second.
 #[must_use]
 pub fn utc(unix_ms: u64) -> String {
@@ -12,7 +58,7 @@ pub fn utc(unix_ms: u64) -> String {
 
 /// The current time in Unix milliseconds.
 pub fn now_ms() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    let since = std::time::SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
@@ -32,6 +78,18 @@ fn civil(days: u64) -> (u64, u64, u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_local_clock_is_used_only_if_it_agrees_with_an_older_node() {
+        let mut headers =
+            HeaderMap::from_iter([(DATE, "Thu, 01 Jan 1970 00:01:00 GMT".parse().unwrap())]);
+        let times = |headers: &HeaderMap| {
+            [5, 60_700, 900_000].map(|it| RemoteClock::of_response(headers, it).unix_ms)
+        };
+        assert_eq!(times(&headers), [60_000, 60_700, 60_000]);
+        headers.insert(KV_TIME_MS, 77.into());
+        assert_eq!(times(&headers), [77; 3]);
+    }
 
     #[test]
     fn times_are_formatted_in_utc_to_the_second() {

@@ -110,8 +110,10 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         None => Progress::of_bytes(None, "read"),
     };
     let ((sender, mut chunks), (end, ended)) = (mpsc::channel(1), oneshot::channel());
+    let (runtime, client) = (tokio::runtime::Handle::current(), globals.client());
+    let read_clock = Box::new(move || Ok(runtime.block_on(client.clock())?));
     std::thread::spawn(move || {
-        let mut sink = Sink::new(sender);
+        let mut sink = Sink::new(sender, (!is_dry).then(|| sink::LazyClock::new(read_clock)));
         let read = match url {
             Some(url) => redis::read(&url, args.pattern.as_deref(), &mut sink),
             None => file::read(&args, &mut sink),

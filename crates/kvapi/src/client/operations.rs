@@ -28,6 +28,7 @@ use crate::headers::{
 };
 use crate::history::History;
 use crate::kv::{LocateAnswer, RingDocument};
+use crate::moment::{RemoteClock, now_ms};
 use crate::paths::{KEY_BYTES_MAX, KeyPathError, kv_path, locate_path};
 
 /// The least time between two refreshes of the ring that failures cause.
@@ -207,6 +208,15 @@ impl Client {
     /// Returns a handle that is [pinned](Client::pinned_to) to the cluster and history of the
     /// responding node. The handle is not pinned if the node is too old to report them.
     pub async fn pin(&self) -> Result<Self, ClientError> {
+        Ok(Self { pinned: History::of_response(&self.ring_headers().await?), ..self.clone() })
+    }
+
+    /// Reads the cluster's clock, by which keys expire.
+    pub async fn clock(&self) -> Result<RemoteClock, ClientError> {
+        Ok(RemoteClock::of_response(&self.ring_headers().await?, now_ms()))
+    }
+
+    async fn ring_headers(&self) -> Result<HeaderMap, ClientError> {
         let call = Call {
             method: Method::GET,
             uri: Uri::from_static(RING_PATH),
@@ -217,8 +227,7 @@ impl Client {
             learns_leader: false,
             avoided: Vec::new(),
         };
-        let pinned = History::of_response(self.call(&call).await?.headers());
-        Ok(Self { pinned, ..self.clone() })
+        Ok(self.call(&call).await?.into_parts().0.headers)
     }
 
     /// Fetches and verifies the ring, and uses it for routing. Each node is queried once. An older

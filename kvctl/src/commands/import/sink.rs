@@ -1,12 +1,13 @@
 //! The destination of an import source. It groups keys into chunks for the cluster, and counts
 //! skipped keys.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use kvapi::batch::{BATCH_OPS_MAX, BatchOp, OpKind, TtlField, is_media_type};
 use kvapi::claim::is_marker;
-use kvapi::moment::now_ms;
+use kvapi::moment::{RemoteClock, now_ms};
 use kvapi::paths::encode_key64;
 use kvapi::{KEY_BYTES_MAX, Ttl, VALUE_BYTES_MAX_CAP, bulk};
 use serde_json::json;
@@ -114,6 +115,10 @@ impl fmt::Display for Tally {
     }
 }
 
+/// The cluster's clock. It is read on first use, so that invalid input is reported even without a cluster.
+pub type LazyClock =
+    LazyCell<Result<RemoteClock, Failure>, Box<dyn FnOnce() -> Result<RemoteClock, Failure>>>;
+
 /// Collects entries into chunks, and blocks while the cluster is behind. The default sink discards
 /// the entries.
 #[derive(Default)]
@@ -125,11 +130,18 @@ pub struct Sink {
     bytes: usize,
     /// `None` while the input is only being validated.
     sender: Option<mpsc::Sender<Chunk>>,
+    /// `None` if nothing is written.
+    clock: Option<LazyClock>,
 }
 
 impl Sink {
-    pub fn new(sender: mpsc::Sender<Chunk>) -> Self {
-        Self { sender: Some(sender), ..Self::default() }
+    pub fn new(sender: mpsc::Sender<Chunk>, clock: Option<LazyClock>) -> Self {
+        Self { sender: Some(sender), clock, ..Self::default() }
+    }
+
+    /// Returns the time by which keys expire.
+    pub fn now_ms(&self) -> Result<u64, Failure> {
+        self.clock.as_deref().map_or_else(|| Ok(now_ms()), |it| it.clone().map(RemoteClock::now_ms))
     }
 
     /// Adds a warning, ignoring duplicates.
@@ -144,7 +156,7 @@ impl Sink {
             self.tally.notes.insert("skipped the marker of a restore or mirror".to_owned());
             return Ok(());
         }
-        if matches!(ttl, Some(Ttl::Until(at_ms)) if at_ms <= now_ms()) {
+        if matches!(ttl, Some(Ttl::Until(at_ms)) if at_ms <= self.now_ms()?) {
             self.tally.expired += 1;
             return Ok(());
         }

@@ -11,7 +11,7 @@ use http::header::{ACCEPT, ALLOW, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, VA
 use http::request::Parts;
 use http::{Extensions, Method, StatusCode};
 use kvapi::client::RING_PATH;
-use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_PARTITION, KV_RING_EPOCH};
+use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_PARTITION, KV_RING_EPOCH, KV_TIME_MS};
 use kvapi::{KeyPath, KnownVersions, LocateAnswer, ProblemCode, RingDocument};
 use kvcore::Revision;
 use placement::Epoch;
@@ -82,7 +82,8 @@ pub struct RingParams {
 
 /// Get the current ring and the list of nodes.
 ///
-/// With `Accept: application/octet-stream`, the response is the ring's canonical binary encoding.
+/// With `Accept: application/octet-stream`, the response is the ring's canonical binary encoding. The header
+/// `KV-Time-Ms` has the cluster time, in Unix milliseconds.
 #[utoipa::path(
     get,
     path = RING_PATH,
@@ -128,10 +129,12 @@ pub async fn ring(
         return Ok(not_modified(view.epoch()));
     }
     let rendered = app.rendered_ring.of(&view);
-    Ok(match wants_canonical_bytes(&headers) {
+    let mut response = match wants_canonical_bytes(&headers) {
         true => ring_response(rendered.epoch, CONTENT_TYPE_DEFAULT, rendered.canonical.clone()),
         false => ring_response(rendered.epoch, "application/json", rendered.json.clone()),
-    })
+    };
+    response.headers_mut().insert(KV_TIME_MS, decimal(service.clock_ms()));
+    Ok(response)
 }
 
 /// Responds with the ring of `epoch`: the current ring, or a ring that a plan retains for rollback.

@@ -8,7 +8,6 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
-use kvapi::moment::now_ms;
 use kvapi::{Ttl, VALUE_BYTES_MAX_CAP};
 use kvinput::quoted;
 use kvredis::{Database, hash};
@@ -214,7 +213,7 @@ impl Source {
         found: Vec<ScannedKey>,
         sink: &mut Sink,
     ) -> Result<Vec<Vec<u8>>, Stop> {
-        let (expiry, since_ms) = self.expiry_command();
+        let (expiry, since_ms) = self.expiry_command(sink)?;
         let commands = found.iter().flat_map(|it| {
             let read = match it.is_hash {
                 true => command("HGETALL", &it.key),
@@ -262,7 +261,7 @@ impl Source {
         if !is_whole && matches!(read, Read::Value(_)) && self.read_pieces(&found)?.0 != read {
             read = Read::Changed;
         }
-        let (expiry, since_ms) = self.expiry_command();
+        let (expiry, since_ms) = self.expiry_command(sink)?;
         let expiry = command(expiry, &found.key).query(&mut self.redis)?;
         self.store(found, read, Some((since_ms, expiry)), sink)
     }
@@ -326,11 +325,11 @@ impl Source {
     }
 
     /// Returns the command that reads a key's expiry, and the time that its reply is relative to.
-    fn expiry_command(&self) -> (&'static str, u64) {
+    fn expiry_command(&self, sink: &Sink) -> Result<(&'static str, u64), Stop> {
         if self.commands.has_expire_time == Some(true) {
-            ("PEXPIRETIME", 0)
+            Ok(("PEXPIRETIME", 0))
         } else {
-            ("PTTL", now_ms())
+            Ok(("PTTL", sink.now_ms().map_err(Stop::Other)?))
         }
     }
 
