@@ -181,6 +181,23 @@ groups:
           summary: An older kvctl has taken a backup or run a mirror that may contain parts of transactions.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvbackupwithoutcut
 
+      # Allows for a daily backup that takes up to six hours. Adapt it to your schedule.
+      - alert: RingkvBackupOld
+        expr: min by (cluster, job) (ringkv_backup_age_seconds) > 30 * 3600
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The last complete backup began more than 30 hours ago.
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvbackupold
+
+      - alert: RingkvNoBackup
+        expr: max by (cluster, job) (ringkv_ring_epoch) unless max by (cluster, job) (ringkv_backup_age_seconds)
+        for: 30h
+        labels: { severity: warning }
+        annotations:
+          summary: The cluster has no complete backup on record.
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvnobackup
+
       # One hour gives the node time to rebuild the data from another replica, which clears the alarm.
       - alert: RingkvUnreadableData
         expr: max by (cluster, job, instance) (ringkv_alarms_active{code="unreadable-data"}) > 0

@@ -180,6 +180,7 @@ tests:
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="tls-optional"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="forked-epoch"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="backup-without-cut"}', values: '0 1x1600' }
+      - { series: 'ringkv_backup_age_seconds{job="ringkv", instance="n1"}', values: '86400+60x1600' }
       - { series: 'ringkv_membership_available{job="ringkv", instance="n1"}', values: '0x1600' }
       - { series: 'ringkv_partitions_under_replicated{job="ringkv", instance="n1"}', values: '3x1600' }
       - { series: 'ringkv_plan_moves{job="ringkv", instance="n1", stage="blocked"}', values: '2x1600' }
@@ -197,6 +198,7 @@ tests:
       - <<: *firing
         eval_time: 25h
         exp_samples:
+          - { labels: '{alertname="RingkvBackupOld"}', value: 1 }
           - { labels: '{alertname="RingkvBackupWithoutCut"}', value: 1 }
           - { labels: '{alertname="RingkvCopiesDiffer"}', value: 1 }
           - { labels: '{alertname="RingkvDuplicateNode"}', value: 1 }
@@ -299,3 +301,15 @@ tests:
         eval_time: 11m
         exp_samples:
           - { labels: '{instance="lasting", limit="level0_files"}', value: 1 }
+
+  - name: only a cluster that was never backed up has no backup
+    interval: 1m
+    input_series:
+      - { series: 'ringkv_ring_epoch{job="ringkv", cluster="new"}', values: '1x1900' }
+      - { series: 'ringkv_ring_epoch{job="ringkv", cluster="saved"}', values: '1x1900' }
+      - { series: 'ringkv_backup_age_seconds{job="ringkv", cluster="saved"}', values: '60x1900' }
+    promql_expr_test:
+      - expr: count by (cluster) (ALERTS{alertstate="firing", alertname="RingkvNoBackup"})
+        eval_time: 31h
+        exp_samples:
+          - { labels: '{cluster="new"}', value: 1 }

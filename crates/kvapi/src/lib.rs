@@ -24,6 +24,7 @@ pub mod headers;
 pub mod history;
 pub mod hot_keys;
 pub mod kv;
+pub mod last_backup;
 pub mod moment;
 pub mod multiplex;
 pub mod paths;

@@ -168,6 +168,8 @@ impl Level {
     pub const STALL_REPORTS: Self = Self(16);
     /// Nodes compare their latencies, and leaderships avoid sick and leaving nodes.
     pub const NODE_HEALTH: Self = Self(16);
+    /// The cluster records the time of its last backup.
+    pub const BACKUP_REPORTS: Self = Self(16);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::WOUND_WAIT;

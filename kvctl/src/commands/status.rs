@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use comfy_table::Cell;
 use kvapi::admin::{RedundancyStatus, USAGE_PATH, Usage};
+use kvapi::last_backup::{LAST_BACKUP_PATH, LastBackup};
 use kvapi::plans::{MoveStage, PlanPhase};
 use kvapi::{
     Alarm, Client, ClientError, ClusterStatus, NodeCondition, NodeInfo, NodeStage, NodeStatus,
@@ -35,21 +36,24 @@ struct Report {
     status: ClusterStatus,
     /// Nodes of version 0.2.0 do not report usage.
     usage: Option<Usage>,
+    /// Needs feature level 16.
+    last_backup: Option<LastBackup>,
 }
 
 impl Report {
     async fn fetch(client: &Client) -> Result<Self, ClientError> {
-        let (status, usage) = tokio::join!(client.status(), client.ask(USAGE_PATH));
-        Ok(Self { status: status?, usage: usage.ok() })
+        let (status, usage, last_backup) =
+            tokio::join!(client.status(), client.ask(USAGE_PATH), client.ask(LAST_BACKUP_PATH));
+        Ok(Self { status: status?, usage: usage.ok(), last_backup: last_backup.ok() })
     }
 
-    /// Returns the report without the sizes, which change with every write.
+    /// Returns the report without the sizes and ages, which change all the time.
     fn without_sizes(&self) -> Self {
         let mut status = self.status.clone();
         for info in status.nodes.iter_mut().filter_map(|node| node.info.as_mut()) {
             (info.data_bytes, info.disk_total) = (0, 0);
         }
-        Self { status, usage: None }
+        Self { status, usage: None, last_backup: None }
     }
 }
 
@@ -60,6 +64,8 @@ struct Document<'a> {
     cluster: Option<&'a ClusterStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     usage: Option<Usage>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_backup: Option<LastBackup>,
     /// The nodes at the endpoints, if the cluster is not bootstrapped yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     nodes: Vec<Surveyed<'a>>,
@@ -95,6 +101,7 @@ fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
             initialised: true,
             cluster: Some(status),
             usage: report.usage,
+            last_backup: report.last_backup,
             nodes: Vec::new(),
             hint: status.hint.as_deref(),
         }),
@@ -102,7 +109,7 @@ fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
     }
 }
 
-fn screen(globals: &Globals, Report { status, usage }: &Report) -> String {
+fn screen(globals: &Globals, Report { status, usage, last_backup }: &Report) -> String {
     let availability = &status.availability;
     let mut text = match availability.is_full {
         true => unwrapped_entry("available", &availability.now),
@@ -117,6 +124,7 @@ fn screen(globals: &Globals, Report { status, usage }: &Report) -> String {
     text.push_str(&nodes(globals, status));
     text.push('\n');
     text.extend(usage.map(data_line));
+    text.extend(last_backup.map(backup_line));
     text.push_str(&cluster_lines(status));
     text.push_str(&plan_lines(status));
     if !status.redis_rejected.is_empty() {
@@ -127,6 +135,16 @@ fn screen(globals: &Globals, Report { status, usage }: &Report) -> String {
     let alarm = |alarm: &Alarm| entry("alarm", &format!("{}: {}", alarm.code, alarm.detail));
     text.extend(status.alarms.iter().map(alarm));
     text
+}
+
+fn backup_line(last: LastBackup) -> String {
+    match last.age_ms.zip(last.began_ms) {
+        Some((age_ms, began_ms)) => entry(
+            "backup",
+            &format!("{} old, from {}", kvapi::words::span(age_ms), output::utc(began_ms)),
+        ),
+        None => entry("backup", "none on record"),
+    }
 }
 
 fn nodes(globals: &Globals, status: &ClusterStatus) -> String {
@@ -343,6 +361,7 @@ async fn show_uninitialised(
             initialised: false,
             cluster: None,
             usage: None,
+            last_backup: None,
             nodes,
             hint,
         });

@@ -129,6 +129,12 @@ fn change_plans(
         ClusterCommand::SetUpAccess { id, token } => Ok(state.access_tokens.set_up(id, token)),
         ClusterCommand::CreateAccessToken { id, token } => state.access_tokens.create(id, token),
         ClusterCommand::RevokeAccessToken(id) => Ok(state.access_tokens.revoke(id)),
+        ClusterCommand::RecordBackup { began_ms, at_ms } => {
+            // A time in the future would hide that backups have stopped.
+            state.last_backup_ms =
+                state.last_backup_ms.filter(|it| *it <= at_ms).max(Some(began_ms.min(at_ms)));
+            Ok(ClusterOutcome::Done)
+        }
         ClusterCommand::Scrub { at_ms } => {
             let last = state.scrub_requested_ms;
             // From feature level 4 the timestamp always increases, so the request counts as new

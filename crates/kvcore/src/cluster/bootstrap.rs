@@ -142,6 +142,7 @@ pub fn bootstrap_state(bootstrap: &BootstrapSpec) -> Result<ClusterState, Bootst
         rate_limits: BTreeMap::new(),
         access_tokens: AccessTokens::default(),
         recent_outcomes: RecentOutcomes::default(),
+        last_backup_ms: None,
     })
 }
 

@@ -135,6 +135,11 @@ pub enum ClusterCommand {
     KeepLaterRing(Box<ClusterState>),
     /// Applies a command, unless an earlier attempt with the same ID was applied.
     Idempotent(Box<IdempotentCommand>),
+    /// Records a complete backup, unless a newer backup is on record.
+    RecordBackup {
+        began_ms: u64,
+        at_ms: u64,
+    },
 }
 
 impl ClusterCommand {
@@ -150,6 +155,7 @@ impl ClusterCommand {
             | Self::RecordSignals { at_ms, .. }
             | Self::Recover { at_ms, .. }
             | Self::RecoverPartitions(RecoveryProposal { at_ms, .. })
+            | Self::RecordBackup { at_ms, .. }
             | Self::Scrub { at_ms } => *at_ms = now_ms,
             Self::Register(_)
             | Self::SetHealth(_)
@@ -181,6 +187,7 @@ impl ClusterCommand {
             Self::SetMaintenance { .. } | Self::ChooseGroup0 { .. } | Self::Recover { .. } => {
                 Level::REPAIRS
             }
+            Self::RecordBackup { .. } => Level::BACKUP_REPORTS,
             Self::Scrub { .. } => Level::SCRUBS,
             Self::SetRateLimit { .. }
             | Self::SetUpAccess { .. }

@@ -127,6 +127,9 @@ pub struct ClusterState {
     /// The outcomes of recent operator commands, so that a retry is not applied again.
     #[serde(with = "Since::<14>")]
     pub recent_outcomes: RecentOutcomes,
+    /// When the newest complete backup began, in Unix milliseconds.
+    #[serde(with = "Since::<16>")]
+    pub last_backup_ms: Option<u64>,
 }
 
 /// The record of a node that left the cluster.

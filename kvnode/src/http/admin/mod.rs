@@ -6,6 +6,7 @@ pub(crate) mod compaction;
 pub(crate) mod cuts;
 mod databases;
 pub(crate) mod hot_keys;
+pub(crate) mod last_backup;
 pub(crate) mod maintenance;
 pub(crate) mod plans;
 pub(crate) mod probes;

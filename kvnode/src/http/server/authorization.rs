@@ -13,6 +13,7 @@ use http::{HeaderMap, Method};
 use kvapi::ProblemCode;
 use kvapi::contents::CONTENTS_PATH;
 use kvapi::cuts::{CUTS_PATH, RELEASE_CUT_PATH, RENEW_CUT_PATH};
+use kvapi::last_backup::LAST_BACKUP_PATH;
 use kvapi::token::Token;
 
 use super::app::App;
@@ -34,6 +35,7 @@ pub fn required_permission(method: &Method, path: &str) -> Option<Permission<'st
         CONTENTS_PATH if is_read => Some(Permission::Read(b"")),
         // A backup needs no more than its reads do. The handler checks for an instant cut.
         CUTS_PATH | RENEW_CUT_PATH | RELEASE_CUT_PATH => Some(Permission::Read(b"")),
+        LAST_BACKUP_PATH if !is_read => Some(Permission::Read(b"")),
         _ if path.starts_with("/v1/admin/") => {
             Some(if is_read { Permission::View } else { Permission::Admin })
         }

@@ -30,8 +30,8 @@ use super::extract::{NoParams, Params};
 use super::problem::{method_not_allowed, no_such_path};
 use crate::frontend::auth::Permission;
 use crate::http::admin::{
-    backup, cluster, compaction, cuts, hot_keys, maintenance, plans, probes, rate_limits, recovery,
-    scrub, tokens, ui,
+    backup, cluster, compaction, cuts, hot_keys, last_backup, maintenance, plans, probes,
+    rate_limits, recovery, scrub, tokens, ui,
 };
 use crate::http::kv::{batch, keys, multiplex, ring, scan, txn, watch};
 use constraints::{constrain, constrain_bodies};
@@ -116,6 +116,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(cuts::take_cut))
         .routes(routes!(cuts::renew_cut))
         .routes(routes!(cuts::release_cut))
+        .routes(routes!(last_backup::last_backup, last_backup::report_backup))
         .routes(routes!(maintenance::maintain))
         .routes(routes!(maintenance::set_read_only))
         .routes(routes!(maintenance::finish_upgrade))

@@ -212,6 +212,7 @@ async fn a_token_that_reads_all_keys_may_take_a_cut_but_not_an_instant_cut() {
     for (request, body, allowed) in [
         ("POST /v1/admin/cuts", "{}", &["keys", "admin"][..]),
         ("POST /v1/admin/cuts", r#"{"instant":true}"#, &["admin"][..]),
+        ("POST /v1/admin/last-backup", r#"{"began_ms":7}"#, &["keys", "admin"][..]),
         ("POST /v1/admin/cuts/renew", cut, &["keys", "admin"][..]),
         ("POST /v1/admin/cuts/release", cut, &["keys", "admin"][..]),
     ] {

@@ -89,6 +89,10 @@ const GAUGES: &[(&str, &str)] = &[
         "ringkv_background_bytes_per_second_limit",
         "The rate that the pacer allows background work; infinite without clients.",
     ),
+    (
+        "ringkv_backup_age_seconds",
+        "Time since the last complete backup began. Absent before the first backup.",
+    ),
     ("ringkv_backup_cuts_kept", "Cuts that this node keeps for backups in progress."),
     ("ringkv_backup_hold_seconds", "How long this node's last attempt at a cut held writes."),
     ("ringkv_log_retained_bytes", "Bytes of Raft log kept on disk for replicas that are behind."),

@@ -172,3 +172,14 @@ fn a_state_with_oversized_groups_is_invalid() {
     state.group0 = many_members(next + 500);
     assert_eq!(state.check(), too_many);
 }
+
+#[test]
+fn the_last_backup_is_the_newest_and_never_in_the_future() {
+    let mut log = Log::new(3);
+    for (began_ms, at_ms, recorded) in
+        [(50, 60, 50), (40, 70, 50), (u64::MAX, 900, 900), (75, 80, 75)]
+    {
+        assert_eq!(log.submit(ClusterCommand::RecordBackup { began_ms, at_ms }), done());
+        assert_eq!(log.state.last_backup_ms, Some(recorded));
+    }
+}
