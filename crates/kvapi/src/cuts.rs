@@ -31,6 +31,8 @@ pub const KV_CUT: HeaderName = HeaderName::from_static("kv-cut");
 pub const NO_CUT: &str = "none";
 /// The partition was read without a cut, although transactions have written to it.
 pub const CUT_NEEDED: &str = "needed";
+/// The hint of a replica that has dropped a cut for lack of disk space.
+pub const CUT_SPACE_HINT: &str = "free disk space on this node";
 
 /// A request to take a cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

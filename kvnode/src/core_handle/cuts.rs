@@ -12,6 +12,8 @@ use kvcore::partition::transaction::CutId;
 use placement::PartitionId;
 use storage::ReadPoint;
 
+use super::space_lease::{DiskSample, SpaceLease};
+
 /// The most cuts that are kept. The least recently used cut makes way.
 const CUTS_MAX: usize = 8;
 /// How many released cuts are remembered, because a follower may apply a cut after its release.
@@ -24,32 +26,58 @@ pub struct KeptCuts(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     cuts: HashMap<CutId, KeptCut>,
-    released: VecDeque<CutId>,
+    /// Each with whether it was dropped for lack of disk space.
+    released: VecDeque<(CutId, bool)>,
+    /// The leases of cuts and of readers. A reader may outlive its cut.
+    leases: Vec<Arc<SpaceLease>>,
 }
 
 #[derive(Debug)]
 struct KeptCut {
     points: HashMap<PartitionId, Arc<ReadPoint>>,
     used_at: Instant,
-    /// The most free disk space that was seen since the cut was taken.
-    free_bytes_max: u64,
+    lease: Arc<SpaceLease>,
 }
 
 impl KeptCuts {
     /// Keeps a read point at which the partition's replica is at the cut.
     pub(crate) fn keep(&self, cut: CutId, partition: PartitionId, point: Arc<ReadPoint>) {
         let mut state = self.lock();
-        if state.released.contains(&cut) {
+        let State { cuts, released, leases } = &mut *state;
+        if released.iter().any(|(it, _)| *it == cut) {
             return;
         }
-        let new = || KeptCut { points: HashMap::new(), used_at: Instant::now(), free_bytes_max: 0 };
-        state.cuts.entry(cut).or_insert_with(new).points.insert(partition, point);
+        let new = || KeptCut {
+            points: HashMap::new(),
+            used_at: Instant::now(),
+            lease: add_lease(leases),
+        };
+        cuts.entry(cut).or_insert_with(new).points.insert(partition, point);
     }
 
     /// Returns a partition's read point, and renews the cut.
-    pub(crate) fn point(&self, cut: CutId, partition: PartitionId) -> Option<Arc<ReadPoint>> {
+    pub(crate) fn point(
+        &self,
+        cut: CutId,
+        partition: PartitionId,
+    ) -> Option<(Arc<ReadPoint>, Arc<SpaceLease>)> {
         self.renew(cut);
-        self.lock().cuts.get(&cut)?.points.get(&partition).cloned()
+        let state = self.lock();
+        let kept = state.cuts.get(&cut)?;
+        Some((Arc::clone(kept.points.get(&partition)?), Arc::clone(&kept.lease)))
+    }
+
+    /// Returns a lease for a read without a cut.
+    pub(crate) fn new_lease(&self) -> Arc<SpaceLease> {
+        add_lease(&mut self.lock().leases)
+    }
+
+    pub(crate) fn has_leases(&self) -> bool {
+        !self.lock().leases.is_empty()
+    }
+
+    pub(crate) fn was_dropped_for_space(&self, cut: CutId) -> bool {
+        self.lock().released.contains(&(cut, true))
     }
 
     pub(crate) fn renew(&self, cut: CutId) {
@@ -62,8 +90,8 @@ impl KeptCuts {
     pub(crate) fn release(&self, cut: CutId) {
         let mut state = self.lock();
         state.released.truncate(RELEASED_MAX - 1);
-        state.released.push_front(cut);
         let points = state.cuts.remove(&cut);
+        state.released.push_front((cut, points.as_ref().is_some_and(|it| it.lease.is_revoked())));
         // The core threads must not wait for the points to be dropped.
         drop(state);
         drop(points);
@@ -74,21 +102,15 @@ impl KeptCuts {
         self.lock().cuts.len()
     }
 
-    /// Returns the cuts to drop, each with the reason.
-    ///
-    /// If the disk is low on space, `growth_max` is how much free space may have been lost since a
-    /// cut was taken. A cluster that is already low on space can so still be backed up.
-    pub(crate) fn to_drop(
-        &self,
-        free_bytes: u64,
-        growth_max: Option<u64>,
-    ) -> Vec<(CutId, &'static str)> {
+    /// Updates the leases. Returns the cuts to drop, each with the reason.
+    pub(crate) fn to_drop(&self, disk: DiskSample) -> Vec<(CutId, &'static str)> {
         let mut state = self.lock();
-        let mut cuts: Vec<_> = state.cuts.iter_mut().collect();
-        cuts.sort_by_key(|(_, kept)| kept.used_at.elapsed());
-        let reason = |(rank, (cut, kept)): (usize, (&CutId, &mut KeptCut))| {
-            kept.free_bytes_max = kept.free_bytes_max.max(free_bytes);
-            let reason = if growth_max.is_some_and(|it| kept.free_bytes_max - free_bytes > it) {
+        state.leases.retain(|it| Arc::strong_count(it) > 1);
+        state.leases.iter().for_each(|it| it.update(disk));
+        let mut cuts: Vec<_> = state.cuts.iter().collect();
+        cuts.sort_by_key(|(_, kept)| std::cmp::Reverse(kept.used_at));
+        let reason = |(rank, (cut, kept)): (usize, (&CutId, &KeptCut))| {
+            let reason = if kept.lease.is_revoked() {
                 "the disk is low on space"
             } else if kept.used_at.elapsed() >= CUT_IDLE_TIMEOUT {
                 "its backup has stopped"
@@ -105,4 +127,10 @@ impl KeptCuts {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn add_lease(leases: &mut Vec<Arc<SpaceLease>>) -> Arc<SpaceLease> {
+    let lease = Arc::default();
+    leases.push(Arc::clone(&lease));
+    lease
 }

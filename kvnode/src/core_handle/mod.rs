@@ -11,6 +11,7 @@ mod inbox;
 mod peer_input;
 pub(crate) mod recoveries;
 mod reply;
+pub(crate) mod space_lease;
 
 use std::sync::Arc;
 use std::time::Duration;

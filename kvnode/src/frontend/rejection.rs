@@ -109,7 +109,10 @@ pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
         | RequestError::CutFailed { partition } => {
             problem(ProblemCode::Overloaded).with_partition(partition).with_hint("kvctl status")
         }
-        RequestError::NoCut { partition } => {
+        RequestError::NoCut { partition, lacked_space: true } => problem(ProblemCode::NotFound)
+            .with_partition(partition)
+            .with_hint(kvapi::cuts::CUT_SPACE_HINT),
+        RequestError::NoCut { partition, lacked_space: false } => {
             problem(ProblemCode::NotFound).with_partition(partition)
         }
         RequestError::RateLimited(_) => {

@@ -12,6 +12,7 @@ use storage::snapshot::Snapshots;
 use storage::{Database, DiskGuard, WriteMeter};
 use tokio::sync::watch;
 
+use crate::core_handle::space_lease::DiskSample;
 use crate::core_handle::{Activity, CoreHandle, KeptCuts};
 use crate::observability::alarms::AlarmCondition;
 use crate::observability::log_once::LogOnce;
@@ -57,7 +58,11 @@ pub(super) async fn watch_disk(
         let check = move || {
             let unflushed = database.unflushed_bytes();
             let (free_space, headroom) = (disk.check(unflushed)?, disk.headroom(unflushed)?);
-            drop_cuts(&cuts, &disk, free_space)?;
+            if cuts.has_leases() {
+                let (free_bytes, written_bytes) =
+                    (disk.space()?.available, database.written_bytes());
+                drop_cuts(&cuts, DiskSample { free_bytes, headroom, written_bytes });
+            }
             if database.is_short_of_space() {
                 drop_idle_snapshots(&snapshots, free_space, headroom);
             }
@@ -90,17 +95,12 @@ pub(super) async fn watch_disk(
     }
 }
 
-/// Drops the cuts that are idle, or that keep too much data on a disk that is low on space.
-fn drop_cuts(cuts: &KeptCuts, disk: &DiskGuard, free_space: FreeSpace) -> std::io::Result<()> {
-    if cuts.count() == 0 {
-        return Ok(());
-    }
-    let growth_max = (free_space != FreeSpace::Enough).then(|| disk.reserve() / 8);
-    for (cut, reason) in cuts.to_drop(disk.space()?.available, growth_max) {
+/// Drops the cuts that are idle, or that keep too much data on disk.
+fn drop_cuts(cuts: &KeptCuts, disk: DiskSample) {
+    for (cut, reason) in cuts.to_drop(disk) {
         cuts.release(cut);
         tracing::warn!(%cut, "dropped the cut of a backup, because {reason}");
     }
-    Ok(())
 }
 
 fn drop_idle_snapshots(snapshots: &Snapshots, free_space: FreeSpace, headroom: DiskHeadroom) {

@@ -26,6 +26,7 @@ use super::contents::{Contents, ContentsRequest, CutChoice};
 use super::request::Write;
 use super::route::{ATTEMPT_TIMEOUT, no_leader};
 use super::{RequestOptions, Router};
+use crate::core_handle::space_lease::SpaceLease;
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
@@ -50,6 +51,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for polling a lagging replica or a missing leader. Also the shortest sleep of a
 /// throttled reader.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum record bytes in one restore entry. A larger record gets an entry of its own.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
@@ -88,6 +90,8 @@ impl Router {
         let permit = timeout_at(deadline.into(), Arc::clone(semaphore).acquire_owned()).await;
         let Ok(Ok(permit)) = permit else { return Err(RequestError::Overloaded) };
         let (database, group) = (self.store.database.clone(), GroupId::of_partition(partition));
+        let (kept, lease) = kept.unzip();
+        let lease = lease.unwrap_or_else(|| self.store.core.cuts().new_lease());
         let opened = tokio::task::spawn_blocking(move || {
             let point = kept.unwrap_or_else(|| Arc::new(database.read_point()));
             point.replica(group).map(|replica| replica.map(|it| (point, it)))
@@ -104,7 +108,7 @@ impl Router {
         let clock_ms = progress.state.wall_ms();
         let (chunks, unsent) = mpsc::channel(CHUNKS_MAX);
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(forward(unsent, sender));
+        tokio::spawn(forward(unsent, sender, lease));
         let reader = Reader {
             store: self.store.clone(),
             point,
@@ -129,7 +133,7 @@ impl Router {
         cut: CutId,
         partition: PartitionId,
         deadline: Instant,
-    ) -> Result<Arc<ReadPoint>, RequestError> {
+    ) -> Result<(Arc<ReadPoint>, Arc<SpaceLease>), RequestError> {
         let cuts = self.store.core.cuts();
         if let Some(point) = cuts.point(cut, partition) {
             return Ok(point);
@@ -138,7 +142,10 @@ impl Router {
         // published that index.
         self.catch_up(partition, true, deadline).await?;
         sleep(POLL_INTERVAL).await;
-        cuts.point(cut, partition).ok_or(RequestError::NoCut { partition })
+        cuts.point(cut, partition).ok_or_else(|| RequestError::NoCut {
+            partition,
+            lacked_space: cuts.was_dropped_for_space(cut),
+        })
     }
 
     /// Checks that this node has a replica. If `is_linearizable`, waits until that has applied every
@@ -237,17 +244,28 @@ impl Router {
     }
 }
 
-/// Forwards chunks until the client disconnects or stalls. The reader then finds its channel
+/// Forwards chunks until the client disconnects or stalls, or the lease is revoked. The reader then finds its channel
 /// closed.
-async fn forward(mut chunks: mpsc::Receiver<Bytes>, client: mpsc::Sender<Bytes>) {
+async fn forward(
+    mut chunks: mpsc::Receiver<Bytes>,
+    client: mpsc::Sender<Bytes>,
+    lease: Arc<SpaceLease>,
+) {
     loop {
         let chunk = tokio::select! {
             chunk = chunks.recv() => chunk,
             () = client.closed() => None,
         };
         let Some(chunk) = chunk else { return };
-        if client.send_timeout(chunk, STALL_MAX).await.is_err() {
-            return;
+        let revoked = async {
+            while !lease.is_revoked() {
+                sleep(LEASE_POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = revoked => return tracing::warn!("stopped a backup's read, because the disk is low on space"),
+            sent = client.send_timeout(chunk, STALL_MAX) => if sent.is_err() { return },
         }
     }
 }

@@ -79,7 +79,7 @@ pub enum RequestError {
     Locked { partition: PartitionId, is_overdue: bool },
     /// This node's replica does not have the requested cut.
     #[error("this node does not have the cut of partition {partition}")]
-    NoCut { partition: PartitionId },
+    NoCut { partition: PartitionId, lacked_space: bool },
     /// A partition has not finished its steps of a cut in time.
     #[error("partition {partition} could not be cut before its hold on writes lapsed")]
     CutFailed { partition: PartitionId },

@@ -227,6 +227,12 @@ impl Database {
         }
     }
 
+    /// Returns the size of all records written since the store was opened.
+    #[must_use]
+    pub fn written_bytes(&self) -> u64 {
+        self.written().bytes
+    }
+
     pub(crate) fn written(&self) -> Written {
         self.compaction_work().written
     }
