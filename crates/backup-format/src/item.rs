@@ -121,6 +121,12 @@ impl Item {
         self.position.cmp(&other.position).then_with(|| self.key().cmp(other.key()))
     }
 
+    /// Returns a copy that does not keep its chunk in memory.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        Self { position: self.position, bytes: Bytes::copy_from_slice(&self.bytes) }
+    }
+
     /// Returns the encoded item.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {

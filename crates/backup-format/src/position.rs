@@ -4,7 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use placement::key_hash;
+use placement::{key_hash, key_tag};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -24,6 +24,13 @@ impl Position {
         let second = xxh3_64_with_seed(key, Self::SEED);
         Self(u128::from(key_hash(key)) << 64 | u128::from(second))
     }
+
+    /// Returns the range of the positions that share this position's first bits, up to 128.
+    #[must_use]
+    pub fn prefix(self, bits: u8) -> Range {
+        let bits = bits.min(BITS_MAX);
+        Range { first: self.0 & Range { first: 0, bits }.mask(), bits }
+    }
 }
 
 /// All positions with a common bit prefix. Serialized as that prefix, such as `0110`.
@@ -41,7 +48,7 @@ pub struct Range {
 #[error("invalid range `{0}`: expected up to 128 binary digits")]
 pub struct RangeError(String);
 
-const BITS_MAX: u8 = 128;
+pub(crate) const BITS_MAX: u8 = 128;
 
 impl Range {
     /// All positions.
@@ -56,6 +63,24 @@ impl Range {
         assert!(count.is_power_of_two() && index < count, "no range {index} of {count}");
         let bits = count.ilog2() as u8;
         Self { first: (index as u128).unbounded_shl(u32::from(BITS_MAX - bits)), bits }
+    }
+
+    /// Returns a range that contains all keys with this prefix. It is narrow only if the prefix has a tag.
+    #[must_use]
+    pub fn of_prefix(prefix: &[u8]) -> Self {
+        key_tag(prefix).map_or(Self::ALL, |_| Position::of(prefix).prefix(BITS_MAX / 2))
+    }
+
+    /// Returns the narrowest range that contains a key.
+    #[must_use]
+    pub fn of_key(key: &[u8]) -> Self {
+        Position::of(key).prefix(BITS_MAX)
+    }
+
+    /// Returns whether all positions of this range are lower than those of `other`.
+    #[must_use]
+    pub fn precedes(self, other: Self) -> bool {
+        self.end().is_some_and(|end| end <= other.start())
     }
 
     #[must_use]

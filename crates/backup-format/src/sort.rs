@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use crate::item::{Item, StreamElement};
+use crate::position::BITS_MAX;
 
 /// The memory overhead of an item beyond its encoded bytes.
 const OVERHEAD_BYTES: usize = 64;
@@ -21,12 +22,24 @@ const READ_BYTES: usize = 64 << 10;
 /// file, which disappears with the process.
 #[derive(Debug)]
 pub struct Sorter {
+    order: Order,
     memory_bytes_max: usize,
     directory: PathBuf,
     items: Vec<Item>,
     bytes: usize,
     file: Option<File>,
     runs: Vec<Run>,
+}
+
+/// Orders items by this many bits of their positions, and then by key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Order(u8);
+
+impl Order {
+    fn compare(self, left: &Item, right: &Item) -> std::cmp::Ordering {
+        let prefix = |item: &Item| item.position().prefix(self.0).start();
+        prefix(left).cmp(&prefix(right)).then_with(|| left.key().cmp(right.key()))
+    }
 }
 
 /// A sorted part of the temporary file.
@@ -39,6 +52,7 @@ struct Run {
 /// An iterator over the sorted records.
 #[derive(Debug)]
 pub struct Sorted {
+    order: Order,
     in_memory: std::vec::IntoIter<Item>,
     file: Option<File>,
     runs: Vec<Run>,
@@ -48,13 +62,14 @@ pub struct Sorted {
 
 #[derive(Debug, PartialEq, Eq)]
 struct Next {
+    order: Order,
     item: Item,
     run: usize,
 }
 
 impl Ord for Next {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.item.order(&other.item).then(self.run.cmp(&other.run))
+        self.order.compare(&self.item, &other.item).then(self.run.cmp(&other.run))
     }
 }
 
@@ -69,6 +84,7 @@ impl Sorter {
     #[must_use]
     pub fn new(memory_bytes_max: usize, directory: PathBuf) -> Self {
         Self {
+            order: Order(BITS_MAX),
             memory_bytes_max,
             directory,
             items: Vec::new(),
@@ -78,13 +94,26 @@ impl Sorter {
         }
     }
 
-    /// Adds a record.
+    /// Sorts by partition and then by key, as a node stores records, instead of by position. The number of partitions is a
+    /// power of two.
+    #[must_use]
+    pub fn by_key(self, partitions: usize) -> Self {
+        Self { order: Order(partitions.ilog2() as u8), ..self }
+    }
+
+    /// Adds a record, like [`Sorter::extend`].
+    pub fn push(&mut self, item: Item) -> io::Result<()> {
+        self.extend([item])
+    }
+
+    /// Adds records.
     ///
     /// # Errors
-    /// When a temporary file cannot be written.
-    pub fn push(&mut self, item: Item) -> io::Result<()> {
-        self.bytes += item.as_bytes().len() + OVERHEAD_BYTES;
-        self.items.push(item);
+    /// When a temporary file cannot be written. [`Sorter::finish`] then still returns all records, but add no more.
+    pub fn extend(&mut self, items: impl IntoIterator<Item = Item>) -> io::Result<()> {
+        self.items.extend(
+            items.into_iter().inspect(|item| self.bytes += item.as_bytes().len() + OVERHEAD_BYTES),
+        );
         if self.bytes > self.memory_bytes_max {
             self.write_run()?;
         }
@@ -105,7 +134,8 @@ impl Sorter {
         self.sort();
         let (count, file, runs) = (self.runs.len(), self.file, self.runs);
         let in_memory = self.items.into_iter();
-        let mut sorted = Sorted { in_memory, file, runs, next: BinaryHeap::new() };
+        let mut sorted =
+            Sorted { order: self.order, in_memory, file, runs, next: BinaryHeap::new() };
         for run in 0..=count {
             sorted.advance(run)?;
         }
@@ -113,7 +143,7 @@ impl Sorter {
     }
 
     fn sort(&mut self) {
-        self.items.sort_unstable_by(|left, right| left.order(right));
+        self.items.sort_unstable_by(|left, right| self.order.compare(left, right));
     }
 
     fn write_run(&mut self) -> io::Result<()> {
@@ -124,11 +154,12 @@ impl Sorter {
             none => none.insert(tempfile::tempfile_in(&self.directory)?),
         };
         let mut writer = BufWriter::with_capacity(1 << 20, file);
-        for item in self.items.drain(..) {
+        for item in &self.items {
             writer.write_all(item.as_bytes())?;
             unread.end += item.as_bytes().len() as u64;
         }
         writer.flush()?;
+        self.items.clear();
         self.bytes = 0;
         self.runs.push(Run { buffered: Bytes::new(), unread });
         Ok(())
@@ -142,7 +173,7 @@ impl Sorted {
             Some((run, file)) => run.next(file)?,
             None => self.in_memory.next(),
         };
-        self.next.extend(item.map(|item| Reverse(Next { item, run })));
+        self.next.extend(item.map(|item| Reverse(Next { order: self.order, item, run })));
         Ok(())
     }
 }
@@ -151,7 +182,7 @@ impl Iterator for Sorted {
     type Item = io::Result<Item>;
 
     fn next(&mut self) -> Option<io::Result<Item>> {
-        let Reverse(Next { item, run }) = self.next.pop()?;
+        let Reverse(Next { item, run, .. }) = self.next.pop()?;
         Some(self.advance(run).map(|()| item))
     }
 }
