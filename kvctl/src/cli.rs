@@ -8,6 +8,7 @@ use std::future::Future;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Builder;
 
 use self::guesses::Correction;
@@ -102,7 +103,7 @@ pub enum Command {
     Batch(batch::Args),
     /// Run the operations in a file as one transaction.
     Txn(txn::Args),
-    /// Create, list, verify and prune backups.
+    /// Create, list, verify, export and prune backups.
     Backup(backup::Args),
     /// Restore a backup into an empty cluster.
     Restore(restore::Args),
@@ -232,6 +233,9 @@ fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Fa
 }
 
 fn block_on_all_cores(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    // These commands open many connections. They adapt if the limit cannot be raised.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     block_on_runtime(Builder::new_multi_thread(), command)
 }
 
@@ -243,7 +247,10 @@ fn block_on_runtime(
         .enable_all()
         .build()
         .map_err(|error| Failure::new(Exit::CheckFailed, format!("cannot start: {error}")))?;
-    runtime.block_on(command)
+    let done = runtime.block_on(command);
+    // A thread may be blocked on a full pipe or a hung mount.
+    runtime.shutdown_timeout(std::time::Duration::from_secs(2));
+    done
 }
 
 /// Returns the help text if `error` means that a subcommand is missing. clap counts endpoints from

@@ -9,6 +9,12 @@ use crate::progress::Progress;
 #[derive(Debug)]
 pub struct Stderr;
 
+impl Stderr {
+    pub fn shared() -> std::sync::Arc<dyn backup::Observer> {
+        std::sync::Arc::new(Self)
+    }
+}
+
 impl backup::Observer for Stderr {
     fn note(&self, message: &str) {
         output::note(message);

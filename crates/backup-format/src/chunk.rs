@@ -55,13 +55,17 @@ impl ChunkFile {
         let mut plain = Vec::with_capacity(MAGIC.len() + length);
         plain.extend_from_slice(MAGIC);
         items.iter().for_each(|item| plain.extend_from_slice(item.as_bytes()));
-        let bytes = zstd::bulk::compress(&plain, COMPRESSION);
+        Self::compress(&plain)
+    }
+
+    pub(crate) fn compress(plain: &[u8]) -> Self {
+        let bytes = zstd::bulk::compress(plain, COMPRESSION);
         let bytes = Bytes::from(bytes.expect("the buffer fits the worst-case compressed size"));
         Self { id: ChunkId::of(&bytes), bytes }
     }
 
-    /// Verifies that `file` is the chunk `id`, and decodes its items.
-    pub fn unpack(id: ChunkId, file: &[u8]) -> Result<Vec<Item>, ChunkError> {
+    /// Verifies that `file` is the chunk `id`, and returns its contents after `magic`.
+    pub(crate) fn decompress(id: ChunkId, file: &[u8], magic: &[u8]) -> Result<Bytes, ChunkError> {
         let found = ChunkId::of(file);
         if found != id {
             return Err(ChunkError::Checksum { found });
@@ -71,11 +75,15 @@ impl ChunkFile {
         let packed =
             zstd::stream::read::Decoder::with_buffer(file).map_err(|_| ChunkError::Format)?;
         packed.take(UNPACKED_BYTES_MAX).read_to_end(&mut plain).map_err(|_| ChunkError::Format)?;
-        let mut plain = Bytes::from(plain);
-        if !plain.starts_with(MAGIC) {
-            return Err(ChunkError::Format);
+        match plain.starts_with(magic) {
+            true => Ok(Bytes::from(plain).slice(magic.len()..)),
+            false => Err(ChunkError::Format),
         }
-        let _ = plain.split_to(MAGIC.len());
+    }
+
+    /// Verifies that `file` is the chunk `id`, and decodes its items.
+    pub fn unpack(id: ChunkId, file: &[u8]) -> Result<Vec<Item>, ChunkError> {
+        let mut plain = Self::decompress(id, file, MAGIC)?;
         let mut items = Vec::new();
         while !plain.is_empty() {
             match StreamElement::take(&mut plain) {
@@ -93,6 +101,12 @@ impl ChunkId {
     pub fn of(file: &[u8]) -> Self {
         let digest = ring::digest::digest(&ring::digest::SHA256, file);
         Self(digest.as_ref().try_into().expect("a SHA-256 digest has 32 bytes"))
+    }
+
+    /// Returns the first 64 bits.
+    #[must_use]
+    pub fn fingerprint(self) -> u64 {
+        u64::from_be_bytes(std::array::from_fn(|index| self.0[index]))
     }
 }
 

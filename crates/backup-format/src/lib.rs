@@ -4,7 +4,7 @@
 //! Each record has a [`Position`] derived from the hashes of its key. Records are sorted by
 //! position and split into [`Range`]s, independently of their partitions ([`Cutter`]). A range is
 //! stored as a base chunk with all its records, plus patches with later changes ([`layers`]). A
-//! [`Manifest`] lists the ranges; a backup exists only once its manifest does.
+//! [`Manifest`] lists the ranges, or their [`Page`]s; a backup exists only once its manifest does.
 //!
 //! This crate uses no clock and no network: callers supply the records and store the files. Only
 //! [`Sorter`] uses the disk, for data that does not fit in memory.
@@ -16,6 +16,7 @@ mod item;
 pub mod layers;
 pub mod layout;
 mod manifest;
+mod page;
 mod position;
 pub mod retention;
 mod sort;
@@ -26,7 +27,8 @@ pub use digest::{ContentDigest, Sum};
 pub use item::{
     Content, END_BYTES, Item, MalformedItem, StreamElement, encode, encode_end, encode_keepalive,
 };
-pub use manifest::{CutKind, Layer, Manifest, ManifestError, PartitionPoint, RangeEntry};
+pub use manifest::{CutKind, Manifest, ManifestError, PartitionPoint};
+pub use page::{Layer, Page, RangeEntry};
 pub use position::{Position, Range, RangeError};
 pub use sort::{Sorted, Sorter};
 

@@ -3,13 +3,19 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::chunk::ChunkId;
+use crate::chunk::{ChunkFile, ChunkId};
 use crate::digest::ContentDigest;
+use crate::layout::FileSizes;
+use crate::page::{Page, RangeEntry};
 use crate::position::Range;
 
-const FORMAT: u32 = 1;
+/// A manifest without pages keeps the format that all releases read.
+const FORMAT_WITHOUT_PAGES: u32 = 1;
+const FORMAT: u32 = 2;
+/// A finished manifest itself lists at most this fraction of a page.
+const INLINE_DIVISOR: usize = 16;
 /// The number of SHA-256 hex digits in the name: enough to detect accidental corruption.
-const NAME_DIGITS: usize = 12;
+pub(crate) const NAME_DIGITS: usize = 12;
 
 /// The description of one backup, stored as JSON. Earlier releases ignore unknown fields, so a
 /// field that a restore does not need keeps the format version.
@@ -39,7 +45,13 @@ pub struct Manifest {
     /// Whether the backup is known to be at risk of having only a part of a transaction.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_split_transactions: bool,
-    /// All ranges with records, in order.
+    /// Whether the times are the cluster's, rather than those of the machine that wrote the backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_cluster_time: bool,
+    /// The pages that list the first ranges with records, in order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pages: Vec<Page>,
+    /// The ranges that follow those in the pages.
     pub ranges: Vec<RangeEntry>,
 }
 
@@ -89,24 +101,6 @@ pub struct PartitionPoint {
     pub may_be_old: bool,
 }
 
-/// A range of a backup.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RangeEntry {
-    pub range: Range,
-    /// The digest of the range's records.
-    pub content: ContentDigest,
-    /// The base chunk with all records, followed by the patches, oldest first.
-    pub chunks: Vec<Layer>,
-}
-
-/// A chunk of a range.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Layer {
-    pub id: ChunkId,
-    /// The size of the chunk file.
-    pub bytes: u64,
-}
-
 /// Why a manifest file is invalid.
 #[derive(Debug, Error)]
 pub enum ManifestError {
@@ -128,7 +122,7 @@ impl Manifest {
     #[must_use]
     pub fn new(cluster: String, began_ms: u64) -> Self {
         Self {
-            format: FORMAT,
+            format: FORMAT_WITHOUT_PAGES,
             cluster,
             began_ms,
             ended_ms: began_ms,
@@ -138,13 +132,43 @@ impl Manifest {
             missing_partitions: Vec::new(),
             cut: CutKind::None,
             may_split_transactions: false,
+            has_cluster_time: false,
+            pages: Vec::new(),
             ranges: Vec::new(),
         }
     }
 
+    /// Adds the next range. Returns a page to store, if one is full.
+    #[must_use]
+    pub fn push(&mut self, entry: RangeEntry, sizes: FileSizes) -> Option<ChunkFile> {
+        self.content.merge(&entry.content);
+        self.ranges.push(entry);
+        self.page_if_over(sizes.page_ranges - 1)
+    }
+
+    /// Returns the last page to store, unless few ranges are left.
+    #[must_use]
+    pub fn finish(&mut self, sizes: FileSizes) -> Option<ChunkFile> {
+        self.page_if_over(sizes.page_ranges / INLINE_DIVISOR)
+    }
+
+    fn page_if_over(&mut self, ranges_max: usize) -> Option<ChunkFile> {
+        if self.ranges.len() <= ranges_max {
+            return None;
+        }
+        let (page, file) = Page::pack(&std::mem::take(&mut self.ranges))?;
+        self.format = FORMAT;
+        self.pages.push(page);
+        Some(file)
+    }
+
     /// Adds the manifest of further partitions, which were read at the same cut and follow the
-    /// partitions so far.
-    pub fn append(&mut self, later: Self) {
+    /// partitions so far. May return a page to store.
+    #[must_use]
+    pub fn append(&mut self, later: Self, sizes: FileSizes) -> Option<ChunkFile> {
+        let page =
+            self.page_if_over(if later.pages.is_empty() { sizes.page_ranges - 1 } else { 0 });
+        self.format = self.format.max(later.format);
         if self.cluster.is_empty() {
             self.cluster = later.cluster;
         }
@@ -154,7 +178,21 @@ impl Manifest {
         self.partitions.extend(later.partitions);
         self.missing_partitions.extend(later.missing_partitions);
         self.may_split_transactions |= later.may_split_transactions;
+        self.pages.extend(later.pages);
         self.ranges.extend(later.ranges);
+        page
+    }
+
+    /// Returns the number of ranges, including those in pages.
+    #[must_use]
+    pub fn range_count(&self) -> usize {
+        self.pages.iter().map(|page| page.count).sum::<usize>() + self.ranges.len()
+    }
+
+    /// Returns the partitions that may lack acknowledged writes.
+    #[must_use]
+    pub fn stale_partitions(&self) -> Vec<u32> {
+        self.partitions.iter().filter(|it| it.may_be_old).map(|it| it.partition).collect()
     }
 
     /// Returns the checksum that the file name must end with, and the file contents.
@@ -183,26 +221,30 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Returns the entry whose range covers `range`, if any.
+    /// Returns the page that may have an entry that covers `range`.
     #[must_use]
-    pub fn range_covering(&self, range: Range) -> Option<&RangeEntry> {
-        let after = self.ranges.partition_point(|it| it.range.start() <= range.start());
-        self.ranges[..after].last().filter(|it| it.range.covers(range))
+    pub fn page_for(&self, range: Range) -> Option<&Page> {
+        self.pages
+            .get(self.pages.partition_point(|it| it.last.precedes(range)))
+            .filter(|it| it.may_overlap(range))
     }
 
     fn check(&self) -> Result<(), &'static str> {
         let mut content = ContentDigest::default();
         self.ranges.iter().for_each(|range| content.merge(&range.content));
+        self.pages.iter().for_each(|page| content.merge(&page.content));
         if content != self.content {
             return Err("the digests of the ranges do not add up to the total");
         }
         if self.ranges.iter().any(|range| range.chunks.is_empty()) {
             return Err("a range has no chunk");
         }
-        let are_disjoint = |pair: &[RangeEntry]| {
-            pair[0].range.end().is_some_and(|end| end <= pair[1].range.start())
-        };
-        match self.ranges.windows(2).all(are_disjoint) {
+        let spans = self
+            .pages
+            .iter()
+            .map(|it| (it.first, it.last))
+            .chain(self.ranges.iter().map(|it| (it.range, it.range)));
+        match spans.is_sorted_by(|(_, last), (next, _)| last.precedes(*next)) {
             true => Ok(()),
             false => Err("the ranges overlap"),
         }

@@ -283,8 +283,8 @@ fn a_manifest_round_trips_and_a_modified_manifest_is_rejected() {
     assert_eq!(Manifest::decode(&name, &bytes).unwrap(), manifest);
     let range = manifest.ranges[3].range;
     let (lower, _) = range.halves().unwrap();
-    assert_eq!(manifest.range_covering(lower), Some(&manifest.ranges[3]));
-    assert_eq!(manifest.range_covering(Range::ALL), None);
+    assert_eq!(RangeEntry::covering(&manifest.ranges, lower), Some(&manifest.ranges[3]));
+    assert_eq!(RangeEntry::covering(&manifest.ranges, Range::ALL), None);
 
     let text = String::from_utf8(bytes).unwrap();
     assert!(matches!(
@@ -295,7 +295,7 @@ fn a_manifest_round_trips_and_a_modified_manifest_is_rejected() {
         let name = ChunkId::of(text.as_bytes()).to_string();
         Manifest::decode(&name[..12], text.as_bytes()).unwrap_err().to_string()
     };
-    assert!(rejected(text.replace("\"format\":1", "\"format\":2")).contains("format 2"));
+    assert!(rejected(text.replace("\"format\":1", "\"format\":3")).contains("format 3"));
     assert!(rejected(text.replacen("\"records\":", "\"records\":1", 2)).contains("do not add up"));
     assert!(rejected("{}".to_owned()).contains("format"));
 }
@@ -321,7 +321,7 @@ fn backups_are_kept_by_number_day_and_week() {
     let created_at_ms: Vec<u64> =
         (0..60).map(|number| 20_000 * 24 * hour + number * 12 * hour).collect();
     let kept = |last, daily, weekly| {
-        let retention = Retention { last, daily, weekly };
+        let retention = Retention { last, daily, weekly, within_ms: 0 };
         retention.kept(&created_at_ms).into_iter().collect::<Vec<_>>()
     };
     assert!(kept(0, 0, 0).is_empty());
@@ -330,4 +330,51 @@ fn backups_are_kept_by_number_day_and_week() {
     // Day 20000 was a Friday, so the last of them, 20029, was a Saturday.
     assert_eq!(kept(0, 0, 3), [33, 47, 59]);
     assert_eq!(kept(100, 1, 1).len(), 60);
+    assert_eq!(
+        Retention { within_ms: 25 * hour, ..Retention::default() }.kept(&created_at_ms),
+        [57, 58, 59].into()
+    );
+}
+
+#[test]
+fn the_pages_of_merged_parts_have_every_range_in_order() {
+    let sizes = crate::layout::FileSizes { range_bytes: 1, page_ranges: 32 };
+    let entry = |index| RangeEntry {
+        range: Range::part(index, 128),
+        content: ContentDigest { records: 1, ..ContentDigest::default() },
+        chunks: vec![Layer::of(&ChunkFile::pack(&[]))],
+    };
+    let (mut whole, mut files) = (Manifest::new("c".to_owned(), 5), Vec::new());
+    for indexes in [0..1, 1..3, 3..68, 68..68, 68..126, 126..128] {
+        let mut part = Manifest::new("c".to_owned(), 5);
+        files.extend(indexes.filter_map(|index| part.push(entry(index), sizes)));
+        files.extend(part.finish(sizes));
+        files.extend(whole.append(part, sizes));
+    }
+    let (checksum, bytes) = whole.encode();
+    assert!(bytes.starts_with(b"{\"format\":2,"));
+    let whole = Manifest::decode(&checksum, &bytes).unwrap();
+    assert_eq!((whole.range_count(), whole.content.records, whole.ranges.len()), (128, 128, 2));
+    for wanted in (0..126).map(entry) {
+        let page = whole.page_for(wanted.range).unwrap();
+        let file = &files.iter().find(|it| it.id == page.chunk.id).unwrap().bytes;
+        assert_eq!(RangeEntry::covering(&page.unpack(file).unwrap(), wanted.range), Some(&wanted));
+        assert!(crate::Page { count: 99, ..page.clone() }.unpack(file).is_err());
+    }
+}
+
+#[test]
+fn records_are_sorted_by_partition_and_key_even_if_they_cannot_spill() {
+    let items: Vec<_> =
+        (0..500).map(|number| Item::new(format!("k{number}").as_bytes(), None)).collect();
+    let directory = tempfile::tempdir().unwrap();
+    let mut spilling = Sorter::new(1000, directory.path().to_owned()).by_key(4);
+    items.iter().for_each(|item| spilling.push(item.clone()).unwrap());
+    let mut failing = Sorter::new(1000, directory.path().join("missing")).by_key(4);
+    assert!(failing.extend(items.clone()).is_err());
+    let mut wanted = items;
+    wanted.sort_by_key(|it| (placement::key_hash(it.key()) >> 62, it.key().to_vec()));
+    for sorter in [spilling, failing] {
+        assert_eq!(sorter.finish().unwrap().map(Result::unwrap).collect::<Vec<_>>(), wanted);
+    }
 }

@@ -1,114 +1,167 @@
 //! Finds the backups in a target and loads their manifests.
 
-use std::collections::HashMap;
+use std::sync::Arc;
 
 use backup_format::Manifest;
-use backup_format::layout::{CHUNKS, MANIFESTS, manifest_path};
+use backup_format::layout::{MANIFESTS, cluster_in, manifest_path};
 use kvapi::ErrorKind;
-
-use crate::target::Target;
+use kvapi::moment::utc;
 
 use crate::Error;
+use crate::health::State;
+use crate::target::{Target, TargetFile};
+use crate::tasks::run_blocking;
 
-/// The size in bytes of each chunk in a target, by chunk name.
-#[derive(Debug)]
-pub struct Chunks(pub HashMap<String, u64>);
+/// The length of the time at the start of a name.
+const TIME_CHARACTERS: usize = 16;
+/// A larger file without a backup's name is not examined.
+const RENAMED_BYTES_MAX: u64 = 256 << 20;
 
-impl Chunks {
-    /// Lists the chunks in a target.
-    pub async fn of(target: &Target) -> Result<Self, Error> {
-        Ok(Self(
-            target.list(CHUNKS).await?.into_iter().map(|file| (file.name, file.bytes)).collect(),
-        ))
-    }
-
-    /// Returns the number of a backup's chunks that are missing or have the wrong size.
-    pub fn missing(&self, manifest: &Manifest) -> usize {
-        let needed = manifest.ranges.iter().flat_map(|range| &range.chunks);
-        needed.filter(|chunk| self.0.get(&chunk.id.to_string()) != Some(&chunk.bytes)).count()
-    }
-}
-
-/// A backup in a listing.
-#[derive(Debug)]
-pub struct Entry {
+/// A backup whose manifest has been loaded. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    pub(crate) target: Target,
     pub name: String,
-    /// The manifest, or the reason why it cannot be read.
-    pub manifest: Result<Manifest, String>,
-    /// Number of chunks that are missing or have the wrong size.
-    pub chunks_missing: usize,
+    pub manifest: Arc<Manifest>,
 }
 
-/// Lists all backups in a target, oldest first, without reading any chunk.
-pub async fn list(target: &Target) -> Result<Vec<Entry>, Error> {
-    let chunks = Chunks::of(target).await?;
-    let mut entries = Vec::new();
-    for name in names(target).await? {
-        let manifest = load(target, &name).await?;
-        let chunks_missing = manifest.as_ref().map_or(0, |it| chunks.missing(it));
-        entries.push(Entry { name, manifest, chunks_missing });
+impl Backup {
+    pub(crate) async fn open(target: &Target, name: String) -> Result<Self, Error> {
+        let manifest = load(target, &name)
+            .await?
+            .ok_or_else(|| not_found(target, Some(&name)))?
+            .map_err(|reason| {
+                let message = format!("invalid manifest for backup {name}: {reason}");
+                Error::other(message)
+                    .with_hint("specify an older backup; `kvctl backup ls` lists them")
+            })?;
+        Ok(Self { target: target.clone(), name, manifest })
     }
-    Ok(entries)
 }
 
-/// Returns the names of all backups in a target, oldest first.
-pub async fn names(target: &Target) -> Result<Vec<String>, Error> {
-    let files = target.list(MANIFESTS).await?.into_iter();
-    let names = files.filter_map(|file| file.name.strip_suffix(".json").map(str::to_owned));
-    let mut names: Vec<String> = names.collect();
-    // Each name begins with the backup's start time.
-    names.sort();
-    // That time has a resolution of one second, so break ties with `began_ms` from the manifests.
-    let is_tie = |one: &String, other: &String| one.split('-').next() == other.split('-').next();
-    for tied in names.chunk_by_mut(is_tie).filter(|tied| tied.len() > 1) {
-        let mut began_ms = HashMap::new();
-        for name in tied.iter() {
-            began_ms.insert(name.clone(), load(target, name).await?.ok().map(|it| it.began_ms));
-        }
-        tied.sort_by_key(|name| began_ms[name]);
-    }
-    Ok(names)
-}
-
-/// Loads a backup's manifest. The outer error is an I/O failure; the inner error is a missing or
-/// invalid manifest.
-pub async fn load(target: &Target, name: &str) -> Result<Result<Manifest, String>, Error> {
-    Ok(match target.read(&manifest_path(name)).await? {
-        None => Err("the manifest was deleted while it was being read".to_owned()),
-        Some(bytes) => Manifest::decode(name, &bytes).map_err(|error| error.to_string()),
-    })
-}
-
-/// Finds the backup with this name, or the newest backup. Without a name, all backups in the target
-/// must belong to one cluster.
-pub async fn find(target: &Target, name: Option<&str>) -> Result<(String, Manifest), Error> {
-    let mut found = names(target).await?;
-    if let Some(name) = name {
-        found.retain(|it| it == name);
-    }
-    let Some(newest) = found.pop() else {
-        let message = match name {
-            Some(name) => format!("backup {name} not found in {target}"),
-            None => format!("no backups found in {target}"),
+/// Returns the manifest files, oldest first, with the names of their backups.
+pub async fn manifests(target: &Target) -> Result<Vec<TargetFile>, Error> {
+    let second_of = |unix_ms| utc(unix_ms).replace(['-', ':'], "");
+    let mut found = Vec::new();
+    for file in target.list(MANIFESTS).await? {
+        let Some(name) = file.name.strip_suffix(".json").map(str::to_owned) else { continue };
+        let file = TargetFile { name, ..file };
+        let named = cluster_in(&file.name).map(|_| file.name[..TIME_CHARACTERS].to_owned());
+        let second = match named {
+            Some(second) if second <= second_of(file.modified_ms) => second,
+            None if !is_renamed_manifest(target, &file).await? => continue,
+            Some(_) | None => second_of(load_time(target, &file).await?),
         };
-        let hint = format!("kvctl backup ls {target}");
-        return Err(Error::new(ErrorKind::NotFound, message).with_hint(hint));
-    };
-    let manifest = load(target, &newest).await?.map_err(|reason| {
-        let message = format!("invalid manifest for backup {newest}: {reason}");
-        Error::other(message).with_hint("specify an older backup; `kvctl backup ls` lists them")
-    })?;
-    if name.is_none() {
-        // A name has the form `TIME-CLUSTER-CHECKSUM`.
-        let cluster_of = |name: &str| name.split('-').nth(1).map(str::to_owned);
-        if found.iter().any(|other| cluster_of(other) != cluster_of(&newest)) {
-            let message =
-                format!("{target} contains backups of several clusters: specify a backup name");
-            let hint = format!("kvctl backup ls {target}");
-            return Err(Error::invalid(message).with_hint(hint));
-        }
+        found.push((second, 0, file));
     }
-    Ok((newest, manifest))
+    found.sort_by(|one, other| one.0.cmp(&other.0));
+    for tied in found.chunk_by_mut(|one, other| one.0 == other.0).filter(|tied| tied.len() > 1) {
+        for (_, began_ms, file) in tied.iter_mut() {
+            *began_ms = load_time(target, file).await?;
+        }
+        tied.sort_by_key(|(_, began_ms, file)| (*began_ms, file.name.clone()));
+    }
+    Ok(found.into_iter().map(|(_, _, file)| file).collect())
+}
+
+/// Returns when a backup began, as far as that is plausible. Earlier releases recorded the time of `kvctl`'s machine.
+fn plausible_time(manifest: &Manifest, file: &TargetFile) -> u64 {
+    if manifest.has_cluster_time {
+        manifest.began_ms
+    } else {
+        manifest.began_ms.min(file.modified_ms)
+    }
+}
+
+async fn load_time(target: &Target, file: &TargetFile) -> Result<u64, Error> {
+    Ok(load(target, &file.name)
+        .await?
+        .and_then(Result::ok)
+        .map_or(file.modified_ms, |it| plausible_time(&it, file)))
+}
+
+/// A file that cannot be examined counts as a manifest, so that its chunks are not pruned.
+async fn is_renamed_manifest(target: &Target, file: &TargetFile) -> Result<bool, Error> {
+    if file.bytes > RENAMED_BYTES_MAX {
+        return Ok(true);
+    }
+    let Ok(bytes) =
+        target.try_read(&manifest_path(&file.name)).await?.map(Option::unwrap_or_default)
+    else {
+        return Ok(true);
+    };
+    Ok(bytes
+        .strip_prefix(b"{\"format\":")
+        .and_then(|it| it.get(1..))
+        .is_some_and(|it| it.starts_with(b",\"cluster\":")))
+}
+
+/// Loads a manifest, or returns `None` if it does not exist. The inner error is an unreadable or invalid manifest.
+pub async fn load(
+    target: &Target,
+    name: &str,
+) -> Result<Option<Result<Arc<Manifest>, String>>, Error> {
+    let (read, name) = (target.try_read(&manifest_path(name)).await?.transpose(), name.to_owned());
+    run_blocking(move || {
+        read.map(|bytes| {
+            Manifest::decode(&name, &bytes?).map(Arc::new).map_err(|it| it.to_string())
+        })
+    })
+    .await
+}
+
+/// Returns whether a backup's name refers to the cluster with this ID.
+fn is_of_cluster(name: &str, cluster: &str) -> bool {
+    cluster_in(name).is_some_and(|it| cluster.starts_with(it))
+}
+
+/// Checks that a named backup exists, or returns the name of the newest backup. That needs a backup of `cluster`, or a
+/// target with the backups of only one cluster.
+pub async fn resolve(
+    target: &Target,
+    name: Option<&str>,
+    cluster: Option<&str>,
+) -> Result<String, Error> {
+    let found = manifests(target)
+        .await?
+        .into_iter()
+        .map(|it| it.name)
+        .filter(|it| name.is_none_or(|name| it == name));
+    let (own, others): (Vec<_>, Vec<_>) =
+        found.partition(|it| cluster.is_some_and(|id| is_of_cluster(it, id)));
+    let mut found = if own.is_empty() { others } else { own };
+    let newest = found.pop().ok_or_else(|| not_found(target, name))?;
+    if found.iter().any(|other| cluster_in(other) != cluster_in(&newest)) {
+        let message =
+            format!("{target} contains backups of several clusters: specify a backup name");
+        return Err(Error::invalid(message).with_hint(format!("kvctl backup ls {target}")));
+    }
+    Ok(newest)
+}
+
+/// Returns this cluster's newest backup that was complete, or else its newest backup. Falls back to a backup of another
+/// cluster, from which this cluster may have been restored.
+pub async fn best_backup(target: &Target, cluster: &str) -> Result<Option<Backup>, Error> {
+    let (own, others): (Vec<_>, Vec<_>) =
+        manifests(target).await?.into_iter().partition(|it| is_of_cluster(&it.name, cluster));
+    let mut fallback = None;
+    for file in if own.is_empty() { others } else { own }.into_iter().rev() {
+        let Some(Ok(manifest)) = load(target, &file.name).await? else { continue };
+        let backup = Backup { target: target.clone(), name: file.name, manifest };
+        if State::if_intact(&backup.manifest) == State::Complete {
+            return Ok(Some(backup));
+        }
+        fallback = fallback.or(Some(backup));
+    }
+    Ok(fallback)
+}
+
+pub fn not_found(target: &Target, name: Option<&str>) -> Error {
+    let message = match name {
+        Some(name) => format!("backup {name} not found in {target}"),
+        None => format!("no backups found in {target}"),
+    };
+    Error::new(ErrorKind::NotFound, message).with_hint(format!("kvctl backup ls {target}"))
 }
 
 #[cfg(test)]
@@ -124,7 +177,7 @@ mod tests {
             let (name, bytes) =
                 backup_format::layout::name_and_bytes(&manifest, &kvapi::moment::utc(began_ms));
             target.write(&manifest_path(&name), bytes.into()).await.unwrap();
-            assert_eq!(find(&target, None).await.unwrap().0, name);
+            assert_eq!(resolve(&target, None, None).await.unwrap(), name);
         }
     }
 }

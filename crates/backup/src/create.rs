@@ -4,40 +4,44 @@
 //! a new cut is abandoned, and the [`Writer`] reuses its chunks in the next pass. Several
 //! processes can share a backup as a [`job`].
 
-mod cut;
+mod base;
+pub(crate) mod cut;
+mod destination;
 pub(crate) mod job;
 mod pass;
+mod restarts;
 mod writer;
 
-use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use backup_format::Manifest;
-use backup_format::layout::{manifest_path, name_and_bytes};
+use backup_format::layout::FileSizes;
 use kvapi::claim::MIRROR_KEY;
-use kvapi::moment::{now_ms, utc};
+use kvapi::last_backup::{BackupReport, LAST_BACKUP_PATH};
 use kvapi::{Client, ErrorKind, GetOptions};
 use serde::{Deserialize, Serialize};
 
+use super::health::State;
 use super::lock::{Lock, LockKind};
 use super::restore::reject_unfinished_restore;
 use super::source::{ReadError, Source};
 use super::target::Target;
+use super::tasks::unless_cancelled;
 use crate::{Error, Observer, Part};
 
 use cut::CutKeeper;
+use destination::Destination;
 use job::Worker;
 use pass::{Pass, UNAVAILABLE_HINT};
-use writer::{Destination, Writer};
-
-/// How often a backup starts over with a new cut. A rolling restart costs at most one cut for each
-/// node.
-const RESTARTS_MAX: u32 = 100;
+use restarts::Restarts;
+use writer::Writer;
 
 /// What a process has backed up.
 #[derive(Debug)]
 pub enum Finished {
-    Backup(Box<Created>),
+    Backup(Created),
     /// This process's part is stored. There is no backup until the remaining parts are.
     Part {
         /// The numbers of the remaining parts.
@@ -51,7 +55,7 @@ pub enum Finished {
 #[derive(Debug)]
 pub struct Created {
     pub name: String,
-    pub manifest: Manifest,
+    pub manifest: Arc<Manifest>,
     /// Bytes that this process has written to the target, excluding the manifest.
     pub written: u64,
 }
@@ -68,6 +72,9 @@ pub struct CreateOptions<'a> {
     pub job: Option<Job<'a>>,
     /// Number of partitions that are read at a time. By default it follows the nodes and the cores.
     pub concurrency: Option<usize>,
+    /// How long to wait for a prune.
+    pub lock_timeout: Duration,
+    pub sizes: FileSizes,
 }
 
 /// A process's role in a shared backup.
@@ -92,7 +99,7 @@ pub enum Consistency {
 
 /// Backs up a cluster.
 ///
-/// `cancelled` is first polled once the target is locked. If it completes, the cut and the lock are
+/// `cancelled` is first polled before the target is locked. If it completes, the cut and the lock are
 /// released, and its output is returned as the error.
 pub async fn create<E: From<Error>>(
     source: Source,
@@ -120,37 +127,60 @@ pub async fn create<E: From<Error>>(
         }
         checked => checked?,
     }
-    let lock = Lock::acquire(target, LockKind::Create, observer).await?;
+    let (lock, client) =
+        (Arc::new(Lock::new(target, LockKind::Create, observer)), source.client.clone());
     let mut cuts = CutKeeper::new(&source, options.consistency, observer);
-    let destination = Destination::new(target, options.is_full, observer);
-    let part = options.job.map_or(Part::WHOLE, |job| job.part);
+    let CreateOptions { is_full, is_partial, consistency, job, lock_timeout, sizes, .. } = options;
+    let part = job.map_or(Part::WHOLE, |job| job.part);
     let concurrency = options.concurrency.unwrap_or_else(|| part.concurrency(source.nodes()));
-    let pass = Pass { source, partitions, part, is_partial: options.is_partial, concurrency };
     let work = Box::pin(async {
-        if let Some(Job { name, .. }) = options.job {
-            let (consistency, destination) = (options.consistency, &destination);
-            return Worker { pass, name, consistency, destination, lock: &lock }
-                .run(&mut cuts)
-                .await;
+        prepare(target, observer.as_ref()).await;
+        let destination = &Arc::new(Destination {
+            target: target.clone(),
+            target_clock: lock.acquire(lock_timeout).await?,
+            lock: Arc::clone(&lock),
+            lock_timeout,
+            observer: Arc::clone(observer),
+            is_full,
+            sizes,
+            written: AtomicU64::new(0),
+        });
+        let pass = Pass {
+            source,
+            clock: client.clock().await?,
+            partitions,
+            part,
+            is_partial,
+            concurrency,
+        };
+        match job {
+            Some(Job { name, .. }) => {
+                Worker { pass, name, consistency, destination }.run(&mut cuts).await
+            }
+            None => destination
+                .publish(copy(pass, &mut cuts, destination).await?)
+                .await
+                .map(Finished::Backup),
         }
-        let manifest = copy(pass, &mut cuts, &destination).await?;
-        let name = publish(target, &lock, &manifest).await?;
-        Ok(Finished::Backup(Box::new(Created { name, manifest, written: destination.written() })))
     });
-    let finished = tokio::select! {
-        biased;
-        error = cancelled => Err(error),
-        finished = work => finished.map_err(E::from),
-    };
-    if options.job.is_some() && !matches!(finished, Ok(Finished::Backup(_))) {
+    let finished = unless_cancelled(cancelled, work).await;
+    if job.is_some() && !matches!(finished, Ok(Finished::Backup(_))) {
         // The other workers still need the cut.
         cuts.adopt(None);
     }
-    let ((), unlocked) = tokio::join!(cuts.release(), lock.release());
-    if let (Err(error), Ok(_)) = (unlocked, &finished) {
-        observer.note(&error.message);
+    tokio::join!(cuts.release(), lock.release());
+    if let Ok(Finished::Backup(created)) = &finished {
+        report(&client, &created.manifest, observer.as_ref()).await;
     }
     finished
+}
+
+async fn prepare(target: &Target, observer: &dyn Observer) {
+    let Some(directory) = target.as_directory() else { return };
+    if directory.is_new_and_public() {
+        observer.note(&format!("warning: other users can enter {target}; use `chmod o-rwx` to keep the backups from them"));
+    }
+    directory.fill_reserve().await;
 }
 
 /// Runs passes until one has written all partitions, and returns its manifest.
@@ -159,72 +189,51 @@ async fn copy(
     cuts: &mut CutKeeper,
     destination: &Arc<Destination>,
 ) -> Result<Manifest, Error> {
-    let (mut restarts, mut abandoned) = (0, Vec::new());
+    let (mut restarts, mut abandoned) =
+        (Restarts::new(pass.source.nodes(), destination.observer.as_ref()), Vec::new());
     loop {
         // The time precedes the cut, which has every write that was acknowledged by then.
-        let mut manifest = Manifest::new(String::new(), now_ms());
+        let mut manifest = Manifest::new(String::new(), pass.clock.now_ms());
         let (read_at, kind) = cuts.take().await?;
-        (manifest.cut, pass.source) = (kind, pass.source.at(read_at));
+        (manifest.cut, manifest.has_cluster_time, pass.source) =
+            (kind, true, pass.source.at(read_at));
         let writer = Writer::new(destination, abandoned, pass.concurrency);
         match pass.run(&mut manifest, &writer).await {
             Ok(()) => return Ok(manifest),
             Err(ReadError::Partition(error) | ReadError::Any(error)) => return Err(error),
             Err(ReadError::NoCut(reason)) => {
-                note_restart(&reason, &mut restarts, destination.observer.as_ref())?;
-                abandoned = writer.abandon().await?;
+                cuts.release().await;
+                restarts.record_lost_cut(reason).await?;
+                abandoned = writer.abandon(manifest).await?;
             }
         }
     }
 }
 
-/// Counts and reports a restart. Fails after too many.
-fn note_restart(
-    reason: &dyn Display,
-    restarts: &mut u32,
-    observer: &dyn Observer,
-) -> Result<(), Error> {
-    if *restarts == RESTARTS_MAX {
-        let message = format!("{reason}, and the backup has started over {restarts} times");
-        return Err(Error::new(ErrorKind::Unavailable, message).with_hint(
-            "a node drops its cuts when it restarts or runs low on disk space: check `kvctl \
-             status` and the nodes' logs",
+/// Reports a complete backup to the cluster. A cluster below feature level 16 rejects that, which is no cause for a warning.
+async fn report(client: &Client, manifest: &Manifest, observer: &dyn Observer) {
+    if State::if_intact(manifest) == State::Complete
+        && let Err(error) = client
+            .order::<BackupReport>(LAST_BACKUP_PATH, &BackupReport::new(manifest.began_ms))
+            .await
+        && matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown)
+    {
+        observer.note(&format!(
+            "warning: the backup is complete, but `kvctl status` may not show it: {error}"
         ));
     }
-    observer.note(&format!("{reason}; starting over, and reusing the chunks already written"));
-    *restarts += 1;
-    Ok(())
 }
 
 /// Rejects a cluster that a restore or mirror is still filling, because its backup would look
 /// complete.
-async fn reject_incomplete(client: &Client) -> Result<(), Error> {
+pub(crate) async fn reject_incomplete(client: &Client) -> Result<(), Error> {
     reject_unfinished_restore(client).await?;
     match client.get(MIRROR_KEY.as_bytes(), GetOptions::default()).await?.into_value() {
         None => Ok(()),
         Some(_) => Err(Error::conflict("this cluster is a mirror that has not been cut over")
             .with_hint(format!(
-                "back up the source cluster instead; if the source is lost, run `kvctl del \
+                "use the source cluster instead; if the source is lost, run `kvctl del \
                      {MIRROR_KEY}` first"
             ))),
     }
-}
-
-/// Writes the manifest, which commits the backup. All chunks must already be durable.
-async fn publish(target: &Target, lock: &Lock, manifest: &Manifest) -> Result<String, Error> {
-    if manifest.partitions.is_empty() {
-        let error = Error::new(ErrorKind::Unavailable, "no partition can be read");
-        return Err(error.with_hint("kvctl status"));
-    }
-    let (name, bytes) = name_and_bytes(manifest, &utc(manifest.began_ms));
-    let path = manifest_path(&name);
-    target.write(&path, bytes.into()).await?;
-    // A prune lists the locks before the manifests. If the lock still exists after the manifest was
-    // written, any prune sees at least one of the two.
-    if lock.is_valid().await? {
-        return Ok(name);
-    }
-    target.delete(&path).await?;
-    let message = "the backup stalled for more than 15 minutes, so `kvctl backup prune` may have \
-        deleted its chunks";
-    Err(Error::conflict(message).with_hint("run the command again"))
 }

@@ -11,6 +11,15 @@ pub struct Error {
     pub(crate) cause: Option<Box<ClientError>>,
     pub(crate) hint: Option<String>,
     pub(crate) fallback_hint: Option<&'static str>,
+    pub(crate) target_fault: Option<TargetFault>,
+}
+
+/// A failure of a target that callers can work around.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TargetFault {
+    Full,
+    /// The failure may affect only one file, as a bad sector or cold storage does.
+    File,
 }
 
 impl Error {
@@ -30,7 +39,14 @@ impl Error {
     }
 
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), cause: None, hint: None, fallback_hint: None }
+        Self {
+            kind,
+            message: message.into(),
+            cause: None,
+            hint: None,
+            fallback_hint: None,
+            target_fault: None,
+        }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {

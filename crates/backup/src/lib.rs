@@ -1,5 +1,5 @@
-//! Copies data out of and into a running cluster through its HTTP API: backups, restores and
-//! mirrors.
+//! Copies data out of and into a running cluster through its HTTP API: backups, restores, undos
+//! and mirrors.
 //!
 //! The `backup-format` crate defines the format. This crate does the I/O: it reads partitions from
 //! a [`Source`] and stores files in a [`Target`]. The `s3` feature adds S3 targets.
@@ -7,37 +7,52 @@
 //! Invariants:
 //! - A backup exists only if all of its chunks were durable when its manifest was written.
 //! - An interrupted operation can be run again from any machine: all state is in the target or in
-//!   the destination cluster.
+//!   the destination cluster. Only an undo has a local file.
+//! - The local wall clock decides nothing. Data and names use the cluster's time, and locks and jobs
+//!   the target's.
 //! - Nothing is printed. Messages and progress go to an [`Observer`].
 
 mod error;
 mod source;
 mod target;
+mod tasks;
 
 mod catalog;
+mod damage;
+mod health;
+mod inventory;
 mod lock;
 mod part;
+mod pins;
 mod ranges;
 
 mod create;
+mod list;
 mod mirror;
 mod prune;
 mod restore;
+mod select;
 mod verify;
 
-pub use catalog::{Entry, find, list, load, names};
+#[cfg(test)]
+mod tests;
+
+pub use catalog::Backup;
 pub use create::job::files::{UnfinishedJob, unfinished_jobs};
 pub use create::{Consistency, CreateOptions, Created, Finished, Job, create};
 pub use error::Error;
+pub use health::{Health, State, Verdict};
+pub use list::{Entry, list};
 pub use lock::{LockInfo, LockKind, unfinished};
 pub use mirror::{CutOver, Mirror, Side, Snapshots};
 pub use part::Part;
-pub use prune::{Pruned, prune};
-pub use ranges::Damage;
+pub use pins::{Protection, Reader, keep, unkeep};
+pub use prune::{PruneOptions, Pruned, prune};
 pub use restore::{RestoreOptions, Restored, restore};
+pub use select::{Keys, Selection};
 pub use source::{ReadOptions, Source};
 pub use target::Target;
-pub use verify::{KnownRanges, Verified, verify};
+pub use verify::{Verified, verify};
 
 /// Receives the messages and progress of an operation.
 pub trait Observer: std::fmt::Debug + Send + Sync {

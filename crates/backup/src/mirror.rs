@@ -14,6 +14,7 @@ mod claim;
 mod compare;
 mod copy;
 mod cut_over;
+mod frozen;
 mod lag;
 
 use std::convert::Infallible;
@@ -22,7 +23,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use kvapi::moment::now_ms;
 use kvapi::{Client, ErrorKind};
 
 use crate::restore::{VERSION_HEADROOM, encode_records};
@@ -40,13 +40,15 @@ pub struct Side {
     /// The cluster's name in messages, as the operator specified it.
     name: String,
     source: Source,
+    partitions: usize,
 }
 
 impl Side {
     /// Connects to a cluster and pins it, so that requests fail if it is later replaced or
     /// recovered. Messages refer to the cluster by `name`.
     pub async fn connect(name: &str, source: Source) -> Result<Self, Error> {
-        Ok(Self { name: name.to_owned(), source: source.pin().await? })
+        let source = source.pin().await?;
+        Ok(Self { name: name.to_owned(), partitions: source.partitions().await?.len(), source })
     }
 
     fn client(&self) -> &Client {
@@ -106,6 +108,7 @@ impl Mirror {
 
     /// Copies the source, replicates its changes until the watch has caught up, and cuts over.
     pub async fn cut_over(&self) -> Result<CutOver, Error> {
+        self.check_descriptors().await?;
         self.run(async |changes, claim, lag| {
             self.copy_while(changes, claim, lag, changes.caught_up()).await?;
             self.switch(changes, claim, lag).await
@@ -215,12 +218,17 @@ impl Mirror {
     /// Raises the destination's versions above the source's, so that a version from the source
     /// never matches a key in the destination.
     async fn raise_versions(&self) -> Result<(), Error> {
-        let snapshots = self.from.source.snapshots(0).await?;
-        let newest = snapshots.iter().map(|contents| contents.head.version).max();
+        let newest = self
+            .from
+            .source
+            .snapshots(0, |contents| contents.head.version)
+            .await?
+            .into_iter()
+            .max();
         let above = newest.unwrap_or_default().saturating_add(VERSION_HEADROOM);
         // Also stay above the time in microseconds, as a restore does, so that the versions of an
         // earlier destination are not repeated.
-        let above = above.max(now_ms().saturating_mul(1000));
+        let above = above.max(self.to.client().clock().await?.now_ms().saturating_mul(1000));
         Ok(self.writer().restore(above, encode_records(&[])).await?)
     }
 }

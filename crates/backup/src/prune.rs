@@ -1,27 +1,59 @@
 //! Deletes old backups, and the chunks that no remaining backup references.
+//!
+//! Manifests are deleted first, so that no backup is left without its chunks. Only files with ringkv's names are deleted.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod policy;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use backup_format::ChunkId;
-use backup_format::layout::{chunk_path, manifest_path};
+use backup_format::layout::{MANIFESTS, chunk_path, cluster_in, manifest_path};
 use backup_format::retention::Retention;
-use futures_util::future::join_all;
+use futures_util::TryStreamExt;
 use serde::Serialize;
 
-use super::catalog::{Chunks, load, names};
-use super::lock::{Lock, LockKind};
-use super::target::Target;
+use crate::catalog::{Backup, manifests};
+use crate::create::job::files::delete_old_jobs;
+use crate::damage::unmark;
+use crate::error::TargetFault;
+use crate::health::{State, Verdict, verdict_path};
+use crate::inventory::{Inventory, stored_chunks};
+use crate::list::{Entry, describe};
+use crate::lock::{Lock, LockKind};
+use crate::pins::{Protection, protected, unkeep};
+use crate::ranges::all_entries;
+use crate::target::Target;
+use crate::tasks::unless_cancelled;
 use crate::{Error, Observer};
 
-/// Number of chunks that are deleted concurrently.
-const DELETES_MAX: usize = 16;
+use policy::{Candidate, retained};
+
+/// The most files that S3 deletes in one request.
+const DELETES_MAX: usize = 1000;
+
+#[derive(Clone, Copy, Debug)]
+pub struct PruneOptions<'a> {
+    pub retention: Retention,
+    /// Only report what would be deleted.
+    pub is_dry_run: bool,
+    /// If set, no other backups are deleted.
+    pub confirmed: Option<&'a [String]>,
+    /// How long to wait for backups and other prunes.
+    pub lock_timeout: Duration,
+}
 
 /// What a prune deleted, or would delete in a dry run.
 #[derive(Debug, Default, Serialize)]
 pub struct Pruned {
     /// Names of the retained backups.
     pub kept: Vec<String>,
+    /// The retained backups that the policy alone would not have kept.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub protected: BTreeMap<String, Protection>,
+    /// The retained backups that are not complete.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub incomplete: BTreeMap<String, State>,
     /// Names of the deleted backups.
     pub deleted: Vec<String>,
     /// Number of chunks that no retained backup references.
@@ -30,158 +62,227 @@ pub struct Pruned {
     pub bytes: u64,
 }
 
-/// A backup and the chunks that it references.
-struct Candidate {
-    name: String,
-    created_at_ms: u64,
-    chunks: Vec<ChunkId>,
-    is_complete: bool,
+/// A prune that has chosen the backups to keep.
+struct Prune<'a> {
+    target: &'a Target,
+    /// The target's time at the start.
+    now_ms: u64,
+    inventory: Inventory,
+    entries: Vec<Entry>,
+    outcome: Pruned,
 }
 
-/// Applies the retention policy to each cluster's backups, and deletes unreferenced chunks. A dry
-/// run only reports what would be deleted.
-pub async fn prune(
+/// Applies the retention policy to each cluster's backups, and deletes unreferenced chunks. If `cancelled` completes, the
+/// lock is released, and its output is returned as the error.
+pub async fn prune<E: From<Error>>(
     target: &Target,
-    retention: Retention,
-    is_dry_run: bool,
+    options: PruneOptions<'_>,
     observer: &Arc<dyn Observer>,
-) -> Result<Pruned, Error> {
-    if is_dry_run {
-        return sweep(target, retention, None).await;
-    }
-    target.free_reserve().await?;
-    let lock = Lock::acquire(target, LockKind::Prune, observer).await?;
-    let pruned = sweep(target, retention, Some(&lock)).await;
-    lock.release().await?;
+    cancelled: impl Future<Output = E>,
+) -> Result<Pruned, E> {
+    let lock = Lock::new(
+        target,
+        if options.is_dry_run { LockKind::Read } else { LockKind::Prune },
+        observer,
+    );
+    let pruned =
+        unless_cancelled(cancelled, Box::pin(run(target, options, &lock, observer.as_ref()))).await;
+    lock.release().await;
     pruned
 }
 
-/// Finds and deletes the backups and chunks that are not retained. Without a lock, this is a dry
-/// run.
-async fn sweep(
+async fn run(
     target: &Target,
-    retention: Retention,
-    lock: Option<&Lock>,
+    options: PruneOptions<'_>,
+    lock: &Lock,
+    observer: &dyn Observer,
 ) -> Result<Pruned, Error> {
-    if lock.is_some() {
-        target.delete_unfinished().await?;
-        crate::create::job::files::delete_old(target).await?;
+    if options.is_dry_run {
+        let now_ms = lock.write(None).await.ok().map(|it| it.now_ms());
+        lock.release().await;
+        return Ok(Prune::plan(target, options, now_ms).await?.outcome);
     }
-    let stored = Chunks::of(target).await?;
-    let mut by_cluster: BTreeMap<String, Vec<Candidate>> = BTreeMap::new();
-    for name in names(target).await? {
-        let manifest = load(target, &name).await?.map_err(|reason| {
-            // The backup's chunks are unknown, so no chunk is safe to delete.
-            let message = format!("cannot read the manifest of backup {name}: {reason}");
-            let hint =
-                format!("delete {target}/{} if you do not need this backup", manifest_path(&name));
-            Error::other(message).with_hint(hint)
-        })?;
-        let chunks = manifest.ranges.iter().flat_map(|range| &range.chunks);
-        let chunks = chunks.map(|chunk| chunk.id).collect();
-        let is_complete = stored.missing(&manifest) == 0 && manifest.missing_partitions.is_empty();
-        let backup = Candidate { name, created_at_ms: manifest.began_ms, chunks, is_complete };
-        by_cluster.entry(manifest.cluster).or_default().push(backup);
+    match run_locked(target, options, lock, observer).await {
+        // Deleting manifests needs no lock, and frees the space for one. Readers cannot write new pins either.
+        Err(error) if error.target_fault == Some(TargetFault::Full) => {
+            lock.release().await;
+            let Prune { mut outcome, entries, now_ms, .. } =
+                Prune::plan(target, options, None).await?;
+            let pins = protected(target, now_ms).await?;
+            outcome.deleted.retain(|it| !pins.contains_key(it));
+            let verdicts = entries.iter().map(|it| verdict_path(&it.name));
+            target
+                .delete_all(
+                    outcome.deleted.iter().map(|it| manifest_path(it)).chain(verdicts).collect(),
+                )
+                .await?;
+            let rest = run_locked(target, options, lock, observer).await.map_err(|error| {
+                match error.target_fault {
+                    Some(TargetFault::Full) => error
+                        .with_hint("free a few kilobytes for the lock, and run the command again"),
+                    Some(TargetFault::File) | None => error,
+                }
+            })?;
+            Ok(Pruned { deleted: [outcome.deleted, rest.deleted].concat(), ..rest })
+        }
+        pruned => pruned,
     }
-    let (mut pruned, mut needed) = (Pruned::default(), BTreeSet::new());
-    for backups in by_cluster.into_values() {
-        // A backup that lacks chunks or partitions never displaces a complete one.
-        let mut kept = retained(retention, backups.iter().collect());
-        kept.extend(retained(retention, backups.iter().filter(|it| it.is_complete).collect()));
-        for Candidate { name, chunks, .. } in backups {
-            if kept.contains(&name) {
-                needed.extend(chunks);
-                pruned.kept.push(name);
-            } else {
-                pruned.deleted.push(name);
+}
+
+async fn run_locked(
+    target: &Target,
+    options: PruneOptions<'_>,
+    lock: &Lock,
+    observer: &dyn Observer,
+) -> Result<Pruned, Error> {
+    let clock = lock.acquire(options.lock_timeout).await?;
+    if let Some(directory) = target.as_directory() {
+        directory.delete_unfinished().await?;
+    }
+    delete_old_jobs(target, clock.now_ms()).await?;
+    let mut prune = Prune::plan(target, options, Some(clock.now_ms())).await?;
+    prune.delete_manifests(lock).await?;
+    prune.delete_chunks(lock, observer).await?;
+    prune.record_verdicts().await?;
+    Ok(prune.outcome)
+}
+
+impl<'a> Prune<'a> {
+    async fn plan(
+        target: &'a Target,
+        options: PruneOptions<'_>,
+        now_ms: Option<u64>,
+    ) -> Result<Self, Error> {
+        let (files, inventory) = (manifests(target).await?, Inventory::of(target).await?);
+        reject_moved_manifests(target).await?;
+        // If the target cannot be written, its newest manifest is a lower bound.
+        let now_ms = now_ms.or(files.iter().map(|it| it.modified_ms).max()).unwrap_or(0);
+        let entries = describe(target, files, Some(&inventory)).await?;
+        let mut by_cluster: BTreeMap<String, Vec<Candidate>> = BTreeMap::new();
+        for Entry { name, file, manifest, health, .. } in &entries {
+            let manifest =
+                manifest.as_ref().map_err(|reason| unknown_chunks(target, name, reason))?;
+            by_cluster.entry(manifest.cluster.clone()).or_default().push(Candidate {
+                name: name.clone(),
+                times_ms: [manifest.began_ms, manifest.began_ms.min(file.modified_ms)],
+                state: health.map_or(State::Damaged, |it| State::of(manifest, it)),
+                state_if_intact: State::if_intact(manifest),
+            });
+        }
+        let protected = protected(target, now_ms).await?;
+        let mut prune = Self { target, now_ms, inventory, entries, outcome: Pruned::default() };
+        for backups in by_cluster.values() {
+            let retained = retained(options.retention, backups);
+            for Candidate { name, state, .. } in backups {
+                let is_retained = retained.contains(name.as_str())
+                    || options.confirmed.is_some_and(|it| !it.contains(name));
+                if is_retained || protected.contains_key(name) {
+                    prune.keep(name, protected.get(name).filter(|_| !is_retained)).await?;
+                    prune
+                        .outcome
+                        .incomplete
+                        .extend((*state != State::Complete).then(|| (name.clone(), *state)));
+                } else {
+                    prune.outcome.deleted.push(name.clone());
+                }
             }
         }
+        (prune.outcome.chunks, prune.outcome.bytes) = prune.inventory.unneeded();
+        Ok(prune)
     }
-    if lock.is_some() {
-        // Delete the manifests first, so that no backup is left without its chunks.
-        for name in &pruned.deleted {
-            target.delete(&manifest_path(name)).await?;
+
+    async fn keep(&mut self, name: &str, protection: Option<&Protection>) -> Result<(), Error> {
+        let Backup { name, manifest, .. } = Backup::open(self.target, name.to_owned()).await?;
+        manifest.pages.iter().for_each(|page| self.inventory.set_needed(page.chunk.id));
+        let mut entries = all_entries(self.target, &manifest);
+        while let Some(entry) = entries.try_next().await? {
+            let entry = entry
+                .map_err(|loss| unknown_chunks(self.target, &name, &loss.damage.to_string()))?;
+            entry.chunks.iter().for_each(|chunk| self.inventory.set_needed(chunk.id));
         }
+        self.outcome.protected.extend(protection.map(|it| (name.clone(), *it)));
+        self.outcome.kept.push(name);
+        Ok(())
     }
-    let mut unneeded = Vec::new();
-    for (name, bytes) in stored.0 {
-        let Ok(id) = name.parse() else { continue };
-        if needed.contains(&id) {
-            continue;
+
+    /// See [`crate::pins`] for the race with readers.
+    async fn delete_manifests(&mut self, lock: &Lock) -> Result<(), Error> {
+        lock.announce(self.outcome.deleted.clone()).await?;
+        let pins = protected(self.target, self.now_ms).await?;
+        let pinned: Vec<_> =
+            self.outcome.deleted.extract_if(.., |it| pins.contains_key(it)).collect();
+        lock.delete_while_held(self.outcome.deleted.iter().map(|it| manifest_path(it)).collect())
+            .await?;
+        lock.announce(Vec::new()).await?;
+        for name in pinned {
+            self.keep(&name, pins.get(&name)).await?;
         }
-        pruned.chunks += 1;
-        pruned.bytes += bytes;
-        unneeded.push(id);
+        unkeep(self.target, &self.outcome.deleted).await?;
+        self.target
+            .delete_all(self.outcome.deleted.iter().map(|it| verdict_path(it)).collect())
+            .await
     }
-    let Some(lock) = lock else { return Ok(pruned) };
-    for ids in unneeded.chunks(DELETES_MAX) {
-        if !lock.is_valid().await? {
-            let message = "pruning stalled for more than 15 minutes and lost its lock";
-            return Err(Error::conflict(message).with_hint("run the command again"));
+
+    async fn delete_chunks(&mut self, lock: &Lock, observer: &dyn Observer) -> Result<(), Error> {
+        (self.outcome.chunks, self.outcome.bytes) = self.inventory.unneeded();
+        let progress = observer.start(self.outcome.chunks as usize, "chunks deleted");
+        // The inventory lacks the full names.
+        let (mut directories, mut batch, mut done) =
+            (stored_chunks(self.target).await?, Vec::new(), 0);
+        while let Some(chunks) = directories.try_next().await? {
+            for chunk in
+                chunks.into_iter().filter(|it| self.inventory.is_needed(it.id) == Some(false))
+            {
+                batch.push(chunk_path(chunk.id));
+                if batch.len() == DELETES_MAX {
+                    lock.delete_while_held(std::mem::take(&mut batch)).await?;
+                    done += DELETES_MAX;
+                    progress(done);
+                }
+            }
         }
-        let paths: Vec<_> = ids.iter().map(|id| chunk_path(*id)).collect();
-        // Wait for all deletions, even after an error, so that none is in flight when the lock is
-        // released.
-        let deleted = join_all(paths.iter().map(|path| target.delete(path))).await;
-        deleted.into_iter().collect::<Result<(), _>>()?;
+        lock.delete_while_held(batch).await
     }
-    Ok(pruned)
+
+    async fn record_verdicts(&mut self) -> Result<(), Error> {
+        let mut marks = std::mem::take(&mut self.inventory.marks);
+        unmark(
+            self.target,
+            marks.0.extract_if(|id| self.inventory.is_needed(*id) == Some(false)).collect(),
+        )
+        .await?;
+        for Entry { name, health, verdict, .. } in &self.entries {
+            if let Some(health) = health.filter(|_| !self.outcome.deleted.contains(name)) {
+                Verdict::new(health, &marks, self.now_ms, verdict.and_then(|it| it.verified_ms))
+                    .store(self.target, name)
+                    .await;
+            }
+        }
+        Ok(())
+    }
 }
 
-/// Returns the names of the backups that the policy retains.
-fn retained(retention: Retention, backups: Vec<&Candidate>) -> BTreeSet<String> {
-    let created_at_ms: Vec<u64> = backups.iter().map(|it| it.created_at_ms).collect();
-    retention.kept(&created_at_ms).into_iter().map(|index| backups[index].name.clone()).collect()
+/// If a backup's chunks are unknown, no chunk is safe to delete.
+fn unknown_chunks(target: &Target, name: &str, reason: &str) -> Error {
+    Error::other(format!("cannot read the manifest of backup {name}: {reason}")).with_hint(format!(
+        "repair the file, or delete {target}/{} if you do not need this backup",
+        manifest_path(name)
+    ))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::lock::{LockInfo, locks};
-    use kvapi::ErrorKind;
-
-    #[derive(Debug)]
-    struct Silent;
-
-    impl Observer for Silent {
-        fn note(&self, _: &str) {}
-
-        fn start(&self, _: usize, _: &'static str) -> crate::Counter {
-            Box::new(drop)
+/// An operator may have moved a manifest aside in order to keep it.
+async fn reject_moved_manifests(target: &Target) -> Result<(), Error> {
+    for directory in target.children(MANIFESTS).await?.directories {
+        let files = target.list(&format!("{MANIFESTS}/{directory}")).await?;
+        if let Some(file) =
+            files.iter().find(|it| it.name.strip_suffix(".json").and_then(cluster_in).is_some())
+        {
+            return Err(Error::other(format!(
+                "the manifest {} is in the subdirectory {target}/{MANIFESTS}/{directory}",
+                file.name
+            ))
+            .with_hint("move it back and use `kvctl backup keep`, or delete it"));
         }
     }
-
-    #[tokio::test]
-    async fn an_unreadable_lock_blocks_a_prune_only_until_it_expires() {
-        let directory = tempfile::tempdir().unwrap();
-        let target = Target::open(directory.path()).unwrap();
-        let observer: Arc<dyn Observer> = Arc::new(Silent);
-        target.write("running/damaged", "{".into()).await.unwrap();
-        let blocked = Lock::acquire(&target, LockKind::Prune, &observer).await.unwrap_err();
-        assert_eq!(blocked.kind, ErrorKind::Conflict);
-
-        let an_hour_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);
-        let file = std::fs::File::open(directory.path().join("running/damaged")).unwrap();
-        file.set_modified(an_hour_ago).unwrap();
-        Lock::acquire(&target, LockKind::Prune, &observer).await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn a_prune_that_lost_its_lock_deletes_no_chunks() {
-        let directory = tempfile::tempdir().unwrap();
-        let target = Target::open(directory.path()).unwrap();
-        let observer: Arc<dyn Observer> = Arc::new(Silent);
-        let pruning = Lock::acquire(&target, LockKind::Prune, &observer).await.unwrap();
-        let (path, info) = locks(&target).await.unwrap().remove(0);
-        let old = serde_json::to_vec(&LockInfo { seen_ms: 0, ..info }).unwrap();
-        target.write(&path, old.into()).await.unwrap();
-
-        let _backup = Lock::acquire(&target, LockKind::Create, &observer).await.unwrap();
-        let chunk = backup_format::ChunkFile::pack(&[]);
-        target.write(&chunk_path(chunk.id), chunk.bytes).await.unwrap();
-        let retention = Retention { last: 1, daily: 0, weekly: 0 };
-        let stopped = sweep(&target, retention, Some(&pruning)).await.unwrap_err();
-        assert_eq!(stopped.kind, ErrorKind::Conflict);
-        assert_eq!(Chunks::of(&target).await.unwrap().0.len(), 1);
-    }
+    Ok(())
 }

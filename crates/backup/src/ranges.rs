@@ -1,124 +1,158 @@
-//! Reads a range of a backup from its chunks, and writes the changes to a range.
+//! Reads the pages and the ranges of a backup. In nested results, the outer error is a failure of the whole target.
 
-use std::fmt;
+use std::ops;
 use std::sync::Arc;
 
-use backup_format::layers::{self, Change};
 use backup_format::layout::chunk_path;
 use backup_format::{
-    ChunkFile, ChunkId, ContentDigest, Item, Layer, Range, RangeContent, RangeEntry,
+    ChunkError, ChunkFile, ChunkId, ContentDigest, Item, Layer, Manifest, Page, Range, RangeEntry,
+    layers,
 };
+use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 
-use super::target::Target;
-use crate::{Error, Observer};
+use crate::Error;
+use crate::damage::{Damage, Loss};
+use crate::target::Target;
+use crate::tasks::{run_blocking, spawned};
 
-/// A missing or corrupt chunk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
-    pub chunk: ChunkId,
-    pub reason: String,
+const PAGES_AHEAD: usize = 4;
+const READS_PER_CORE: usize = 2;
+
+/// One item for each readable range, in order.
+pub type Ranges<T> = BoxStream<'static, Result<Result<T, Loss>, Error>>;
+
+/// Returns all entries of a manifest.
+pub fn all_entries(target: &Target, manifest: &Arc<Manifest>) -> Ranges<RangeEntry> {
+    entries(target, manifest, 0..usize::MAX, Range::ALL)
 }
 
-impl fmt::Display for Damage {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}: {}", chunk_path(self.chunk), self.reason)
-    }
-}
-
-/// The result of writing a range.
-#[derive(Debug)]
-pub struct WrittenRange {
-    /// The range's entry in the manifest.
-    pub entry: RangeEntry,
-    /// Bytes written to the target.
-    pub bytes: u64,
-}
-
-/// Reads and unpacks the chunks of a range. The outer error is an I/O failure of the target.
-pub async fn chunks(
+/// Returns the entries with these indexes that overlap `within`. Only their pages are read.
+pub fn entries(
     target: &Target,
-    layers: &[Layer],
-) -> Result<Result<Vec<Vec<Item>>, Damage>, Error> {
-    let mut unpacked = Vec::with_capacity(layers.len());
-    for &Layer { id, bytes: _ } in layers {
-        let Some(file) = target.read(&chunk_path(id)).await? else {
-            return Ok(Err(Damage { chunk: id, reason: "the chunk is missing".to_owned() }));
-        };
-        match run_blocking(move || ChunkFile::unpack(id, &file)).await? {
-            Ok(items) => unpacked.push(items),
-            Err(error) => return Ok(Err(Damage { chunk: id, reason: error.to_string() })),
-        }
-    }
-    Ok(Ok(unpacked))
+    manifest: &Arc<Manifest>,
+    indexes: ops::Range<usize>,
+    within: Range,
+) -> Ranges<RangeEntry> {
+    let mut offset = 0;
+    let mut next_slice = |count: usize| {
+        let [start, end] =
+            [indexes.start, indexes.end].map(|it| it.saturating_sub(offset).min(count));
+        offset += count;
+        start..end
+    };
+    let pages = manifest.pages.iter().map(|page| (page.clone(), next_slice(page.count)));
+    let pages: Vec<_> =
+        pages.filter(|(page, slice)| !slice.is_empty() && page.may_overlap(within)).collect();
+    let (target, manifest) = (target.clone(), Arc::clone(manifest));
+    let inline =
+        next_slice(manifest.ranges.len()).map(move |index| Ok(Ok(manifest.ranges[index].clone())));
+    let paged = stream::iter(pages)
+        .map(move |(page, slice)| spawned(page_slice(target.clone(), page, slice)));
+    let paged =
+        paged.buffered(PAGES_AHEAD).map_ok(|entries| stream::iter(entries).map(Ok)).try_flatten();
+    let is_outside = move |it: &RangeEntry| it.range.precedes(within) || within.precedes(it.range);
+    paged
+        .chain(stream::iter(inline))
+        .try_filter(move |it| std::future::ready(!it.as_ref().is_ok_and(is_outside)))
+        .boxed()
+}
+
+async fn page_slice(
+    target: Target,
+    page: Page,
+    slice: ops::Range<usize>,
+) -> Result<Vec<Result<RangeEntry, Loss>>, Error> {
+    // An estimate, whose sum over all slices is exact.
+    let records_before =
+        |index: usize| page.content.records.saturating_mul(index as u64) / page.count as u64;
+    let (ranges, records) = (slice.len(), records_before(slice.end) - records_before(slice.start));
+    Ok(match read_page(&target, page).await? {
+        Ok(mut entries) => entries.drain(slice).map(Ok).collect(),
+        Err(damage) => vec![Err(Loss { damage, ranges, records })],
+    })
+}
+
+pub async fn read_page(
+    target: &Target,
+    page: Page,
+) -> Result<Result<Vec<RangeEntry>, Damage>, Error> {
+    read_chunk(target, page.chunk.id, move |file| page.unpack(file)).await
+}
+
+/// Returns how many ranges to read at a time to keep the local cores busy.
+pub fn local_concurrency() -> usize {
+    READS_PER_CORE * std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 32)
+}
+
+/// Reads the records of each entry.
+pub fn with_records(
+    target: &Target,
+    entries: Ranges<RangeEntry>,
+    concurrency: usize,
+) -> Ranges<(RangeEntry, Vec<Item>)> {
+    let target = target.clone();
+    let read = move |entry: Result<RangeEntry, Loss>| {
+        let target = target.clone();
+        spawned(async move {
+            Ok(match entry {
+                Ok(entry) => records(&target, &entry).await?.map(|records| (entry, records)),
+                Err(loss) => Err(loss),
+            })
+        })
+    };
+    entries.map_ok(read).try_buffered(concurrency).boxed()
 }
 
 /// Reads the records of a range, and verifies their digest against the manifest.
 pub async fn records(
     target: &Target,
     entry: &RangeEntry,
-) -> Result<Result<Vec<Item>, Damage>, Error> {
+) -> Result<Result<Vec<Item>, Loss>, Error> {
+    let (range, want) = (entry.range, entry.content);
+    let lost = |damage| Ok(Err(Loss { damage, ranges: 1, records: want.records }));
     let unpacked = match chunks(target, &entry.chunks).await? {
         Ok(unpacked) => unpacked,
-        Err(damage) => return Ok(Err(damage)),
+        Err(damage) => return lost(damage),
     };
-    let (range, want) = (entry.range, entry.content);
-    let merged = run_blocking(move || {
-        let records = layers::merge(range, &unpacked);
-        (digest(&records) == want).then_some(records)
-    });
-    let chunk = entry.chunks.first().expect("checked when the manifest was read").id;
-    let reason = "the chunk is intact, but its records do not match the manifest".to_owned();
-    Ok(merged.await?.ok_or(Damage { chunk, reason }))
+    if let Some(records) =
+        run_blocking(move || Some(layers::merge(range, &unpacked)).filter(|it| digest(it) == want))
+            .await?
+    {
+        return Ok(Ok(records));
+    }
+    let chunk = entry.chunks.last().expect("checked when the entry was read").id;
+    let defect = Some("the chunk is intact, but its records do not match the manifest".to_owned());
+    lost(Damage { chunk, defect }.marked(target).await)
 }
 
-/// Writes a range, and reuses chunks where possible. `before` is an earlier entry that covers the
-/// range.
-pub async fn write(
-    target: Target,
-    before: Option<RangeEntry>,
-    RangeContent { range, items }: RangeContent,
-    observer: Arc<dyn Observer>,
-) -> Result<WrittenRange, Error> {
-    let layers = before.as_ref().map(|entry| entry.chunks.clone()).unwrap_or_default();
-    let (items, content) = run_blocking(move || {
-        let content = digest(&items);
-        (items, content)
-    })
-    .await?;
-    if before.is_some_and(|entry| entry.range == range && entry.content == content) {
-        return Ok(WrittenRange { entry: RangeEntry { range, content, chunks: layers }, bytes: 0 });
+/// Reads and unpacks the chunks of a range. Marks each damaged chunk, and returns the first damage.
+pub async fn chunks(
+    target: &Target,
+    layers: &[Layer],
+) -> Result<Result<Vec<Vec<Item>>, Damage>, Error> {
+    let mut unpacked = Vec::with_capacity(layers.len());
+    for &Layer { id, bytes: _ } in layers {
+        match read_chunk(target, id, move |file| ChunkFile::unpack(id, file)).await? {
+            Ok(items) => unpacked.push(Ok(items)),
+            Err(damage) => unpacked.push(Err(damage.marked(target).await)),
+        }
     }
-    let unpacked = chunks(&target, &layers).await?.unwrap_or_else(|damage| {
-        observer.note(&format!("{damage}; rewriting its range"));
-        Vec::new()
-    });
-    let (after, file) = run_blocking(move || packed(range, &unpacked, &items)).await?;
-    let mut entry = RangeEntry { range, content, chunks: layers };
-    let Some(file) = file else { return Ok(WrittenRange { entry, bytes: 0 }) };
-    entry.chunks.truncate(after);
-    entry.chunks.push(Layer { id: file.id, bytes: file.bytes.len() as u64 });
-    let bytes = store(&target, file).await?;
-    Ok(WrittenRange { entry, bytes })
+    Ok(unpacked.into_iter().collect())
 }
 
-/// Returns how many of the old chunks to keep, and the new chunk to add after them, if any.
-fn packed(range: Range, unpacked: &[Vec<Item>], items: &[Item]) -> (usize, Option<ChunkFile>) {
-    match layers::change(range, unpacked, items) {
-        Change::Unchanged => (unpacked.len(), None),
-        Change::Patch { after, items } => (after, Some(ChunkFile::pack(&items))),
-        Change::Full => (0, Some(ChunkFile::pack(items))),
-    }
-}
-
-/// Stores a chunk, unless an intact copy already exists. Returns the number of bytes written.
-async fn store(target: &Target, ChunkFile { id, bytes }: ChunkFile) -> Result<u64, Error> {
-    let path = chunk_path(id);
-    if target.read(&path).await? == Some(bytes.clone()) {
-        return Ok(0);
-    }
-    let length = bytes.len() as u64;
-    target.write(&path, bytes).await?;
-    Ok(length)
+async fn read_chunk<T: Send + 'static>(
+    target: &Target,
+    chunk: ChunkId,
+    unpack: impl FnOnce(&[u8]) -> Result<T, ChunkError> + Send + 'static,
+) -> Result<Result<T, Damage>, Error> {
+    let unpacked = match target.try_read(&chunk_path(chunk)).await? {
+        Ok(Some(file)) => {
+            run_blocking(move || unpack(&file)).await?.map_err(|error| Some(error.to_string()))
+        }
+        Ok(None) => Err(None),
+        Err(reason) => Err(Some(reason)),
+    };
+    Ok(unpacked.map_err(|defect| Damage { chunk, defect }))
 }
 
 /// Computes the count and digest of the records.
@@ -126,12 +160,4 @@ pub fn digest(records: &[Item]) -> ContentDigest {
     let mut digest = ContentDigest::default();
     records.iter().for_each(|record| digest.add(record.as_bytes()));
     digest
-}
-
-/// Runs CPU-intensive work on the blocking thread pool.
-pub async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Error> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|interrupted| Error::other(interrupted.to_string()))
 }

@@ -1,17 +1,16 @@
 //! Reads partitions from a cluster, each from any node that can serve it.
 
+mod digests;
 mod failures;
 mod temp_space;
 
 use std::collections::HashMap;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::env::temp_dir;
+use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use backup_format::{ContentDigest, Item, Sorted, Sorter, StreamElement};
 use bytes::{Bytes, BytesMut};
-use futures_util::future::try_join_all;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvapi::client::Contents;
 use kvapi::contents::{ContentsParams, PartitionHead};
 use kvapi::{Client, ClientError, ErrorKind, Health};
@@ -19,20 +18,27 @@ use placement::PartitionId;
 use retry::Backoff;
 use tokio::time::sleep;
 
-use crate::Error;
+use crate::{Error, Observer};
 
-pub(crate) use temp_space::{TempShare, TempSpace};
+pub(crate) use temp_space::{TempShare, TempSpace, temp_read_error, temp_write_error};
 
 use failures::{
-    CutSearch, is_other_history, is_permanent, more_informative, partition_error, read_failure,
+    Responses, TRUNCATED, is_other_history, is_permanent, more_informative, partition_error,
+    read_failure,
 };
 
 /// Memory limit for sorting the records of one partition. The excess spills to temporary files.
-const SORTED_BYTES_MAX: usize = 32 << 20;
-/// Number of snapshot requests that are sent concurrently.
-const CONCURRENT_SNAPSHOTS: usize = 64;
+pub(crate) const SORTED_BYTES_MAX: usize = 32 << 20;
 /// An unreachable address is tried last for this long.
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
+/// How long to wait for nodes whose readers are busy. Another backup may read a large partition at 1 MiB/s.
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(3 * 3600);
+/// The time of this many broken transfers of a partition does not count toward the timeout.
+const BROKEN_TRANSFERS_MAX: usize = 3;
+/// The advice if nodes stop a backup for lack of disk space.
+pub(crate) const SPACE_HINT: &str = "the nodes keep what clients overwrite during a backup: add disk space, back up faster \
+    (--bytes-per-second, --part) or when clients write less, or pass --per-partition, which needs less space but can split \
+    transactions";
 
 /// A cluster to read from.
 #[derive(Clone, Debug)]
@@ -48,8 +54,8 @@ pub struct Source {
     unreachable: Arc<Mutex<HashMap<Arc<str>, Instant>>>,
     /// The number of reads in progress at each address.
     reads: Arc<Mutex<HashMap<Arc<str>, usize>>>,
-    /// The directory for temporary files.
-    temp_dir: PathBuf,
+    observer: Arc<dyn Observer>,
+    busy_note: Arc<Once>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -141,6 +147,8 @@ pub enum NoCut {
     Needed(PartitionId),
     #[error("no reachable replica of partition {0} still has the cut")]
     Lost(PartitionId),
+    #[error("the replicas of partition {0} have dropped the cut for lack of disk space")]
+    Dropped(PartitionId),
 }
 
 impl From<Error> for ReadError {
@@ -161,7 +169,7 @@ impl From<ReadError> for Error {
 impl Source {
     /// Creates a source for the client's cluster. Partitions that do not fit in memory are sorted
     /// in the system's temporary directory.
-    pub fn new(client: Client, options: ReadOptions) -> Self {
+    pub fn new(client: Client, options: ReadOptions, observer: Arc<dyn Observer>) -> Self {
         Self {
             client,
             options,
@@ -169,7 +177,8 @@ impl Source {
             without_majority: Arc::default(),
             unreachable: Arc::default(),
             reads: Arc::default(),
-            temp_dir: std::env::temp_dir(),
+            observer,
+            busy_note: Arc::new(Once::new()),
         }
     }
 
@@ -200,11 +209,6 @@ impl Source {
         self.client.routes().map_or(1, |routes| routes.ring().owners(PartitionId::new(0)).len())
     }
 
-    /// Returns a new limit on the temporary files of concurrent reads.
-    pub(crate) fn temp_space(&self) -> Arc<TempSpace> {
-        TempSpace::in_directory(&self.temp_dir)
-    }
-
     /// Reads all records of a partition.
     pub(crate) async fn fetch(self, partition: PartitionId) -> Result<Fetched, ReadError> {
         self.fetch_within(partition, None).await
@@ -224,57 +228,11 @@ impl Source {
             }
         };
         let params = self.params(partition);
-        let sorter = || Sorter::new(SORTED_BYTES_MAX, self.temp_dir.clone());
+        let sorter = || Sorter::new(SORTED_BYTES_MAX, temp_dir());
         let Received { head, taken, may_be_old, needs_cut, digest } =
             self.read(params, sorter, take).await?;
-        let records = taken.finish().map_err(|error| self.temp_file_error(&error))?;
+        let records = taken.finish().map_err(temp_write_error)?;
         Ok(Fetched { head, may_be_old, needs_cut, content: digest, records })
-    }
-
-    /// Returns the count and digest of a partition's records that do not expire before
-    /// `alive_at_ms`.
-    pub(crate) async fn digest(
-        self,
-        partition: PartitionId,
-        alive_at_ms: u64,
-    ) -> Result<(PartitionHead, ContentDigest), Error> {
-        let params = ContentsParams { digest: true, alive_at_ms, ..self.params(partition) };
-        let received = self.read(params, || (), |(), _| Ok(())).await?;
-        Ok((received.head, received.digest))
-    }
-
-    /// Takes snapshots of all partitions. [`Source::finish`] returns the count and digest of their
-    /// records, regardless of later writes. Records that expire before `alive_at_ms` are excluded.
-    pub(crate) async fn snapshots(&self, alive_at_ms: u64) -> Result<Vec<Contents>, Error> {
-        let partitions = self.partitions().await?;
-        let taken = partitions.into_iter().map(async |partition| {
-            let params = ContentsParams { digest: true, alive_at_ms, ..self.params(partition) };
-            let mut last = None;
-            for address in self.addresses(partition) {
-                match self.open(&address, &params).await {
-                    Ok(contents) => return Ok(contents),
-                    Err(error) => last = Some(more_informative(last, error)),
-                }
-            }
-            let error = read_failure(last);
-            Err(partition_error(partition, error))
-        });
-        stream::iter(taken).buffered(CONCURRENT_SNAPSHOTS).try_collect().await
-    }
-
-    /// Returns the combined count and digest of the records in the snapshots.
-    pub(crate) async fn finish(&self, snapshots: Vec<Contents>) -> Result<ContentDigest, Error> {
-        let read = snapshots.into_iter().map(async |contents| {
-            let received = self.read_all(contents, true, (), &|(), _| Ok(())).await??;
-            Ok::<_, Error>(received.digest)
-        });
-        // Read all responses concurrently, because the nodes decide the order in which they serve
-        // the snapshots.
-        let digests = try_join_all(read).await?;
-        Ok(digests.iter().fold(ContentDigest::default(), |mut all, digest| {
-            all.merge(digest);
-            all
-        }))
     }
 
     async fn open(
@@ -314,34 +272,50 @@ impl Source {
         begin: impl Fn() -> T,
         take: impl Fn(&mut T, Item) -> std::io::Result<()>,
     ) -> Result<Received<T>, ReadError> {
-        let deadline = Instant::now() + self.options.timeout;
+        let (started, mut deadline, mut transfers) =
+            (Instant::now(), Instant::now() + self.options.timeout, 0);
         if self.without_majority.get().is_some_and(|lost| lost.contains(&params.partition)) {
             return self.read_stale(params, begin, take).await;
         }
         let mut backoff = Backoff::JOB;
         loop {
-            let (mut last, mut search) = (None, CutSearch::default());
+            let (mut last, mut responses) = (None, Responses::default());
             for address in self.addresses(params.partition) {
                 let _guard = ReadGuard::new(self, &address);
                 let read = match self.open(&address, &params).await {
                     Ok(it) if it.needs_cut() && self.read_at == ReadAt::NowUnlessCutNeeded => {
                         return Err(ReadError::NoCut(NoCut::Needed(params.partition)));
                     }
-                    Ok(contents) => self.read_all(contents, params.digest, begin(), &take).await?,
+                    Ok(contents) => {
+                        let began = Instant::now();
+                        let read = self.read_all(contents, params.digest, begin(), &take).await?;
+                        transfers += 1;
+                        if transfers <= BROKEN_TRANSFERS_MAX {
+                            deadline += began.elapsed();
+                        }
+                        read
+                    }
                     Err(error) => Err(error),
                 };
                 match read {
                     Ok(received) => return Ok(received),
                     Err(error) if is_permanent(&error) => return Err(ReadError::Any(error.into())),
                     Err(error) => {
-                        search.record(&error);
+                        responses.record(&error);
                         last = Some(more_informative(last, error));
                     }
                 }
             }
+            if responses.is_busy && started.elapsed() < BUSY_WAIT_MAX {
+                self.busy_note.call_once(|| {
+                    self.observer.note("waiting for busy nodes; another backup may be running")
+                });
+                deadline = Instant::now() + self.options.timeout;
+            }
             let has_timed_out = Instant::now() >= deadline;
-            if self.read_at.cut().is_some() && search.is_lost(has_timed_out) {
-                return Err(ReadError::NoCut(NoCut::Lost(params.partition)));
+            if self.read_at.cut().is_some() && responses.is_lost(has_timed_out) {
+                let reason = if responses.lacks_space { NoCut::Dropped } else { NoCut::Lost };
+                return Err(ReadError::NoCut(reason(params.partition)));
             }
             if let Some(error) = last.take_if(|error| is_other_history(error)) {
                 return Err(ReadError::Any(error.into()));
@@ -412,9 +386,7 @@ impl Source {
                     rest.split().freeze()
                 }
                 Ok(None) => {
-                    return broken(
-                        "the response ended in the middle of a partition; check the node's log",
-                    );
+                    return broken(TRUNCATED);
                 }
                 Err(error) => return Ok(Err(error)),
             };
@@ -423,7 +395,7 @@ impl Source {
                     Ok(None) => break,
                     Ok(Some(StreamElement::Item(item))) => {
                         digest.add(item.as_bytes());
-                        take(&mut taken, item).map_err(|error| self.temp_file_error(&error))?;
+                        take(&mut taken, item).map_err(temp_write_error)?;
                     }
                     Ok(Some(StreamElement::End(end))) if is_digest || end == digest => {
                         let (needs_cut, head) = (contents.needs_cut(), contents.head);
@@ -474,11 +446,5 @@ impl Source {
         addresses
             .sort_by_key(|it| unreachable.get(it).is_some_and(|at| at.elapsed() < AVOIDED_FOR));
         addresses
-    }
-
-    fn temp_file_error(&self, error: &std::io::Error) -> Error {
-        let message =
-            format!("cannot write a temporary file in {}: {error}", self.temp_dir.display());
-        Error::other(message).with_hint("set TMPDIR to a writable directory with enough space")
     }
 }

@@ -7,12 +7,14 @@ mod directory;
 use std::fmt;
 use std::path::Path;
 
+use backup_format::layout::MANIFESTS;
 use bytes::Bytes;
 
 use crate::Error;
+use crate::error::TargetFault;
 #[cfg(feature = "s3")]
 use bucket::Bucket;
-use directory::{Directory, RESERVE};
+use directory::Directory;
 
 /// A location that stores backups. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -30,8 +32,15 @@ pub struct TargetFile {
     /// The file name, without its directory.
     pub name: String,
     pub bytes: u64,
-    /// When the file was last written, in Unix milliseconds.
+    /// When the file was last written, in Unix milliseconds by the target's clock.
     pub modified_ms: u64,
+}
+
+/// The direct children of a directory.
+#[derive(Debug, Default)]
+pub struct Children {
+    pub files: Vec<TargetFile>,
+    pub directories: Vec<String>,
 }
 
 impl Target {
@@ -70,6 +79,33 @@ impl Target {
         }
     }
 
+    /// Like [`Target::read`], but returns the inner error if the target works and only this file is unreadable.
+    pub(crate) async fn try_read(
+        &self,
+        name: &str,
+    ) -> Result<Result<Option<Bytes>, String>, Error> {
+        let mut reason = String::new();
+        for _attempt in 0..2 {
+            match self.read(name).await {
+                Err(error) if error.target_fault == Some(TargetFault::File) => {
+                    reason = error.message
+                }
+                read => return read.map(Ok),
+            }
+            self.list(MANIFESTS).await?;
+        }
+        Ok(Err(reason))
+    }
+
+    /// Returns when a file was last written, or `None` if it does not exist.
+    pub(crate) async fn modified_ms(&self, name: &str) -> Result<Option<u64>, Error> {
+        match self {
+            Self::Directory(directory) => directory.modified_ms(name).await,
+            #[cfg(feature = "s3")]
+            Self::Bucket(bucket) => bucket.modified_ms(name).await,
+        }
+    }
+
     /// Writes a file. Once this returns, the file survives a power failure.
     pub(crate) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
         match self {
@@ -89,38 +125,39 @@ impl Target {
         }
     }
 
-    /// Lists the files in a directory, recursively.
+    /// Lists the files in a directory, without those in its subdirectories.
     pub(crate) async fn list(&self, name: &str) -> Result<Vec<TargetFile>, Error> {
+        Ok(self.children(name).await?.files)
+    }
+
+    pub(crate) async fn children(&self, name: &str) -> Result<Children, Error> {
         match self {
-            Self::Directory(directory) => directory.list(name).await,
+            Self::Directory(directory) => directory.children(name).await,
             #[cfg(feature = "s3")]
-            Self::Bucket(bucket) => bucket.list(name).await,
+            Self::Bucket(bucket) => bucket.children(name).await,
         }
     }
 
     /// Deletes a file, if it exists.
     pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
+        self.delete_all(vec![name.to_owned()]).await
+    }
+
+    /// Deletes the files that exist, durably.
+    pub(crate) async fn delete_all(&self, names: Vec<String>) -> Result<(), Error> {
         match self {
-            Self::Directory(directory) => directory.delete(name).await,
+            Self::Directory(directory) => directory.delete_all(names).await,
             #[cfg(feature = "s3")]
-            Self::Bucket(bucket) => bucket.delete(name).await,
+            Self::Bucket(bucket) => bucket.delete_all(&names).await,
         }
     }
 
-    /// Deletes the reserve file, so that a lock can be written even on a full disk.
-    pub(crate) async fn free_reserve(&self) -> Result<(), Error> {
-        self.delete(RESERVE).await
-    }
-
-    /// Deletes the temporary files of killed processes. No other process may be writing to the
-    /// target.
-    pub(crate) async fn delete_unfinished(&self) -> Result<(), Error> {
+    /// Only a directory has modes, temporary files and a reserve.
+    pub(crate) fn as_directory(&self) -> Option<&Directory> {
         match self {
-            Self::Directory(directory) => directory.delete_unfinished().await,
-            // An object is stored by a single request, which leaves nothing behind if it is
-            // interrupted.
+            Self::Directory(directory) => Some(directory),
             #[cfg(feature = "s3")]
-            Self::Bucket(_) => Ok(()),
+            Self::Bucket(_) => None,
         }
     }
 }

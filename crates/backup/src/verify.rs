@@ -1,62 +1,175 @@
-//! Checks that backups can be restored, by reading them in full.
+//! Checks that backups can be restored, by reading them in full, and records what it finds in the target.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
 
-use backup_format::{ChunkId, Manifest, Range};
-use futures_util::{StreamExt, stream};
+use backup_format::{ChunkId, Manifest, RangeEntry};
+use futures_util::TryStreamExt;
 
-use super::ranges::{self, Damage};
-use super::target::Target;
-use crate::{Error, Observer};
+use crate::catalog::{load, manifests, not_found};
+use crate::damage::{Loss, Marks, mark, unmark};
+use crate::health::{Health, State, Verdict};
+use crate::pins::Reader;
+use crate::{Error, ranges};
 
-/// Number of ranges that are read concurrently for each local core.
-const READS_PER_CORE: usize = 2;
+/// Bounds the memory for the ranges that need not be read again, to about 300 MiB.
+const KNOWN_RANGES_MAX: usize = 28_000_000;
+/// So much damage has a common cause, such as cold storage.
+const FINDINGS_MAX: usize = 10_000;
 
 /// The result of verifying a backup.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Verified {
-    /// The missing or corrupt chunks.
-    pub damages: Vec<Damage>,
-    /// Number of records in the damaged ranges.
-    pub records_lost: u64,
+    pub name: String,
+    pub state: State,
+    /// Describes the damage, if any.
+    pub findings: Vec<String>,
+    health: Health,
 }
 
-/// The results of ranges that are already verified, so that a range shared by several backups is
-/// read only once.
-pub type KnownRanges = HashMap<(Range, Vec<ChunkId>), Option<Damage>>;
+struct Verifier<'a> {
+    reader: &'a Reader,
+    /// The marks at the start.
+    marks: Marks,
+    /// Hashes of the intact ranges, so that a range of several backups is read only once.
+    intact: HashSet<u64>,
+    /// Marked chunks that are intact.
+    repaired: HashSet<ChunkId>,
+    /// The corrupt or unreadable chunks.
+    damaged: HashSet<ChunkId>,
+}
 
-/// Reads and checks every range of a backup that is not already in `known`.
+/// Verifies the backup with this name, or all backups. `on_open` is called before each backup is read.
 pub async fn verify(
-    target: &Target,
-    manifest: &Manifest,
-    known: &mut KnownRanges,
-    observer: &dyn Observer,
-) -> Result<Verified, Error> {
-    let key = |range: &backup_format::RangeEntry| {
-        (range.range, range.chunks.iter().map(|chunk| chunk.id).collect::<Vec<_>>())
-    };
-    let progress = observer.start(manifest.ranges.len(), "ranges read");
-    let unknown: Vec<_> =
-        manifest.ranges.iter().filter(|it| !known.contains_key(&key(it))).collect();
-    let read = unknown.iter().map(async |range| (*range, ranges::records(target, range).await));
-    let cores = std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 32);
-    let mut read = std::pin::pin!(stream::iter(read).buffered(READS_PER_CORE * cores));
-    let mut done = manifest.ranges.len() - unknown.len();
-    progress(done);
-    while let Some((range, records)) = read.next().await {
-        known.insert(key(range), records?.err());
-        done += 1;
-        progress(done);
-    }
-    drop(progress);
-    let mut verified = Verified::default();
-    for range in &manifest.ranges {
-        if let Some(Some(damage)) = known.get(&key(range)) {
-            verified.records_lost += range.content.records;
-            if !verified.damages.contains(damage) {
-                verified.damages.push(damage.clone());
+    reader: &Reader,
+    name: Option<&str>,
+    on_open: impl Fn(&str, &Manifest),
+) -> Result<Vec<Verified>, Error> {
+    let (target, (intact, repaired, damaged)) = (&reader.target, Default::default());
+    let mut verifier =
+        Verifier { reader, marks: Marks::of(target).await?, intact, repaired, damaged };
+    let mut results = Vec::new();
+    for name in manifests(target)
+        .await?
+        .into_iter()
+        .map(|it| it.name)
+        .filter(|it| name.is_none_or(|name| it == name))
+    {
+        reader.pin(&name).await?;
+        match load(target, &name).await? {
+            None => reader.observer.note(&format!("skipped {name}, which has been pruned")),
+            Some(Err(reason)) => results.push(unreadable(name, reason)),
+            Some(Ok(manifest)) => {
+                on_open(&name, &manifest);
+                results.push(verifier.read(name, &manifest).await?);
             }
         }
     }
-    Ok(verified)
+    if results.is_empty() {
+        let error = not_found(target, name);
+        let Some(name) = name else { return Err(error) };
+        results.push(unreadable(name.to_owned(), error.message));
+    }
+    if let Err(error) = verifier.record(&results).await {
+        reader
+            .observer
+            .note(&format!("warning: other commands will not know these results: {error}"));
+    }
+    Ok(results)
+}
+
+impl Verifier<'_> {
+    async fn read(&mut self, name: String, manifest: &Arc<Manifest>) -> Result<Verified, Error> {
+        let (target, intact) = (&self.reader.target, std::cell::RefCell::new(&mut self.intact));
+        let progress = self.reader.observer.start(manifest.range_count(), "ranges read");
+        let check = async |entry: Result<RangeEntry, Loss>| match entry {
+            Ok(entry) if !intact.borrow().contains(&hash(&entry)) => {
+                Ok(ranges::records(target, &entry).await?.map(|_| entry))
+            }
+            known => Ok(known),
+        };
+        let mut checked = ranges::all_entries(target, manifest)
+            .map_ok(check)
+            .try_buffered(ranges::local_concurrency());
+        let (mut health, mut findings, mut damaged) =
+            (Health::default(), Vec::new(), HashSet::new());
+        let (mut done, mut lost) = (0, 0);
+        while let Some(result) = checked.try_next().await? {
+            match result {
+                Ok(entry) => {
+                    done += 1;
+                    self.repaired.extend(
+                        entry.chunks.iter().map(|it| it.id).filter(|it| self.marks.0.contains(it)),
+                    );
+                    if intact.borrow().len() < KNOWN_RANGES_MAX {
+                        intact.borrow_mut().insert(hash(&entry));
+                    }
+                }
+                Err(Loss { damage, ranges, records }) => {
+                    (done, lost) = (done + ranges, lost + records);
+                    health.add(&damage);
+                    self.damaged.extend(damage.defect.as_ref().map(|_| damage.chunk));
+                    findings.extend(damaged.insert(damage.chunk).then(|| damage.to_string()));
+                }
+            }
+            progress(done);
+            if findings.len() == FINDINGS_MAX {
+                findings.push("the rest of the backup was not read".to_owned());
+                break;
+            }
+        }
+        if lost > 0 {
+            findings.insert(0, format!("{lost} records affected"));
+        }
+        if done == manifest.range_count() {
+            self.repaired.extend(
+                manifest.pages.iter().map(|it| it.chunk.id).filter(|it| self.marks.0.contains(it)),
+            );
+        }
+        Ok(Verified { name, state: State::of(manifest, health), findings, health })
+    }
+
+    async fn record(&self, results: &[Verified]) -> Result<(), Error> {
+        let target = &self.reader.target;
+        let Some(now_ms) = self.reader.now_ms() else {
+            return if self.damaged.is_empty() {
+                Ok(())
+            } else {
+                Err(Error::other("the target is read-only"))
+            };
+        };
+        unmark(target, self.repaired.difference(&self.damaged).copied().collect()).await?;
+        // The verdicts do not cover what other commands have found meanwhile.
+        let mut marks = Marks::of(target).await?;
+        marks.0.retain(|it| self.marks.0.contains(it) || self.damaged.contains(it));
+        // Reads mark no pages, and ignore a failure to write a mark.
+        for chunk in self.damaged.iter().filter(|it| marks.0.insert(**it)) {
+            mark(target, *chunk).await?;
+        }
+        let existing: HashSet<_> = manifests(target).await?.into_iter().map(|it| it.name).collect();
+        for result in results.iter().filter(|it| existing.contains(&it.name)) {
+            Verdict::new(result.health, &marks, now_ms, Some(now_ms))
+                .store(target, &result.name)
+                .await;
+        }
+        Ok(())
+    }
+}
+
+fn unreadable(name: String, reason: String) -> Verified {
+    Verified {
+        name,
+        state: State::Damaged,
+        findings: vec![reason],
+        health: Health { chunks_damaged: 1, ..Health::default() },
+    }
+}
+
+fn hash(entry: &RangeEntry) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one((
+        entry.range,
+        entry.content.sum.0,
+        &entry.chunks,
+    ))
 }

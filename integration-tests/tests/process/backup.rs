@@ -230,7 +230,7 @@ async fn an_interrupted_backup_is_not_listed_and_corruption_is_detected_and_repa
         ensure!(result.status.code() == Some(code), "{command}: {text}");
         ensure!(text.contains("no backups found") && text.contains("unfinished"), "{text}");
     }
-    let prune = ["backup", "prune", &dir.path, "--keep-last", "1", "--yes"];
+    let prune = ["backup", "prune", &dir.path, "--keep-last", "1", "--yes", "--lock-timeout", "1s"];
     let rejected = kvctl(&cluster, &prune).await?;
     ensure!(rejected.status.code() == Some(4), "{}", output_text(&rejected));
 

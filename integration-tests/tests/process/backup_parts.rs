@@ -222,7 +222,9 @@ async fn a_resumed_restore_reads_no_range_again_and_still_compares_all() -> anyh
     let (first, last, hidden) =
         (chunk(ranges.first())?, chunk(ranges.last())?, format!("{path}/hidden"));
 
+    // A chunk of the right size passes the check before the restore.
     std::fs::rename(&last, &hidden)?;
+    std::fs::File::create(&last)?.set_len(std::fs::metadata(&hidden)?.len())?;
     fails(&other, &format!("restore {path}"), 1, "damaged").await?;
     std::fs::rename(&hidden, &last)?;
     std::fs::remove_file(first)?;

@@ -4,8 +4,10 @@ use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
 use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use backup_format::Content;
 use bytes::Bytes;
 use kvapi::batch::decode_base64;
 use kvapi::claim::is_marker;
@@ -63,6 +65,18 @@ pub struct Line {
 }
 
 impl Line {
+    pub fn new(key: &[u8], Content { value, content_type, expires_at_ms }: Content<'_>) -> Self {
+        let ((key, key_b64), (value, value_b64)) = (text_or_base64(key), text_or_base64(value));
+        Self {
+            key,
+            key_b64,
+            content_type: content_type.map(str::to_owned),
+            expires_at_ms,
+            value,
+            value_b64,
+        }
+    }
+
     /// Returns the key, or `None` if it is missing or is invalid base64.
     pub fn key_bytes(&self) -> Option<Bytes> {
         bytes_of(&self.key, &self.key_b64)
@@ -70,11 +84,15 @@ impl Line {
 }
 
 impl From<ListedKey> for Line {
-    fn from(found: ListedKey) -> Self {
-        let (key, key_b64) = text_or_base64(&found.key);
-        let (value, value_b64) = text_or_base64(&found.value.unwrap_or_default());
-        let ListedKey { content_type, expires_at_ms, .. } = found;
-        Self { key, key_b64, content_type, expires_at_ms, value, value_b64 }
+    fn from(ListedKey { key, value, content_type, expires_at_ms, .. }: ListedKey) -> Self {
+        Self::new(
+            &key,
+            Content {
+                value: &value.unwrap_or_default(),
+                content_type: content_type.as_deref(),
+                expires_at_ms,
+            },
+        )
     }
 }
 
@@ -117,7 +135,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Failure::new(Exit::CheckFailed, format!("cannot write {}: {error}", partial.display()))
             .with_hint("run the same command again to resume")
     };
-    let file = OpenOptions::new().create(true).append(true).open(&partial).map_err(failed)?;
+    let file =
+        OpenOptions::new().create(true).append(true).mode(0o600).open(&partial).map_err(failed)?;
     if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
         let message = format!("another export is writing to {}", path.display());
         return Err(Failure::new(Exit::Conflict, message));

@@ -3,15 +3,16 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use backup::{Part, RestoreOptions, Restored, Target};
+use backup::{Backup, Part, RestoreOptions, Restored};
 use serde::Serialize;
 
-use crate::commands::backup::{ReadArgs, WorkerArgs, print_part, warn_of_split};
-use crate::exit::{Exit, Failure};
+use crate::commands::backup::{
+    ReadArgs, WorkerArgs, fail_if_lost, print_part, warn_of_gaps, with_reader,
+};
+use crate::exit::Failure;
 use crate::globals::Globals;
-use crate::interrupts::unless_interrupted;
+use crate::input::parse_amount;
 use crate::libraries::Stderr;
-use crate::listing::warn_of_missing;
 use crate::output::{self, Format, bytes, entry};
 
 /// Minimum request timeout, because the nodes' disks are busy during a restore.
@@ -27,6 +28,9 @@ pub struct Args {
     /// Skip damaged chunks and restore the rest of the backup.
     #[arg(long)]
     skip_damaged: bool,
+    /// Space in TMPDIR for sorting, which saves work on the nodes [default: half of the free space, at most 4GiB].
+    #[arg(long, value_name = "BYTES", value_parser = parse_amount)]
+    temp_space: Option<u64>,
     #[command(flatten)]
     reading: ReadArgs,
     #[command(flatten)]
@@ -40,14 +44,25 @@ struct RestoreSummary<'a> {
     bytes: u64,
     digest: String,
     records_lost: u64,
+    records_expired: u64,
     is_resumed: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    stale_partitions: Vec<u32>,
     #[serde(skip_serializing_if = "<[u32]>::is_empty")]
     missing_partitions: &'a [u32],
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
-    let target = Target::open(&args.target)?;
-    let (name, manifest) = backup::find(&target, args.name.as_deref()).await?;
+    let interrupted = Failure::interrupted("the restore is incomplete")
+        .with_hint("run the same command again to resume");
+    with_reader(&args.target, interrupted, async |it| {
+        restore(globals, &args, &it.open(args.name.as_deref(), None).await?).await
+    })
+    .await
+}
+
+async fn restore(globals: &Globals, args: &Args, backup: &Backup) -> Result<(), Failure> {
+    let Backup { name, manifest, .. } = backup;
     let globals = Globals { timeout: globals.timeout.max(TIMEOUT_MIN), ..globals.clone() };
     let source = args.reading.source(&globals, false);
     output::note(&format!(
@@ -55,20 +70,20 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         manifest.content.records,
         output::utc(manifest.began_ms)
     ));
-    let (target, name, manifest) = (&target, &name[..], &manifest);
+    warn_of_gaps(name, manifest);
     let (part, concurrency) =
         (args.workers.part.unwrap_or(Part::WHOLE), args.workers.concurrency());
-    let skip_damaged = args.skip_damaged;
-    let options = RestoreOptions { target, name, manifest, skip_damaged, part, concurrency };
-    let on_interrupt = || {
-        Failure::interrupted("the restore is incomplete")
-            .with_hint("run the same command again to resume")
+    let options = RestoreOptions {
+        backup,
+        skip_damaged: args.skip_damaged,
+        part,
+        concurrency,
+        temp_bytes: args.temp_space,
     };
-    let restoring = async { Ok(backup::restore(&source, options, &Stderr).await?) };
-    let (content, records_lost, is_resumed) =
-        match unless_interrupted(Box::pin(restoring), on_interrupt).await? {
-            Restored::Backup { content, records_lost, is_resumed } => {
-                (content, records_lost, is_resumed)
+    let (content, records_lost, records_expired, is_resumed) =
+        match backup::restore(&source, options, &Stderr::shared()).await? {
+            Restored::Backup { content, records_lost, records_expired, is_resumed } => {
+                (content, records_lost, records_expired, is_resumed)
             }
             Restored::Part { remaining } => {
                 output::note("Keep clients away until the remaining parts are complete.");
@@ -81,7 +96,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         bytes: content.bytes,
         digest: content.sum.to_string(),
         records_lost,
+        records_expired,
         is_resumed,
+        stale_partitions: manifest.stale_partitions(),
         missing_partitions: &manifest.missing_partitions,
     };
     let compared = match records_lost == 0 {
@@ -102,17 +119,11 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     output::note(
         "Backups do not include access tokens, rate limits or settings: create them again.",
     );
-    warn_of_missing(&manifest.missing_partitions);
-    warn_of_split(name, manifest);
-    if records_lost == 0 {
-        return Ok(());
+    if records_expired > 0 {
+        output::note(&format!(
+            "{} had expired by the cluster's clock.",
+            output::count(records_expired, "record")
+        ));
     }
-    let message = format!(
-        "up to {} records were not restored because their chunks are damaged",
-        summary.records_lost
-    );
-    Err(Failure::new(Exit::CheckFailed, message).with_hint(
-        "an older backup may contain them: restore it into another cluster, then use `kvctl \
-         export` and `kvctl import`",
-    ))
+    fail_if_lost(records_lost, "restored")
 }

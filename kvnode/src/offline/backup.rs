@@ -123,8 +123,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
 
 /// Warns about what the backup may lack.
 fn warn_of_gaps(manifest: &Manifest) {
-    let old: Vec<u32> =
-        manifest.partitions.iter().filter(|it| it.may_be_old).map(|it| it.partition).collect();
+    let old = manifest.stale_partitions();
     if !old.is_empty() {
         let which = if old.len() == manifest.partitions.len() {
             "all partitions".to_owned()

@@ -1,10 +1,11 @@
 //! Writes records to a new backup directory.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use backup_format::layout::{RANGE_BYTES_MAX, chunk_path, manifest_path, name_and_bytes};
+use backup_format::layout::{FileSizes, chunk_path, manifest_path, name_and_bytes};
 use backup_format::{
     ChunkFile, ContentDigest, Cutter, Item, Layer, Manifest, RangeContent, RangeEntry, Sorter,
 };
@@ -50,8 +51,8 @@ pub(super) fn check_target(target: &Path, sources: &[PathBuf]) -> Result<(), Err
 
 impl Writer {
     pub fn create(directory: &Path) -> io::Result<Self> {
-        fs::create_dir_all(directory)?;
-        let (sorter, cutter) = (sorter(directory), Cutter::new(RANGE_BYTES_MAX));
+        create_private(directory)?;
+        let (sorter, cutter) = (sorter(directory), Cutter::new(FileSizes::DEFAULT.range_bytes));
         Ok(Self { directory: directory.to_owned(), sorter, cutter, ranges: Vec::new() })
     }
 
@@ -74,11 +75,14 @@ impl Writer {
     pub fn finish(mut self, manifest: &mut Manifest) -> io::Result<String> {
         self.write_sorted()?;
         let Self { directory, cutter, ranges, .. } = self;
-        manifest.ranges = ranges;
-        manifest
-            .ranges
-            .extend(cutter.finish().map(|range| write_range(&directory, range)).transpose()?);
-        manifest.ranges.iter().for_each(|range| manifest.content.merge(&range.content));
+        let last = cutter.finish().map(|range| write_range(&directory, range)).transpose()?;
+        let write_page = |page: Option<ChunkFile>| {
+            page.map_or(Ok(()), |it| write_file(&directory.join(chunk_path(it.id)), &it.bytes))
+        };
+        for entry in ranges.into_iter().chain(last) {
+            write_page(manifest.push(entry, FileSizes::DEFAULT))?;
+        }
+        write_page(manifest.finish(FileSizes::DEFAULT))?;
         manifest.ended_ms = clock::wall_ms();
         let sync = || Ok::<_, io::Error>(rustix::fs::syncfs(File::open(&directory)?)?);
         sync()?;
@@ -105,6 +109,10 @@ fn write_range(
 }
 
 fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    fs::write(path, bytes)
+    path.parent().map_or(Ok(()), create_private)?;
+    File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?.write_all(bytes)
+}
+
+fn create_private(directory: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }

@@ -22,7 +22,8 @@ const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// Keeps the current cut of a backup. Call [`CutKeeper::release`] at the end; otherwise the nodes
 /// keep the cut for [`CUT_IDLE_TIMEOUT`].
-pub(super) struct CutKeeper {
+#[derive(Debug)]
+pub(crate) struct CutKeeper {
     client: Client,
     consistency: Consistency,
     /// How long a failed cut is retried.
@@ -33,6 +34,7 @@ pub(super) struct CutKeeper {
     current: Option<KeptCut>,
 }
 
+#[derive(Debug)]
 struct KeptCut {
     id: Arc<str>,
     /// The task that renews the cut. It is aborted on drop.
@@ -40,7 +42,7 @@ struct KeptCut {
 }
 
 impl CutKeeper {
-    pub(super) fn new(
+    pub(crate) fn new(
         source: &Source,
         consistency: Consistency,
         observer: &Arc<dyn Observer>,
@@ -57,7 +59,7 @@ impl CutKeeper {
 
     /// Releases the current cut, and returns the state that the next pass reads. For an atomic
     /// backup, only the first call may do without a cut.
-    pub(super) async fn take(&mut self) -> Result<(ReadAt, CutKind), Error> {
+    pub(crate) async fn take(&mut self) -> Result<(ReadAt, CutKind), Error> {
         self.release().await;
         let if_needed = !std::mem::replace(&mut self.is_required, true);
         let (request, kind) = match self.consistency {
@@ -73,13 +75,13 @@ impl CutKeeper {
     }
 
     /// Makes the next call of [`CutKeeper::take`] take a cut.
-    pub(super) fn require(&mut self) {
+    pub(crate) fn require(&mut self) {
         self.is_required = true;
     }
 
     /// Keeps this cut, or none, instead of the current cut, which is not released. Returns the
     /// state that a pass reads.
-    pub(super) fn adopt(&mut self, id: Option<&str>) -> ReadAt {
+    pub(crate) fn adopt(&mut self, id: Option<&str>) -> ReadAt {
         self.current = None;
         let id: Arc<str> = match (id, self.consistency) {
             (Some(id), _) => id.into(),
@@ -95,7 +97,7 @@ impl CutKeeper {
     }
 
     /// Releases the current cut, if any. If this is cancelled, the next call repeats it.
-    pub(super) async fn release(&mut self) {
+    pub(crate) async fn release(&mut self) {
         let Some(cut) = &self.current else { return };
         if let Err(error) = self.client.release_cut(&cut.id).await {
             let minutes = CUT_IDLE_TIMEOUT.as_secs() / 60;

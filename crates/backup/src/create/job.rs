@@ -5,6 +5,9 @@
 //!
 //! A worker that loses the cut creates the next attempt. Parts of earlier attempts are then read
 //! again by the workers that are still running. A backup never has parts of different attempts.
+//!
+//! A part's file stays until the backup exists, even if it is unusable: it shows that the part's worker may have exited. So
+//! once all workers have succeeded, the last of them has found all parts, and has created the backup.
 
 pub(crate) mod files;
 
@@ -12,15 +15,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backup_format::Manifest;
-use kvapi::moment::{now_ms, utc};
+use kvapi::moment::utc;
 use tokio::time::sleep;
 
 use super::cut::CutKeeper;
+use super::destination::Destination;
 use super::pass::Pass;
-use super::writer::{Destination, Writer};
-use super::{Consistency, Created, Finished, note_restart, publish};
-use crate::catalog::{Chunks, find};
-use crate::lock::Lock;
+use super::restarts::Restarts;
+use super::writer::Writer;
+use super::{Consistency, Created, Finished};
+use crate::catalog::Backup;
+use crate::health::Health;
+use crate::inventory::Inventory;
 use crate::source::ReadError;
 use crate::{Error, Part};
 
@@ -44,7 +50,6 @@ pub(super) struct Worker<'a> {
     pub name: Option<&'a str>,
     pub consistency: Consistency,
     pub destination: &'a Arc<Destination>,
-    pub lock: &'a Lock,
 }
 
 impl Worker<'_> {
@@ -76,7 +81,7 @@ impl Worker<'_> {
         let number = current.as_ref().map_or(1, |attempt| attempt.number + 1);
         if let Some(attempt) = current {
             let is_done = files.read_done(&attempt).await?.is_some();
-            let is_over = is_done || listing.idle_ms() > ABANDONED_AFTER_MS;
+            let is_over = is_done || self.age_ms(listing.modified_ms()) > ABANDONED_AFTER_MS;
             if self.name.is_some() || !is_over {
                 return Ok(attempt);
             }
@@ -91,6 +96,7 @@ impl Worker<'_> {
             consistency,
             needs_cut,
             began_ms: 0,
+            has_cluster_time: false,
             cut: None,
         };
         self.start(files, first, cuts).await
@@ -105,7 +111,13 @@ impl Worker<'_> {
         cuts: &mut CutKeeper,
     ) -> Result<Attempt, Error> {
         // The time precedes the cut, which has every write that was acknowledged by then.
-        let attempt = Attempt { token: rand::random(), began_ms: now_ms(), cut: None, ..attempt };
+        let attempt = Attempt {
+            token: rand::random(),
+            began_ms: self.pass.clock.now_ms(),
+            has_cluster_time: true,
+            cut: None,
+            ..attempt
+        };
         if !files.claim(&attempt).await? {
             let current = files.current().await?.1;
             return current.ok_or_else(|| Error::other("the job's files have been deleted"));
@@ -126,17 +138,27 @@ impl Worker<'_> {
         mut attempt: Attempt,
         cuts: &mut CutKeeper,
     ) -> Result<Finished, Error> {
-        let (mut restarts, mut abandoned) = (0, Vec::new());
+        let (mut restarts, mut abandoned) = (
+            Restarts::new(self.pass.source.nodes(), self.destination.observer.as_ref()),
+            Vec::new(),
+        );
         let (mut waiting_since, mut cut_wait) = (Instant::now(), CUT_WAIT);
-        // A part whose stored result is unusable.
-        let mut damaged = None;
+        // The parts whose stored results are unusable.
+        let mut damaged = Vec::new();
         loop {
             // In this order, because the parts are deleted once the backup exists.
             let (listing, current) = files.current().await?;
             if let Some(name) = files.read_done(&attempt).await? {
-                return self.finished_by_other(&name).await;
+                return self
+                    .finished_by_other(name, listing.find(&attempt.done()).map(|it| it.modified_ms))
+                    .await;
             }
-            attempt = current.filter(|it| it.round == attempt.round).unwrap_or(attempt);
+            // Follow a worker that has started a new round, so that the parts are not divided between two rounds.
+            if let Some(current) = current.filter(|it| *it != attempt) {
+                attempt = current;
+                damaged.clear();
+                continue;
+            }
             self.check_options(&attempt)?;
             let next = Attempt { number: attempt.number + 1, ..attempt.clone() };
             let Some(cut) = &attempt.cut else {
@@ -149,21 +171,19 @@ impl Worker<'_> {
             };
             let read_at = cuts.adopt(cut.id.as_deref());
             let mut manifest = Manifest::new(String::new(), attempt.began_ms);
-            manifest.cut = cut.kind;
-            let Some(index) = damaged.take().or_else(|| self.next_part(&attempt, &listing)) else {
+            (manifest.cut, manifest.has_cluster_time) = (cut.kind, attempt.has_cluster_time);
+            let Some(index) = damaged.pop().or_else(|| self.next_part(&attempt, &listing)) else {
                 match self.finish(files, &attempt, &listing, manifest).await? {
                     Ok(finished) => return Ok(finished),
-                    Err(index) => damaged = Some(index),
+                    Err(parts) => damaged = parts,
                 }
                 // A worker that has created the backup deletes the parts.
                 if files.read_done(&attempt).await?.is_none() {
-                    let reason = "a part lacks chunks, probably because of a prune";
-                    note_restart(&reason, &mut restarts, self.destination.observer.as_ref())?;
-                    abandoned.clear();
+                    restarts.record(&"a part lacks chunks, probably because of a prune")?;
                 }
                 continue;
             };
-            if let Some(earlier) = listing.find(&attempt.any_part(index)) {
+            if let Some(earlier) = listing.unmerged_parts().remove(&index) {
                 abandoned.extend(files.read_part(earlier).await?);
             }
             let part = Part { index, ..self.pass.part };
@@ -175,8 +195,8 @@ impl Worker<'_> {
                 Err(ReadError::Partition(error) | ReadError::Any(error)) => return Err(error),
                 Err(ReadError::NoCut(_)) if files.read_done(&attempt).await?.is_some() => {}
                 Err(ReadError::NoCut(reason)) => {
-                    note_restart(&reason, &mut restarts, self.destination.observer.as_ref())?;
-                    abandoned = writer.abandon().await?;
+                    restarts.record_lost_cut(reason).await?;
+                    abandoned = writer.abandon(manifest).await?;
                     attempt = self.start(files, Attempt { needs_cut: true, ..next }, cuts).await?;
                     waiting_since = Instant::now();
                 }
@@ -200,13 +220,14 @@ impl Worker<'_> {
     /// earlier attempt has, because its worker may have exited.
     fn next_part(&self, attempt: &Attempt, listing: &Listing) -> Option<usize> {
         let Part { index: own, count } = self.pass.part;
+        let unmerged = listing.unmerged_parts();
         (own..own + count).map(|index| index % count).find(|&index| {
             listing.find(&attempt.current_part(index)).is_none()
-                && (index == own || listing.find(&attempt.any_part(index)).is_some())
+                && (index == own || unmerged.contains_key(&index))
         })
     }
 
-    /// Creates the backup if all parts are complete. The inner error is a part that must be read
+    /// Creates the backup if all parts are complete. The inner error has the parts that must be read
     /// again.
     async fn finish(
         &self,
@@ -214,42 +235,56 @@ impl Worker<'_> {
         attempt: &Attempt,
         listing: &Listing,
         mut manifest: Manifest,
-    ) -> Result<Result<Finished, usize>, Error> {
-        let (target, written) = (&self.destination.target, self.destination.written());
-        let part = |index| listing.find(&attempt.current_part(index));
-        let remaining = listing.remaining_parts(attempt);
+    ) -> Result<Result<Finished, Vec<usize>>, Error> {
+        let (destination, remaining) = (self.destination, listing.remaining_parts(attempt));
         if !remaining.is_empty() {
-            return Ok(Ok(Finished::Part { remaining, written }));
+            return Ok(Ok(Finished::Part { remaining, written: destination.written() }));
         }
         // A prune may have run while no worker held a lock.
-        let chunks = Chunks::of(target).await?;
-        for (index, file) in (0..attempt.parts).filter_map(|index| Some((index, part(index)?))) {
-            match files.read_part(file).await?.filter(|part| chunks.missing(part) == 0) {
-                Some(part) => manifest.append(part),
-                None => {
-                    files.delete(listing, &attempt.any_part(index)).await?;
-                    return Ok(Err(index));
+        let (inventory, mut damaged) = (Inventory::of(&destination.target).await?, Vec::new());
+        'parts: for index in 0..attempt.parts {
+            for file in listing.starting_with(&attempt.current_part(index)) {
+                if let Some(part) = files.read_part(file).await?
+                    && Health::of(&destination.target, &part, &inventory).await?.is_intact()
+                {
+                    destination
+                        .store(manifest.append(Arc::unwrap_or_clone(part), destination.sizes))
+                        .await?;
+                    continue 'parts;
                 }
             }
+            damaged.push(index);
         }
-        let name = publish(target, self.lock, &manifest).await?;
-        files.write_done(attempt, &name).await?;
-        files.delete(listing, &attempt.all_parts()).await?;
-        Ok(Ok(Finished::Backup(Box::new(Created { name, manifest, written }))))
+        drop(inventory);
+        if !damaged.is_empty() {
+            return Ok(Err(damaged));
+        }
+        destination.store(manifest.finish(destination.sizes)).await?;
+        let created = destination.publish(manifest).await?;
+        files.write_done(attempt, &created.name).await?;
+        files.delete_parts(listing).await?;
+        Ok(Ok(Finished::Backup(created)))
     }
 
-    async fn finished_by_other(&self, name: &str) -> Result<Finished, Error> {
-        let (name, manifest) =
-            find(&self.destination.target, Some(name)).await.map_err(|error| {
+    async fn finished_by_other(
+        &self,
+        name: String,
+        done_ms: Option<u64>,
+    ) -> Result<Finished, Error> {
+        let Backup { name, manifest, .. } =
+            Backup::open(&self.destination.target, name).await.map_err(|error| {
                 let message = format!("the job has already finished, but {}", error.message);
                 Error { message, ..error }.with_hint(NEW_JOB_HINT)
             })?;
         let message = format!("the job has already created {name} at {}", utc(manifest.ended_ms));
-        if now_ms().saturating_sub(manifest.ended_ms) > RERUN_WINDOW_MS {
+        if done_ms.is_some_and(|it| self.age_ms(it) > RERUN_WINDOW_MS) {
             return Err(Error::conflict(message).with_hint(NEW_JOB_HINT));
         }
         self.destination.observer.note(&message);
-        let written = self.destination.written();
-        Ok(Finished::Backup(Box::new(Created { name, manifest, written })))
+        Ok(Finished::Backup(Created { name, manifest, written: self.destination.written() }))
+    }
+
+    fn age_ms(&self, modified_ms: u64) -> u64 {
+        self.destination.target_clock.now_ms().saturating_sub(modified_ms)
     }
 }

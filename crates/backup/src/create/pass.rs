@@ -6,17 +6,15 @@
 
 use std::sync::Arc;
 
-use backup_format::layout::RANGE_BYTES_MAX;
 use backup_format::{Cutter, Item, Manifest, PartitionPoint, Range, RangeContent, Sorted};
 use futures_util::{StreamExt, stream};
-use kvapi::moment::now_ms;
+use kvapi::moment::RemoteClock;
 use placement::PartitionId;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 
 use super::writer::Writer;
-use crate::ranges::run_blocking;
-use crate::source::{Fetched, ReadError, Source, TempSpace};
+use crate::source::{Fetched, ReadError, Source, TempSpace, temp_read_error};
+use crate::tasks::{run_blocking, spawned};
 use crate::{Error, Part};
 
 /// How far reads may run ahead of the oldest unfinished partition, as a multiple of the
@@ -31,6 +29,8 @@ pub(super) const UNAVAILABLE_HINT: &str = "check `kvctl status`; --stale reads f
 #[derive(Clone)]
 pub(super) struct Pass {
     pub source: Source,
+    /// The cluster's clock.
+    pub clock: RemoteClock,
     /// The number of partitions in the cluster, which is a power of two.
     pub partitions: usize,
     pub part: Part,
@@ -68,15 +68,18 @@ impl Pass {
             source: self.source.clone(),
             writer: Arc::clone(writer),
             permits: Semaphore::new(self.concurrency),
-            temp_space: self.source.temp_space(),
+            temp_space: TempSpace::in_directory(&std::env::temp_dir()),
         });
         let own = self.part.of(self.partitions);
         let range_of = |index| Range::part(index, self.partitions);
-        let progress = writer.destination().observer.start(own.len(), "partitions backed up");
-        let reads = own.clone().map(|index| Arc::clone(&readers).spawn(index, range_of(index)));
+        let progress = writer.destination.observer.start(own.len(), "partitions backed up");
+        // An abandoned pass aborts these tasks, so that they do not occupy the nodes' readers.
+        let reads = own
+            .clone()
+            .map(|index| spawned(Arc::clone(&readers).read(partition_id(index), range_of(index))));
         let reads = stream::iter(reads).buffered(WINDOW_FACTOR * self.concurrency);
         let mut reads = std::pin::pin!(reads);
-        let mut cutter = Cutter::new(RANGE_BYTES_MAX);
+        let mut cutter = Cutter::new(writer.destination.sizes.range_bytes);
         for index in 0..self.partitions {
             let mut records = None;
             if own.contains(&index) {
@@ -91,12 +94,13 @@ impl Pass {
             for range in complete {
                 writer.write(range).await?;
             }
+            writer.collect(manifest, range_of(index)).await?;
         }
         if let Some(range) = cutter.finish() {
             writer.write(range).await?;
         }
         writer.finish(manifest).await?;
-        manifest.ended_ms = now_ms();
+        manifest.ended_ms = self.clock.now_ms();
         Ok(())
     }
 
@@ -113,7 +117,7 @@ impl Pass {
                 manifest.missing_partitions.push(partition_id(index).get());
                 return Ok(Some(Vec::new()));
             }
-            Err(ReadError::Partition(error)) => {
+            Err(ReadError::Partition(error)) if error.hint.is_none() => {
                 return Err(error.with_hint(UNAVAILABLE_HINT).into());
             }
             Err(error) => return Err(error),
@@ -130,22 +134,11 @@ impl Pass {
 }
 
 impl Readers {
-    /// Reads a partition in a task of its own. Dropping the future aborts the task, so that an
-    /// abandoned pass does not occupy the nodes' readers.
-    fn spawn(
+    async fn read(
         self: Arc<Self>,
-        index: usize,
+        partition: PartitionId,
         range: Range,
-    ) -> impl Future<Output = Result<Read, ReadError>> + use<> {
-        let mut task = JoinSet::new();
-        task.spawn(async move { self.read(partition_id(index), range).await });
-        async move {
-            let joined = task.join_next().await.expect("the set has one task");
-            joined.map_err(|interrupted| Error::other(interrupted.to_string()))?
-        }
-    }
-
-    async fn read(&self, partition: PartitionId, range: Range) -> Result<Read, ReadError> {
+    ) -> Result<Read, ReadError> {
         let (fetched, _space, _permit) = loop {
             let permit = self.permits.acquire().await.expect("the semaphore is never closed");
             let space = self.temp_space.share();
@@ -156,11 +149,13 @@ impl Readers {
             }
         };
         let Fetched { head, may_be_old, needs_cut, content, records } = fetched;
-        self.writer.destination().choose_base(&head.cluster).await?;
-        let records = if content.bytes > RANGE_BYTES_MAX as u64 && content.records > 1 {
+        self.writer.choose_bases(&head.cluster).await?;
+        let records = if content.bytes > self.writer.destination.sizes.range_bytes as u64
+            && content.records > 1
+        {
             self.write(range, records).await.map(|()| None)?
         } else {
-            Some(records.collect::<Result<_, _>>().map_err(temp_file_error)?)
+            Some(records.collect::<Result<_, _>>().map_err(temp_read_error)?)
         };
         let point = PartitionPoint {
             partition: partition.get(),
@@ -175,11 +170,11 @@ impl Readers {
 
     /// Cuts the records of a large partition into ranges, and writes them.
     async fn write(&self, range: Range, records: Sorted) -> Result<(), Error> {
-        let mut state = (records, Cutter::within(range, RANGE_BYTES_MAX));
+        let mut state = (records, Cutter::within(range, self.writer.destination.sizes.range_bytes));
         loop {
             let complete;
             (complete, state) = run_blocking(move || (next_ranges(&mut state), state)).await?;
-            let complete = complete.map_err(temp_file_error)?;
+            let complete = complete.map_err(temp_read_error)?;
             if complete.is_empty() {
                 break;
             }
@@ -207,8 +202,4 @@ fn next_ranges((records, cutter): &mut (Sorted, Cutter)) -> std::io::Result<Vec<
 
 fn partition_id(index: usize) -> PartitionId {
     PartitionId::new(u32::try_from(index).expect("partitions are numbered with 32 bits"))
-}
-
-fn temp_file_error(error: std::io::Error) -> Error {
-    Error::other(format!("cannot read a temporary file: {error}"))
 }

@@ -130,10 +130,7 @@ impl<'a> Records<'a> {
             match self.sorted.as_mut().and_then(Iterator::next) {
                 Some(Ok(item)) if item.key() == claim::KEY.as_bytes() => {}
                 Some(Ok(item)) => return Ok(Some(item)),
-                Some(Err(error)) => {
-                    let message = format!("cannot read a temporary file: {error}");
-                    return Err(Error::other(message));
-                }
+                Some(Err(error)) => return Err(crate::source::temp_read_error(error)),
                 None => {
                     let Some(partition) = self.remaining.pop() else { return Ok(None) };
                     let fetched = self.side.source.clone().fetch(partition).await?;

@@ -8,14 +8,14 @@
 use std::time::{Duration, Instant};
 
 use backup_format::{ContentDigest, Item};
-use kvapi::client::Contents;
-use kvapi::moment::now_ms;
+use kvapi::moment::RemoteClock;
 use kvapi::upkeep::{READ_ONLY_PATH, ReadOnlyAnswer, ReadOnlyRequest};
 use kvapi::{ErrorKind, words};
 use tokio::time::timeout;
 
 use super::changes::Changes;
 use super::claim::Claim;
+use super::frozen::Frozen;
 use super::lag::Lag;
 use super::{Mirror, Stop};
 use crate::Error;
@@ -27,7 +27,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 const READ_ONLY_FOR_MS: u64 = 20_000;
 /// A pause starts only when the pending changes take less than this to copy.
 const CATCH_UP_ROUND_MAX: Duration = Duration::from_millis(300);
-/// How far the nodes' clocks may be ahead of this machine's clock.
+/// How far the partitions' clocks may get ahead of the cluster time at the start of a pause.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
 /// The write mode of the source, ordered from least to most strict. The mirror never sets a less
@@ -35,14 +35,14 @@ const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum WriteMode {
     Accepted,
-    /// Read-only until this time, in Unix milliseconds on this machine's clock.
+    /// Read-only until this time, in Unix milliseconds on the source's clock.
     Paused(u64),
     Stopped,
 }
 
 impl WriteMode {
-    fn pause() -> Self {
-        Self::Paused(now_ms() + READ_ONLY_FOR_MS)
+    fn pause(clock: RemoteClock) -> Self {
+        Self::Paused(clock.now_ms() + READ_ONLY_FOR_MS)
     }
 }
 
@@ -64,8 +64,8 @@ pub struct CutOver {
 pub struct Snapshots {
     mirror: Mirror,
     /// `None` if the source has stayed read-only, so that its snapshots can be taken later.
-    from: Option<Vec<Contents>>,
-    to: Vec<Contents>,
+    from: Option<Frozen>,
+    to: Frozen,
     /// The marker record, which only the destination has.
     claim: Item,
     alive_at_ms: u64,
@@ -74,19 +74,19 @@ pub struct Snapshots {
 impl Snapshots {
     /// Compares the snapshots, and returns their common digest.
     pub async fn compare(self) -> Result<ContentDigest, Error> {
-        let Self { mirror: Mirror { from: first, to: second, .. }, from, to, claim, alive_at_ms } =
-            self;
+        let Self { mirror, from, to, claim, alive_at_ms } = self;
+        let (first, second) = (&mirror.from, &mirror.to);
         let from = match from {
             Some(from) => from,
-            None => first.source.snapshots(alive_at_ms).await?,
+            None => mirror.freeze(first, alive_at_ms).await?,
         };
-        let clocks = from.iter().chain(&to).map(|contents| contents.head.clock_ms);
-        if clocks.max() > Some(alive_at_ms) {
-            let message = "cannot compare expiring keys: the clock skew between the nodes and \
-                kvctl is too large";
-            return Err(Error::other(message));
+        let ((from, from_ms), (to, to_ms)) =
+            tokio::try_join!(from.digest(first, alive_at_ms), to.digest(second, alive_at_ms))?;
+        if from_ms.max(to_ms) > alive_at_ms {
+            return Err(Error::other(
+                "cannot compare expiring keys: the nodes' clocks differ too much",
+            ));
         }
-        let (from, to) = tokio::try_join!(first.source.finish(from), second.source.finish(to))?;
         let mut want = from;
         want.add(claim.as_bytes());
         if to == want {
@@ -148,28 +148,32 @@ impl Mirror {
         lag: &mut Lag,
     ) -> Result<(Snapshots, Duration), Stop> {
         self.catch_up(changes, claim, lag).await?;
-        let (before, pause) = (self.write_mode().await?, WriteMode::pause());
-        let (began, alive_at_ms) = (Instant::now(), alive_at_ms());
+        let (clock, alive_at_ms) = self.read_clocks().await?;
+        let (before, pause, began) =
+            (self.write_mode().await?, WriteMode::pause(clock), Instant::now());
         let paused = with_pause_timeout(async {
-            let paused = self.set_write_mode(claim, before.max(pause)).await?;
+            let paused = self.set_write_mode(claim, clock, before.max(pause)).await?;
             self.copy_before(&paused, changes, claim, lag).await?;
-            Ok(self.from.source.snapshots(alive_at_ms).await?)
+            Ok(self.freeze(&self.from, alive_at_ms).await?)
         });
         let paused = paused.await;
         // Restore the previous mode. If that fails, the pause expires automatically. An operator
         // may have made the cluster read-only meanwhile, and that mode must stay. Because of clock
         // skew, only a clearly longer pause is attributed to an operator.
         let ended = match self.write_mode().await {
-            Ok(now) if now > WriteMode::Paused(now_ms() + READ_ONLY_FOR_MS + CLOCK_SKEW_MS_MAX) => {
+            Ok(now)
+                if now
+                    > WriteMode::Paused(clock.now_ms() + READ_ONLY_FOR_MS + CLOCK_SKEW_MS_MAX) =>
+            {
                 Ok(Vec::new())
             }
-            Ok(_) | Err(_) => self.set_write_mode(claim, before).await,
+            Ok(_) | Err(_) => self.set_write_mode(claim, clock, before).await,
         };
         let from = Some(paused?);
         ended?;
         let paused = began.elapsed();
         // This can happen after the pause, because only this process writes to the destination.
-        let to = self.to.source.snapshots(alive_at_ms).await?;
+        let to = self.freeze(&self.to, alive_at_ms).await?;
         let (mirror, claim) = (self.clone(), claim.record());
         Ok((Snapshots { mirror, from, to, claim, alive_at_ms }, paused))
     }
@@ -183,22 +187,23 @@ impl Mirror {
         lag: &mut Lag,
     ) -> Result<(Snapshots, Duration), Stop> {
         self.catch_up(changes, claim, lag).await?;
-        let (before, pause) = (self.write_mode().await?, WriteMode::pause());
-        let (began, alive_at_ms) = (Instant::now(), alive_at_ms());
+        let (clock, alive_at_ms) = self.read_clocks().await?;
+        let (before, pause, began) =
+            (self.write_mode().await?, WriteMode::pause(clock), Instant::now());
         let stopped = async {
             let to = with_pause_timeout(async {
-                let paused = self.set_write_mode(claim, before.max(pause)).await?;
+                let paused = self.set_write_mode(claim, clock, before.max(pause)).await?;
                 self.copy_before(&paused, changes, claim, lag).await?;
-                let to = self.to.source.snapshots(alive_at_ms).await?;
-                let stopped = self.set_write_mode(claim, WriteMode::Stopped).await?;
+                let to = self.freeze(&self.to, alive_at_ms).await?;
+                let stopped = self.set_write_mode(claim, clock, WriteMode::Stopped).await?;
                 if paused.iter().map(|version| version + 1).eq(stopped.iter().copied()) {
                     return Ok(to);
                 }
                 // The source has changed in between: an operator may have ended the pause, or it
                 // expired while this process was stalled.
-                drop(to);
+                to.release().await;
                 self.copy_before(&stopped, changes, claim, lag).await?;
-                Ok(self.to.source.snapshots(alive_at_ms).await?)
+                Ok(self.freeze(&self.to, alive_at_ms).await?)
             });
             let to = to.await?;
             // Delete the marker, so that no later mirror run overwrites what clients write to the
@@ -212,7 +217,7 @@ impl Mirror {
                 // Restore the previous mode explicitly, because the failed step may have stopped
                 // writes without an expiry.
                 if self
-                    .set_write_mode(claim, before)
+                    .set_write_mode(claim, clock, before)
                     .await
                     .is_err_and(|it| it.kind != ErrorKind::Conflict)
                 {
@@ -260,6 +265,19 @@ impl Mirror {
         self.copy_changes(changes, claim, lag).await
     }
 
+    /// Returns the source's clock, and the time before which expiring records are excluded from a comparison.
+    async fn read_clocks(&self) -> Result<(RemoteClock, u64), Error> {
+        let (from, to) = tokio::try_join!(self.from.client().clock(), self.to.client().clock())?;
+        if to.now_ms() > from.now_ms() + CLOCK_SKEW_MS_MAX {
+            let ahead = words::span(to.now_ms() - from.now_ms());
+            return Err(Error::other(format!(
+                "the clock of {} is {ahead} ahead, so its keys expire early",
+                self.to.name
+            )));
+        }
+        Ok((from, from.now_ms().max(to.now_ms()) + CLOCK_SKEW_MS_MAX))
+    }
+
     /// Returns the current write mode of the source.
     async fn write_mode(&self) -> Result<WriteMode, Error> {
         Ok(match self.from.client().status().await?.read_only_until_ms {
@@ -271,23 +289,22 @@ impl Mirror {
 
     /// Sets the write mode of the source. Returns the version at which the mode changed in each
     /// partition.
-    async fn set_write_mode(&self, claim: &Claim, mode: WriteMode) -> Result<Vec<u64>, Error> {
+    async fn set_write_mode(
+        &self,
+        claim: &Claim,
+        clock: RemoteClock,
+        mode: WriteMode,
+    ) -> Result<Vec<u64>, Error> {
         // After a cutover by this or another process, the source's mode must not change.
         claim.check().await?;
         let for_ms = match mode {
-            WriteMode::Paused(until_ms) => Some(until_ms.saturating_sub(now_ms()).max(1)),
+            WriteMode::Paused(until_ms) => Some(until_ms.saturating_sub(clock.now_ms()).max(1)),
             WriteMode::Accepted | WriteMode::Stopped => None,
         };
         let request = ReadOnlyRequest { on: mode != WriteMode::Accepted, for_ms };
         let response: ReadOnlyAnswer = self.from.client().order(READ_ONLY_PATH, &request).await?;
         Ok(response.versions)
     }
-}
-
-/// Returns the time before which expiring records are excluded from a comparison, to allow for
-/// clock skew.
-fn alive_at_ms() -> u64 {
-    now_ms() + CLOCK_SKEW_MS_MAX
 }
 
 async fn with_pause_timeout<T>(paused: impl Future<Output = Result<T, Stop>>) -> Result<T, Stop> {

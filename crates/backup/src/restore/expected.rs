@@ -22,6 +22,9 @@ pub(super) struct Expected {
     expiring: BTreeMap<u64, ContentDigest>,
     /// The number of records in damaged ranges.
     pub records_lost: u64,
+    /// The number of records in the other ranges, and of those that had expired.
+    pub records_read: u64,
+    pub records_expired: u64,
 }
 
 /// The horizons of a restore, in Unix milliseconds.
@@ -46,7 +49,7 @@ impl Horizons {
 
 impl Expected {
     pub(super) fn of(records: &[Item], horizons: &Horizons) -> Self {
-        let mut expected = Self::default();
+        let mut expected = Self { records_read: records.len() as u64, ..Self::default() };
         for record in records {
             let digest = match record.expires_at_ms().map(|at_ms| horizons.last_before(at_ms)) {
                 None => &mut expected.lasting,
@@ -58,13 +61,11 @@ impl Expected {
         expected
     }
 
-    pub(super) fn lost(records: u64) -> Self {
-        Self { records_lost: records, ..Self::default() }
-    }
-
     pub(super) fn merge(&mut self, other: &Self) {
         self.lasting.merge(&other.lasting);
         self.records_lost += other.records_lost;
+        self.records_read += other.records_read;
+        self.records_expired += other.records_expired;
         for (horizon, digest) in &other.expiring {
             self.expiring.entry(*horizon).or_default().merge(digest);
         }

@@ -2,15 +2,18 @@
 //!
 //! Every change is a compare-and-swap. A part's progress and the digest of its records change
 //! together, so each range is counted once, however often it is stored.
+//!
+//! The name of the progress field is its version. A `kvctl` that counts in another way does not find its own field, and
+//! starts over.
 
 use bytes::Bytes;
 use kvapi::claim::RESTORE_KEY;
-use kvapi::moment::now_ms;
 use kvapi::{Client, GetOptions, Precondition, ProblemCode, PutOptions};
 use serde::{Deserialize, Serialize};
 
+use super::checks::require_empty;
 use super::expected::Expected;
-use super::require_empty;
+use super::lane::Advance;
 use crate::{Error, Part};
 
 /// The value of the marker key.
@@ -18,30 +21,29 @@ use crate::{Error, Part};
 pub(super) struct Marker {
     /// Name of the backup.
     pub backup: String,
-    /// Number of ranges restored so far, in manifest order. Only earlier releases resume from it.
-    ranges: usize,
+    /// Earlier releases require this count. It is 0 to make them start over, or absent to keep them out of a shared restore.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ranges: Option<usize>,
     /// A random ID that fences the writes of earlier attempts. All parts share it.
     pub run: u64,
-    /// Has no parts if an earlier release wrote the marker.
-    #[serde(default)]
+    /// Has no parts if another version wrote the marker.
+    #[serde(default, rename = "progress_v2")]
     pub progress: Progress,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Progress {
     pub began_ms: u64,
-    /// The number of places in the backup at which each part proceeds.
-    pub lanes: usize,
     pub parts: Vec<PartProgress>,
     pub expected: Expected,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PartProgress {
     /// A random ID of the process that has started this part last.
     owner: u64,
-    /// Number of ranges restored so far, in the order of the lanes.
-    pub ranges: usize,
+    /// The part's ranges are divided into equal lanes. This is the number of restored ranges at the start of each.
+    pub lanes: Vec<usize>,
     pub is_complete: bool,
 }
 
@@ -74,7 +76,7 @@ pub(super) async fn begin(
     client: &Client,
     backup: &str,
     part: Part,
-    lanes: usize,
+    fresh: &Progress,
 ) -> Result<(Stored, Ownership, bool), Error> {
     let owner = rand::random::<u64>().max(1);
     loop {
@@ -94,8 +96,8 @@ pub(super) async fn begin(
                         let run = stored.marker.run;
                         return Ok((stored, Ownership { part, run, owner }, true));
                     }
-                    Some(&own) => (stored.marker, own.owner != 0),
-                    None if started <= 1 => (Marker::new(backup, part.count, lanes), true),
+                    Some(&PartProgress { owner, .. }) => (stored.marker, owner != 0),
+                    None if started <= 1 => (Marker::new(backup, fresh), true),
                     None => {
                         let hint = format!("resume each of its parts with --part NUMBER/{started}");
                         return Err(unfinished(&stored.marker).with_hint(hint));
@@ -113,7 +115,7 @@ pub(super) async fn begin(
                     }
                 };
                 match require_empty(client, hint).await {
-                    Ok(()) => (Marker::new(backup, part.count, lanes), false),
+                    Ok(()) => (Marker::new(backup, fresh), false),
                     // Another part has started in the meantime.
                     Err(_) if read(client).await?.is_some() => continue,
                     Err(error) => return Err(error),
@@ -132,11 +134,11 @@ pub(super) async fn begin(
 }
 
 impl Ownership {
-    /// Records that further ranges, with these records, are stored.
+    /// Records that further ranges are stored.
     pub(super) async fn checkpoint(
         &self,
         client: &Client,
-        (ranges, records): (usize, &Expected),
+        advances: &[Advance],
         is_complete: bool,
     ) -> Result<Stored, Error> {
         loop {
@@ -144,13 +146,13 @@ impl Ownership {
             let stored = read(client).await?.filter(|stored| stored.marker.run == self.run);
             let stored = stored.ok_or_else(taken_over)?;
             let (precondition, mut marker) = (stored.precondition(), stored.marker);
-            let Progress { lanes, parts, expected, .. } = &mut marker.progress;
+            let Progress { parts, expected, .. } = &mut marker.progress;
             let own = parts.get_mut(self.part.index).filter(|own| own.owner == self.owner);
             let own = own.ok_or_else(taken_over)?;
-            (own.ranges, own.is_complete) = (own.ranges + ranges, is_complete);
-            expected.merge(records);
-            if self.part.count == 1 && *lanes == 1 {
-                marker.ranges = own.ranges;
+            own.is_complete = is_complete;
+            for advance in advances {
+                *own.lanes.get_mut(advance.lane).ok_or_else(taken_over)? += advance.ranges;
+                expected.merge(&advance.expected);
             }
             if let Some(stored) = write(client, marker, precondition).await? {
                 return Ok(stored);
@@ -160,10 +162,16 @@ impl Ownership {
 }
 
 impl Marker {
-    fn new(backup: &str, parts: usize, lanes: usize) -> Self {
-        let (parts, expected) = (vec![PartProgress::default(); parts], Expected::default());
-        let progress = Progress { began_ms: now_ms(), lanes, parts, expected };
-        Self { backup: backup.to_owned(), ranges: 0, run: rand::random(), progress }
+    fn new(backup: &str, progress: &Progress) -> Self {
+        let ranges = (progress.parts.len() == 1).then_some(0);
+        Self { backup: backup.to_owned(), ranges, run: rand::random(), progress: progress.clone() }
+    }
+}
+
+impl Progress {
+    pub(super) fn new(began_ms: u64, parts: usize, lanes: usize) -> Self {
+        let part = PartProgress { lanes: vec![0; lanes], ..PartProgress::default() };
+        Self { began_ms, parts: vec![part; parts], expected: Expected::default() }
     }
 }
 

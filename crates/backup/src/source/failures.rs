@@ -1,23 +1,33 @@
 //! Interprets the errors of the nodes that were asked for a partition.
 
+use kvapi::cuts::CUT_SPACE_HINT;
 use kvapi::{ClientError, ErrorKind, ProblemCode};
 use placement::PartitionId;
 
 use crate::Error;
 
-/// What the nodes have returned in one round of attempts to read a cut.
+pub(super) const TRUNCATED: &str = "the response ended in the middle of a partition";
+
+/// What the nodes have returned in one round of attempts to read a partition.
 #[derive(Debug, Default)]
-pub(super) struct CutSearch {
+pub(super) struct Responses {
     /// Whether a replica has responded that it does not have the cut.
     is_missing: bool,
     /// Whether a node that responds may still serve the cut on a retry.
     is_pending: bool,
+    /// Whether a replica has dropped the cut for lack of disk space.
+    pub lacks_space: bool,
+    /// Whether a replica could serve the partition, but has no free reader.
+    pub is_busy: bool,
 }
 
-impl CutSearch {
+impl Responses {
     pub(super) fn record(&mut self, error: &ClientError) {
         let code = error.problem().map(|problem| problem.code);
         self.is_missing |= code == Some(ProblemCode::NotFound);
+        self.lacks_space |=
+            error.problem().is_some_and(|it| it.hint.as_deref() == Some(CUT_SPACE_HINT));
+        self.is_busy |= code == Some(ProblemCode::Overloaded);
         self.is_pending |= matches!(error, ClientError::Unexpected { .. })
             || matches!(
                 code,
@@ -37,6 +47,11 @@ pub(super) fn read_failure(error: Option<ClientError>) -> Error {
     let has_no_replica =
         |error: &ClientError| error.problem().is_some_and(|it| it.code == ProblemCode::NotLeader);
     match error {
+        Some(error) if matches!(&error, ClientError::Unexpected { reason, .. } if reason == TRUNCATED) => {
+            Error::from(error).with_hint(
+                "check the node's log: it stops a read if its disk is damaged or low on space",
+            )
+        }
         Some(error) if !has_no_replica(&error) => error.into(),
         Some(_) | None => {
             Error::new(ErrorKind::Unavailable, "no node has a replica of this partition")
@@ -91,8 +106,8 @@ mod tests {
 
     use super::*;
 
-    fn search(codes: &[ProblemCode]) -> CutSearch {
-        let mut search = CutSearch::default();
+    fn search(codes: &[ProblemCode]) -> Responses {
+        let mut search = Responses::default();
         search.record(&ClientError::Unreachable { waited: Duration::ZERO, last: String::new() });
         for code in codes {
             search.record(&ClientError::Problem(Box::new(Problem::new(*code, "as scripted"))));

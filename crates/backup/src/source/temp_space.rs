@@ -4,6 +4,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use crate::Error;
+
 /// A limit on the total size of temporary files.
 #[derive(Debug)]
 pub struct TempSpace {
@@ -67,6 +69,16 @@ impl Drop for TempShare {
     fn drop(&mut self) {
         self.resize(0);
     }
+}
+
+pub fn temp_write_error(error: std::io::Error) -> Error {
+    let message =
+        format!("cannot write a temporary file in {}: {error}", std::env::temp_dir().display());
+    Error::other(message).with_hint("set TMPDIR to a writable directory with enough space")
+}
+
+pub fn temp_read_error(error: std::io::Error) -> Error {
+    Error::other(format!("cannot read a temporary file: {error}"))
 }
 
 #[cfg(test)]

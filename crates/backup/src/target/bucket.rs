@@ -1,35 +1,53 @@
 //! A target in S3 or a compatible service, configured by the `AWS_*` environment variables.
 
-use std::error::Error as _;
+mod failure;
+#[cfg(test)]
+mod tests;
+
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
+use futures_util::{StreamExt, stream};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use retry::Backoff;
+use tokio::time::sleep;
 
-use super::TargetFile;
+use super::{Children, TargetFile};
 use crate::Error;
+use failure::{Failure, SETTINGS_HINT};
 
-/// How long a failed request is retried.
+/// How long a failed request is retried: by the library, and then by this module.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
-const SETTINGS_HINT: &str = "check the bucket name, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
-    AWS_REGION, AWS_ENDPOINT_URL and SSL_CERT_FILE";
+/// A response that pauses for this long has failed.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Even a slow link sends this much within [`SILENCE_MAX`].
+const SMALL_BYTES_MAX: usize = 64 << 10;
+/// The library does not report an upload's progress, so its timeout assumes this rate.
+const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 4 << 10;
 
 /// The objects in a bucket that share a prefix. Cheap to clone.
 #[derive(Clone)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
+    /// Lacks the read timeout, which would include the time to send the request.
+    uploads: Arc<dyn ObjectStore>,
+    slowest_upload_seconds: Arc<AtomicU64>,
     url: Arc<str>,
 }
 
 impl Bucket {
     /// Opens `BUCKET` or `BUCKET/PREFIX`, without contacting the service.
     pub fn open(location: &str) -> Result<Self, Error> {
+        Self::with_settings(location, AmazonS3Builder::from_env())
+    }
+
+    fn with_settings(location: &str, builder: AmazonS3Builder) -> Result<Self, Error> {
         let url = format!("s3://{}", location.trim_end_matches('/'));
         let unusable = |reason: &dyn fmt::Display| Error::invalid(format!("{url}: {reason}"));
         let (name, prefix) = location.split_once('/').unwrap_or((location, ""));
@@ -41,70 +59,156 @@ impl Bucket {
         // This fails only if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         // Allow an explicit `http://` endpoint, as other S3 clients do.
-        let builder = AmazonS3Builder::from_env().with_bucket_name(name).with_allow_http(true);
+        let builder = builder.with_bucket_name(name).with_allow_http(true);
         check(&builder).map_err(|reason| unusable(&reason))?;
         // Limit retries by time only, because the library's default of ten attempts lasts about
         // three seconds.
         let (max_retries, retry_timeout) = (usize::MAX, RETRY_TIMEOUT);
         let retry = RetryConfig { max_retries, retry_timeout, ..RetryConfig::default() };
-        let store = builder
-            .with_retry(retry)
-            .build()
-            .map_err(|error| unusable(&error).with_hint(SETTINGS_HINT))?;
-        Ok(Self { store: Arc::new(PrefixStore::new(store, prefix)), url: url.into() })
+        let mut builder = builder.with_retry(retry);
+        if std::env::var_os("AWS_TIMEOUT").is_none() {
+            builder =
+                builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "1day");
+        }
+        let build = |builder: AmazonS3Builder| {
+            builder.build().map_err(|error| unusable(&error).with_hint(SETTINGS_HINT))
+        };
+        let key = AmazonS3ConfigKey::Client(ClientConfigKey::ReadTimeout);
+        let silence =
+            builder.get_config_value(&key).unwrap_or(format!("{}s", SILENCE_MAX.as_secs()));
+        let store = build(builder.clone().with_config(key, silence))?;
+        let uploads = build(builder.with_credentials(Arc::clone(store.credentials())))?;
+        let [store, uploads] =
+            [store, uploads].map(|it| Arc::new(PrefixStore::new(it, prefix.clone())));
+        Ok(Self { store, uploads, slowest_upload_seconds: Arc::default(), url: url.into() })
     }
 
     pub(super) async fn read(&self, name: &str) -> Result<Option<Bytes>, Error> {
-        match async { self.store.get(&name.into()).await?.bytes().await }.await {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.error("read", name, &error)),
-        }
+        self.retry("read", name, || self.get(name)).await
+    }
+
+    async fn get(&self, name: &str) -> Result<Option<Bytes>, Failure> {
+        existing(async { self.store.get(&name.into()).await?.bytes().await }.await)
+    }
+
+    pub(super) async fn modified_ms(&self, name: &str) -> Result<Option<u64>, Error> {
+        let object = self
+            .retry("read", name, || async { existing(self.store.head(&name.into()).await) })
+            .await?;
+        Ok(object.map(|it| file(&it).modified_ms))
     }
 
     pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
-        let written = self.store.put(&name.into(), bytes.into()).await;
-        written.map(drop).map_err(|error| self.error("write", name, &error))
+        self.retry("write", name, || self.put(name, &bytes)).await
+    }
+
+    /// A slow upload looks like a hung one. So it continues, while a second attempt races it.
+    async fn put(&self, name: &str, bytes: &Bytes) -> Result<(), Failure> {
+        let path = Path::from(name);
+        if bytes.len() <= SMALL_BYTES_MAX {
+            return Ok(self.store.put(&path, bytes.clone().into()).await.map(drop)?);
+        }
+        let upload = || async {
+            let began = Instant::now();
+            self.uploads.put(&path, bytes.clone().into()).await?;
+            self.slowest_upload_seconds.fetch_max(began.elapsed().as_secs(), Ordering::Relaxed);
+            Ok(())
+        };
+        let second = async {
+            sleep(
+                SILENCE_MAX
+                    + 2 * Duration::from_secs(self.slowest_upload_seconds.load(Ordering::Relaxed)),
+            )
+            .await;
+            upload().await
+        };
+        tokio::select! {
+            first = upload() => first,
+            Ok(()) = second => Ok(()),
+            () = sleep(SILENCE_MAX + Duration::from_secs(bytes.len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN)) => Err(Failure::timeout()),
+        }
     }
 
     pub(super) async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
-        if self.read(name).await?.is_some() {
-            return Ok(false);
-        }
-        match self.store.put_opts(&name.into(), bytes.clone().into(), PutMode::Create.into()).await
-        {
-            Ok(_) => Ok(true),
-            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            // The service may lack conditional writes. Any other cause fails this write too.
-            Err(_) => self.write(name, bytes).await.map(|()| true),
-        }
-    }
-
-    pub(super) async fn list(&self, directory: &str) -> Result<Vec<TargetFile>, Error> {
-        let files = self.store.list(Some(&directory.into())).map_ok(|object| TargetFile {
-            name: object.location.filename().unwrap_or_default().to_owned(),
-            bytes: object.size,
-            modified_ms: u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0),
-        });
-        files.try_collect().await.map_err(|error| self.error("list", directory, &error))
-    }
-
-    pub(super) async fn delete(&self, name: &str) -> Result<(), Error> {
-        match self.store.delete(&name.into()).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.error("delete", name, &error)),
-        }
-    }
-
-    fn error(&self, what: &str, name: &str, error: &object_store::Error) -> Error {
-        let cause = std::iter::successors(error.source(), |it| (*it).source()).last();
-        let cause = cause.map_or_else(|| error.to_string(), ToString::to_string);
-        // The service returns its errors as XML.
-        let reason = match (element(&cause, "Code"), element(&cause, "Message")) {
-            (Some(code), Some(message)) => format!("{message} ({code})"),
-            _ => cause,
+        let attempt = || async {
+            if let Some(found) = self.get(name).await? {
+                // The response to an earlier attempt may have been lost.
+                return Ok(found == bytes);
+            }
+            let created = self
+                .store
+                .put_opts(&name.into(), bytes.clone().into(), PutMode::Create.into())
+                .await;
+            match created.map_err(Failure::from) {
+                Ok(_) => Ok(true),
+                Err(failure) if failure.is_transient() => Err(failure),
+                // The service may lack conditional writes. Any other cause fails this write too.
+                Err(_) => self.put(name, &bytes).await.map(|()| true),
+            }
         };
-        Error::other(format!("cannot {what} {self}/{name}: {reason}")).with_hint(SETTINGS_HINT)
+        self.retry("write", name, attempt).await
+    }
+
+    pub(super) async fn children(&self, directory: &str) -> Result<Children, Error> {
+        let list = || async { Ok(self.store.list_with_delimiter(Some(&directory.into())).await?) };
+        let listed = self.retry("list", directory, list).await?;
+        Ok(Children {
+            files: listed.objects.iter().map(file).collect(),
+            directories: listed
+                .common_prefixes
+                .iter()
+                .filter_map(Path::filename)
+                .map(str::to_owned)
+                .collect(),
+        })
+    }
+
+    pub(super) async fn delete_all(&self, names: &[String]) -> Result<(), Error> {
+        let Some(first) = names.first() else { return Ok(()) };
+        let delete = || async {
+            let paths: Vec<_> = names.iter().map(|name| Ok(Path::from(name.as_str()))).collect();
+            let results: Vec<_> =
+                self.store.delete_stream(stream::iter(paths).boxed()).collect().await;
+            results.into_iter().try_for_each(|it| existing(it).map(drop))
+        };
+        self.retry("delete", first, delete).await
+    }
+
+    /// Retries what the library does not: some error codes, broken bodies, and failures late in a slow transfer.
+    async fn retry<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        what: &str,
+        name: &str,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, Error> {
+        let (mut first_failure, mut backoff) = (None, Backoff::JOB);
+        loop {
+            let failure = match attempt().await {
+                Ok(done) => return Ok(done),
+                Err(failure) => failure,
+            };
+            if !failure.is_transient()
+                || first_failure.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIMEOUT
+            {
+                return Err(failure.into_error(&format!("cannot {what} {self}/{name}")));
+            }
+            sleep(backoff.next_delay()).await;
+        }
+    }
+}
+
+fn existing<T>(result: object_store::Result<T>) -> Result<Option<T>, Failure> {
+    match result {
+        Err(object_store::Error::NotFound { .. }) => Ok(None),
+        result => Ok(Some(result?)),
+    }
+}
+
+fn file(object: &object_store::ObjectMeta) -> TargetFile {
+    TargetFile {
+        name: object.location.filename().unwrap_or_default().to_owned(),
+        bytes: object.size,
+        modified_ms: u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0),
     }
 }
 
@@ -143,24 +247,4 @@ fn check(builder: &AmazonS3Builder) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
-    Some(rest.split_once('<')?.0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unusable_settings_are_rejected() {
-        let at = |endpoint: &str| AmazonS3Builder::new().with_endpoint(endpoint);
-        assert_eq!(check(&at("http://localhost:9000")), Ok(()));
-        for endpoint in ["localhost:9000", "127.0.0.1:9000", "http://host ", "http://host:99900"] {
-            assert!(check(&at(endpoint)).is_err(), "{endpoint}");
-        }
-        assert!(check(&at("https://host").with_access_key_id("id\r")).is_err());
-    }
 }

@@ -1,186 +1,283 @@
 //! A target in the file system. Each file is synced before it is renamed into place.
 
+use std::collections::BTreeSet;
 use std::fmt;
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use backup_format::layout::{MANIFESTS, is_hex};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use kvapi::ErrorKind;
+use rustix::io::Errno;
 
-use super::TargetFile;
+use super::{Children, TargetFile};
 use crate::Error;
+use crate::error::TargetFault;
+use crate::tasks::run_blocking;
 
 /// The subdirectory in which files are written before they are renamed into place.
 const UNFINISHED: &str = "unfinished";
-/// A file that reserves disk space. A prune must write a lock before it can delete backups, so it
-/// deletes this file first in case the disk is full.
-pub(super) const RESERVE: &str = "reserve";
+/// A file that reserves disk space for the locks of prunes and readers.
+const RESERVE: &str = "reserve";
 const RESERVE_BYTES: usize = 64 << 10;
+const RESERVE_FILL: u8 = 1;
+/// Deletions run in parallel, because each takes a round trip on NFS.
+const DELETES_PER_THREAD: usize = 64;
+const PRIVATE: u32 = 0o700;
 
 /// A directory that stores backups. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Directory {
-    directory: Arc<PathBuf>,
+    root: Arc<PathBuf>,
+    /// The mode of new directories, before the umask.
+    mode: u32,
+    /// The user to whom root gives its new files, so that a visit by root does not lock that user out.
+    owner: Option<u32>,
 }
 
 impl Directory {
-    /// Opens an existing directory.
-    pub fn open(directory: &Path) -> Result<Self, Error> {
-        let target = Self { directory: Arc::new(directory.to_owned()) };
-        match directory.is_dir() {
-            true => Ok(target),
-            false => {
-                Err(Error::new(ErrorKind::NotFound, format!("directory {target} does not exist")))
-            }
-        }
+    /// Opens an existing directory. New files are private if its backups are.
+    pub fn open(root: &Path) -> Result<Self, Error> {
+        let found = existing(fs::metadata(root))
+            .map_err(|error| Error::other(format!("cannot open {}: {error}", root.display())))?;
+        let missing = || {
+            Error::new(ErrorKind::NotFound, format!("directory {} does not exist", root.display()))
+        };
+        let found = found.filter(Metadata::is_dir).ok_or_else(missing)?;
+        let model = fs::metadata(root.join(MANIFESTS)).unwrap_or(found);
+        Ok(Self {
+            root: Arc::new(root.to_owned()),
+            mode: if model.mode() & 0o077 == 0 { PRIVATE } else { 0o777 },
+            owner: Some(model.uid()).filter(|it| *it != 0 && rustix::process::geteuid().is_root()),
+        })
     }
 
-    /// Opens a directory, and creates it and its reserve file if they are missing.
-    pub fn open_or_create(directory: &Path) -> Result<Self, Error> {
-        fs::create_dir_all(directory).map_err(|error| {
-            Error::other(format!("cannot create {}: {error}", directory.display()))
-        })?;
-        if !directory.join(RESERVE).exists() {
-            // If this fails, the backup fails too and reports the cause.
-            let _ = fs::write(directory.join(RESERVE), vec![1; RESERVE_BYTES]);
-        }
-        Self::open(directory)
+    /// Opens a directory, or creates one that is private to its owner.
+    pub fn open_or_create(root: &Path) -> Result<Self, Error> {
+        let created = root
+            .parent()
+            .map_or(Ok(()), fs::create_dir_all)
+            .and_then(|()| DirBuilder::new().recursive(true).mode(PRIVATE).create(root));
+        created
+            .map_err(|error| Error::other(format!("cannot create {}: {error}", root.display())))?;
+        Self::open(root)
+    }
+
+    /// Returns whether the directory has no backup yet, and all users can enter it.
+    pub(crate) fn is_new_and_public(&self) -> bool {
+        !self.root.join(MANIFESTS).exists()
+            && fs::metadata(&*self.root).is_ok_and(|it| it.mode() & 0o001 != 0)
     }
 
     pub(super) async fn read(&self, name: &str) -> Result<Option<Bytes>, Error> {
-        let path = self.directory.join(name);
-        let read = blocking(move || match fs::read(path) {
-            Ok(bytes) => Ok(Some(bytes.into())),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        });
-        read.await.map_err(|error| self.error("read", name, &error))
+        self.run("read", name, |_, path| Ok(existing(fs::read(path))?.map(Bytes::from))).await
     }
 
-    pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
-        self.store(name, bytes, |from, to| fs::rename(from, to).map(|()| true)).await.map(drop)
-    }
-
-    pub(super) async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
-        self.store(name, bytes, |from, to| match fs::hard_link(from, to) {
-            Ok(()) => fs::remove_file(from).map(|()| true),
-            Err(_) if to.exists() => fs::remove_file(from).map(|()| false),
-            // The file system has no hard links.
-            Err(_) => fs::rename(from, to).map(|()| true),
+    pub(super) async fn modified_ms(&self, name: &str) -> Result<Option<u64>, Error> {
+        // Opening the file makes NFS refresh its attributes.
+        self.run("read", name, |_, path| {
+            existing(File::open(path).and_then(|it| it.metadata()).map(|it| modified_ms(&it)))
         })
         .await
     }
 
+    pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
+        let write =
+            move |this: &Self, path: &Path| this.store(path, &bytes, |from| fs::rename(from, path));
+        self.run("write", name, write).await
+    }
+
+    pub(super) async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
+        let create = move |this: &Self, path: &Path| {
+            this.store(path, &bytes, |from| match fs::hard_link(from, path) {
+                Ok(()) => Ok(true),
+                Err(_) if path.exists() => Ok(false),
+                // The file system has no hard links.
+                Err(_) => fs::rename(from, path).map(|()| true),
+            })
+        };
+        self.run("write", name, create).await
+    }
+
     /// Writes a temporary file, and lets `install` move it into place.
-    async fn store(
+    fn store<T>(
         &self,
-        name: &str,
-        bytes: Bytes,
-        install: fn(&Path, &Path) -> io::Result<bool>,
-    ) -> Result<bool, Error> {
-        let unfinished = self.directory.join(UNFINISHED);
-        // Processes on different machines, or in different containers, can have the same ID.
-        let temporary = unfinished.join(format!("{:032x}", rand::random::<u128>()));
-        let (path, directory) = (self.directory.join(name), Arc::clone(&self.directory));
-        let written = blocking(move || {
-            fs::create_dir_all(&unfinished)?;
-            let written = File::create(&temporary).and_then(|mut file| {
-                file.write_all(&bytes)?;
-                file.sync_all()
-            });
-            if let Err(error) = written {
-                // Free the space of the partial file, because the disk may be full.
-                let _ = fs::remove_file(&temporary);
-                return Err(error);
-            }
-            let parent = path.parent().expect("the path is inside the target directory");
-            if !parent.is_dir() {
-                fs::create_dir_all(parent)?;
-                // Sync the ancestors, which hold the entries of the new directories.
-                let above = parent.ancestors().skip(1);
-                above.take_while(|it| it.starts_with(&*directory)).try_for_each(sync_directory)?;
-            }
-            let is_installed = install(&temporary, &path)?;
-            sync_directory(parent).map(|()| is_installed)
-        });
-        written.await.map_err(|error| self.error("write", name, &error))
+        path: &Path,
+        bytes: &[u8],
+        install: impl Fn(&Path) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let (unfinished, parent) =
+            (self.root.join(UNFINISHED), path.parent().expect("the path is inside the target"));
+        let attempt = || {
+            // Processes on different machines, or in different containers, can have the same ID.
+            let temporary = unfinished.join(format!("{:032x}", rand::random::<u128>()));
+            let mut file = File::options()
+                .write(true)
+                .create_new(true)
+                .mode(self.mode & 0o666)
+                .open(&temporary)?;
+            // The file system may not have owners.
+            let _ = self.owner.map(|owner| fchown(&file, Some(owner), None));
+            let written = file.write_all(bytes).and_then(|()| file.sync_all());
+            drop(file);
+            let installed = written.and_then(|()| install(&temporary));
+            let _ = fs::remove_file(&temporary);
+            installed
+        };
+        self.create_directory(&unfinished)?;
+        self.create_directory(parent)?;
+        // A prune may delete the temporary file of a lock.
+        let installed = existing(attempt())?.map_or_else(attempt, Ok)?;
+        sync_directory(parent).map(|()| installed)
     }
 
-    pub(super) async fn list(&self, directory: &str) -> Result<Vec<TargetFile>, Error> {
-        let path = self.directory.join(directory);
-        let listed = blocking(move || {
-            let mut files = Vec::new();
-            list_into(&path, &mut files)?;
-            Ok(files)
-        });
-        listed.await.map_err(|error| self.error("list", directory, &error))
-    }
-
-    pub(super) async fn delete(&self, name: &str) -> Result<(), Error> {
-        let path = self.directory.join(name);
-        let deleted = blocking(move || match fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            Ok(()) | Err(_) => Ok(()),
-        });
-        deleted.await.map_err(|error| self.error("delete", name, &error))
-    }
-
-    pub(super) async fn delete_unfinished(&self) -> Result<(), Error> {
-        for file in self.list(UNFINISHED).await? {
-            self.delete(&format!("{UNFINISHED}/{}", file.name)).await?;
+    /// Never creates the root, which may have been unmounted.
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        let Some(parent) = path.parent().filter(|_| path != *self.root && !path.is_dir()) else {
+            return Ok(());
+        };
+        self.create_directory(parent)?;
+        match DirBuilder::new().mode(self.mode).create(path) {
+            Ok(()) => drop(self.owner.map(|owner| lchown(path, Some(owner), None))),
+            Err(_) if path.is_dir() => {}
+            Err(error) => return Err(error),
         }
-        Ok(())
+        sync_directory(parent)
+    }
+
+    pub(super) async fn children(&self, name: &str) -> Result<Children, Error> {
+        self.run("list", name, |_, path| children(path)).await
+    }
+
+    pub(super) async fn delete_all(&self, names: Vec<String>) -> Result<(), Error> {
+        let threads = names.chunks(DELETES_PER_THREAD).map(|names| {
+            let (this, names) = (self.clone(), names.to_vec());
+            run_blocking(move || {
+                let mut parents = BTreeSet::new();
+                for name in &names {
+                    let deleted = existing(fs::remove_file(this.root.join(name)))
+                        .map_err(|it| this.error("delete", name, &it))?;
+                    parents.extend(deleted.map(|()| name.rsplit_once('/').unwrap_or_default().0));
+                }
+                parents.into_iter().try_for_each(|name| {
+                    sync_directory(&this.root.join(name))
+                        .map_err(|it| this.error("sync", name, &it))
+                })
+            })
+        });
+        // Wait for all threads, even after an error, so that no deletion is in flight afterward.
+        join_all(threads.collect::<Vec<_>>()).await.into_iter().try_for_each(|deleted| deleted?)
+    }
+
+    /// Deletes the temporary files of killed processes. No backup may be running.
+    pub(crate) async fn delete_unfinished(&self) -> Result<(), Error> {
+        let files =
+            self.children(UNFINISHED).await?.files.into_iter().filter(|it| is_hex(&it.name, 32));
+        self.delete_all(files.map(|it| format!("{UNFINISHED}/{}", it.name)).collect()).await
+    }
+
+    /// Creates the reserve, if there is space for it.
+    pub(crate) async fn fill_reserve(&self) {
+        if self.reserve_bytes().await.is_some_and(|bytes| bytes < RESERVE_BYTES) {
+            let _ = self.write(RESERVE, vec![RESERVE_FILL; RESERVE_BYTES].into()).await;
+        }
+    }
+
+    pub(crate) async fn free_reserve(&self) -> Result<(), Error> {
+        self.delete_all(Vec::from_iter(self.reserve_bytes().await.map(|_| RESERVE.to_owned())))
+            .await
+    }
+
+    /// Returns `None` if someone else's file has the reserve's name.
+    async fn reserve_bytes(&self) -> Option<usize> {
+        let read = self.run("read", RESERVE, |_, path| match existing(fs::metadata(path))? {
+            Some(it) if it.len() > RESERVE_BYTES as u64 => Ok(None),
+            Some(_) => fs::read(path).map(Some),
+            None => Ok(Some(Vec::new())),
+        });
+        let bytes = read.await.ok()??;
+        bytes.iter().all(|it| *it == RESERVE_FILL).then_some(bytes.len())
+    }
+
+    /// Runs an operation on a path in the blocking thread pool.
+    async fn run<T: Send + 'static>(
+        &self,
+        what: &str,
+        name: &str,
+        operation: impl FnOnce(&Self, &Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let (this, path) = (self.clone(), self.root.join(name));
+        run_blocking(move || operation(&this, &path))
+            .await?
+            .map_err(|error| self.error(what, name, &error))
     }
 
     fn error(&self, what: &str, name: &str, error: &io::Error) -> Error {
         let failed = Error::other(format!("cannot {what} {self}/{name}: {error}"));
-        match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => failed.with_hint(
-                "free disk space, for example with `kvctl backup prune`, and run the command \
+        match Errno::from_io_error(error) {
+            Some(Errno::NOSPC | Errno::DQUOT) => {
+                Error { target_fault: Some(TargetFault::Full), ..failed }.with_hint(
+                    "free disk space, for example with `kvctl backup prune`, and run the command \
                  again; it reuses the chunks already written",
-            ),
-            _ => failed,
+                )
+            }
+            Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM) | None => failed,
+            Some(_) => Error { target_fault: Some(TargetFault::File), ..failed },
         }
     }
 }
 
 impl fmt::Display for Directory {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.directory.display(), formatter)
+        fmt::Display::fmt(&self.root.display(), formatter)
     }
 }
 
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|interrupted| Err(io::Error::other(interrupted)))
+/// Converts the error for a missing file to `None`.
+fn existing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+        {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
 }
 
-fn list_into(directory: &Path, files: &mut Vec<TargetFile>) -> io::Result<()> {
-    let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
-    };
-    for entry in entries {
+fn children(directory: &Path) -> io::Result<Children> {
+    let mut children = Children::default();
+    for entry in existing(fs::read_dir(directory))?.into_iter().flatten() {
         let entry = entry?;
-        match entry.metadata() {
-            Ok(metadata) if metadata.is_dir() => list_into(&entry.path(), files)?,
-            Ok(metadata) => {
-                let name = entry.file_name().to_string_lossy().into_owned();
-                let modified =
-                    metadata.modified()?.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-                let modified_ms = u64::try_from(modified.as_millis()).unwrap_or(u64::MAX);
-                files.push(TargetFile { name, bytes: metadata.len(), modified_ms });
-            }
-            // The file was deleted after it was listed.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
+        let name = entry.file_name().to_string_lossy().into_owned();
+        match existing(
+            entry
+                .metadata()
+                .and_then(|it| if it.is_symlink() { fs::metadata(entry.path()) } else { Ok(it) }),
+        ) {
+            Ok(Some(it)) if it.is_dir() => children.directories.push(name),
+            Ok(Some(it)) => children.files.push(TargetFile {
+                name,
+                bytes: it.len(),
+                modified_ms: modified_ms(&it),
+            }),
+            Ok(None) => {}
+            // One bad inode must not hide the other files. As a chunk it is missing, and as a lock it is alive.
+            Err(_) => children.files.push(TargetFile { name, bytes: 0, modified_ms: u64::MAX }),
         }
     }
-    Ok(())
+    Ok(children)
+}
+
+fn modified_ms(metadata: &Metadata) -> u64 {
+    u64::try_from(
+        metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000),
+    )
+    .unwrap_or(0)
 }
 
 fn sync_directory(directory: &Path) -> io::Result<()> {
@@ -198,14 +295,14 @@ mod tests {
             Directory::open(&directory.path().join("no")).unwrap_err().kind,
             ErrorKind::NotFound
         );
-        let target = Directory::open_or_create(&directory.path().join("new/one")).unwrap();
+        let target = crate::Target::open_or_create(&directory.path().join("new/one")).unwrap();
         assert_eq!(target.list("a").await.unwrap(), []);
         target.write("a/b/c", Bytes::from_static(b"old")).await.unwrap();
         target.write("a/b/c", Bytes::from_static(b"news")).await.unwrap();
         assert!(!target.create("a/b/c", Bytes::from_static(b"late")).await.unwrap());
         assert!(target.create("d", Bytes::new()).await.unwrap());
         assert_eq!(target.read("a/b/c").await.unwrap(), Some(Bytes::from_static(b"news")));
-        let listed = target.list("a").await.unwrap();
+        let listed = target.list("a/b").await.unwrap();
         let listed: Vec<_> = listed.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
         assert_eq!(listed, [("c", 4)]);
         assert_eq!(target.list(UNFINISHED).await.unwrap(), []);

@@ -8,11 +8,12 @@
 //! | `done.ROUND` | The name of the backup |
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use backup_format::layout::is_hex;
 use backup_format::{CutKind, Manifest};
 use bytes::Bytes;
 use kvapi::history::History;
-use kvapi::moment::now_ms;
 use serde::{Deserialize, Serialize};
 
 use crate::part::COUNT_MAX;
@@ -37,6 +38,8 @@ pub(super) struct Attempt {
     /// Whether an earlier attempt has shown that the backup needs a cut.
     pub needs_cut: bool,
     pub began_ms: u64,
+    #[serde(default)]
+    pub has_cluster_time: bool,
     /// `None` while the attempt's creator is taking the cut.
     pub cut: Option<TakenCut>,
 }
@@ -62,29 +65,23 @@ pub struct UnfinishedJob {
 /// The files of one job.
 pub(super) struct JobFiles {
     target: Target,
-    prefix: String,
+    job: String,
 }
 
-/// The files of a job at one time, sorted by their names, which lack the prefix.
+/// The files of a job at one time, sorted by their names, which lack `JOB.`.
+#[derive(Default)]
 pub(super) struct Listing(Vec<TargetFile>);
 
 impl JobFiles {
     /// A cluster that has been recovered has other jobs than before.
     pub(super) fn new(target: &Target, history: History, name: Option<&str>) -> Self {
         let history = history.to_string().replace('.', "-");
-        Self { target: target.clone(), prefix: format!("{history}_{}.", name.unwrap_or_default()) }
-    }
-
-    pub(super) async fn list(&self) -> Result<Listing, Error> {
-        let files = self.target.list(JOBS).await?.into_iter().filter_map(|file| {
-            Some(TargetFile { name: file.name.strip_prefix(&self.prefix)?.to_owned(), ..file })
-        });
-        Ok(Listing::new(files.collect()))
+        Self { target: target.clone(), job: format!("{history}_{}", name.unwrap_or_default()) }
     }
 
     /// Lists the files, and reads the current attempt.
     pub(super) async fn current(&self) -> Result<(Listing, Option<Attempt>), Error> {
-        let listing = self.list().await?;
+        let listing = listings(&self.target).await?.remove(&self.job).unwrap_or_default();
         let Some(file) = listing.starting_with("attempt.").last() else {
             return Ok((listing, None));
         };
@@ -117,10 +114,13 @@ impl JobFiles {
         self.target.write(&self.path(&name), bytes.into()).await
     }
 
-    /// Returns `None` if the file is missing or corrupt.
-    pub(super) async fn read_part(&self, file: &TargetFile) -> Result<Option<Manifest>, Error> {
-        let bytes = self.target.read(&self.path(&file.name)).await?;
-        Ok(bytes.and_then(|bytes| Manifest::decode(&file.name, &bytes).ok()))
+    /// Returns `None` if the file is missing, corrupt or unreadable.
+    pub(super) async fn read_part(
+        &self,
+        file: &TargetFile,
+    ) -> Result<Option<Arc<Manifest>>, Error> {
+        let bytes = self.target.try_read(&self.path(&file.name)).await?.ok().flatten();
+        Ok(bytes.and_then(|bytes| Manifest::decode(&file.name, &bytes).ok()).map(Arc::new))
     }
 
     pub(super) async fn write_alive(&self, index: usize) -> Result<(), Error> {
@@ -137,12 +137,12 @@ impl JobFiles {
         Ok(name.map(|name| String::from_utf8_lossy(&name).into_owned()))
     }
 
-    /// Deletes the listed files whose names start with `prefix`.
-    pub(super) async fn delete(&self, listing: &Listing, prefix: &str) -> Result<(), Error> {
-        for file in listing.starting_with(prefix) {
-            self.target.delete(&self.path(&file.name)).await?;
-        }
-        Ok(())
+    pub(super) async fn delete_parts(&self, listing: &Listing) -> Result<(), Error> {
+        self.target
+            .delete_all(
+                listing.starting_with("part.").iter().map(|it| self.path(&it.name)).collect(),
+            )
+            .await
     }
 
     fn attempt_path(&self, attempt: &Attempt) -> String {
@@ -150,35 +150,30 @@ impl JobFiles {
     }
 
     fn path(&self, name: &str) -> String {
-        format!("{JOBS}/{}{name}", self.prefix)
+        format!("{JOBS}/{}.{name}", self.job)
     }
 }
 
 impl Attempt {
-    /// The name prefix of all parts of the round.
-    pub(super) fn all_parts(&self) -> String {
-        format!("part.{:016x}.", self.round)
-    }
-
-    /// The name prefix of a part in any attempt of the round.
-    pub(super) fn any_part(&self, index: usize) -> String {
-        format!("{}{index}.", self.all_parts())
-    }
-
     /// The name prefix of a part in this attempt.
     pub(super) fn current_part(&self, index: usize) -> String {
-        format!("{}{:016x}.", self.any_part(index), self.token)
+        format!("part.{:016x}.{index}.{:016x}.", self.round, self.token)
     }
 
-    fn done(&self) -> String {
+    pub(super) fn done(&self) -> String {
         format!("done.{:016x}", self.round)
     }
 }
 
 impl Listing {
-    fn new(mut files: Vec<TargetFile>) -> Self {
-        files.sort_by(|one, other| one.name.cmp(&other.name));
-        Self(files)
+    /// Returns a file for each part that was stored, in any attempt of any round without a backup.
+    pub(super) fn unmerged_parts(&self) -> BTreeMap<usize, &TargetFile> {
+        let index = |file: &TargetFile| {
+            let mut fields = file.name.split('.').skip(1);
+            let is_merged = self.find(&format!("done.{}", fields.next()?)).is_some();
+            fields.next().filter(|_| !is_merged)?.parse().ok()
+        };
+        self.starting_with("part.").iter().filter_map(|file| Some((index(file)?, file))).collect()
     }
 
     /// Returns the parts that the attempt lacks, numbered from 1.
@@ -191,16 +186,12 @@ impl Listing {
         self.starting_with(prefix).first()
     }
 
-    /// Returns the time since any file was written, in milliseconds.
-    pub(super) fn idle_ms(&self) -> u64 {
-        now_ms().saturating_sub(self.modified_ms())
-    }
-
-    fn modified_ms(&self) -> u64 {
+    /// Returns when any file was last written.
+    pub(super) fn modified_ms(&self) -> u64 {
         self.0.iter().map(|file| file.modified_ms).max().unwrap_or(0)
     }
 
-    fn starting_with(&self, prefix: &str) -> &[TargetFile] {
+    pub(super) fn starting_with(&self, prefix: &str) -> &[TargetFile] {
         let rest = &self.0[self.0.partition_point(|file| file.name.as_str() < prefix)..];
         &rest[..rest.partition_point(|file| file.name.starts_with(prefix))]
     }
@@ -208,18 +199,10 @@ impl Listing {
 
 /// Lists the jobs that have not created their backups, whether or not a worker is running.
 pub async fn unfinished_jobs(target: &Target) -> Result<Vec<UnfinishedJob>, Error> {
-    let mut files_by_job = BTreeMap::<String, Vec<TargetFile>>::new();
-    for file in target.list(JOBS).await? {
-        if let Some((job, name)) = file.name.split_once('.') {
-            let files = files_by_job.entry(job.to_owned()).or_default();
-            files.push(TargetFile { name: name.to_owned(), ..file });
-        }
-    }
     let mut unfinished = Vec::new();
-    for (job, files) in files_by_job {
-        let listing = Listing::new(files);
+    for (job, listing) in listings(target).await? {
         let Some(file) = listing.starting_with("attempt.").last() else { continue };
-        let json = target.read(&format!("{JOBS}/{job}.{}", file.name)).await?;
+        let json = target.try_read(&format!("{JOBS}/{job}.{}", file.name)).await?.ok().flatten();
         // A corrupt file must not hide the backups. The job's workers report it.
         let attempt = json.and_then(|json| serde_json::from_slice::<Attempt>(&json).ok());
         let is_unfinished =
@@ -237,14 +220,43 @@ pub async fn unfinished_jobs(target: &Target) -> Result<Vec<UnfinishedJob>, Erro
     Ok(unfinished)
 }
 
-/// Deletes the old files of all jobs. No worker may be running.
-pub(crate) async fn delete_old(target: &Target) -> Result<(), Error> {
-    for file in target.list(JOBS).await? {
-        if file.modified_ms.saturating_add(RETENTION_MS) < now_ms() {
-            target.delete(&format!("{JOBS}/{}", file.name)).await?;
+/// Deletes the files of idle jobs, and the old files of earlier rounds. No worker may be running.
+pub(crate) async fn delete_old_jobs(target: &Target, now_ms: u64) -> Result<(), Error> {
+    let is_old = |modified_ms| now_ms.saturating_sub(modified_ms) > RETENTION_MS;
+    for (job, listing) in listings(target).await? {
+        // Only a job without a name has several rounds.
+        if job.ends_with('_') || is_old(listing.modified_ms()) {
+            let old = listing.0.iter().filter(|it| is_old(it.modified_ms));
+            target.delete_all(old.map(|it| format!("{JOBS}/{job}.{}", it.name)).collect()).await?;
         }
     }
     Ok(())
+}
+
+/// Lists the files of each job. Other files are ignored.
+async fn listings(target: &Target) -> Result<BTreeMap<String, Listing>, Error> {
+    let (mut files, mut listings) = (target.list(JOBS).await?, BTreeMap::<String, Listing>::new());
+    files.sort_by(|one, other| one.name.cmp(&other.name));
+    for file in files {
+        if let Some((job, name)) =
+            file.name.split_once('.').filter(|(job, name)| is_job_file(job, name))
+        {
+            listings
+                .entry(job.to_owned())
+                .or_default()
+                .0
+                .push(TargetFile { name: name.to_owned(), ..file });
+        }
+    }
+    Ok(listings)
+}
+
+fn is_job_file(job: &str, name: &str) -> bool {
+    let has_cluster_id = job.get(..36).is_some_and(|it| is_hex(&it.replace('-', ""), 32));
+    let mut fields = name.split('.');
+    has_cluster_id
+        && matches!(fields.next(), Some("attempt" | "part" | "alive" | "done"))
+        && fields.all(|it| is_hex(it, it.len()))
 }
 
 fn json(attempt: &Attempt) -> Bytes {

@@ -1,0 +1,188 @@
+//! Protects single backups from prunes.
+//!
+//! A prune announces in its lock which backups it will delete, and then lists the pins. A reader writes its pin, and then
+//! lists the locks. So either the prune sees the pin, or the reader sees the announcement and waits for the outcome.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Once, OnceLock};
+
+use backup_format::layout::manifest_path;
+use bytes::Bytes;
+use kvapi::moment::RemoteClock;
+use serde::Serialize;
+
+use crate::catalog::{self, Backup};
+use crate::health::State;
+use crate::lock::{Lock, LockInfo, LockKind, POLL_BACKOFF, locks};
+use crate::target::Target;
+use crate::{Error, Observer};
+
+/// The directory of empty files named `BACKUP`, or `BACKUP.restore-CLUSTER`.
+const KEPT: &str = "kept";
+const RESTORE_INFIX: &str = ".restore-";
+/// How long after its last start an interrupted restore protects its backup.
+const RESUME_WINDOW_MS: u64 = 7 * 24 * 3600 * 1000;
+
+/// Why a prune keeps a backup regardless of its age.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Protection {
+    UnfinishedRestore,
+    /// An operator has run `backup keep`.
+    Kept,
+    InUse,
+}
+
+/// Pins the backup that it has opened last. Call [`Reader::close`] at the end, also after a cancellation.
+#[derive(Debug)]
+pub struct Reader {
+    pub(crate) target: Target,
+    pub(crate) observer: Arc<dyn Observer>,
+    lock: Lock,
+    clock: OnceLock<RemoteClock>,
+    warning: Once,
+}
+
+impl Reader {
+    pub fn new(target: &Target, observer: &Arc<dyn Observer>) -> Self {
+        let lock = Lock::new(target, LockKind::Read, observer);
+        Self {
+            target: target.clone(),
+            observer: Arc::clone(observer),
+            lock,
+            clock: OnceLock::new(),
+            warning: Once::new(),
+        }
+    }
+
+    /// Opens the backup with this name, or the newest backup. `cluster` chooses among the backups of several clusters.
+    pub async fn open(&self, name: Option<&str>, cluster: Option<&str>) -> Result<Backup, Error> {
+        let found = catalog::resolve(&self.target, name, cluster).await?;
+        self.pin(&found).await?;
+        let backup = Backup::open(&self.target, found).await?;
+        if name.is_none()
+            && State::if_intact(&backup.manifest) != State::Complete
+            && let Some(better) = catalog::best_backup(&self.target, &backup.manifest.cluster)
+                .await?
+                .filter(|it| it.name != backup.name)
+        {
+            self.observer.note(&format!(
+                "warning: the newest complete backup is {}; name it to use it instead",
+                better.name
+            ));
+        }
+        Ok(backup)
+    }
+
+    /// If the backup exists afterward, it is safe from prunes.
+    pub(crate) async fn pin(&self, name: &str) -> Result<(), Error> {
+        let (clock, mut backoff) = match self.lock.write(Some(name)).await {
+            Ok(clock) => (self.clock.get_or_init(|| clock), POLL_BACKOFF),
+            Err(error) => {
+                let warning = format!(
+                    "warning: the backup cannot be pinned, so do not prune while it is read: {error}"
+                );
+                self.warning.call_once(|| self.observer.note(&warning));
+                return Ok(());
+            }
+        };
+        let is_deleting = |lock: &LockInfo| {
+            !lock.is_expired(clock.now_ms()) && lock.deleting.iter().any(|it| it == name)
+        };
+        while let Some((path, _)) =
+            locks(&self.target).await?.into_iter().find(|(_, it)| is_deleting(it))
+            && self.target.modified_ms(&manifest_path(name)).await?.is_some()
+        {
+            if backoff.failures() == 0 {
+                self.observer.note(&format!("waiting: a prune may delete {name}; if that prune was killed, delete its lock {path}"));
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the target's time, unless the target is read-only.
+    pub(crate) fn now_ms(&self) -> Option<u64> {
+        self.clock.get().map(|it| it.now_ms())
+    }
+
+    pub async fn close(&self) {
+        self.lock.release().await;
+    }
+}
+
+impl Protection {
+    /// Describes the reason for messages.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::UnfinishedRestore => {
+                "its restore is unfinished; `kvctl backup keep --remove` releases it"
+            }
+            Self::Kept => "it is marked with `kvctl backup keep`",
+            Self::InUse => "it is being read",
+        }
+    }
+}
+
+/// Protects a backup until [`unkeep`] is called.
+pub async fn keep(backup: &Backup) -> Result<(), Error> {
+    backup.target.write(&format!("{KEPT}/{}", backup.name), Bytes::new()).await
+}
+
+/// Ends the protection by [`keep`] and by interrupted restores. Returns whether there was any.
+pub async fn unkeep(target: &Target, names: &[String]) -> Result<bool, Error> {
+    let files = target
+        .list(KEPT)
+        .await?
+        .into_iter()
+        .filter(|it| it.bytes == 0 && names.iter().any(|name| name == parse(&it.name).0));
+    let paths: Vec<_> = files.map(|it| format!("{KEPT}/{}", it.name)).collect();
+    let was_kept = !paths.is_empty();
+    target.delete_all(paths).await.map(|()| was_kept)
+}
+
+/// Returns the path of the file that protects a backup between the attempts of a restore.
+pub fn restore_pin(backup: &str, cluster: u128) -> String {
+    format!("{KEPT}/{backup}{RESTORE_INFIX}{cluster:032x}")
+}
+
+/// Returns the names of the backups that an operator keeps.
+pub async fn kept(target: &Target) -> Result<Vec<String>, Error> {
+    Ok(target
+        .list(KEPT)
+        .await?
+        .into_iter()
+        .map(|it| it.name)
+        .filter(|it| parse(it).1 == Protection::Kept)
+        .collect())
+}
+
+/// Returns the protected backups. `now_ms` is the target's time.
+pub async fn protected(
+    target: &Target,
+    now_ms: u64,
+) -> Result<BTreeMap<String, Protection>, Error> {
+    // The locks come first, because a reader may leave a lasting pin before it deletes its lock.
+    let mut protected = BTreeMap::new();
+    for (_, lock) in locks(target).await?.into_iter().filter(|(_, it)| !it.is_expired(now_ms)) {
+        lock.read_error.map_or(Ok(()), |reason| Err(Error::other(reason)))?;
+        protected.extend(lock.backup.map(|name| (name, Protection::InUse)));
+    }
+    for file in target.list(KEPT).await? {
+        let (name, protection) = parse(&file.name);
+        if protection == Protection::Kept
+            || now_ms.saturating_sub(file.modified_ms) < RESUME_WINDOW_MS
+        {
+            protected
+                .entry(name.to_owned())
+                .and_modify(|it| *it = protection.max(*it))
+                .or_insert(protection);
+        }
+    }
+    Ok(protected)
+}
+
+fn parse(file: &str) -> (&str, Protection) {
+    file.split_once(RESTORE_INFIX)
+        .map_or((file, Protection::Kept), |(name, _)| (name, Protection::UnfinishedRestore))
+}

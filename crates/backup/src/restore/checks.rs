@@ -1,0 +1,64 @@
+//! What a restore checks before it changes the cluster.
+
+use backup_format::Manifest;
+use futures_util::TryStreamExt;
+use kvapi::{Client, ScanOptions, words};
+
+use crate::catalog::Backup;
+use crate::inventory::Inventory;
+use crate::{Error, Observer, ranges};
+
+/// A restore warns if it may use more than this share of a node's free disk space above the
+/// reserve. The rest is for logs and compactions.
+const DISK_SHARE_MAX: f64 = 0.7;
+/// The default of `disk_reserve_bytes`. The cluster's status does not have a node's actual reserve.
+const DISK_RESERVE_BYTES: u64 = 512 << 20;
+
+/// Fails if the backup is known to be damaged, so that the cluster stays empty for another backup. Suspect ranges are read,
+/// because they may have been repaired.
+pub(super) async fn require_intact(Backup { target, manifest, .. }: &Backup) -> Result<(), Error> {
+    let (inventory, mut entries) =
+        (Inventory::of(target).await?, ranges::all_entries(target, manifest));
+    while let Some(entry) = entries.try_next().await?.transpose()? {
+        if !inventory.is_intact(&entry.chunks) {
+            ranges::records(target, &entry).await??;
+        }
+    }
+    Ok(())
+}
+
+/// Warns if a node's share of the backup, before compression, may exceed its free disk space.
+pub(super) async fn warn_if_too_large(
+    client: &Client,
+    manifest: &Manifest,
+    partitions: usize,
+    observer: &dyn Observer,
+) {
+    // A cluster without a status fails the restore, with a better message.
+    let Ok(status) = client.status().await else { return };
+    let too_small = status.nodes.iter().filter_map(|node| {
+        let free = node.info.as_ref().filter(|info| info.disk_total > 0)?.disk_available;
+        let needed = manifest.content.bytes / partitions as u64 * u64::from(node.replicas);
+        let usable = free.saturating_sub(DISK_RESERVE_BYTES);
+        (needed as f64 > usable as f64 * DISK_SHARE_MAX).then_some((&node.name, needed, free))
+    });
+    if let Some((node, needed, free)) = too_small.min_by_key(|(_, _, free)| *free) {
+        observer.note(&format!(
+            "warning: the backup may not fit: node {node} gets about {} before compression, and \
+             has {} of free disk space, including its reserve; add nodes or disk space if the \
+             data does not compress",
+            words::bytes(needed),
+            words::bytes(free)
+        ));
+    }
+}
+
+/// Fails if the cluster has any key.
+pub async fn require_empty(client: &Client, hint: &str) -> Result<(), Error> {
+    let options = ScanOptions { keys_only: true, page_keys: 1, ..ScanOptions::default() };
+    let (keys, _) = client.scan_page(&options).await?;
+    let Some(found) = keys.first() else { return Ok(()) };
+    let key = words::shortened(&words::printable(&found.key), 40);
+    let message = format!("the cluster is not empty: it contains the key {key}");
+    Err(Error::conflict(message).with_hint(hint))
+}

@@ -1,0 +1,226 @@
+//! Stores consecutive ranges in the cluster.
+//!
+//! A backup is in hash order, which is random to RocksDB and makes compactions rewrite everything. So the ranges of one
+//! partition are first sorted by key, as a *batch*. The next batch is sorted while the previous one is sent. Progress is
+//! counted in ranges, so a resumed restore may use other batches.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use backup_format::{Item, Sorted, Sorter};
+use bytes::{Bytes, BytesMut};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kvapi::Client;
+use kvapi::moment::RemoteClock;
+use tokio::sync::{Semaphore, mpsc};
+
+use super::expected::{Expected, Horizons};
+use crate::catalog::Backup;
+use crate::source::{SORTED_BYTES_MAX, temp_read_error};
+use crate::tasks::{run_blocking, spawned};
+use crate::{Error, Observer, ranges};
+
+/// Maximum size of the records in one request. A larger record is sent alone.
+const REQUEST_BYTES_MAX: usize = 2 << 20;
+/// The memory of one batch.
+const MEMORY_BYTES: u64 = SORTED_BYTES_MAX as u64 / 2;
+const TEMP_BYTES_DEFAULT_MAX: u64 = 4 << 30;
+
+/// What the lanes of a restore share.
+pub(super) struct Loader {
+    /// Fenced by the marker.
+    pub client: Client,
+    pub clock: RemoteClock,
+    pub partitions: usize,
+    pub backup: Backup,
+    pub skip_damaged: bool,
+    pub above: u64,
+    pub horizons: Horizons,
+    /// The temporary space of one batch. Each lane has up to two batches.
+    pub temp_bytes_max: u64,
+    /// The concurrent reads and requests of one lane.
+    pub concurrency: usize,
+    /// Limits the requests of all lanes.
+    pub requests: Semaphore,
+    pub observer: Arc<dyn Observer>,
+}
+
+/// Ranges that follow the previous ranges of their lane.
+#[derive(Debug, Default)]
+pub(super) struct Advance {
+    pub lane: usize,
+    pub ranges: usize,
+    pub expected: Expected,
+}
+
+struct Batch {
+    sorter: Sorter,
+    advance: Advance,
+    bytes: u64,
+    is_full: bool,
+}
+
+type SortedBatch = (std::iter::Peekable<Sorted>, Advance);
+
+enum Step {
+    Send { first_key: Vec<u8>, body: Bytes },
+    Report(Advance),
+}
+
+impl Loader {
+    /// Stores the ranges with these indexes, and reports each batch once it and all earlier batches are stored.
+    pub(super) async fn run(
+        self: Arc<Self>,
+        lane: usize,
+        indexes: Range<usize>,
+        stored: mpsc::Sender<Advance>,
+    ) -> Result<(), Error> {
+        let (sender, batches) = mpsc::channel(1);
+        let sorting = spawned(Arc::clone(&self).sort(lane, indexes, sender));
+        let steps = stream::try_unfold((batches, None), |(mut batches, current)| async move {
+            let Some(batch) = (if current.is_some() { current } else { batches.recv().await })
+            else {
+                return Ok(None);
+            };
+            let (step, rest) = run_blocking(move || next_step(batch)).await??;
+            Ok::<_, Error>(Some((step, (batches, rest))))
+        });
+        let mut steps = steps
+            .map_ok(|step| spawned(Arc::clone(&self).execute(step)))
+            .try_buffered(self.concurrency + 1)
+            .boxed();
+        while let Some(advance) = steps.try_next().await? {
+            if let Some(advance) = advance {
+                // The receiver is gone only if the restore has failed.
+                let _ = stored.send(advance).await;
+            }
+        }
+        sorting.await
+    }
+
+    async fn sort(
+        self: Arc<Self>,
+        lane: usize,
+        indexes: Range<usize>,
+        batches: mpsc::Sender<SortedBatch>,
+    ) -> Result<(), Error> {
+        let Backup { target, manifest, .. } = &self.backup;
+        let entries = ranges::entries(target, manifest, indexes, backup_format::Range::ALL);
+        let mut ranges = ranges::with_records(target, entries, self.concurrency);
+        let mut next = ranges.try_next().await?;
+        while next.is_some() {
+            let Ok(slot) = batches.reserve().await else { break };
+            let (mut batch, mut partition) = (self.new_batch(lane), None);
+            while let Some(range) = next.take_if(|range| match range {
+                Ok((entry, _)) => {
+                    let of_entry = entry.range.start().prefix(self.partitions.ilog2() as u8);
+                    !batch.is_full && *partition.get_or_insert(of_entry) == of_entry
+                }
+                Err(_) => self.skip_damaged || batch.advance.ranges == 0,
+            }) {
+                match range {
+                    Ok((_, records)) => {
+                        let this = Arc::clone(&self);
+                        batch = run_blocking(move || this.add(batch, records)).await?;
+                    }
+                    Err(loss) if self.skip_damaged => {
+                        self.observer.note(&format!("skipped: {}", loss.damage));
+                        batch.advance.ranges += loss.ranges;
+                        batch.advance.expected.records_lost += loss.records;
+                    }
+                    Err(loss) => return Err(loss.into()),
+                }
+                next = ranges.try_next().await?;
+            }
+            let sorted =
+                run_blocking(move || batch.sorter.finish()).await?.map_err(temp_read_error)?;
+            slot.send((sorted.peekable(), batch.advance));
+        }
+        Ok(())
+    }
+
+    fn new_batch(&self, lane: usize) -> Batch {
+        let memory_bytes =
+            if self.temp_bytes_max < MEMORY_BYTES { usize::MAX } else { MEMORY_BYTES as usize };
+        let sorter = Sorter::new(memory_bytes, std::env::temp_dir()).by_key(self.partitions);
+        Batch { sorter, advance: Advance { lane, ..Advance::default() }, bytes: 0, is_full: false }
+    }
+
+    /// Adds the unexpired records of a range. Without temporary space, batches are merely smaller.
+    fn add(&self, mut batch: Batch, mut records: Vec<Item>) -> Batch {
+        let (count, now_ms) = (records.len(), self.clock.now_ms());
+        batch.advance.ranges += 1;
+        batch.advance.expected.merge(&Expected::of(&records, &self.horizons));
+        records.retain(|record| record.expires_at_ms().is_none_or(|at_ms| at_ms > now_ms));
+        batch.advance.expected.records_expired += (count - records.len()) as u64;
+        if records.len() < count / 2 {
+            records = records.iter().map(Item::detached).collect();
+        }
+        let bytes =
+            records.iter().map(|it| (it.as_bytes().len() + size_of::<Item>()) as u64).sum::<u64>();
+        batch.bytes += bytes;
+        batch.is_full = batch.sorter.extend(records).is_err()
+            || batch.bytes + bytes > self.temp_bytes_max.max(MEMORY_BYTES);
+        batch
+    }
+
+    async fn execute(self: Arc<Self>, step: Step) -> Result<Option<Advance>, Error> {
+        let (first_key, body) = match step {
+            Step::Send { first_key, body } => (first_key, body),
+            Step::Report(advance) => return Ok(Some(advance)),
+        };
+        let _permit = self.requests.acquire().await;
+        match self.client.restore_near(&first_key, self.above, body).await {
+            Ok(()) => Ok(None),
+            Err(error) if error.problem().is_some_and(|it| it.status == 413) => {
+                Err(Error::from(error).with_hint(
+                    "start the nodes with the --value-bytes-max of the cluster that was backed up",
+                ))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Returns the next step of a batch, and what is left of the batch.
+fn next_step((mut sorted, advance): SortedBatch) -> Result<(Step, Option<SortedBatch>), Error> {
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    while let Some(record) = sorted.next_if(|next| {
+        bytes += next.as_ref().map_or(0, |it| it.as_bytes().len());
+        records.is_empty() || bytes <= REQUEST_BYTES_MAX
+    }) {
+        records.push(record.map_err(temp_read_error)?);
+    }
+    Ok(match records.first() {
+        Some(first) => (
+            Step::Send { first_key: first.key().to_vec(), body: encode_records(&records) },
+            Some((sorted, advance)),
+        ),
+        None => (Step::Report(advance), None),
+    })
+}
+
+/// Encodes records as the body of `PUT /v1/admin/contents`.
+pub fn encode_records(records: &[Item]) -> Bytes {
+    let length = records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
+    let mut bytes = BytesMut::with_capacity(length + backup_format::END_BYTES);
+    records.iter().for_each(|record| bytes.extend_from_slice(record.as_bytes()));
+    backup_format::encode_end(&mut bytes, &ranges::digest(records));
+    bytes.freeze()
+}
+
+/// Returns how much temporary space a restore uses by default. Files in a tmpfs count toward a container's memory limit.
+pub(super) fn default_temp_bytes(directory: &Path) -> u64 {
+    const TMPFS_MAGIC: u64 = 0x0102_1994;
+    let Ok(status) = rustix::fs::statfs(directory) else { return 0 };
+    let memory_limit =
+        || std::fs::read_to_string("/sys/fs/cgroup/memory.max").ok()?.trim().parse::<u64>().ok();
+    let by_memory = (status.f_type as u64 == TMPFS_MAGIC)
+        .then(memory_limit)
+        .flatten()
+        .map_or(u64::MAX, |it| it / 4);
+    (status.f_bavail.saturating_mul(status.f_bsize as u64) / 2)
+        .min(by_memory)
+        .min(TEMP_BYTES_DEFAULT_MAX)
+}

@@ -1,0 +1,61 @@
+//! `kvctl backup export`: prints a backup's keys in the format of `kvctl export`.
+
+use std::path::PathBuf;
+
+use backup::{Keys, Part, Selection};
+use backup_format::Item;
+use bytes::Bytes;
+
+use super::{KeyArgs, fail_if_lost, warn_of_gaps, with_reader};
+use crate::commands::export::Line;
+use crate::exit::{Exit, Failure};
+use crate::libraries::Stderr;
+use crate::output::{self, count};
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Backup location: a directory or `s3://BUCKET/PREFIX`.
+    target: PathBuf,
+    /// Name of the backup [default: the newest backup].
+    name: Option<String>,
+    #[command(flatten)]
+    selection: KeyArgs,
+    /// Read only this part of the backup, such as 3/16.
+    #[arg(long, value_name = "NUMBER/COUNT", conflicts_with = "key")]
+    part: Option<Part>,
+}
+
+pub async fn run(args: Args) -> Result<(), Failure> {
+    let keys = &args.selection.keys()?.unwrap_or(Keys::Prefix(Bytes::new()));
+    let (part, skip_damaged) = (args.part.unwrap_or(Part::WHOLE), args.selection.skip_damaged);
+    with_reader(&args.target, Failure::interrupted("the export is incomplete"), async |reader| {
+        let (backup, mut exported) = (&reader.open(args.name.as_deref(), None).await?, 0);
+        warn_of_gaps(&backup.name, &backup.manifest);
+        let print = async |records: Vec<Item>| {
+            exported += records.len() as u64;
+            // A full pipe must not block the handling of signals.
+            tokio::task::spawn_blocking(move || output::raw(&lines(&records)))
+                .await
+                .expect("printing does not panic")
+        };
+        let lost = Selection { backup, keys, part, skip_damaged }.read(&Stderr, print).await?;
+        output::note(&format!("{} exported from {}", count(exported, "key"), backup.name));
+        fail_if_lost(lost, "exported")?;
+        match keys {
+            Keys::One(_) if exported == 0 => {
+                Err(Failure::new(Exit::NotFound, "the backup does not have this key"))
+            }
+            Keys::One(_) | Keys::Prefix(_) => Ok(()),
+        }
+    })
+    .await
+}
+
+fn lines(records: &[Item]) -> Vec<u8> {
+    let mut text = Vec::new();
+    for line in records.iter().filter_map(|it| Some(Line::new(it.key(), it.content()?))) {
+        serde_json::to_writer(&mut text, &line).expect("a line has only strings and numbers");
+        text.push(b'\n');
+    }
+    text
+}

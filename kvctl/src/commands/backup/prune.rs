@@ -1,0 +1,112 @@
+//! `kvctl backup prune`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use backup::{PruneOptions, Pruned, Target};
+use backup_format::retention::Retention;
+
+use crate::exit::Failure;
+use crate::globals::Globals;
+use crate::input::{parse_duration, whole};
+use crate::interrupts::Interrupts;
+use crate::libraries::Stderr;
+use crate::output::{self, Format, bytes, count, entry};
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Backup location: a directory or `s3://BUCKET/PREFIX`.
+    target: PathBuf,
+    /// Number of most recent backups to keep.
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = whole::<usize>)]
+    keep_last: usize,
+    /// Number of daily backups to keep: the newest of each day.
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = whole::<usize>)]
+    keep_daily: usize,
+    /// Number of weekly backups to keep: the newest of each week.
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = whole::<usize>)]
+    keep_weekly: usize,
+    /// Keep the backups of this period before the newest backup, such as 2d.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    keep_within: Option<Duration>,
+    /// How long to wait for a backup or another prune to finish.
+    #[arg(long, value_name = "DURATION", value_parser = kvinput::value::duration, default_value = "1m")]
+    lock_timeout: Duration,
+    /// Show what would be deleted without deleting it.
+    #[arg(long)]
+    dry_run: bool,
+    /// Skip the confirmation prompt; required when there is no terminal.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
+    let target = Target::open(&args.target)?;
+    let Args { keep_last: last, keep_daily: daily, keep_weekly: weekly, lock_timeout, .. } = args;
+    let within_ms =
+        args.keep_within.map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX));
+    let retention = Retention { last, daily, weekly, within_ms };
+    if retention == Retention::default() {
+        return Err(Failure::usage(
+            "specify which backups to keep, such as --keep-last 3 --keep-daily 7 --keep-weekly 4",
+        ));
+    }
+    let mut interrupts = Interrupts::listen()?;
+    let options = PruneOptions { retention, is_dry_run: true, confirmed: None, lock_timeout };
+    let mut pruned = prune(&target, options, &mut interrupts).await?;
+    if !args.dry_run && (!pruned.deleted.is_empty() || pruned.chunks > 0) {
+        let consequence = format!(
+            "This deletes {} and {} of unreferenced chunks, and keeps {}.",
+            count(pruned.deleted.len() as u64, "backup"),
+            bytes(pruned.bytes),
+            count(pruned.kept.len() as u64, "backup")
+        );
+        output::confirm_or_interrupt(&consequence, args.yes, &mut interrupts).await?;
+        let confirmed = (!args.yes).then_some(&pruned.deleted[..]);
+        pruned = prune(
+            &target,
+            PruneOptions { is_dry_run: false, confirmed, ..options },
+            &mut interrupts,
+        )
+        .await?;
+    }
+    for (name, protection) in &pruned.protected {
+        output::note(&format!("{name} is kept because {}", protection.describe()));
+    }
+    for (name, state) in &pruned.incomplete {
+        output::note(&format!(
+            "warning: {name} is {}, and does not count as a complete backup",
+            state.as_str()
+        ));
+    }
+    match globals.output {
+        Format::Json => output::json(&pruned),
+        Format::Table => output::text(&description(&pruned)),
+    }
+}
+
+async fn prune(
+    target: &Target,
+    options: PruneOptions<'_>,
+    interrupts: &mut Interrupts,
+) -> Result<Pruned, Failure> {
+    let cancelled = async {
+        interrupts.next().await;
+        Failure::interrupted("the prune is incomplete").with_hint("run the same command again")
+    };
+    backup::prune(target, options, &Stderr::shared(), cancelled).await
+}
+
+fn description(pruned: &Pruned) -> String {
+    let list = |names: &[String]| match names.is_empty() {
+        true => "none".to_owned(),
+        false => names.join(" "),
+    };
+    let freed = format!("{} in {}", bytes(pruned.bytes), count(pruned.chunks, "chunk"));
+    [
+        entry("deleted", &list(&pruned.deleted)),
+        entry("kept", &list(&pruned.kept)),
+        entry("freed", &freed),
+    ]
+    .concat()
+}

@@ -1,0 +1,53 @@
+//! `kvctl backup verify`.
+
+use std::path::PathBuf;
+
+use backup::{State, Target, Verified};
+use comfy_table::Cell;
+
+use super::summary::{Damaged, report_unfinished, report_unfinished_job};
+use super::{warn_of_gaps, with_reader};
+use crate::exit::{Exit, Failure};
+use crate::globals::Globals;
+use crate::output::{self, Format};
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Backup location: a directory or `s3://BUCKET/PREFIX`.
+    target: PathBuf,
+    /// Name of the backup to verify [default: all backups].
+    name: Option<String>,
+}
+
+pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
+    let target = Target::open(&args.target)?;
+    backup::unfinished(&target).await?.iter().for_each(report_unfinished);
+    backup::unfinished_jobs(&target).await?.iter().for_each(report_unfinished_job);
+    let interrupted = Failure::interrupted("verification is incomplete");
+    let results = with_reader(&args.target, interrupted, async |it| {
+        Ok(backup::verify(it, args.name.as_deref(), warn_of_gaps).await?)
+    })
+    .await?;
+    let (mut rows, mut damaged) = (Vec::new(), Vec::new());
+    for Verified { name, state, findings, .. } in results {
+        let state = if state == State::Complete {
+            Cell::new("ok")
+        } else {
+            output::alarming(state.as_str())
+        };
+        rows.push(vec![Cell::new(&name), state]);
+        damaged.extend(findings.into_iter().map(|reason| Damaged { name: name.clone(), reason }));
+    }
+    match globals.output {
+        Format::Json => output::json(&damaged)?,
+        Format::Table => output::text(&output::whole_table(&["backup", "state"], rows))?,
+    }
+    let Some(first) = damaged.first() else { return Ok(()) };
+    damaged.iter().for_each(|it| output::note(&format!("{}: {}", it.name, it.reason)));
+    let message =
+        format!("at least one backup is damaged and cannot be fully restored: {}", first.name);
+    Err(Failure::new(Exit::CheckFailed, message).with_hint(
+        "create a new backup with `kvctl backup create --full`, or restore the intact part with \
+         `kvctl restore --skip-damaged`",
+    ))
+}
