@@ -16,7 +16,7 @@ use crate::commands::{
     backup, batch, bench, check, compact, completion, credentials, del, dev, drain, export, get,
     hot, import, init, join, limit, migrate, mirror, node, plan, put, read_only, recover, remove,
     replace, restore, reweight, rezone, ring, scan, scrub, settings, simulate, status, token, txn,
-    upgrade, watch,
+    undo, upgrade, watch,
 };
 use crate::exit::{Exit, Failure};
 use crate::globals::{FormatArg, Globals};
@@ -107,6 +107,8 @@ pub enum Command {
     Backup(backup::Args),
     /// Restore a backup into an empty cluster.
     Restore(restore::Args),
+    /// Bring back deleted or overwritten keys from a backup, in a live cluster.
+    Undo(undo::Args),
     /// Replicate a live cluster to another cluster, and optionally cut over.
     #[command(after_help = mirror::SPLIT_WARNING)]
     Mirror(mirror::Args),
@@ -186,6 +188,7 @@ impl Cli {
             Command::Txn(args) => block_on(txn::run(globals, args)),
             Command::Backup(args) => block_on_all_cores(backup::run(globals, args)),
             Command::Restore(args) => block_on_all_cores(restore::run(globals, args)),
+            Command::Undo(args) => block_on_all_cores(undo::run(globals, args)),
             Command::Mirror(args) => block_on_all_cores(mirror::run(globals, args)),
             Command::Export(args) => block_on(export::run(globals, args)),
             Command::Import(args) => block_on(import::run(globals, args)),

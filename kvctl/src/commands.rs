@@ -38,5 +38,6 @@ pub mod simulate;
 pub mod status;
 pub mod token;
 pub mod txn;
+pub mod undo;
 pub mod upgrade;
 pub mod watch;

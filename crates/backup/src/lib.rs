@@ -32,6 +32,7 @@ mod mirror;
 mod prune;
 mod restore;
 mod select;
+pub mod undo;
 mod verify;
 
 #[cfg(test)]

@@ -12,7 +12,10 @@ pub const GROUPS: &[(&str, &[&str])] = &[
         "Scaling commands",
         &["join", "drain", "remove", "replace", "reweight", "rezone", "plan", "migrate"],
     ),
-    ("Backup and data transfer commands", &["backup", "restore", "export", "import", "mirror"]),
+    (
+        "Backup and data transfer commands",
+        &["backup", "restore", "undo", "export", "import", "mirror"],
+    ),
     ("Access control commands", &["credentials", "token", "limit"]),
     ("Maintenance commands", &["settings", "read-only", "upgrade", "scrub", "compact", "recover"]),
     ("Capacity planning commands", &["bench", "simulate"]),

@@ -1,0 +1,16 @@
+//! Repairs an accident in a live cluster, from a backup.
+//!
+//! [`compare`] writes a [`Plan`] file, which has each key's state before and after its change. [`apply`] makes each change
+//! only if the key is still in the first state, and records the results in the file. [`reverse`] turns such a file into
+//! the opposite plan.
+
+mod apply;
+mod change;
+mod compare;
+mod plan;
+mod preview;
+
+pub use apply::{Applied, apply};
+pub use compare::{UndoOptions, compare, reverse};
+pub use plan::{Plan, PlanWriter};
+pub use preview::{Preview, Tally};

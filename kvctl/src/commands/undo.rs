@@ -1,0 +1,211 @@
+//! `kvctl undo`: repairs an accident in a live cluster, from a backup.
+
+mod print;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use backup::undo::{self, Plan, PlanWriter, Preview, UndoOptions};
+use backup::{Backup, Part, Selection};
+use kvapi::Client;
+use kvapi::history::History;
+
+use crate::commands::backup::{KeyArgs, fail_if_lost, warn_of_gaps, with_reader};
+use crate::exit::{Exit, Failure};
+use crate::globals::Globals;
+use crate::input::parse_duration;
+use crate::interrupts::{Interrupts, unless_interrupted};
+use crate::libraries::Stderr;
+use crate::output::{self, Format, count, utc};
+
+use print::Document;
+
+/// The arguments that apply only to a comparison with a backup.
+const COMPARISON: [&str; 8] =
+    ["target", "prefix", "key", "skip_damaged", "overwrite", "delete_new", "ttl", "other_cluster"];
+const NOTHING_CHANGED: &str = "no key was changed";
+
+/// Arguments of `undo`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Backup location: a directory or `s3://BUCKET/PREFIX`.
+    #[arg(required_unless_present_any = ["apply", "revert"])]
+    target: Option<PathBuf>,
+    /// Name of a backup from before the accident [default: the newest backup].
+    name: Option<String>,
+    #[command(flatten)]
+    selection: KeyArgs,
+    /// Also revert the keys that have changed since the backup, whoever changed them.
+    #[arg(long)]
+    overwrite: bool,
+    /// Also delete the keys that were created since the backup.
+    #[arg(long, conflicts_with = "skip_damaged")]
+    delete_new: bool,
+    /// Also revive the keys that have expired since the backup, with this time to live.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    ttl: Option<Duration>,
+    /// Allow --overwrite and --delete-new with a backup of another cluster.
+    #[arg(long)]
+    other_cluster: bool,
+    /// New file for the changes and the values that they replace [default: undo-TIME-ID.jsonl].
+    #[arg(long, value_name = "FILE")]
+    plan: Option<PathBuf>,
+    /// Apply a saved plan, or resume an interrupted undo.
+    #[arg(long, value_name = "FILE", conflicts_with_all = COMPARISON, conflicts_with_all = ["plan", "revert"])]
+    apply: Option<PathBuf>,
+    /// Undo the undo with this plan, except for the keys that were written since.
+    #[arg(long, value_name = "FILE", conflicts_with_all = COMPARISON)]
+    revert: Option<PathBuf>,
+    /// Show the preview without changing any key; with --plan, save the plan.
+    #[arg(long)]
+    dry_run: bool,
+    /// Skip the confirmation prompt; required when there is no terminal.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
+    if args.target.is_some() && args.selection.keys()?.is_none() {
+        return Err(Failure::usage("specify the keys with --prefix or --key")
+            .with_hint("--prefix '' selects all keys"));
+    }
+    let (client, given) =
+        (globals.client().pin().await?, args.apply.as_ref().or(args.plan.as_ref()));
+    let time = utc(client.clock().await?.now_ms()).replace(['-', ':'], "");
+    let path = given.cloned().unwrap_or_else(|| {
+        let directory = if args.dry_run { std::env::temp_dir() } else { PathBuf::new() };
+        directory.join(format!("undo-{time}-{}.jsonl", std::process::id()))
+    });
+    let mut interrupts = Interrupts::listen()?;
+    let (backup, preview) = make_plan(&client, &args, &path).await?;
+    let mut plan = Plan::open(&path, &client)?;
+    let preview = preview.map_or_else(|| plan.preview(), Ok)?;
+    let mut document =
+        Document { backup, preview, changes: plan.pending(), plan: None, applied: None };
+    if globals.output == Format::Table {
+        output::text(&print::preview(&document.preview, &args))?;
+    }
+    let confirmed = confirm(&plan, &args, &mut interrupts).await;
+    if given.is_some() || confirmed == Ok(true) {
+        document.plan = Some(path.display().to_string());
+    } else {
+        let _ = std::fs::remove_file(&path);
+    }
+    if confirmed? {
+        let file = print::shell_word(&path);
+        output::note(&format!("`kvctl undo --revert {file}` reverts this undo."));
+        let applied = tokio::select! {
+            biased;
+            () = interrupts.next() => Err(Failure::interrupted("the undo is incomplete")),
+            applied = Box::pin(undo::apply(&client, &mut plan, &Stderr)) => applied.map_err(Failure::from),
+        };
+        document.applied = Some(
+            applied
+                .map_err(|it| it.with_hint(format!("resume with `kvctl undo --apply {file}`")))?,
+        );
+    }
+    match globals.output {
+        Format::Json => output::json(&document)?,
+        Format::Table => output::text(&print::result(&document))?,
+    }
+    match document.applied.map_or(0, |it| it.conflicts.count)
+        + if args.dry_run { 0 } else { document.preview.rewritten.count }
+    {
+        0 => fail_if_lost(document.preview.records_lost, "compared"),
+        conflicts => Err(Failure::new(
+            Exit::Conflict,
+            format!("the undo has skipped {} with newer writes", count(conflicts, "key")),
+        )),
+    }
+}
+
+/// Writes the plan, unless it is given. Returns the backup's name and the result of the comparison.
+async fn make_plan(
+    client: &Client,
+    args: &Args,
+    path: &Path,
+) -> Result<(Option<String>, Option<Preview>), Failure> {
+    let interrupted = Failure::interrupted(NOTHING_CHANGED);
+    if let Some(undone) = &args.revert {
+        let (undone, mut plan) = (Plan::open(undone, client)?, PlanWriter::create(path, client)?);
+        let preview = unless_interrupted(
+            async { Ok(undo::reverse(client, &undone, &mut plan).await?) },
+            || interrupted,
+        )
+        .await?;
+        plan.finish()?;
+        return Ok((None, Some(preview)));
+    }
+    let (Some(target), Some(keys)) = (&args.target, &args.selection.keys()?) else {
+        return Ok((None, None));
+    };
+    let cluster = client.pinned().map(|it| History::new(it.cluster, None).to_string());
+    with_reader(target, interrupted, async |reader| {
+        let backup = &reader.open(args.name.as_deref(), cluster.as_deref()).await?;
+        check_origin(backup, cluster.as_deref(), args)?;
+        output::note(&format!(
+            "comparing with {}, from {}",
+            backup.name,
+            utc(backup.manifest.began_ms)
+        ));
+        warn_of_gaps(&backup.name, &backup.manifest);
+        let selection = Selection {
+            backup,
+            keys,
+            part: Part::WHOLE,
+            skip_damaged: args.selection.skip_damaged,
+        };
+        let ttl_ms = args.ttl.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX));
+        let options =
+            UndoOptions { overwrite: args.overwrite, delete_new: args.delete_new, ttl_ms };
+        let mut plan = PlanWriter::create(path, client)?;
+        let preview = undo::compare(client, selection, options, &mut plan, &Stderr).await?;
+        plan.finish()?;
+        Ok((Some(backup.name.clone()), Some(preview)))
+    })
+    .await
+}
+
+/// A restored cluster has a new ID, but so has a cluster at the wrong endpoints.
+fn check_origin(backup: &Backup, cluster: Option<&str>, args: &Args) -> Result<(), Failure> {
+    let message = format!("{} is a backup of another cluster", backup.name);
+    if args.other_cluster || cluster.is_none_or(|it| it == backup.manifest.cluster) {
+        return Ok(());
+    }
+    if args.overwrite || args.delete_new {
+        return Err(Failure::new(Exit::Conflict, message)
+            .with_hint("check --endpoints, or pass --other-cluster"));
+    }
+    output::note(&format!("warning: {message}"));
+    Ok(())
+}
+
+/// Returns whether to apply the plan.
+async fn confirm(plan: &Plan, args: &Args, interrupts: &mut Interrupts) -> Result<bool, Failure> {
+    if plan.pending() == 0 {
+        output::note(match args.target.is_some() && args.name.is_none() {
+            true => {
+                "There is nothing to do. If this backup is newer than the accident, name an older one."
+            }
+            false => "There is nothing to do.",
+        });
+        return Ok(false);
+    }
+    if !plan.is_atomic()? {
+        output::note("The undo is too large to be atomic, so clients will see it in progress.");
+    }
+    if args.target.is_some() {
+        output::note("If a transaction has also written other keys, only a part of it is undone.");
+    }
+    if args.dry_run {
+        output::note(&format!("dry run: {NOTHING_CHANGED}"));
+        return Ok(false);
+    }
+    output::confirm_or_interrupt(
+        &format!("This changes {}.", count(plan.pending(), "key")),
+        args.yes,
+        interrupts,
+    )
+    .await
+    .map(|()| true)
+}

@@ -1,0 +1,84 @@
+//! The output of `kvctl undo`.
+
+use std::path::Path;
+
+use backup::undo::{Applied, Preview, Tally};
+use serde::Serialize;
+
+use super::Args;
+use crate::output::{count, entry, unwrapped_entry};
+
+#[derive(Debug, Serialize)]
+pub struct Document {
+    pub backup: Option<String>,
+    #[serde(flatten)]
+    pub preview: Preview,
+    /// Number of planned writes.
+    pub changes: u64,
+    /// The plan file, if it is kept.
+    pub plan: Option<String>,
+    pub applied: Option<Applied>,
+}
+
+pub fn preview(preview: &Preview, args: &Args) -> String {
+    let choose =
+        |flag: bool, with, without| if flag || args.target.is_none() { with } else { without };
+    [
+        lines("missing", &preview.missing, "to recreate"),
+        lines(
+            "changed",
+            &preview.changed,
+            choose(args.overwrite, "to revert", "left alone without --overwrite"),
+        ),
+        lines(
+            "new",
+            &preview.new,
+            choose(args.delete_new, "to delete", "left alone without --delete-new"),
+        ),
+        lines("expired", &preview.expired, "left alone without --ttl"),
+        lines("rewritten", &preview.rewritten, "written or expired after the undo, and left alone"),
+        if args.apply.is_some() {
+            String::new()
+        } else {
+            entry("unchanged", &count(preview.unchanged, "key"))
+        },
+    ]
+    .concat()
+}
+
+pub fn result(document: &Document) -> String {
+    let mut text = String::new();
+    if let Some(Applied { written, unneeded, conflicts }) = &document.applied {
+        text += &entry("written", &count(*written, "key"));
+        text.extend((*unneeded > 0).then(|| {
+            entry("skipped", &format!("{}, already repaired or expired", count(*unneeded, "key")))
+        }));
+        text += &lines("conflicts", conflicts, "written after the preview, and left alone");
+    }
+    text.extend(document.plan.as_deref().map(|it| unwrapped_entry("plan", it)));
+    text
+}
+
+fn lines(label: &str, tally: &Tally, action: &str) -> String {
+    if tally.count == 0 {
+        return String::new();
+    }
+    let more = (tally.count > tally.examples.len() as u64).then_some("...");
+    let examples = tally
+        .examples
+        .iter()
+        .map(String::as_str)
+        .chain(more)
+        .map(|it| unwrapped_entry("", &format!("  {it}")));
+    entry(label, &format!("{}, {action}", count(tally.count, "key")))
+        + &examples.collect::<String>()
+}
+
+/// Quotes a path for a suggested command, if necessary.
+pub fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    match text.bytes().all(|it| it.is_ascii_alphanumeric() || b"/._-".contains(&it)) {
+        true => text.into_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
