@@ -103,7 +103,7 @@ mod tests {
                     "studies",
                 ],
             ),
-            ("bench", &["kvapi", "loadgen", "studies"]),
+            ("bench", &["backup-format", "kvapi", "loadgen", "studies"]),
         ];
         for (name, allowed) in allowed {
             let manifest = manifest(name);

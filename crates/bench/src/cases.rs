@@ -7,6 +7,7 @@
 
 mod background;
 mod backup;
+mod backup_catalog;
 mod bulk;
 mod cpu;
 mod etcd;
@@ -145,6 +146,7 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::ManyPartitions => partitions::run(&mut run),
         Case::Baseline => cpu::baseline(&mut run, options.baseline.as_deref()),
         Case::Backup => backup::cost(&mut run, options.baseline.as_deref()),
+        Case::BackupCatalog => backup_catalog::run(&mut run),
         Case::BackupNodes => backup::many_nodes(&mut run),
         Case::Multiplexing => multiplexing::run(&mut run),
         Case::Etcd => etcd::run(&mut run),

@@ -76,6 +76,8 @@ pub enum Case {
     Backup,
     /// Backups of twelve nodes with slow disks, by one and by four workers.
     BackupNodes,
+    /// Listing, pruning and planning with synthetic manifests for 24 TiB; creates 8 million hard links.
+    BackupCatalog,
     /// Small values, compared with the binaries in --baseline and with etcd.
     Baseline,
     /// Eight shards compared with one.
@@ -135,7 +137,8 @@ impl Case {
             | Self::Background
             | Self::ManyPartitions
             | Self::Backup
-            | Self::BackupNodes => Part::Scale,
+            | Self::BackupNodes
+            | Self::BackupCatalog => Part::Scale,
             Self::Baseline | Self::Shards | Self::Multiplexing | Self::Etcd => Part::Cpu,
             Self::Plain
             | Self::Uniform
@@ -181,6 +184,7 @@ impl Case {
             Self::Etcd => "The Rust client against etcd",
             Self::Backup => "Backup and restore",
             Self::BackupNodes => "Backups of twelve nodes",
+            Self::BackupCatalog => "A backup target for 24 TiB",
             Self::Plain => "Puts and gets without transactions",
             Self::Uniform => "Transactions on uniform keys",
             Self::BesideTransactions => "Puts and gets beside transactions on other keys",

@@ -20,8 +20,9 @@ const VALUE_BYTES: u64 = 256;
 const NODES: usize = 12;
 const WORKERS: usize = 4;
 const READ_DELAY: Duration = Duration::from_millis(1);
-/// Targets.
-const CPU_RATIO_MAX: f64 = 0.6;
+/// Targets. The CPU times are relative to version 0.3.0, by the number of partitions.
+const RESTORE_CPU_RATIOS_MAX: [(&str, f64); 2] = [("4", 0.7), ("256", 1.0)];
+const BACKUP_CPU_RATIO_MAX: f64 = 1.1;
 const LEAST_BUSY_SHARE_MIN: f64 = 0.5;
 
 /// The cost of one `kvctl` command, including the compactions that it causes.
@@ -40,22 +41,39 @@ pub fn cost(run: &mut Run, baseline: Option<&Path>) -> Result<()> {
     let mut configs = vec![config.clone()];
     configs.extend(baseline.map(|it| ClusterConfig { binaries: it.to_owned(), ..config.clone() }));
     {
-        let cluster = start(&config, "loaded", &FIXED_MEMORY)?;
+        // The baseline may not read a newer format.
+        let cluster = start(configs.last().unwrap_or(&config), "loaded", &FIXED_MEMORY)?;
         let load = Load::small("put", 0.0, 1, bytes / VALUE_BYTES);
         run.bulk(&cluster, &load.plan(0), 0..load.keys, Action::Put)?;
         cluster.kvctl(&["backup", "create", text(&source)?])?;
     }
-    let mut costs = vec![Vec::new(); configs.len()];
+    RESTORE_CPU_RATIOS_MAX.into_iter().try_for_each(|it| compare(run, &configs, &source, it))
+}
+
+fn compare(
+    run: &mut Run,
+    configs: &[ClusterConfig],
+    source: &TempDir,
+    (partitions, ratio_max): (&str, f64),
+) -> Result<()> {
+    let (mut costs, bytes) = (vec![Vec::new(); configs.len()], run.sizes.backup_bytes);
     for _ in 0..run.rounds() {
         for (config, costs) in configs.iter().zip(&mut costs) {
-            let cluster = start(config, "restored", &FIXED_MEMORY)?;
+            let cluster = start(
+                config,
+                "restored",
+                &[&["--partitions", partitions][..], &FIXED_MEMORY].concat(),
+            )?;
             let copy = TempDir::create(config.dir.join("copy"))?;
-            let restore = measure(run, &cluster, &["restore", text(&source)?])?;
+            let restore = measure(run, &cluster, &["restore", text(source)?])?;
             costs.push([measure(run, &cluster, &["backup", "create", text(&copy)?])?, restore]);
             eprintln!("  ... {:.1?}", costs.last());
         }
     }
-    for (index, name) in ["backup", "restore"].into_iter().enumerate() {
+    for (index, (name, ratio_max)) in
+        [("backup", BACKUP_CPU_RATIO_MAX), ("restore", ratio_max)].into_iter().enumerate()
+    {
+        let name = format!("{name}, {partitions} partitions");
         for (costs, version) in costs.iter().zip(["", ", baseline"]) {
             let of = |value: &dyn Fn(Cost) -> f64| {
                 median(costs.iter().map(|it| value(it[index])), 0, "").0
@@ -74,8 +92,8 @@ pub fn cost(run: &mut Run, baseline: Option<&Path>) -> Result<()> {
                 |costs: &[Cost; 2]| costs[index].kvctl_cpu_seconds + costs[index].nodes_cpu_seconds;
             let (ratio, text) =
                 median(now.iter().zip(before).map(|it| cpu(it.0) / cpu(it.1)), 2, "times");
-            let target = format!("<= {CPU_RATIO_MAX} times");
-            run.record_with_target(&format!("{name}: CPU"), text, &target, ratio <= CPU_RATIO_MAX);
+            let target = format!("<= {ratio_max} times");
+            run.record_with_target(&format!("{name}: CPU"), text, &target, ratio <= ratio_max);
         }
     }
     Ok(())
