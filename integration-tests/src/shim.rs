@@ -147,6 +147,11 @@ impl Shim {
     /// Cancels the fault of [`Shim::arm`], and returns whether it was triggered.
     pub fn disarm(&self, name: &str) -> anyhow::Result<bool> {
         self.set(name, CALLS_AT, &0_u32.to_ne_bytes())?;
+        self.is_triggered(name)
+    }
+
+    /// Returns whether a call has reached the fault of [`Shim::arm`].
+    pub fn is_triggered(&self, name: &str) -> anyhow::Result<bool> {
         let mut passing = [0; 8];
         File::open(self.control_path(name))?.read_exact_at(&mut passing, PASSING_AT)?;
         Ok(i64::from_ne_bytes(passing) < 0)

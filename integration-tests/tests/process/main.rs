@@ -16,6 +16,7 @@ mod any_node;
 mod auto_repair;
 mod backup;
 mod backup_cuts;
+mod backup_faults;
 mod backup_parts;
 mod bootstrap;
 mod bulk_delete;

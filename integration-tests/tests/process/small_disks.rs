@@ -13,14 +13,14 @@ use rand::RngCore;
 
 const MIB: usize = 1 << 20;
 
-/// A tmpfs of 160 MiB that stays mounted until it is dropped.
-struct SmallDisk(PathBuf);
+/// A tmpfs that stays mounted until it is dropped.
+pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     /// Mounts the file system.
-    fn mount(path: &Path) -> anyhow::Result<Self> {
+    pub fn mount(path: &Path, mib: usize) -> anyhow::Result<Self> {
         std::fs::create_dir_all(path)?;
-        let arguments = ["-t", "tmpfs", "-o", "size=160m", "tmpfs"];
+        let arguments = ["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"];
         let mounted = Command::new("mount").args(arguments).arg(path).output()?;
         let reason = String::from_utf8_lossy(&mounted.stderr);
         ensure!(mounted.status.success(), "cannot mount a small disk: {}", reason.trim());
@@ -68,7 +68,7 @@ async fn a_disk_that_holds_the_data_only_compressed_is_accepted_as_a_replacement
     let lost = cluster.node(2);
     lost.kill()?;
     lost.wipe()?;
-    let disk = SmallDisk::mount(&lost.data_dir)?;
+    let disk = SmallDisk::mount(&lost.data_dir, 160)?;
     lost.start()?;
     cluster.wait_registered(2).await?;
     kvctl_ok(&cluster, &["settings", "--repair-after", "3s"]).await?;

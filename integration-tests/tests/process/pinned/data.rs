@@ -75,12 +75,23 @@ pub(super) async fn check_upgrade(release: Release) -> anyhow::Result<()> {
     cluster.finish()
 }
 
-/// Verifies the release's backup and restores it into a new cluster.
+/// Verifies the release's backup, restores it into a new cluster, and uses it as the base of a new backup.
 pub(super) async fn check_restore(release: Release) -> anyhow::Result<()> {
     let (fixture, redis) = (Fixture::unpack(release)?, ports::reserve()?);
     let cluster = Cluster::start(single_node(&redis)).await?;
     kvctl_ok(&cluster, &["backup", "verify", &fixture.path("backup")]).await?;
     kvctl_ok(&cluster, &["restore", &fixture.path("backup")]).await?;
+    let written = async |target| {
+        let summary =
+            kvctl_ok(&cluster, &["backup", "create", &fixture.path(target), "-o", "json"]).await?;
+        serde_json::from_str::<serde_json::Value>(&summary)?["written"].as_u64().context("no size")
+    };
+    let (incremental, full) = (written("backup").await?, written("empty").await?);
+    ensure!(
+        incremental < full / 2,
+        "the backup is no base: {incremental} of {full} bytes were written"
+    );
+    kvctl_ok(&cluster, &["backup", "verify", &fixture.path("backup")]).await?;
     check_keys(&cluster, &fixture.expected, now_ms()?, Versions::Higher).await?;
     check_redis(&redis, &fixture.expected).await?;
     cluster.finish()
