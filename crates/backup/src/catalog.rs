@@ -101,7 +101,10 @@ pub async fn load(
     target: &Target,
     name: &str,
 ) -> Result<Option<Result<Arc<Manifest>, String>>, Error> {
-    let (read, name) = (target.try_read(&manifest_path(name)).await?.transpose(), name.to_owned());
+    let (read, name) = (
+        target.try_read(&manifest_path(name)).await?.map_err(|it| it.message).transpose(),
+        name.to_owned(),
+    );
     run_blocking(move || {
         read.map(|bytes| {
             Manifest::decode(&name, &bytes?).map(Arc::new).map_err(|it| it.to_string())

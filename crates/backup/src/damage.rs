@@ -19,6 +19,8 @@ pub struct Damage {
     pub chunk: ChunkId,
     /// What is wrong with the file, or `None` if it is missing.
     pub defect: Option<String>,
+    /// Whether this user only lacks the permission to read the file.
+    pub is_denied: bool,
 }
 
 /// Consecutive ranges that cannot be read.
@@ -34,9 +36,14 @@ pub struct Loss {
 pub struct Marks(pub HashSet<ChunkId>);
 
 impl Damage {
-    /// Marks the chunk, unless the target is read-only. Listings already show a missing chunk.
+    /// Listings already show a missing chunk.
+    pub(crate) fn needs_mark(&self) -> bool {
+        self.defect.is_some() && !self.is_denied
+    }
+
+    /// Marks the chunk if necessary, unless the target is read-only.
     pub(crate) async fn marked(self, target: &Target) -> Self {
-        if self.defect.is_some() {
+        if self.needs_mark() {
             let _ = mark(target, self.chunk).await;
         }
         self
@@ -56,6 +63,10 @@ impl fmt::Display for Damage {
 
 impl From<Loss> for Error {
     fn from(Loss { damage, records, .. }: Loss) -> Self {
+        if damage.is_denied {
+            return Self::other(damage.to_string())
+                .with_hint("check this user's permissions, or pass --skip-damaged");
+        }
         Self::other(format!("the backup is damaged ({records} records affected): {damage}"))
             .with_hint("pass --skip-damaged to use the other records, or find an intact backup with `kvctl backup verify`")
     }

@@ -20,6 +20,8 @@ pub(crate) enum TargetFault {
     Full,
     /// The failure may affect only one file, as a bad sector or cold storage does.
     File,
+    /// Like `File`, but other users may be able to read the file.
+    Denied,
 }
 
 impl Error {

@@ -349,7 +349,7 @@ pub async fn locks(target: &Target) -> Result<Vec<(String, LockInfo)>, Error> {
         let info = match target.try_read(&path).await? {
             Ok(Some(json)) => serde_json::from_slice(&json).unwrap_or(unknown(LockKind::Create)),
             Ok(None) => continue,
-            Err(reason) => LockInfo { read_error: Some(reason), ..unknown(LockKind::Prune) },
+            Err(error) => LockInfo { read_error: Some(error.message), ..unknown(LockKind::Prune) },
         };
         locks.push((path, LockInfo { seen_ms, ..info }));
     }

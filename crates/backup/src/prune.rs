@@ -120,7 +120,7 @@ async fn run(
                 match error.target_fault {
                     Some(TargetFault::Full) => error
                         .with_hint("free a few kilobytes for the lock, and run the command again"),
-                    Some(TargetFault::File) | None => error,
+                    Some(TargetFault::File | TargetFault::Denied) | None => error,
                 }
             })?;
             Ok(Pruned { deleted: [outcome.deleted, rest.deleted].concat(), ..rest })

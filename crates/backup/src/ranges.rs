@@ -12,6 +12,7 @@ use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 
 use crate::Error;
 use crate::damage::{Damage, Loss};
+use crate::error::TargetFault;
 use crate::target::Target;
 use crate::tasks::{run_blocking, spawned};
 
@@ -122,7 +123,7 @@ pub async fn records(
     }
     let chunk = entry.chunks.last().expect("checked when the entry was read").id;
     let defect = Some("the chunk is intact, but its records do not match the manifest".to_owned());
-    lost(Damage { chunk, defect }.marked(target).await)
+    lost(Damage { chunk, defect, is_denied: false }.marked(target).await)
 }
 
 /// Reads and unpacks the chunks of a range. Marks each damaged chunk, and returns the first damage.
@@ -150,9 +151,12 @@ async fn read_chunk<T: Send + 'static>(
             run_blocking(move || unpack(&file)).await?.map_err(|error| Some(error.to_string()))
         }
         Ok(None) => Err(None),
-        Err(reason) => Err(Some(reason)),
+        Err(error) => {
+            let is_denied = error.target_fault == Some(TargetFault::Denied);
+            return Ok(Err(Damage { chunk, defect: Some(error.message), is_denied }));
+        }
     };
-    Ok(unpacked.map_err(|defect| Damage { chunk, defect }))
+    Ok(unpacked.map_err(|defect| Damage { chunk, defect, is_denied: false }))
 }
 
 /// Computes the count and digest of the records.

@@ -80,21 +80,24 @@ impl Target {
     }
 
     /// Like [`Target::read`], but returns the inner error if the target works and only this file is unreadable.
-    pub(crate) async fn try_read(
-        &self,
-        name: &str,
-    ) -> Result<Result<Option<Bytes>, String>, Error> {
-        let mut reason = String::new();
-        for _attempt in 0..2 {
+    pub(crate) async fn try_read(&self, name: &str) -> Result<Result<Option<Bytes>, Error>, Error> {
+        let attempt = || async {
             match self.read(name).await {
-                Err(error) if error.target_fault == Some(TargetFault::File) => {
-                    reason = error.message
+                Err(error)
+                    if matches!(
+                        error.target_fault,
+                        Some(TargetFault::File | TargetFault::Denied)
+                    ) =>
+                {
+                    self.list(MANIFESTS).await.map(|_| Err(error))
                 }
-                read => return read.map(Ok),
+                read => read.map(Ok),
             }
-            self.list(MANIFESTS).await?;
+        };
+        match attempt().await? {
+            Ok(bytes) => Ok(Ok(bytes)),
+            Err(_) => attempt().await,
         }
-        Ok(Err(reason))
     }
 
     /// Returns when a file was last written, or `None` if it does not exist.

@@ -25,6 +25,8 @@ pub struct Verified {
     pub state: State,
     /// Describes the damage, if any.
     pub findings: Vec<String>,
+    /// Whether this user may not read some chunks. Such a result is not recorded.
+    pub is_denied: bool,
     health: Health,
 }
 
@@ -94,7 +96,7 @@ impl Verifier<'_> {
             .try_buffered(ranges::local_concurrency());
         let (mut health, mut findings, mut damaged) =
             (Health::default(), Vec::new(), HashSet::new());
-        let (mut done, mut lost) = (0, 0);
+        let (mut done, mut lost, mut is_denied) = (0, 0, false);
         while let Some(result) = checked.try_next().await? {
             match result {
                 Ok(entry) => {
@@ -109,7 +111,8 @@ impl Verifier<'_> {
                 Err(Loss { damage, ranges, records }) => {
                     (done, lost) = (done + ranges, lost + records);
                     health.add(&damage);
-                    self.damaged.extend(damage.defect.as_ref().map(|_| damage.chunk));
+                    is_denied |= damage.is_denied;
+                    self.damaged.extend(damage.needs_mark().then_some(damage.chunk));
                     findings.extend(damaged.insert(damage.chunk).then(|| damage.to_string()));
                 }
             }
@@ -122,12 +125,12 @@ impl Verifier<'_> {
         if lost > 0 {
             findings.insert(0, format!("{lost} records affected"));
         }
-        if done == manifest.range_count() {
+        if done == manifest.range_count() && !is_denied {
             self.repaired.extend(
                 manifest.pages.iter().map(|it| it.chunk.id).filter(|it| self.marks.0.contains(it)),
             );
         }
-        Ok(Verified { name, state: State::of(manifest, health), findings, health })
+        Ok(Verified { name, state: State::of(manifest, health), findings, is_denied, health })
     }
 
     async fn record(&self, results: &[Verified]) -> Result<(), Error> {
@@ -148,7 +151,7 @@ impl Verifier<'_> {
             mark(target, *chunk).await?;
         }
         let existing: HashSet<_> = manifests(target).await?.into_iter().map(|it| it.name).collect();
-        for result in results.iter().filter(|it| existing.contains(&it.name)) {
+        for result in results.iter().filter(|it| existing.contains(&it.name) && !it.is_denied) {
             Verdict::new(result.health, &marks, now_ms, Some(now_ms))
                 .store(target, &result.name)
                 .await;
@@ -162,6 +165,7 @@ fn unreadable(name: String, reason: String) -> Verified {
         name,
         state: State::Damaged,
         findings: vec![reason],
+        is_denied: false,
         health: Health { chunks_damaged: 1, ..Health::default() },
     }
 }

@@ -85,7 +85,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if globals.output == Format::Table {
         output::text(&print::preview(&document.preview, &args))?;
     }
-    let confirmed = confirm(&plan, &args, &mut interrupts).await;
+    let confirmed = confirm(&plan, &document.preview, &args, &mut interrupts).await;
     if given.is_some() || confirmed == Ok(true) {
         document.plan = Some(path.display().to_string());
     } else {
@@ -99,10 +99,15 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             () = interrupts.next() => Err(Failure::interrupted("the undo is incomplete")),
             applied = Box::pin(undo::apply(&client, &mut plan, &Stderr)) => applied.map_err(Failure::from),
         };
-        document.applied = Some(
-            applied
-                .map_err(|it| it.with_hint(format!("resume with `kvctl undo --apply {file}`")))?,
-        );
+        document.applied = Some(applied.map_err(|it| {
+            let first = it
+                .hint
+                .as_ref()
+                .filter(|_| it.exit != Exit::Unknown)
+                .map(|it| format!("{it}; then "))
+                .unwrap_or_default();
+            it.with_hint(format!("{first}resume with `kvctl undo --apply {file}`"))
+        })?);
     }
     match globals.output {
         Format::Json => output::json(&document)?,
@@ -181,14 +186,14 @@ fn check_origin(backup: &Backup, cluster: Option<&str>, args: &Args) -> Result<(
 }
 
 /// Returns whether to apply the plan.
-async fn confirm(plan: &Plan, args: &Args, interrupts: &mut Interrupts) -> Result<bool, Failure> {
+async fn confirm(
+    plan: &Plan,
+    preview: &Preview,
+    args: &Args,
+    interrupts: &mut Interrupts,
+) -> Result<bool, Failure> {
     if plan.pending() == 0 {
-        output::note(match args.target.is_some() && args.name.is_none() {
-            true => {
-                "There is nothing to do. If this backup is newer than the accident, name an older one."
-            }
-            false => "There is nothing to do.",
-        });
+        output::note(print::why_nothing_to_do(preview, args));
         return Ok(false);
     }
     if !plan.is_atomic()? {

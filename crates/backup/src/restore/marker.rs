@@ -107,7 +107,7 @@ pub(super) async fn begin(
             None => {
                 let hint = match part.count {
                     1 => {
-                        "restore into a new cluster, or use `kvctl import` to add keys to this cluster"
+                        "restore into a new cluster, or bring keys back into this cluster with `kvctl undo`"
                     }
                     _ => {
                         "if another part has printed `the cluster matches the backup`, the restore is \

@@ -226,6 +226,9 @@ impl Directory {
                 )
             }
             Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM) | None => failed,
+            Some(Errno::ACCESS | Errno::PERM) => {
+                Error { target_fault: Some(TargetFault::Denied), ..failed }
+            }
             Some(_) => Error { target_fault: Some(TargetFault::File), ..failed },
         }
     }

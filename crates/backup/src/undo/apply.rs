@@ -223,7 +223,12 @@ fn write_error(left: &[Change], error: ClientError) -> Error {
         .or(left.first())
         .map(|it| words::printable(&it.key))
         .unwrap_or_default();
+    let is_too_large = error.problem().is_some_and(|it| it.status == 413);
+    let hint = is_too_large.then(|| {
+        "raise the nodes' --value-bytes-max, or delete the key's line from the plan".to_owned()
+    });
     Error {
+        hint,
         message: format!("cannot write {}: {error}", words::shortened(&key, 80)),
         ..error.into()
     }

@@ -80,7 +80,7 @@ impl PlanWriter {
         let file = File::options().write(true).create_new(true).mode(0o600).open(path);
         let file = file.map_err(|error| {
             Error::invalid(format!("cannot create {}: {error}", path.display()))
-                .with_hint("name a new file with --plan")
+                .with_hint("name a new file with --plan, or use a saved plan with --apply")
         })?;
         let mut writer = Self {
             path: path.to_owned(),
@@ -171,7 +171,11 @@ impl Plan {
             }
         }
         plan.length = lines.length;
-        if lines.has_ended { Ok(plan) } else { Err(invalid(&"it is truncated")) }
+        if lines.has_ended {
+            Ok(plan)
+        } else {
+            Err(invalid(&r#"it is truncated: the line "end" is missing"#))
+        }
     }
 
     /// Returns the number of changes that are left.

@@ -68,6 +68,8 @@ async fn each_flag_does_more_and_every_undo_can_be_reverted() -> anyhow::Result<
     }
     let bad = site.contents().await?;
     site.kvctl("undo T --yes").exits(2, "--prefix").await?;
+    site.kvctl("undo T --prefix typo --yes").exits(0, "No key matches").await?;
+    site.kvctl("restore T").exits(4, "kvctl undo").await?;
     site.kvctl("undo T --prefix k/").exits(2, "112 keys, to recreate").await?;
     site.run("undo T --prefix k/ --dry-run --yes").await?;
     ensure!(site.contents().await? == bad && site.files("") == site.files("T"));
@@ -128,7 +130,7 @@ async fn writes_after_the_preview_or_after_the_undo_are_left_alone() -> anyhow::
     site.run("put k/11 good").await?;
     wanted.extend(site.contents().await?.remove_entry("k/11"));
     site.kvctl("undo --revert P --yes").exits(4, "rewritten 1 key").await?;
-    site.kvctl("undo --apply P --yes").exits(0, "nothing to do").await?;
+    site.kvctl("undo --apply P --yes").exits(0, "already been applied").await?;
     ensure!(site.contents().await? == wanted);
     site.cluster.finish()
 }
@@ -195,4 +197,19 @@ async fn an_export_needs_no_cluster_and_reads_only_the_pages_of_a_tag_or_key() -
     ensure!(site.exported("backup export T --prefix {user7}/1").await?.len() == 11);
     ensure!(site.exported("backup export T --key {user7}/1").await?.len() == 1);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rejected_write_says_what_to_do_before_resuming() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    site.back_up("small").await?;
+    site.run("del k/1").await?;
+    site.run("undo T --key k/1 --dry-run --plan P").await?;
+    site.kvctl("undo T --key k/1 --plan P").exits(2, "--apply").await?;
+    fs::write(
+        site.path("P"),
+        fs::read_to_string(site.path("P"))?.replace("small", &"x".repeat(2 << 20)),
+    )?;
+    site.kvctl("undo --apply P --yes").exits(2, "line from the plan; then resume with").await?;
+    site.cluster.finish()
 }

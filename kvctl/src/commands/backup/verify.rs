@@ -28,6 +28,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Ok(backup::verify(it, args.name.as_deref(), warn_of_gaps).await?)
     })
     .await?;
+    let is_denied = results.iter().any(|it| it.is_denied);
     let (mut rows, mut damaged) = (Vec::new(), Vec::new());
     for Verified { name, state, findings, .. } in results {
         let state = if state == State::Complete {
@@ -46,6 +47,10 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     damaged.iter().for_each(|it| output::note(&format!("{}: {}", it.name, it.reason)));
     let message =
         format!("at least one backup is damaged and cannot be fully restored: {}", first.name);
+    if is_denied {
+        return Err(Failure::new(Exit::CheckFailed, "access to some chunks was denied")
+            .with_hint("check this user's permissions"));
+    }
     Err(Failure::new(Exit::CheckFailed, message).with_hint(
         "create a new backup with `kvctl backup create --full`, or restore the intact part with \
          `kvctl restore --skip-damaged`",

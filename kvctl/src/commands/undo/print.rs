@@ -46,6 +46,20 @@ pub fn preview(preview: &Preview, args: &Args) -> String {
     .concat()
 }
 
+pub fn why_nothing_to_do(preview: &Preview, args: &Args) -> &'static str {
+    if args.apply.is_some() {
+        "The plan has already been applied, or is empty. Each change is made only once."
+    } else if args.revert.is_some()
+        || preview.changed.count + preview.new.count + preview.expired.count > 0
+    {
+        "There is nothing to do."
+    } else if preview.unchanged == 0 {
+        "No key matches. Check the prefix or key, and that the backup is older than the accident."
+    } else {
+        "There is nothing to do. If this backup is newer than the accident, name an older one."
+    }
+}
+
 pub fn result(document: &Document) -> String {
     let mut text = String::new();
     if let Some(Applied { written, unneeded, conflicts }) = &document.applied {

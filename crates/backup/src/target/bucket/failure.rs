@@ -9,6 +9,8 @@ use crate::error::TargetFault;
 
 pub(super) const SETTINGS_HINT: &str = "check the bucket name, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
     AWS_REGION, AWS_ENDPOINT_URL and SSL_CERT_FILE";
+const DENIED_HINT: &str =
+    "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and their permissions in the bucket";
 const RETRY_HINT: &str = "check the network and the storage service, and run the command again";
 
 #[derive(Debug)]
@@ -45,7 +47,7 @@ impl Failure {
             Cause::Temporary => (None, RETRY_HINT),
             Cause::Internal => (Some(TargetFault::File), RETRY_HINT),
             Cause::Archived => (Some(TargetFault::File), "restore the object from cold storage"),
-            Cause::Denied => (Some(TargetFault::File), SETTINGS_HINT),
+            Cause::Denied => (Some(TargetFault::Denied), DENIED_HINT),
             Cause::Full => (
                 Some(TargetFault::Full),
                 "free space in the bucket, for example with `kvctl backup prune`",

@@ -69,7 +69,7 @@ async fn lasting_errors_name_their_cause() {
     for (fault, hint) in [
         (Some(TargetFault::File), "cold storage"),
         (None, "clock"),
-        (Some(TargetFault::File), "AWS_"),
+        (Some(TargetFault::Denied), "permissions"),
     ] {
         let error = bucket.read("file").await.unwrap_err();
         assert!(
@@ -94,4 +94,15 @@ fn unusable_settings_are_rejected() {
         assert!(check(&at(endpoint)).is_err(), "{endpoint}");
     }
     assert!(check(&at("https://host").with_access_key_id("id\r")).is_err());
+}
+
+#[tokio::test]
+async fn a_chunk_that_this_user_may_not_read_is_not_marked_as_damaged() {
+    // The body of an error also passes for an empty listing.
+    let target = crate::Target::Bucket(
+        scripted(&[(0, 403, "AccessDenied"), (0, 200, ""), (0, 403, "AccessDenied"), (0, 200, "")])
+            .await,
+    );
+    let layer = backup_format::Layer::of(&backup_format::ChunkFile::pack(&[]));
+    assert!(!crate::ranges::chunks(&target, &[layer]).await.unwrap().unwrap_err().needs_mark());
 }
