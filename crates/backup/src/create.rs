@@ -134,7 +134,9 @@ pub async fn create<E: From<Error>>(
     let part = job.map_or(Part::WHOLE, |job| job.part);
     let concurrency = options.concurrency.unwrap_or_else(|| part.concurrency(source.nodes()));
     let work = Box::pin(async {
-        prepare(target, observer.as_ref()).await;
+        if let Some(directory) = target.as_directory() {
+            directory.fill_reserve().await;
+        }
         let destination = &Arc::new(Destination {
             target: target.clone(),
             target_clock: lock.acquire(lock_timeout).await?,
@@ -173,14 +175,6 @@ pub async fn create<E: From<Error>>(
         report(&client, &created.manifest, observer.as_ref()).await;
     }
     finished
-}
-
-async fn prepare(target: &Target, observer: &dyn Observer) {
-    let Some(directory) = target.as_directory() else { return };
-    if directory.is_new_and_public() {
-        observer.note(&format!("warning: other users can enter {target}; use `chmod o-rwx` to keep the backups from them"));
-    }
-    directory.fill_reserve().await;
 }
 
 /// Runs passes until one has written all partitions, and returns its manifest.

@@ -67,12 +67,6 @@ impl Directory {
         Self::open(root)
     }
 
-    /// Returns whether the directory has no backup yet, and all users can enter it.
-    pub(crate) fn is_new_and_public(&self) -> bool {
-        !self.root.join(MANIFESTS).exists()
-            && fs::metadata(&*self.root).is_ok_and(|it| it.mode() & 0o001 != 0)
-    }
-
     pub(super) async fn read(&self, name: &str) -> Result<Option<Bytes>, Error> {
         self.run("read", name, |_, path| Ok(existing(fs::read(path))?.map(Bytes::from))).await
     }

@@ -164,7 +164,7 @@ async fn new_targets_and_exports_are_private_and_existing_targets_keep_their_mod
     fs::create_dir(site.path("shared"))?;
     fs::set_permissions(site.path("shared"), fs::Permissions::from_mode(0o755))?;
     fs::write(site.path("control"), "")?;
-    site.kvctl("backup create shared").exits(0, "chmod").await?;
+    site.run("backup create shared").await?;
     ensure!(
         mode(site.path("shared")) == 0o755
             && site.files("shared").into_iter().all(|it| mode(it) == mode(site.path("control")))
