@@ -8,7 +8,7 @@ use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::network::{LinkFault, Links};
-use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok, serve, wait_check};
+use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok, serve};
 use integration_tests::shim::{Calls, Fault, Shim};
 use integration_tests::wait::{hold, wait_for};
 use storage::EXIT_STORE_FAILED;
@@ -146,7 +146,8 @@ async fn hung_reads_are_served_by_other_replicas_and_the_node_can_be_replaced() 
     kvctl_ok(&cluster, &["replace", "n1", "n4"]).await?;
     serve(&cluster, 0).await?;
     ledger.check_everywhere(&cluster).await?;
-    wait_check(&cluster, PLAN_DEADLINE).await?;
+    let check = async || kvctl_ok(&cluster, &["check"]).await.map_err(|error| format!("{error:#}"));
+    wait_for("the check to pass during the grace period", READY_DEADLINE, check).await?;
     shim.disarm("n1")?;
     cluster.finish()
 }
