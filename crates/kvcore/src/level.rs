@@ -170,6 +170,8 @@ impl Level {
     pub const NODE_HEALTH: Self = Self(16);
     /// The cluster records the time of its last backup.
     pub const BACKUP_REPORTS: Self = Self(16);
+    /// Group 0 rejects a maintenance that is unsafe beside the current ones.
+    pub const CHECKED_MAINTENANCE: Self = Self(16);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::WOUND_WAIT;

@@ -378,7 +378,11 @@ impl World {
         let on = view.maintenance.is_empty();
         let reports = self.reports();
         if !on || maintenance::check(view, node, &reports, &reports).is_ok() {
-            self.send_command(leader, ClusterCommand::SetMaintenance { node, on });
+            let command = match on && view.level >= kvcore::Level::CHECKED_MAINTENANCE {
+                true => ClusterCommand::BeginMaintenance(node),
+                false => ClusterCommand::SetMaintenance { node, on },
+            };
+            self.send_command(leader, command);
         }
     }
 

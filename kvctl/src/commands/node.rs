@@ -1,16 +1,17 @@
 //! `kvctl node`: lists and inspects nodes, and controls maintenance mode.
 
+mod maintenance;
 mod wait;
 
 use std::time::Duration;
 
 use comfy_table::Cell;
 use kvapi::NodeInfo;
-use kvapi::upkeep::{MAINTENANCE_PATH, MaintenanceAnswer, MaintenanceRequest};
+use kvapi::upkeep::MaintenanceRequest;
 use placement::NodeName;
 
 use crate::commands::plan::bytes;
-use crate::commands::status::{find_node, has_alarm, health_cell, stage_name};
+use crate::commands::status::{find_node, health_cell, stage_name};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::input::parse_duration;
@@ -39,6 +40,9 @@ enum Command {
         switch: Switch,
         /// Name of the node.
         name: NodeName,
+        /// Turn maintenance mode on even if stopping the node would make partitions unavailable.
+        #[arg(long)]
+        force: bool,
     },
     /// Wait until a node is up and its replicas have caught up, so that the next node can be
     /// restarted.
@@ -63,8 +67,13 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match args.command {
         Command::Ls => list(globals).await,
         Command::Show { name } => show(globals, &name).await,
-        Command::Maintenance { switch, name } => {
-            set_maintenance(globals, name, switch == Switch::On).await
+        Command::Maintenance { switch, name, force } => {
+            maintenance::set(
+                globals,
+                MaintenanceRequest { node: name, on: switch == Switch::On },
+                force,
+            )
+            .await
         }
         Command::Wait { name, max_wait } => wait::wait(globals, &name, max_wait).await,
     }
@@ -103,33 +112,6 @@ async fn show(globals: &Globals, name: &str) -> Result<(), Failure> {
     match globals.output {
         Format::Json => output::json(info),
         Format::Table => output::text(&describe(info)),
-    }
-}
-
-async fn set_maintenance(globals: &Globals, node: NodeName, on: bool) -> Result<(), Failure> {
-    let request = MaintenanceRequest { node: node.clone(), on };
-    let response: MaintenanceAnswer = globals.client().order(MAINTENANCE_PATH, &request).await?;
-    if on && let Ok(status) = globals.client().status().await {
-        let others = status.nodes.iter().map(|it| &it.name).filter(|it| **it != node);
-        for sick in others.filter(|it| has_alarm(&status, it, "node-degraded")) {
-            output::note(&format!(
-                "warning: {sick} is degraded, so requests may be slow while {node} is in maintenance"
-            ));
-        }
-    }
-    if globals.output == Format::Json {
-        return output::json(&response);
-    }
-    match (on, response.leaders) {
-        (true, 0) => output::text(&format!("{node} is in maintenance and leads no partitions\n")),
-        (true, led) => {
-            let led = output::count(led, "partition");
-            let message = format!(
-                "{node} is in maintenance, but no other node can lead {led}: do not stop it"
-            );
-            Err(Failure::new(Exit::CheckFailed, message).with_hint("kvctl status"))
-        }
-        (false, _) => output::text(&format!("{node} is no longer in maintenance\n")),
     }
 }
 

@@ -7,6 +7,7 @@ use placement::NodeId;
 
 use super::command::{ClusterCommand, ClusterOutcome, ClusterRejection};
 use super::idempotent::IdempotentCommand;
+use super::maintenance;
 use super::names;
 use super::plans;
 use super::rate_limits;
@@ -110,15 +111,8 @@ fn change_plans(
         ClusterCommand::RetireGroup0 { epoch } => voters::retire_group0(state, epoch),
         ClusterCommand::ChooseGroup0 { without } => voters::choose_again(state, &without),
         ClusterCommand::RaiseLevel { to, supported_by } => raise_level(state, to, &supported_by),
-        ClusterCommand::SetMaintenance { node, on: true } => {
-            match state.nodes.contains_key(&node) {
-                true => {
-                    state.maintenance.insert(node);
-                    Ok(ClusterOutcome::Done)
-                }
-                false => Err(ClusterRejection::NoSuchNode { node }),
-            }
-        }
+        ClusterCommand::BeginMaintenance(node) => maintenance::begin(state, node),
+        ClusterCommand::SetMaintenance { node, on: true } => maintenance::force(state, node),
         ClusterCommand::SetMaintenance { node, on: false } => {
             state.maintenance.remove(&node);
             Ok(ClusterOutcome::Done)

@@ -140,6 +140,8 @@ pub enum ClusterCommand {
         began_ms: u64,
         at_ms: u64,
     },
+    /// Turns maintenance mode on, unless groups need the node while other nodes are in maintenance.
+    BeginMaintenance(NodeId),
 }
 
 impl ClusterCommand {
@@ -170,6 +172,7 @@ impl ClusterCommand {
             | Self::StageAll(_)
             | Self::RaiseLevel { .. }
             | Self::SetMaintenance { .. }
+            | Self::BeginMaintenance(_)
             | Self::ChooseGroup0 { .. }
             | Self::SetRateLimit { .. }
             | Self::SetUpAccess { .. }
@@ -187,6 +190,7 @@ impl ClusterCommand {
             Self::SetMaintenance { .. } | Self::ChooseGroup0 { .. } | Self::Recover { .. } => {
                 Level::REPAIRS
             }
+            Self::BeginMaintenance(_) => Level::CHECKED_MAINTENANCE,
             Self::RecordBackup { .. } => Level::BACKUP_REPORTS,
             Self::Scrub { .. } => Level::SCRUBS,
             Self::SetRateLimit { .. }
@@ -376,4 +380,14 @@ pub enum ClusterRejection {
     TokenNameTaken { name: String },
     #[error("the maximum of {} tokens is reached: revoke one first", AccessToken::COUNT_MAX)]
     TooManyTokens,
+    #[error("{other} is in maintenance, and stopping {node} too would make {} unavailable", stopped(*partitions))]
+    UnsafeMaintenance { node: NodeId, other: NodeId, partitions: u32 },
+}
+
+fn stopped(partitions: u32) -> String {
+    match partitions {
+        0 => "the membership service".to_owned(),
+        1 => "1 partition".to_owned(),
+        _ => format!("{partitions} partitions"),
+    }
 }

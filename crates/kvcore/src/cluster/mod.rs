@@ -14,6 +14,7 @@ mod command;
 mod health;
 mod histories;
 mod idempotent;
+mod maintenance;
 mod majorities;
 mod names;
 mod node_state;

@@ -23,7 +23,7 @@ pub struct StillNeeded {
 
 /// Checks that stopping `node` would not cost a partition its majority because other replicas are
 /// down, behind or disconnected from each other. Partitions that have too few voters to spare one
-/// are ignored.
+/// are ignored. [`ClusterState::check_maintenance`] covers those that only lack nodes in maintenance.
 ///
 /// A replica counts as current once the `latest` reports show that it has applied the commit index
 /// from the `first` reports. Ongoing writes therefore cannot keep it from counting.
@@ -33,6 +33,9 @@ pub fn check(
     first: &Reports,
     latest: &Reports,
 ) -> Result<(), StillNeeded> {
+    if state.is_down(node) && !latest.contains_key(&node) {
+        return Ok(());
+    }
     let current = current_replicas(first, latest);
     let is_up = |other: &NodeId| {
         latest.get(other).is_some_and(|report| report.stall().is_none())
@@ -43,8 +46,13 @@ pub fn check(
         let others = voters.iter().map(|voter| voter.node).filter(|other| *other != node);
         let (ready, not_ready): (Vec<_>, Vec<_>) =
             others.partition(|other| is_up(other) && current.contains(&(partition, *other)));
+        let staying = ready.iter().filter(|other| !state.maintenance.contains(other)).count();
         let (majority, others) = (voters.len() / 2 + 1, ready.len() + not_ready.len());
-        if others < voters.len() && others >= majority && ready.len() < majority {
+        if others < voters.len()
+            && others >= majority
+            && staying < majority
+            && !not_ready.is_empty()
+        {
             partitions += 1;
             awaited.extend(not_ready);
         }

@@ -4,6 +4,7 @@
 //! and the rules that are current when it applies the command.
 
 mod error;
+mod maintenance;
 mod membership;
 
 use std::collections::BTreeMap;
@@ -16,8 +17,7 @@ use kvcore::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, Health, PlanProposal,
     SettingsChange, returned_node, rollback_proposal,
 };
-use kvcore::decisions::maintenance;
-use kvcore::report::{RaftRole, Reports};
+use kvcore::report::Reports;
 use migration::{Phase, PlanId};
 use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, Weight};
 use tokio::time::{sleep, timeout_at};
@@ -29,12 +29,11 @@ use crate::status::draft::{DiskRule, Draft, DraftRejection, Prepared, prepare_wi
 use crate::view::View;
 
 pub use error::CommandError;
+pub use maintenance::{MaintenanceChange, set_maintenance};
 use membership::{VISIBLE_TIMEOUT, confirmed_view};
 pub use membership::{current_view, newest_view};
 pub(crate) use membership::{submit, wait_until_visible};
 
-/// Interval for checking whether a node's leaderships have been transferred.
-const LEAVE_POLL: Duration = Duration::from_millis(200);
 /// Timeout for collecting the reports of other nodes.
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a node that has just restarted to become reachable.
@@ -378,59 +377,6 @@ pub fn not_upgraded(state: &ClusterState, levels: &BTreeMap<NodeId, Level>) -> V
     let mut waiting: Vec<_> = state.nodes.iter().filter(|(node, _)| !supports_more(node)).collect();
     waiting.sort_by(|(_, one), (_, other)| one.registration.name.cmp(&other.registration.name));
     waiting.into_iter().map(|(&node, _)| node).collect()
-}
-
-/// Turns maintenance mode, which keeps leaderships off a node, on or off. Returns how many groups
-/// the node still leads after waiting for the transfers.
-pub async fn set_maintenance(
-    service: &dyn AdminService,
-    name: &NodeName,
-    on: bool,
-    deadline: Instant,
-) -> Result<u32, CommandError> {
-    let node = resolve_name(&*current_view(service).await?, name)?;
-    if on {
-        wait_until_not_needed(service, name, node).await?;
-    }
-    submit(service, ClusterCommand::SetMaintenance { node, on }, deadline).await?;
-    wait_until_visible(service, |state| state.maintenance.contains(&node) == on).await;
-    loop {
-        let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
-        let replicas = reports.get(&node).map_or(&[][..], |report| &report.replicas);
-        let led = replicas.iter().filter(|replica| replica.raft.role == RaftRole::Leader).count();
-        if !on || led == 0 || Instant::now() + LEAVE_POLL >= deadline {
-            return Ok(u32::try_from(led).unwrap_or(u32::MAX));
-        }
-        sleep(LEAVE_POLL).await;
-    }
-}
-
-/// Waits briefly until no partition needs `node` for its majority. Another node may be just
-/// returning from a restart.
-async fn wait_until_not_needed(
-    service: &dyn AdminService,
-    name: &NodeName,
-    node: NodeId,
-) -> Result<(), CommandError> {
-    let until = Instant::now() + VISIBLE_TIMEOUT;
-    let reports = || service.reports(true, Instant::now() + REPORT_TIMEOUT);
-    let mut first = reports().await;
-    let mut latest = first.clone();
-    loop {
-        let view = newest_view(service).await?;
-        match maintenance::check(&view.state, node, &first, &latest) {
-            Ok(()) => return Ok(()),
-            Err(why) if Instant::now() >= until => {
-                return Err(CommandError::Needed { name: name.clone(), why });
-            }
-            Err(_) => sleep(LEAVE_POLL).await,
-        }
-        latest = reports().await;
-        // A node that did not respond at first may report later commits.
-        for (node, report) in &latest {
-            first.entry(*node).or_insert_with(|| report.clone());
-        }
-    }
 }
 
 /// Proposes a plan to group 0, and waits until it is visible in the local view.

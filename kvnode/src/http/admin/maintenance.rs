@@ -9,11 +9,23 @@ use kvapi::upkeep::{
 };
 use kvapi::{Outcome, Retry};
 use kvcore::{Level, Version};
+use serde::Deserialize;
+use utoipa::IntoParams;
 
-use crate::control::commands;
+use crate::control::commands::{self, MaintenanceChange};
 use crate::frontend::rejection::{ApiError, request_rejection};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
+
+/// Parameters of `POST /v1/admin/node/maintenance`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct MaintenanceParams {
+    /// Turn maintenance mode on even if stopping the node would make partitions unavailable.
+    #[serde(default)]
+    force: bool,
+}
 
 /// Turn maintenance mode on or off for a node.
 ///
@@ -21,16 +33,22 @@ use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 #[utoipa::path(
     post,
     path = MAINTENANCE_PATH,
+    params(MaintenanceParams),
     request_body = MaintenanceRequest,
     responses((status = 200, description = "Maintenance mode was updated", body = MaintenanceAnswer))
 )]
 pub async fn maintain(
     State(app): State<Arc<App>>,
-    _: Params<NoParams>,
+    Params(MaintenanceParams { force }): Params<MaintenanceParams>,
     Deadline(deadline): Deadline,
     Json(MaintenanceRequest { node, on }): Json<MaintenanceRequest>,
 ) -> Result<Json<MaintenanceAnswer>, ApiError> {
-    let leaders = commands::set_maintenance(app.admin(), &node, on, deadline).await;
+    let change = match (on, force) {
+        (true, false) => MaintenanceChange::On,
+        (true, true) => MaintenanceChange::ForcedOn,
+        (false, _) => MaintenanceChange::Off,
+    };
+    let leaders = commands::set_maintenance(app.admin(), &node, change, deadline).await;
     Ok(Json(MaintenanceAnswer { leaders: leaders.map_err(|error| app.rejection(error))? }))
 }
 

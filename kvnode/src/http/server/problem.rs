@@ -237,6 +237,12 @@ fn cluster_rejection(rejection: &ClusterRejection, detail: &str, view: Option<&V
         ClusterRejection::AlreadyStaged { .. } | ClusterRejection::DraftFull => {
             problem(ProblemCode::Conflict).with_hint("kvctl plan show")
         }
+        ClusterRejection::UnsafeMaintenance { other, .. } => {
+            let other = view.map_or_else(|| other.to_string(), |view| name_of(view, *other));
+            problem(ProblemCode::Conflict).with_hint(format!(
+"finish the work on {other} and run `kvctl node maintenance off {other}`, or override this rule with --force"
+))
+        }
         ClusterRejection::LevelTooLow { .. } => {
             problem(ProblemCode::Conflict).with_hint("kvctl upgrade finish")
         }

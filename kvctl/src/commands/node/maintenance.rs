@@ -1,0 +1,67 @@
+//! `kvctl node maintenance`.
+
+use kvapi::ClusterStatus;
+use kvapi::upkeep::{MAINTENANCE_PATH, MaintenanceAnswer, MaintenanceRequest};
+
+use crate::commands::status::has_alarm;
+use crate::exit::{Exit, Failure};
+use crate::globals::Globals;
+use crate::output::{self, Format};
+
+pub async fn set(
+    globals: &Globals,
+    request: MaintenanceRequest,
+    force: bool,
+) -> Result<(), Failure> {
+    let client = globals.client();
+    let before = client.status().await?;
+    let path = format!("{MAINTENANCE_PATH}{}", if force { "?force=true" } else { "" });
+    let response: MaintenanceAnswer = client.order(&path, &request).await?;
+    warnings(&before, &request).iter().for_each(|it| output::note(&format!("warning: {it}")));
+    if globals.output == Format::Json {
+        return output::json(&response);
+    }
+    let MaintenanceRequest { node, on } = request;
+    match (on, output::count(response.leaders, "partition")) {
+        (false, _) => output::text(&format!("{node} is no longer in maintenance\n")),
+        _ if response.leaders == 0 => {
+            output::text(&format!("{node} is in maintenance and leads no partitions\n"))
+        }
+        (true, led) if force => {
+            output::text(&format!("{node} is in maintenance, and still leads {led}\n"))
+        }
+        (true, led) => {
+            let message = format!(
+                "{node} is in maintenance, but no other node can lead {led}: do not stop it"
+            );
+            Err(Failure::new(Exit::CheckFailed, message).with_hint("kvctl status"))
+        }
+    }
+}
+
+fn warnings(
+    before: &ClusterStatus,
+    MaintenanceRequest { node, on }: &MaintenanceRequest,
+) -> Vec<String> {
+    let others = before.nodes.iter().map(|it| &it.name).filter(|it| *it != node);
+    let mut warnings: Vec<String> = others
+        .filter(|it| *on && has_alarm(before, it, "node-degraded"))
+        .map(|sick| {
+            format!("{sick} is degraded, so requests may be slow while {node} is in maintenance")
+        })
+        .collect();
+    warnings.extend(match (on, before.maintenance.contains(node)) {
+        (true, true) => Some(format!(
+            "{node} was already in maintenance: `kvctl events --node {node}` shows who started it"
+        )),
+        (false, false) => before
+            .maintenance
+            .first()
+            .map(|other| format!("{node} was not in maintenance, but {other} is")),
+        (false, true) if before.availability.nodes_down.contains(node) => {
+            Some(format!("{node} is down, and is no longer protected from eviction"))
+        }
+        _ => None,
+    });
+    warnings
+}

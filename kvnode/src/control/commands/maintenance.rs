@@ -1,0 +1,105 @@
+//! Starts and ends the maintenance of a node.
+
+use std::time::{Duration, Instant};
+
+use kvcore::Level;
+use kvcore::cluster::ClusterCommand;
+use kvcore::decisions::maintenance;
+use kvcore::report::RaftRole;
+use placement::{NodeId, NodeName};
+use tokio::time::sleep;
+
+use super::membership::{VISIBLE_TIMEOUT, current_view, newest_view, submit, wait_until_visible};
+use super::{CommandError, REPORT_TIMEOUT, resolve_name};
+use crate::service::AdminService;
+use crate::view::View;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MaintenanceChange {
+    On,
+    /// Like `On`, even if the cluster needs the node.
+    ForcedOn,
+    Off,
+}
+
+/// Turns maintenance mode, which keeps leaderships off a node, on or off. Returns how many groups
+/// the node still leads after waiting for the transfers.
+pub async fn set_maintenance(
+    service: &dyn AdminService,
+    name: &NodeName,
+    change: MaintenanceChange,
+    deadline: Instant,
+) -> Result<u32, CommandError> {
+    let view = current_view(service).await?;
+    let (node, on) = (resolve_name(&view, name)?, change != MaintenanceChange::Off);
+    if change == MaintenanceChange::On {
+        begin(service, &view, name, deadline).await?;
+    } else {
+        submit(service, ClusterCommand::SetMaintenance { node, on }, deadline).await?;
+    }
+    wait_until_visible(service, |state| state.maintenance.contains(&node) == on).await;
+    loop {
+        let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+        let replicas = reports.get(&node).map_or(&[][..], |report| &report.replicas);
+        let led = replicas.iter().filter(|replica| replica.raft.role == RaftRole::Leader).count();
+        if !on || led == 0 || Instant::now() + POLL_INTERVAL >= deadline {
+            return Ok(u32::try_from(led).unwrap_or(u32::MAX));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn begin(
+    service: &dyn AdminService,
+    view: &View,
+    name: &NodeName,
+    deadline: Instant,
+) -> Result<(), CommandError> {
+    let node = resolve_name(view, name)?;
+    let check = |view: &View| {
+        if view.state.is_down(node) { Ok(()) } else { view.state.check_maintenance(node) }
+    };
+    wait_until_not_needed(service, name, node).await?;
+    check(&*newest_view(service).await?)?;
+    if view.state.level >= Level::CHECKED_MAINTENANCE {
+        return submit(service, ClusterCommand::BeginMaintenance(node), deadline).await.map(drop);
+    }
+    // Group 0 checks nothing at this level. Of two concurrent commands, at least one sees the other and withdraws.
+    submit(service, ClusterCommand::SetMaintenance { node, on: true }, deadline).await?;
+    wait_until_visible(service, |state| state.maintenance.contains(&node)).await;
+    let checked = check(&*current_view(service).await?);
+    if checked.is_err() && !view.state.maintenance.contains(&node) {
+        submit(service, ClusterCommand::SetMaintenance { node, on: false }, deadline).await?;
+    }
+    Ok(checked?)
+}
+
+/// Waits briefly until no partition needs `node` for its majority. Another node may be just
+/// returning from a restart.
+async fn wait_until_not_needed(
+    service: &dyn AdminService,
+    name: &NodeName,
+    node: NodeId,
+) -> Result<(), CommandError> {
+    let until = Instant::now() + VISIBLE_TIMEOUT;
+    let reports = || service.reports(true, Instant::now() + REPORT_TIMEOUT);
+    let mut first = reports().await;
+    let mut latest = first.clone();
+    loop {
+        let view = newest_view(service).await?;
+        match maintenance::check(&view.state, node, &first, &latest) {
+            Ok(()) => return Ok(()),
+            Err(why) if Instant::now() >= until => {
+                return Err(CommandError::Needed { name: name.clone(), why });
+            }
+            Err(_) => sleep(POLL_INTERVAL).await,
+        }
+        latest = reports().await;
+        // A node that did not respond at first may report later commits.
+        for (node, report) in &latest {
+            first.entry(*node).or_insert_with(|| report.clone());
+        }
+    }
+}
