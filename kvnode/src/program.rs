@@ -248,7 +248,10 @@ async fn serve_until_stopped(
     log_started(&node, bound_address, redis_address);
 
     tokio::select! {
-        name = next_signal(&mut terminate, &mut interrupt) => tracing::info!("stopping: {name}"),
+        name = next_signal(&mut terminate, &mut interrupt) => {
+            tracing::info!("stopping: {name}");
+            node.record_stop(name);
+        }
         fenced = node.fenced() => {
             stop.send_replace(true);
             tracing::error!("stopping: {}", fenced.reason);
@@ -260,6 +263,7 @@ async fn serve_until_stopped(
                 "stopping: this node has left its cluster; to add it again, start it with a new, \
                  empty data directory and run `kvctl join`"
             );
+            node.record_stop("it has left the cluster");
             warn_about_remaining_replicas(&node);
             tokio::select! {
                 () = node.reclaim_space() => {}

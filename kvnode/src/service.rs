@@ -31,6 +31,7 @@ use placement::{Epoch, NodeId, NodeName, PartitionId};
 use thiserror::Error;
 
 use crate::observability::hot_keys::HottestKeys;
+use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
 use crate::router::contents::{Contents, ContentsRequest};
@@ -178,6 +179,11 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
 pub trait AdminService: KeyService {
     /// Returns the time since the view was last confirmed.
     fn view_age(&self) -> Duration;
+
+    fn journal(&self) -> &Journal;
+
+    /// Fetches the latest events of other nodes. The error explains why some may be missing.
+    fn refresh_journal(&self) -> BoxFuture<'_, Result<(), String>>;
 
     /// Makes one attempt to bring the view up to date with group 0's leader. Returns whether it
     /// succeeded before the deadline.

@@ -20,6 +20,7 @@ pub mod compaction;
 pub mod contents;
 pub mod cuts;
 pub mod dial;
+pub mod events;
 pub mod headers;
 pub mod history;
 pub mod hot_keys;

@@ -172,6 +172,8 @@ impl Level {
     pub const BACKUP_REPORTS: Self = Self(16);
     /// Group 0 rejects a maintenance that is unsafe beside the current ones.
     pub const CHECKED_MAINTENANCE: Self = Self(16);
+    /// Nodes store and exchange the history of events.
+    pub const EVENT_HISTORY: Self = Self(16);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::WOUND_WAIT;

@@ -130,6 +130,12 @@ impl Caller {
         is_valid && Self::TokenHolder(view, *id).require(permission).is_ok()
     }
 
+    /// Returns the caller's name in the history of events. No token's name has parentheses.
+    pub fn name(&self) -> Option<&str> {
+        let operator = matches!(self, Self::Operator).then_some("(operator)");
+        self.token().map(|(_, token)| token.name.as_str()).or(operator)
+    }
+
     /// Returns the ID of the caller's token, if the cluster stores that token.
     pub fn token_id(&self) -> Option<AccessTokenId> {
         match self {

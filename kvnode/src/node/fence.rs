@@ -79,6 +79,8 @@ impl Node {
         if let Err(error) = SidecarFile::Fenced.write(self.database.path(), fenced) {
             tracing::error!(%error, "cannot mark the data directory as fenced");
         }
+        self.record_stop(&fenced.reason);
+        self.journal.flush().await;
         if !matches!(fenced.fence, Fence::Rival { .. } | Fence::LeftOut { .. }) {
             return;
         }

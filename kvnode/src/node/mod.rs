@@ -5,6 +5,7 @@ mod compaction;
 mod credentials;
 mod fence;
 mod housekeeping;
+mod journal_sync;
 mod peer_requests;
 mod peer_service;
 pub mod service;
@@ -48,6 +49,7 @@ use crate::core_thread::{CoreThread, Started};
 use crate::identity::local::LocalNode;
 use crate::observability::alarms::{AlarmCondition, Alarms};
 use crate::observability::hot_keys::HotKeys;
+use crate::observability::journal::Journal;
 use crate::observability::log_once::LogOnce;
 use crate::observability::logging;
 use crate::observability::traffic::Traffic;
@@ -69,6 +71,7 @@ use crate::view::ViewHandle;
 use crate::watch::Watches;
 use credentials::maintain_credentials;
 use housekeeping::{run_housekeeping, share_rate_limits, watch_disk, watch_pressure};
+use journal_sync::JournalSync;
 use peer_service::PeerHandler;
 pub use start::{NodeConfig, StartError};
 use watchdog::{Watchdog, WatchdogHandle};
@@ -97,6 +100,7 @@ pub struct Node {
     watches: Watches,
     limiter: Limiter,
     traffic: Traffic,
+    journal: JournalSync,
     views: ViewSource,
     seeds: Seeds,
     core: CoreHandle,
@@ -186,6 +190,10 @@ impl Node {
         let (lease, disk_stall) =
             (config.settings.lease(Duration::ZERO), config.settings.disk_stall);
         let cluster_clock = Arc::<ClusterClock>::default();
+        let journal = Journal::new(local.registration().name.clone(), Arc::clone(&cluster_clock));
+        let journal_sync =
+            JournalSync::open(config.data_dir, journal.clone(), local.clone(), peers.clone())
+                .await?;
         let limiter = Limiter::default();
         let (recoveries, overdue_locks) = Recoveries::new();
         let (home_queries, queued_queries) = tokio::sync::mpsc::channel(HomeQuery::QUEUED_MAX);
@@ -243,6 +251,7 @@ impl Node {
             epochs,
             reporter: reporter.clone(),
             traffic: traffic.clone(),
+            journal: journal.clone(),
         };
 
         let Started { threads, booted, syncs, synced } = CoreThread {
@@ -274,6 +283,7 @@ impl Node {
         .map_err(StartError::Thread)?;
         // Until the core has filled its tables, a member would respond that it has no cluster.
         let _ = booted.await;
+        journal_sync.record_start();
         let watchdog = Watchdog {
             core: core.clone(),
             groups: groups.clone(),
@@ -308,6 +318,7 @@ impl Node {
         let mut tasks = Tasks::default();
         tasks.spawn(registrar.run());
         tasks.spawn(refresher.run());
+        tasks.spawn(journal_sync.clone().run());
         tasks.spawn(core.pacer().clone().run());
         tasks.spawn(watch_disk(
             Arc::clone(&disk),
@@ -345,6 +356,7 @@ impl Node {
             tasks.spawn(housekeeping::follow_hold(core.clone(), file));
         }
         let observer = Observer {
+            journal,
             node: local.id(),
             view: local.view().clone(),
             reporter: reporter.clone(),
@@ -361,6 +373,7 @@ impl Node {
             watches: Watches::new(Arc::clone(&router)),
             limiter,
             traffic,
+            journal: journal_sync,
             router,
             views,
             seeds,

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use crate::control::bootstrap::Acceptor;
 use crate::control::view_refresh::EpochNotifier;
 use crate::identity::local::LocalNode;
+use crate::observability::journal::{Journal, JournalPage};
 use crate::observability::traffic::Traffic;
 use crate::replica::reads::ReadResponse;
 use crate::replica::store::LocalStore;
@@ -41,6 +42,7 @@ pub(crate) struct PeerHandler {
     pub epochs: EpochNotifier,
     pub reporter: Reporter,
     pub traffic: Traffic,
+    pub journal: Journal,
 }
 
 impl PeerService for PeerHandler {
@@ -218,6 +220,12 @@ impl PeerService for PeerHandler {
                 tokio::spawn(async move {
                     responder.respond(PeerResponse::Report(Box::new(reporter.own().await)));
                 });
+            }
+            PeerRequest::ExchangeJournal { entries, after } => {
+                self.journal.merge(entries.into_iter().take(JournalPage::ENTRIES_MAX));
+                responder.respond(PeerResponse::Journal(
+                    self.journal.page_after(after, JournalPage::ENTRIES_MAX),
+                ));
             }
             PeerRequest::HotKeys => {
                 responder.respond(PeerResponse::HotKeys(self.router.store().hot_keys.hottest()));

@@ -25,6 +25,7 @@ use crate::control::registration::RegistrationState;
 use crate::node;
 use crate::observability::alarms::Notice;
 use crate::observability::hot_keys::HottestKeys;
+use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
 use crate::router::contents::{Contents, ContentsRequest, CutChoice};
@@ -156,6 +157,14 @@ impl KeyService for NodeService {
 }
 
 impl AdminService for NodeService {
+    fn journal(&self) -> &Journal {
+        &self.node.journal.journal
+    }
+
+    fn refresh_journal(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(self.node.journal.exchange())
+    }
+
     fn view_age(&self) -> Duration {
         self.node.view().age().unwrap_or_default()
     }

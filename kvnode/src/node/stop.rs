@@ -6,6 +6,7 @@ use kvcore::Event;
 use tokio::time::{sleep, timeout, timeout_at};
 
 use super::Node;
+use crate::observability::journal::{Kind, Line};
 use crate::runtime::memory::Purpose;
 
 /// Timeout for transferring leaderships. The node then stops regardless.
@@ -20,6 +21,13 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const HAND_OVER_POLL: Duration = Duration::from_millis(20);
 
 impl Node {
+    /// Records in the history why the node is about to stop.
+    pub fn record_stop(&self, reason: &str) {
+        self.journal
+            .journal
+            .record(Line::info(format!("node is stopping: {reason}")).event(Kind::NodeStopping));
+    }
+
     /// Transfers all leaderships, syncs the store and stops, within ten seconds. Returns false if a thread hangs.
     pub async fn stop(self) -> bool {
         self.core.deliver_now(Event::HandOver);
@@ -34,12 +42,23 @@ impl Node {
             let _ = timeout_at((deadline + DRAIN_TIMEOUT).into(), self.drain()).await;
         }
         self.observing.finish().await;
+        self.journal.flush().await;
         self.router.close();
         self.watches.stop();
         let Self {
-            core, database, listener, tasks, threads, router, views, reporter, watches, ..
+            core,
+            database,
+            listener,
+            tasks,
+            threads,
+            router,
+            views,
+            reporter,
+            watches,
+            journal,
+            ..
         } = self;
-        drop((listener, tasks, router, views, reporter, watches));
+        drop((listener, tasks, router, views, reporter, watches, journal));
         core.stop();
         let end = tokio::task::spawn_blocking(move || {
             // A panic in one of these threads has already aborted the process.

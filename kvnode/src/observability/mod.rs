@@ -2,6 +2,7 @@
 
 pub(crate) mod alarms;
 pub mod hot_keys;
+pub mod journal;
 pub(crate) mod log_once;
 pub mod logging;
 pub mod metrics;

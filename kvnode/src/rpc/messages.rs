@@ -29,6 +29,7 @@ use super::scan::{ForwardRange, KeyRange, ScanResult};
 use super::timings::WriteTimings;
 use super::transactions::{CutRetention, TransactionStatus};
 use crate::observability::hot_keys::HottestKeys;
+use crate::observability::journal::{Cursor, Entry, JournalPage};
 use crate::observability::traffic::{History, StepNumber};
 use crate::rate_limits::RatesByPrefix;
 
@@ -164,6 +165,8 @@ pub enum PeerRequest {
     /// Return whether an attempt has not committed so far. The receiver must lead its home. Since
     /// feature level 16.
     IsUncommitted(Holder),
+    /// Merge these entries, and return the changes to the receiver's journal after the cursor. Since feature level 16.
+    ExchangeJournal { entries: Vec<Entry>, after: Cursor },
 }
 
 /// The response to a [`PeerRequest`].
@@ -251,6 +254,8 @@ pub enum PeerResponse {
     Snapshots(Vec<Result<SnapshotResponse, Rejection>>),
     /// Whether the attempt has not committed so far. Since feature level 16.
     IsUncommitted(bool),
+    /// Changes to the responder's journal. Since feature level 16.
+    Journal(JournalPage),
 }
 
 /// A node's identity.
@@ -305,6 +310,7 @@ impl PeerRequest {
                 | Self::ResumeWrites { partitions, reader: _ } => 4 * partitions.len(),
                 Self::Scan { partitions, range } => 4 * partitions.len() + range.size(),
                 Self::ScanRange { partitions, range } => 4 * partitions.len() + range.size(),
+                Self::ExchangeJournal { entries, after: _ } => Entry::BYTES_MAX * entries.len(),
                 Self::Events { cursors } => 28 * cursors.len(),
                 Self::RateShares { demand } => rates_size(demand),
             }
@@ -386,6 +392,7 @@ impl PeerResponse {
                 Self::Retention(retention) => {
                     retention.log.as_ref().map_or(0, |it| size_of_val(&it.term_ranges[..]))
                 }
+                Self::Journal(page) => Entry::BYTES_MAX * page.entries.len(),
                 Self::HotKeys(keys) => keys.size(),
                 Self::RateShares(shares) => rates_size(shares),
                 Self::Traffic(history) => history.size(),

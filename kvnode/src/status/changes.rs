@@ -1,13 +1,14 @@
-//! The task that logs changes of the cluster state.
+//! The task that logs changes of the cluster state, and records them in the journal.
 //!
 //! It polls the node's state and logs the differences from the previous poll. Nothing waits for
 //! this task or reports to it.
 
+mod alarms;
 mod cluster;
 mod disk;
-mod line;
 mod peers;
 mod replicas;
+mod settings;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,11 +25,12 @@ use super::node_report::Reporter;
 use super::plans::with_names;
 use crate::core_handle::CoreHandle;
 use crate::observability::alarms::Alarms;
+use crate::observability::journal::{Journal, Line};
 use crate::runtime::clock::next_second;
 use crate::transport::Peers;
 use crate::view::{View, ViewHandle};
+use alarms::RaisedAlarms;
 use disk::Disk;
-use line::Line;
 use peers::Reachability;
 use replicas::Replicas;
 
@@ -44,6 +46,7 @@ pub(crate) struct Observer {
     pub reporter: Reporter,
     pub core: CoreHandle,
     pub alarms: Alarms,
+    pub journal: Journal,
     pub peers: Peers,
     pub disk: Arc<DiskGuard>,
     pub syncs: SyncWatch,
@@ -73,6 +76,7 @@ struct LoggedState {
     replicas: Replicas,
     peers: Reachability,
     alarms: Vec<Alarm>,
+    raised: RaisedAlarms,
     disk: Disk,
     progress: Option<Line>,
     progress_at: Instant,
@@ -88,11 +92,13 @@ impl Observer {
     async fn run(self, mut stopped: oneshot::Receiver<()>) {
         let mut changes = self.view.changes();
         let mut poll = pin!(next_second());
+        let name = &self.reporter.parts().local.registration().name;
         let mut logged = LoggedState {
             view: self.view.load(),
             replicas: Replicas::new(self.core.summaries().await),
             peers: Reachability::default(),
             alarms: Vec::new(),
+            raised: RaisedAlarms::after(self.journal.about(name, &RaisedAlarms::KINDS)),
             disk: Disk::new(self.disk_stall, self.disk.reserve()),
             progress: None,
             progress_at: Instant::now(),
@@ -100,9 +106,10 @@ impl Observer {
         loop {
             tokio::select! {
                 // This cannot fail: the sender lives as long as `self.view`.
-                _ = changes.changed() => write(self.cluster(&mut logged)),
+                _ = changes.changed() => self.log_view(&mut logged),
                 () = &mut poll => {
-                    write(self.poll(&mut logged));
+                    self.log(self.poll(&mut logged));
+                    self.record_alarms(&mut logged);
                     poll.set(next_second());
                 }
                 _ = &mut stopped => break,
@@ -111,16 +118,33 @@ impl Observer {
         let name = |node| self.view.name_of(node);
         let now = Arc::new(self.core.summaries().await);
         logged.replicas.poll(now, Instant::now(), name);
-        write(logged.replicas.flush(name));
+        self.log(logged.replicas.flush(name));
     }
 
-    /// Returns the lines for changes in the view.
-    fn cluster(&self, logged: &mut LoggedState) -> Vec<Line> {
-        let Some(now) = self.view.load() else { return Vec::new() };
-        match logged.view.replace(Arc::clone(&now)) {
-            Some(before) => cluster::changes(&before, &now, self.node),
+    fn log(&self, lines: Vec<Line>) {
+        lines.into_iter().for_each(|line| self.journal.log(line));
+    }
+
+    fn log_view(&self, logged: &mut LoggedState) {
+        let Some(now) = self.view.load() else { return };
+        let before = logged.view.replace(Arc::clone(&now));
+        let lines = match &before {
+            Some(before) => cluster::changes(before, &now, self.node),
             None => cluster::bootstrapped(&now.state, self.node).into_iter().collect(),
-        }
+        };
+        self.journal.log_changes(before.as_ref().map(|it| &*it.state), &now.state, lines);
+    }
+
+    fn record_alarms(&self, logged: &mut LoggedState) {
+        let describe = |detail: &str| {
+            logged.view.as_ref().map_or_else(|| detail.to_owned(), |view| with_names(&detail, view))
+        };
+        let active = self.reporter.active_alarms(&self.reporter.summaries());
+        logged
+            .raised
+            .poll(&active, describe)
+            .into_iter()
+            .for_each(|line| self.journal.record(line));
     }
 
     fn poll(&self, logged: &mut LoggedState) -> Vec<Line> {
@@ -162,10 +186,4 @@ fn progress(logged: &mut LoggedState, at: Instant) -> Option<Line> {
     logged.progress_at = at;
     logged.progress = now;
     logged.progress.clone()
-}
-
-fn write(lines: Vec<Line>) {
-    for line in lines {
-        line.write();
-    }
 }

@@ -218,7 +218,7 @@ impl Reporter {
             view_age_ms: u64::try_from(view_age.as_millis()).unwrap_or(u64::MAX),
             unix_ms: clock::wall_ms(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            alarms: [self.history_alarms(summaries), self.alarms()].concat(),
+            alarms: self.active_alarms(summaries),
             unreachable: peers.unreachable(),
             relayed: peers.relayed(),
             stats: if level >= Level::NODE_STATS { stats } else { NodeStats::default() },
@@ -230,6 +230,10 @@ impl Reporter {
             live_bytes,
             sickness: self.parts.core.health().sickness().filter(|_| level >= Level::NODE_HEALTH),
         }
+    }
+
+    pub(super) fn active_alarms(&self, summaries: &[GroupSummary]) -> Vec<AlarmReport> {
+        [self.history_alarms(summaries), self.alarms()].concat()
     }
 
     /// Returns the alarms for replicas whose logs conflict with their leaders', and for recent

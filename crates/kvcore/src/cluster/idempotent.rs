@@ -86,6 +86,12 @@ struct OutcomeRecord {
 }
 
 impl RecentOutcomes {
+    /// Returns the commands that were accepted after a revision, newest first.
+    pub fn accepted_after(&self, revision: Revision) -> impl Iterator<Item = CommandId> {
+        let later = self.records.iter().rev().take_while(move |it| it.revision > revision);
+        later.filter(|it| !matches!(it.outcome, ClusterOutcome::Rejected(_))).map(|it| it.id)
+    }
+
     /// Returns the outcome for an attempt that must not be applied, or `None` if no earlier attempt
     /// was applied.
     pub(super) fn of(&self, idempotent: &IdempotentCommand) -> Option<ClusterOutcome> {

@@ -68,7 +68,9 @@ pub(crate) async fn submit(
     let state = service.view().map(|view| (view.state.level, view.state.revision));
     let outcome = match state {
         Some((level, known)) if level >= Level::IDEMPOTENT_COMMANDS => {
-            let command = command.idempotent(CommandId(rand::random()), known);
+            let id = CommandId(rand::random());
+            service.journal().attribute(id, &command);
+            let command = command.idempotent(id, known);
             send_with_retries(service, command, deadline).await?
         }
         // Without an ID, a second attempt could undo a command that was applied after the first.

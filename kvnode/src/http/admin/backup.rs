@@ -29,6 +29,7 @@ use crate::http::server::app::App;
 use crate::http::server::body::read;
 use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::watchdog::OpenRequest;
+use crate::observability::journal::{Kind, Line};
 use crate::router::contents::{ContentsRequest, CutChoice};
 
 /// Default read rate for one partition.
@@ -154,6 +155,12 @@ pub async fn restore(
         )
     })?;
     crate::http::kv::claims::require(&app, &head.headers, deadline).await?;
+    if records.is_empty() {
+        app.admin().journal().log(
+            Line::info("a restore or a mirror is writing into this cluster")
+                .event(Kind::RestoreStarted),
+        );
+    }
     let restored = app.admin().restore(Version(above), records, deadline).await;
     restored.map_err(|error| request_rejection(error, app.admin().view().as_deref()))?;
     Ok(StatusCode::NO_CONTENT)

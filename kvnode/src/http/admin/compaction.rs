@@ -16,6 +16,7 @@ use crate::control::commands::CommandError;
 use crate::frontend::rejection::{ApiError, not_initialised};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
+use crate::observability::journal::{Kind, Line};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 
 /// Timeout for the other nodes' responses. A hung node must not use up the client's timeout.
@@ -51,7 +52,16 @@ pub async fn start_compaction(
     Deadline(deadline): Deadline,
     Json(CompactionRequest { nodes }): Json<CompactionRequest>,
 ) -> Result<Json<CompactionStatus>, ApiError> {
-    call_nodes(&app, nodes, CompactionCall::Start, deadline).await.map(Json)
+    let names = if nodes.is_empty() {
+        "all nodes".to_owned()
+    } else {
+        crate::status::words::all_of(&nodes)
+    };
+    let status = call_nodes(&app, nodes, CompactionCall::Start, deadline).await?;
+    app.admin()
+        .journal()
+        .log(Line::info(format!("compaction requested on {names}")).event(Kind::CompactionStarted));
+    Ok(Json(status))
 }
 
 async fn call_nodes(

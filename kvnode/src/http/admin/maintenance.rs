@@ -16,6 +16,7 @@ use crate::control::commands::{self, MaintenanceChange};
 use crate::frontend::rejection::{ApiError, request_rejection};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
+use crate::observability::journal::{Kind, Line};
 
 /// Parameters of `POST /v1/admin/node/maintenance`.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -71,6 +72,16 @@ pub async fn set_read_only(
     app.require_level(Level::BACKUPS_AND_MIRRORS, "making a cluster read-only")?;
     let millis = if on { for_ms.unwrap_or(u64::MAX) } else { 0 };
     let set = app.admin().set_read_only(millis, deadline).await;
+    let mut line = match millis {
+        0 => Line::info("read-only mode turned off").event(Kind::ReadOnlyOff),
+        u64::MAX => Line::info("read-only mode turned on").event(Kind::ReadOnlyOn),
+        _ => Line::info(format!("read-only mode turned on for {}", kvapi::words::span(millis)))
+            .event(Kind::ReadOnlyOn),
+    };
+    if set.is_err() {
+        line.text.push_str(", but perhaps not in all partitions");
+    }
+    app.admin().journal().log(line);
     let versions = set.map_err(|error| {
         let mut problem = request_rejection(error, app.admin().view().as_deref()).into_problem();
         problem.detail.push_str(

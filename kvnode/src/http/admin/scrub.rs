@@ -12,6 +12,7 @@ use crate::control::scrub;
 use crate::frontend::rejection::ApiError;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
+use crate::observability::journal::{Kind, Line};
 
 /// Get the time of the last scrub and the differences that it found between replicas.
 #[utoipa::path(
@@ -56,5 +57,13 @@ pub async fn repair_copies(
     Json(RepairCopiesRequest { nodes }): Json<RepairCopiesRequest>,
 ) -> Result<Json<RepairCopiesAnswer>, ApiError> {
     let partitions = scrub::repair(app.admin(), &nodes, deadline).await;
-    Ok(Json(RepairCopiesAnswer { partitions: partitions.map_err(|error| app.rejection(error))? }))
+    let partitions = partitions.map_err(|error| app.rejection(error))?;
+    for node in &nodes {
+        app.admin().journal().log(
+            Line::info("repair of differing replicas requested")
+                .event(Kind::ScrubRepair)
+                .with_node(node.as_str()),
+        );
+    }
+    Ok(Json(RepairCopiesAnswer { partitions }))
 }

@@ -37,6 +37,7 @@ use crate::frontend::rejection::{ApiError, body_rejection, reject};
 use crate::http::admin::ui;
 use crate::http::kv::multiplex::StreamOrigin;
 use crate::http::kv::{keys, ring};
+use crate::observability::journal::Requester;
 use crate::observability::metrics::Operation;
 use crate::runtime::memory::Permit;
 use crate::tls::ConnectionSecurity;
@@ -190,9 +191,17 @@ impl HttpServer {
         if let Some((log, call)) = &audit {
             log.write(call).await?;
         }
+        let requester = is_audited.then(|| Requester {
+            token: caller.name().map(str::to_owned),
+            client: address.map(|it| it.ip().to_canonical().to_string()),
+        });
         head.extensions.insert(caller);
         let request = Request::from_parts(head, Body::new(body));
-        let Ok(mut response) = self.router.clone().call(request).await;
+        let routed = self.router.clone().call(request);
+        let Ok(mut response) = match requester {
+            Some(requester) => requester.scope(routed).await,
+            None => routed.await,
+        };
         if let Some(Ok(methods)) = response.headers().get(ALLOW).map(HeaderValue::to_str) {
             // axum separates the methods without a space.
             let methods = HeaderValue::try_from(methods.replace(',', ", "));

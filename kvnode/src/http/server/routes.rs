@@ -30,7 +30,7 @@ use super::extract::{NoParams, Params};
 use super::problem::{method_not_allowed, no_such_path};
 use crate::frontend::auth::Permission;
 use crate::http::admin::{
-    backup, cluster, compaction, cuts, hot_keys, last_backup, maintenance, plans, probes,
+    backup, cluster, compaction, cuts, events, hot_keys, last_backup, maintenance, plans, probes,
     rate_limits, recovery, scrub, tokens, ui,
 };
 use crate::http::kv::{batch, keys, multiplex, ring, scan, txn, watch};
@@ -90,6 +90,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(cluster::node))
         .routes(routes!(cluster::status))
         .routes(routes!(cluster::usage))
+        .routes(routes!(events::events))
         .routes(routes!(cluster::ring_history))
         .routes(routes!(cluster::partitions))
         .routes(routes!(hot_keys::hot_keys))

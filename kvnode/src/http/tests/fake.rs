@@ -24,6 +24,7 @@ use placement::{
 use tokio::sync::{mpsc, watch};
 
 use crate::observability::hot_keys::{HotKeys, HottestKeys};
+use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::router::contents::{Contents, ContentsRequest};
 use crate::router::cuts::TakenCut;
@@ -47,6 +48,7 @@ pub const REMOTE: &[u8] = b"remote";
 pub struct FakeNode {
     name: NodeName,
     views: ViewHandle,
+    journal: Journal,
     store: Mutex<Store>,
     /// Number of writes that reached the node.
     pub writes: AtomicUsize,
@@ -82,6 +84,7 @@ impl FakeNode {
         Self {
             name: name("n1"),
             views: ViewHandle::new(),
+            journal: Journal::new(name("n1"), Arc::default()),
             store: Mutex::default(),
             writes: AtomicUsize::new(0),
             reports: Mutex::default(),
@@ -297,6 +300,14 @@ fn count_down(times: &AtomicUsize) -> bool {
 }
 
 impl AdminService for FakeNode {
+    fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    fn refresh_journal(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async { Ok(()) })
+    }
+
     fn view_age(&self) -> Duration {
         Duration::from_millis(20)
     }

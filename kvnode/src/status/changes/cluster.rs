@@ -5,13 +5,11 @@
 use std::collections::BTreeMap;
 
 use kvapi::plans::MoveStage;
-use kvcore::cluster::{ClusterSettings, ClusterState, Health, RateLimits};
-use kvredis::Database;
+use kvcore::cluster::{ClusterState, Health};
 use migration::{AbortReason, Move, Obstacle, Phase, Plan, PlanKind, Stage, Step};
 use placement::{Epoch, NodeId};
 
-use super::line::Line;
-use crate::status::millis;
+use crate::observability::journal::{Kind, Line};
 use crate::status::plans::{change, stage, why_move, with_names};
 use crate::view::View;
 
@@ -21,15 +19,14 @@ pub(crate) fn changes(old: &View, new: &View, here: NodeId) -> Vec<Line> {
     directory(&old.state, &new.state, &mut lines);
     health(&old.state, &new.state, here, &mut lines);
     draft(old, new, &mut lines);
-    lines.extend(settings(&old.state.settings, &new.state.settings));
-    rate_limits(&old.state.rate_limits, &new.state.rate_limits, &mut lines);
+    lines.extend(super::settings::changes(&old.state, &new.state));
     for plan in &new.state.plans {
         let before = old.state.plan(plan.id);
         if before.is_none() {
             lines.push(applied(new, plan));
         }
         if epoch_of(plan) == Some(new.epoch()) && new.epoch() > old.epoch() {
-            let line = Line::info("new ring published");
+            let line = Line::info("new ring published").event(Kind::PlanPublished);
             lines.push(line.with_epoch(new.epoch()).with_plan(plan.id));
         }
         progressed(new, before, plan, &mut lines);
@@ -53,7 +50,7 @@ pub(crate) fn bootstrapped(state: &ClusterState, here: NodeId) -> Option<Line> {
         zones.len(),
         state.ring.replication_factor(),
     );
-    Some(Line::info(text).with_epoch(state.epoch()))
+    Some(Line::info(text).event(Kind::ClusterCreated).with_epoch(state.epoch()))
 }
 
 /// Returns a line with the running plan's moves per stage, or `None` if nothing is moving.
@@ -87,7 +84,7 @@ fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
             "{text}: zone {}, weight {}, clients at {}, peers at {}",
             now.zone, now.weight, now.client_address, now.peer_address
         );
-        lines.push(Line::info(text).with_node(now.name.as_str()));
+        lines.push(Line::info(text).event(Kind::NodeRegistered).with_node(now.name.as_str()));
     }
     for (id, departure) in &new.departed {
         if old.departed.get(id) != Some(departure) {
@@ -101,7 +98,8 @@ fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
                 true => "node was evicted: its identity and data will not be used again",
                 false => "node has left the cluster",
             };
-            lines.push(Line::info(text).with_node(departure.name.as_str()));
+            let kind = if departure.is_evicted { Kind::NodeEvicted } else { Kind::NodeLeft };
+            lines.push(Line::info(text).event(kind).with_node(departure.name.as_str()));
         }
     }
 }
@@ -122,55 +120,28 @@ fn health(old: &ClusterState, new: &ClusterState, here: NodeId, lines: &mut Vec<
             Health::Down if *id == here => Line::info("node was down"),
             Health::Down => Line::warn("node is down"),
         };
-        lines.push(line.with_node(record.registration.name.as_str()));
+        let kind = match (before.health, record.health) {
+            (_, Health::Down) => Some(Kind::NodeDown),
+            (Health::Down, _) => Some(Kind::NodeBack),
+            (Health::Up | Health::Suspect, Health::Up | Health::Suspect) => None,
+        };
+        lines.push(Line { kind, ..line }.with_node(record.registration.name.as_str()));
     }
 }
 
 fn draft(old: &View, new: &View, lines: &mut Vec<Line>) {
     let (view, old, new) = (new, &old.state, &new.state);
     for staged in new.draft.iter().filter(|staged| !old.draft.contains(staged)) {
-        lines.push(Line::info(format!("change staged: {}", change(view, staged))));
+        let change = change(view, staged);
+        lines.push(
+            Line::info(format!("change staged: {change}"))
+                .event(Kind::ChangeStaged)
+                .with_subject(change),
+        );
     }
     let was_applied = new.next_plan != old.next_plan;
     if new.draft.is_empty() && !old.draft.is_empty() && !was_applied {
-        lines.push(Line::info("staged changes cleared"));
-    }
-}
-
-/// Returns the seconds after which a down node is evicted, or 0 for never.
-fn repair_delay_seconds(settings: &ClusterSettings) -> u64 {
-    settings.repair_after().unwrap_or_default().as_secs()
-}
-
-fn settings(old: &ClusterSettings, new: &ClusterSettings) -> Option<Line> {
-    let databases = |settings: &ClusterSettings| Database::count(settings.redis_databases).into();
-    let pairs = [
-        ("transfer bytes per second", old.transfer.bytes_per_second, new.transfer.bytes_per_second),
-        ("moves per node", old.transfer.moves_per_node.into(), new.transfer.moves_per_node.into()),
-        ("grace period in seconds", old.grace_ms / 1000, new.grace_ms / 1000),
-        ("repair delay in seconds", repair_delay_seconds(old), repair_delay_seconds(new)),
-        ("election timeout in ms", millis(old.election_timeout()), millis(new.election_timeout())),
-        ("Redis databases", databases(old), databases(new)),
-        ("membership voters", old.group0_voters().into(), new.group0_voters().into()),
-    ];
-    let changed = pairs.iter().filter(|(_, old, new)| old != new);
-    let changed: Vec<String> =
-        changed.map(|(name, old, new)| format!("{name} {old} -> {new}")).collect();
-    (!changed.is_empty()).then(|| Line::info(format!("settings changed: {}", changed.join(", "))))
-}
-
-fn rate_limits(old: &RateLimits, new: &RateLimits, lines: &mut Vec<Line>) {
-    let number = |number: Option<u64>| number.map_or("unlimited".to_owned(), |it| it.to_string());
-    for prefix in old.keys().chain(new.keys().filter(|prefix| !old.contains_key(*prefix))) {
-        let limit = new.get(prefix).copied().unwrap_or_default();
-        if old.get(prefix).copied().unwrap_or_default() != limit {
-            lines.push(Line::info(format!(
-                "rate limit for prefix `{}` changed: {} reads and {} writes per second",
-                prefix.escape_ascii(),
-                number(limit.reads),
-                number(limit.writes)
-            )));
-        }
+        lines.push(Line::info("staged changes cleared").event(Kind::ChangesCleared));
     }
 }
 
@@ -182,7 +153,10 @@ fn applied(view: &View, plan: &Plan) -> Line {
             changes.join(", ")
         }
     };
-    Line::info(format!("plan applied: {what} (moves: {})", plan.moves.len())).with_plan(plan.id)
+    let repair = if plan.kind == PlanKind::Repair { "automatic repair, " } else { "" };
+    Line::info(format!("plan applied: {what} ({repair}moves: {})", plan.moves.len()))
+        .event(Kind::PlanApplied)
+        .with_plan(plan.id)
 }
 
 /// Returns the epoch that the plan has published, if any.
@@ -199,7 +173,19 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
     let mut emit = |line: Line| lines.push(line.with_plan(new.id));
     let was_paused = old.is_some_and(|plan| plan.paused);
     if new.paused != was_paused {
-        emit(Line::info(if new.paused { "plan paused" } else { "plan resumed" }));
+        emit(match new.paused {
+            true => Line::info("plan paused").event(Kind::PlanPaused),
+            false => Line::info("plan resumed").event(Kind::PlanResumed),
+        });
+    }
+    if new.grace_ended
+        && old.is_some_and(|plan| !plan.grace_ended && !plan.is_over())
+        && new.lost().next().is_none()
+    {
+        emit(
+            Line::info("grace period cut short: a rollback is no longer possible")
+                .event(Kind::PlanGraceEnded),
+        );
     }
     let serves = |plan: &Plan| plan.is_serving() || matches!(plan.phase, Phase::Finished { .. });
     if serves(new) && !old.is_some_and(serves) {
@@ -232,16 +218,17 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
         emit(match &new.phase {
             Phase::Aborted { reason, .. } => {
                 let text = format!("plan aborted: {}", with_names(reason, view));
-                match reason {
+                let line = match reason {
                     AbortReason::Mismatch { .. } => Line::warn(text),
                     AbortReason::Cancelled
                     | AbortReason::PlanAborted
                     | AbortReason::Superseded(_)
                     | AbortReason::Returned(_) => Line::info(text),
-                }
+                };
+                line.event(Kind::PlanAborted)
             }
             Phase::Finished { .. } | Phase::Moving | Phase::Published { .. } => {
-                Line::info("plan finished")
+                Line::info("plan finished").event(Kind::PlanFinished)
             }
         });
     }
@@ -252,17 +239,30 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
 fn blocked(old: &View, new: &View, before: Option<&Plan>, plan: &Plan, lines: &mut Vec<Line>) {
     let known = before.map(|plan| blockers(old, plan)).unwrap_or_default();
     let now = blockers(new, plan);
+    let subject = |(node, cause): &(Option<NodeId>, &str)| {
+        node.map_or((*cause).to_owned(), |it| format!("{cause} {it}"))
+    };
     for (cause, blocker) in &now {
         if !known.contains_key(cause) {
             let Blocker { count, reason, advice } = blocker;
             let text = format!("moves blocked ({count} in this plan): {reason}{advice}");
-            lines.push(Line::warn(text).with_plan(plan.id));
+            lines.push(
+                Line::warn(text)
+                    .event(Kind::PlanBlocked)
+                    .with_subject(subject(cause))
+                    .with_plan(plan.id),
+            );
         }
     }
     for (cause, blocker) in &known {
         if !now.contains_key(cause) {
             let text = format!("moves no longer blocked; the cause was: {}", blocker.reason);
-            lines.push(Line::info(text).with_plan(plan.id));
+            lines.push(
+                Line::info(text)
+                    .event(Kind::PlanUnblocked)
+                    .with_subject(subject(cause))
+                    .with_plan(plan.id),
+            );
         }
     }
 }

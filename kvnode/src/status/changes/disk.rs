@@ -5,7 +5,7 @@ use std::time::Duration;
 use kvcore::message::FreeSpace;
 use migration::readable_bytes;
 
-use super::line::{Line, Severity};
+use crate::observability::journal::{Kind, Line, Severity};
 
 /// A sync that takes at least this long is logged as a warning.
 const SYNC_WARN_THRESHOLD: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ impl Disk {
             let longest = slow.longest.as_secs_f32();
             self.slow = None;
             let text = format!("disk is fast again: the longest sync took {longest:.1} s");
-            return Some(Line::info(text));
+            return Some(Line::info(text).event(Kind::DiskFast));
         }
         let text = format!(
             "disk is slow: a sync takes {:.1} s; transferring leaderships to other nodes",
@@ -82,7 +82,7 @@ impl Disk {
         let severity =
             if should_log { severity } else { before.map_or(severity, |slow| slow.severity) };
         self.slow = Some(Slow { severity, longest: longest.max(previous_longest), fast_polls: 0 });
-        should_log.then_some(line)
+        should_log.then_some(line.event(Kind::DiskSlow))
     }
 }
 

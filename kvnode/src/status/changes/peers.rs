@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use placement::NodeId;
 
-use super::line::Line;
+use crate::observability::journal::{Kind, Line};
 use crate::view::View;
 
 /// Tracks which peers were unreachable or relayed at the last poll.
@@ -28,7 +28,9 @@ impl Reachability {
             unreachable.insert(node);
             if self.unreachable.contains(&node) && self.logged.insert(node) {
                 lines.push(
-                    Line::info(format!("cannot reach node: {reason}")).with_node(name.as_str()),
+                    Line::info(format!("cannot reach node: {reason}"))
+                        .event(Kind::NodeUnreachable)
+                        .with_node(name.as_str()),
                 );
             }
         }
@@ -38,7 +40,11 @@ impl Reachability {
                 .name_of(*node)
                 .filter(|_| is_reachable && !view.state.is_departed_or_replaced(*node))
             {
-                lines.push(Line::info("node is reachable again").with_node(name.as_str()));
+                lines.push(
+                    Line::info("node is reachable again")
+                        .event(Kind::NodeReachable)
+                        .with_node(name.as_str()),
+                );
             }
             !is_reachable
         });
@@ -55,11 +61,17 @@ impl Reachability {
                     "cannot reach node directly: relaying through {}",
                     view.name_of(*relay)?
                 );
-                Some(Line::warn(text).with_node(view.name_of(*node)?.as_str()))
+                Some(
+                    Line::warn(text)
+                        .event(Kind::RelayStarted)
+                        .with_node(view.name_of(*node)?.as_str()),
+                )
             });
         let ended = before.difference(&self.relayed).filter_map(|node| view.name_of(*node));
         started
-            .chain(ended.map(|name| Line::info("stopped relaying").with_node(name.as_str())))
+            .chain(ended.map(|name| {
+                Line::info("stopped relaying").event(Kind::RelayEnded).with_node(name.as_str())
+            }))
             .collect()
     }
 }

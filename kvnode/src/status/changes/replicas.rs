@@ -8,7 +8,7 @@ use kvcore::group::{GroupSummary, Role};
 use kvcore::{Generation, GroupId, LogIndex};
 use placement::NodeId;
 
-use super::line::Line;
+use crate::observability::journal::{Kind, Line};
 
 /// Changes are logged after one poll without further changes, or at the latest after this long.
 const BURST_MAX: Duration = Duration::from_secs(5);
@@ -85,8 +85,10 @@ impl Replicas {
         if groups.is_empty() {
             self.leaderless_since = None;
             let was_logged = std::mem::take(&mut self.is_leaderless_logged);
-            return was_logged
-                .then(|| Line::info("all partitions on this node have a leader again"));
+            return was_logged.then(|| {
+                Line::info("all partitions on this node have a leader again")
+                    .event(Kind::LeaderRestored)
+            });
         }
         let since = *self.leaderless_since.get_or_insert(at);
         if self.is_leaderless_logged || at.duration_since(since) < LEADERLESS_MAX {
@@ -94,13 +96,14 @@ impl Replicas {
         }
         self.is_leaderless_logged = true;
         let text = "no leader: a majority of the replicas is required";
-        Some(match groups.as_slice() {
+        let line = match groups.as_slice() {
             [group] => Line::warn(text).with_group(*group),
             _ => Line::warn(format!(
                 "{} partitions with a voter on this node have {text}",
                 groups.iter().filter_map(|group| group.partition()).count()
             )),
-        })
+        };
+        Some(line.event(Kind::LeaderLost))
     }
 }
 

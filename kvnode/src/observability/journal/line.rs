@@ -7,18 +7,10 @@ use migration::PlanId;
 use placement::Epoch;
 use tracing::field::display;
 
+use super::{Kind, Requester, Severity};
+
 /// The log target of these lines, for filtering with `log_level`.
 const TARGET: &str = "kvnode::cluster";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Severity {
-    /// A normal event.
-    Info,
-    /// An operator may have to act.
-    Warn,
-    /// An operator must act.
-    Error,
-}
 
 /// A log message with its structured fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,12 +21,30 @@ pub(crate) struct Line {
     pub partition: Option<String>,
     pub epoch: Option<Epoch>,
     pub plan: Option<PlanId>,
+    /// A line with a kind is an event.
+    pub kind: Option<Kind>,
+    /// See [`super::Entry::subject`].
+    pub subject: String,
+    /// The event's message, if `text` names keys.
+    pub redacted: Option<String>,
+    pub requester: Option<Requester>,
 }
 
 impl Line {
     pub fn info(text: impl Into<String>) -> Self {
         let severity = Severity::Info;
-        Self { severity, text: text.into(), node: None, partition: None, epoch: None, plan: None }
+        Self {
+            severity,
+            text: text.into(),
+            node: None,
+            partition: None,
+            epoch: None,
+            plan: None,
+            kind: None,
+            subject: String::new(),
+            redacted: None,
+            requester: None,
+        }
     }
 
     pub fn warn(text: impl Into<String>) -> Self {
@@ -43,6 +53,14 @@ impl Line {
 
     pub fn error(text: impl Into<String>) -> Self {
         Self { severity: Severity::Error, ..Self::info(text) }
+    }
+
+    pub fn event(self, kind: Kind) -> Self {
+        Self { kind: Some(kind), ..self }
+    }
+
+    pub fn with_subject(self, subject: impl fmt::Display) -> Self {
+        Self { subject: subject.to_string(), ..self }
     }
 
     pub fn with_node(self, name: impl Into<String>) -> Self {
@@ -61,19 +79,20 @@ impl Line {
         Self { plan: Some(plan), ..self }
     }
 
-    pub fn write(&self) {
-        let Self { severity, text, node, partition, epoch, plan } = self;
+    pub(super) fn write(&self) {
+        let token = self.requester.as_ref().and_then(|it| it.token.as_ref()).map(display);
+        let Self { severity, text, node, partition, epoch, plan, .. } = self;
         let (node, partition) = (node.as_ref().map(display), partition.as_ref().map(display));
         let (epoch, plan) = (epoch.map(Epoch::get), plan.map(PlanId::get));
         match severity {
             Severity::Info => {
-                tracing::info!(target: TARGET, node, partition, epoch, plan, "{text}");
+                tracing::info!(target: TARGET, node, partition, epoch, plan, token, "{text}");
             }
             Severity::Warn => {
-                tracing::warn!(target: TARGET, node, partition, epoch, plan, "{text}");
+                tracing::warn!(target: TARGET, node, partition, epoch, plan, token, "{text}");
             }
             Severity::Error => {
-                tracing::error!(target: TARGET, node, partition, epoch, plan, "{text}");
+                tracing::error!(target: TARGET, node, partition, epoch, plan, token, "{text}");
             }
         }
     }
@@ -82,7 +101,7 @@ impl Line {
 /// Formats the line as it appears in the log.
 impl fmt::Display for Line {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { severity, text, node, partition, epoch, plan } = self;
+        let Self { severity, text, node, partition, epoch, plan, .. } = self;
         let severity = match severity {
             Severity::Info => "INFO",
             Severity::Warn => "WARN",

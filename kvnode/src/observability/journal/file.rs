@@ -1,0 +1,74 @@
+//! Saves the journal in the data directory, as JSON Lines.
+//!
+//! The file is outside the store, so that a write stall is recorded too. Appends are not synced: other nodes have the
+//! same entries.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::{Path, PathBuf};
+
+use super::{Cursor, Entry, Journal};
+
+const NAME: &str = "EVENTS";
+/// The file is rewritten after this many appended lines, which drops the entries that the journal has dropped.
+const APPENDED_MAX: usize = 2000;
+/// More than a full journal takes.
+const READ_BYTES_MAX: u64 = 64 << 20;
+
+#[derive(Debug)]
+pub(crate) struct JournalFile {
+    path: PathBuf,
+    journal: Journal,
+    saved: Cursor,
+    /// `None` if the file may end in a partial line.
+    appended: Option<usize>,
+}
+
+impl JournalFile {
+    /// Adds the saved entries to `journal`. Damaged lines are skipped.
+    pub fn load(directory: &Path, journal: Journal) -> Self {
+        let path = directory.join(NAME);
+        if let Ok(file) = File::open(&path) {
+            let lines =
+                BufReader::new(file.take(READ_BYTES_MAX)).split(b'\n').map_while(Result::ok);
+            journal.merge(lines.filter_map(|line| serde_json::from_slice(&line).ok()));
+        }
+        Self { path, journal, saved: Cursor::default(), appended: None }
+    }
+
+    /// Writes the changes since the last successful call.
+    pub fn save(&mut self) -> io::Result<()> {
+        let appended = self.appended.take().filter(|it| *it < APPENDED_MAX);
+        let page = self
+            .journal
+            .page_after(appended.map_or_else(Cursor::default, |_| self.saved), usize::MAX);
+        let lines = encode(&page.entries)?;
+        match appended {
+            Some(_) => File::options().append(true).open(&self.path)?.write_all(&lines)?,
+            None => self.replace(&lines)?,
+        }
+        (self.saved, self.appended) =
+            (page.next, Some(appended.map_or(0, |it| it + page.entries.len())));
+        Ok(())
+    }
+
+    fn replace(&self, lines: &[u8]) -> io::Result<()> {
+        let unfinished = self.path.with_extension("tmp");
+        let mut file = File::create(&unfinished)?;
+        let replaced = file
+            .write_all(lines)
+            .and_then(|()| file.sync_data())
+            .and_then(|()| fs::rename(&unfinished, &self.path));
+        // A partial file would take the last space of a full disk.
+        replaced.inspect_err(|_| drop(fs::remove_file(&unfinished)))
+    }
+}
+
+fn encode(entries: &[Entry]) -> io::Result<Vec<u8>> {
+    let mut lines = Vec::new();
+    for entry in entries {
+        serde_json::to_writer(&mut lines, entry)?;
+        lines.push(b'\n');
+    }
+    Ok(lines)
+}

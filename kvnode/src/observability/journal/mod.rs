@@ -1,0 +1,211 @@
+//! The journal: the log lines that explain an incident, kept as the cluster's history of events.
+//!
+//! Every node records what it notices, and merges the entries of other nodes ([`crate::node`] exchanges and saves them).
+//! So each node has the whole history, without consensus and outside the view. The journal is advisory: nothing is decided
+//! by it, and no failure of it stops a request.
+
+mod entries;
+mod entry;
+pub(crate) mod file;
+mod kind;
+mod line;
+mod requester;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use kvcore::ClusterClock;
+use kvcore::cluster::{ClusterCommand, ClusterState, CommandId};
+use placement::{NodeId, NodeName};
+use tokio::sync::watch;
+
+use crate::runtime::clock;
+use entries::Entries;
+pub use entries::{Cursor, JournalPage};
+use entry::Origin;
+pub use entry::{Entry, Severity};
+pub(crate) use kind::Kind;
+pub(crate) use line::Line;
+pub use requester::Requester;
+
+/// Commands whose effects have not been seen yet are few, because each takes a moment.
+const COMMANDS_MAX: usize = 256;
+
+/// A node's journal. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Journal {
+    node: NodeName,
+    clock: Arc<ClusterClock>,
+    state: Arc<Mutex<State>>,
+    changed: watch::Sender<()>,
+}
+
+#[derive(Debug)]
+struct State {
+    entries: Entries,
+    next_id: u64,
+    commands: VecDeque<SubmittedCommand>,
+}
+
+/// A command that this node has sent to group 0 for a client.
+#[derive(Debug)]
+struct SubmittedCommand {
+    id: CommandId,
+    effects: &'static [Kind],
+    node: Option<NodeId>,
+    subject: Option<String>,
+    requester: Requester,
+}
+
+impl Journal {
+    #[must_use]
+    pub fn new(node: NodeName, clock: Arc<ClusterClock>) -> Self {
+        let state = State {
+            entries: Entries::new(),
+            next_id: rand::random::<u64>() / 2,
+            commands: VecDeque::new(),
+        };
+        Self { node, clock, state: Arc::new(Mutex::new(state)), changed: watch::Sender::new(()) }
+    }
+
+    /// Logs a line, and records it if it is an event.
+    pub(crate) fn log(&self, line: Line) {
+        let line = Line { requester: Requester::current(), ..line };
+        line.write();
+        self.record(line);
+    }
+
+    /// Records an event that has been logged elsewhere.
+    pub(crate) fn record(&self, line: Line) {
+        let origin = if line.kind.is_some_and(Kind::has_many_witnesses) {
+            Origin::Witnessed
+        } else {
+            Origin::Local
+        };
+        self.add(line, origin);
+    }
+
+    /// Logs and records the differences between two views, with the clients that caused them through this node.
+    pub(crate) fn log_changes(
+        &self,
+        old: Option<&ClusterState>,
+        new: &ClusterState,
+        lines: Vec<Line>,
+    ) {
+        let after = old.map_or(kvcore::Revision(0), |it| it.revision);
+        let accepted: Vec<CommandId> = new.recent_outcomes.accepted_after(after).collect();
+        let name = |node| Some(old?.nodes.get(&node)?.registration.name.as_str());
+        for mut line in lines {
+            let is_cause = |it: &&SubmittedCommand| {
+                accepted.contains(&it.id)
+                    && line.kind.is_some_and(|kind| it.effects.contains(&kind))
+                    && it.node.is_none_or(|node| name(node) == line.node.as_deref())
+                    && it.subject.as_ref().is_none_or(|it| *it == line.subject)
+            };
+            line.requester =
+                self.lock().commands.iter().rfind(is_cause).map(|it| it.requester.clone());
+            line.write();
+            self.add(line, Origin::View { after: after.get(), through: new.revision.get() });
+        }
+    }
+
+    /// Attributes the effects of a command to the client of the current request.
+    pub(crate) fn attribute(&self, id: CommandId, command: &ClusterCommand) {
+        let Some(requester) = Requester::current() else { return };
+        let (mut node, mut subject) = (None, None);
+        if let ClusterCommand::SetMaintenance { node: named, .. }
+        | ClusterCommand::BeginMaintenance(named)
+        | ClusterCommand::Evict(named) = command
+        {
+            node = Some(*named);
+        }
+        if let ClusterCommand::CreateAccessToken { id, .. }
+        | ClusterCommand::RevokeAccessToken(id) = command
+        {
+            subject = Some(id.0.to_string());
+        }
+        let commands = &mut self.lock().commands;
+        if commands.len() == COMMANDS_MAX {
+            commands.pop_front();
+        }
+        commands.push_back(SubmittedCommand {
+            id,
+            effects: Kind::effects_of(command),
+            node,
+            subject,
+            requester,
+        });
+    }
+
+    fn add(&self, line: Line, origin: Origin) {
+        let Some(kind) = line.kind else { return };
+        let id = {
+            let mut state = self.lock();
+            state.next_id += 1;
+            state.next_id
+        };
+        let Line { severity, text, redacted, node, plan, subject, requester, .. } = line;
+        self.merge([Entry {
+            at_ms: self.clock.unix_ms(clock::now()),
+            id,
+            kind: kind.name().to_owned(),
+            severity,
+            message: redacted.unwrap_or(text),
+            node: node.or_else(|| kind.is_about_reporter().then(|| self.node.to_string())),
+            plan: plan.map(migration::PlanId::get),
+            subject,
+            requester,
+            reporter: self.node.to_string(),
+            origin,
+        }]);
+    }
+
+    /// Adds the entries that are new.
+    pub(crate) fn merge(&self, entries: impl IntoIterator<Item = Entry>) {
+        if entries
+            .into_iter()
+            .map(|it| self.lock().entries.insert(it))
+            .filter(|is_new| *is_new)
+            .count()
+            > 0
+        {
+            self.changed.send_replace(());
+        }
+    }
+
+    /// Returns up to `limit` entries that were added or changed after `cursor`.
+    pub(crate) fn page_after(&self, cursor: Cursor, limit: usize) -> JournalPage {
+        self.lock().entries.page_after(cursor, limit)
+    }
+
+    /// Returns the newest `limit` matching entries, oldest first, and the number of older matches.
+    pub(crate) fn newest(
+        &self,
+        limit: usize,
+        matches: impl Fn(&Entry) -> bool,
+    ) -> (Vec<Entry>, usize) {
+        let state = self.lock();
+        let mut found: Vec<&Entry> = state.entries.iter().filter(|it| matches(it)).collect();
+        found.sort_by_key(|it| it.order());
+        let omitted = found.len().saturating_sub(limit);
+        (found.into_iter().skip(omitted).cloned().collect(), omitted)
+    }
+
+    /// Returns the entries of these kinds about a node, oldest first.
+    pub(crate) fn about(&self, node: &NodeName, kinds: &[Kind]) -> Vec<Entry> {
+        let matches = |it: &Entry| {
+            it.node.as_deref() == Some(node.as_str()) && kinds.iter().any(|kind| it.is(*kind))
+        };
+        self.newest(usize::MAX, matches).0
+    }
+
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
