@@ -13,10 +13,10 @@ use tokio::runtime::Builder;
 
 use self::guesses::Correction;
 use crate::commands::{
-    backup, batch, bench, check, compact, completion, credentials, del, dev, drain, export, get,
-    hot, import, init, join, limit, migrate, mirror, node, plan, put, read_only, recover, remove,
-    replace, restore, reweight, rezone, ring, scan, scrub, settings, simulate, status, token, txn,
-    undo, upgrade, watch,
+    backup, batch, bench, check, compact, completion, credentials, del, dev, drain, events, export,
+    get, hot, import, init, join, limit, migrate, mirror, node, plan, put, read_only, recover,
+    remove, replace, restore, reweight, rezone, ring, scan, scrub, settings, simulate, status,
+    token, txn, undo, upgrade, watch,
 };
 use crate::exit::{Exit, Failure};
 use crate::globals::{FormatArg, Globals};
@@ -52,6 +52,8 @@ pub enum Command {
     Ring(ring::Args),
     /// Run health checks; exit with code 1 if any check fails.
     Check,
+    /// Show what has happened: failures, alarms, plans and operators' commands.
+    Events(events::Args),
     /// Add spare nodes to the ring, as a staged change.
     Join(join::Args),
     /// Remove live nodes from the ring, as a staged change.
@@ -161,6 +163,7 @@ impl Cli {
             Command::Node(args) => block_on(node::run(globals, args)),
             Command::Ring(args) => block_on(ring::run(globals, args)),
             Command::Check => block_on(check::run(globals)),
+            Command::Events(args) => block_on(events::run(globals, args)),
             Command::Join(args) => block_on(join::run(globals, args)),
             Command::Drain(args) => block_on(drain::run(globals, args)),
             Command::Remove(args) => block_on(remove::run(globals, args)),

@@ -11,6 +11,7 @@ pub mod credentials;
 pub mod del;
 pub mod dev;
 pub mod drain;
+pub mod events;
 pub mod export;
 pub mod get;
 pub mod hot;

@@ -24,12 +24,14 @@ mod traffic;
 
 mod keys;
 
+mod events;
+
 mod page;
 
 pub use assets::{Asset, SCRIPT, STYLE};
 pub use model::{
-    Alarm, Cluster, Condition, Data, Health, HotKey, HotKeys, Load, Located, Move, Node, Outcome,
-    Partition, Plan, Preview, RequestStats, Selection, Stage, Staged, Step, Traffic, Wait,
+    Alarm, Cluster, Condition, Data, Event, Health, HotKey, HotKeys, Load, Located, Move, Node,
+    Outcome, Partition, Plan, Preview, RequestStats, Selection, Stage, Staged, Step, Traffic, Wait,
 };
 pub use page::Page;
 

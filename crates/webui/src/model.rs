@@ -30,6 +30,16 @@ pub struct Cluster {
     pub plan: Option<Plan>,
     pub traffic: Traffic,
     pub hot_keys: HotKeys,
+    /// The latest events, newest first.
+    pub events: Vec<Event>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Event {
+    /// In RFC 3339.
+    pub time: String,
+    pub text: String,
+    pub is_trouble: bool,
 }
 
 /// Estimates of what a cluster stores, with each partition counted once.

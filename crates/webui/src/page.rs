@@ -5,7 +5,7 @@ use maud::{DOCTYPE, Markup, html};
 use crate::assets::{SCRIPT, STYLE};
 use crate::model::{Cluster, Condition, Data, Selection};
 use crate::words::{bytes, counted, sentence};
-use crate::{keys, nodes, plan, ring, traffic};
+use crate::{events, keys, nodes, plan, ring, traffic};
 
 /// Maximum number of alarms shown.
 const ALARMS_MAX: usize = 12;
@@ -113,6 +113,7 @@ fn body(cluster: &Cluster, selection: &Selection) -> Markup {
                         @if !is_long { (traffic) }
                     }
                 }
+                (events::panel(&cluster.events))
             }
         }
     }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use kvapi::events::ClusterEvent;
 use kvapi::moment::utc;
 use kvapi::plans::{Cause, DraftAnswer, MoveRecord, MoveStage, PlanPreview, PlanRecord, Remark};
 use kvapi::{ClusterStatus, NodeCondition, NodeStatus};
@@ -11,8 +12,8 @@ use kvcore::decisions::survey::Survey;
 use kvcore::report::Reports;
 use placement::{NodeId, NodeName};
 use webui::{
-    Alarm, Cluster, Condition, Data, Health, HotKey, HotKeys, Load, Move, Node, Outcome, Partition,
-    Plan, Preview, RequestStats, Stage, Staged, Step, Traffic, Wait,
+    Alarm, Cluster, Condition, Data, Event, Health, HotKey, HotKeys, Load, Move, Node, Outcome,
+    Partition, Plan, Preview, RequestStats, Stage, Staged, Step, Traffic, Wait,
 };
 
 use super::plans;
@@ -43,6 +44,8 @@ pub struct PageInput<'a> {
     /// The hottest keys of the nodes that responded.
     pub hot_keys: &'a BTreeMap<NodeId, HottestKeys>,
     pub traffic: &'a RecentTraffic,
+    /// Oldest first.
+    pub events: &'a [ClusterEvent],
 }
 
 impl PageInput<'_> {
@@ -72,6 +75,7 @@ impl PageInput<'_> {
             plan,
             traffic: self.traffic(),
             hot_keys: hot_keys(self.hot_keys),
+            events: self.events.iter().rev().map(event).collect(),
             staged: (!status.staged.is_empty()).then(|| staged(status, self.draft)),
         }
     }
@@ -189,6 +193,10 @@ impl PageInput<'_> {
             unresponsive: super::words::sorted(unresponsive),
         }
     }
+}
+
+fn event(event: &ClusterEvent) -> Event {
+    Event { time: event.time.clone(), text: event.sentence(), is_trouble: event.severity != "info" }
 }
 
 /// Formats a time as in `12:03:21 UTC`.

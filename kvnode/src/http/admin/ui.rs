@@ -20,6 +20,7 @@ use tokio::sync::Mutex;
 use webui::{Asset, Cluster, Located, Page, SCRIPT, STYLE, Selection};
 
 use super::cluster::{status_of, view_and_reports};
+use super::events::{self, EventsParams};
 use crate::control::commands;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, not_initialised, reject};
@@ -41,6 +42,8 @@ pub const SCRIPT_PATH: &str = "/ui/script.js";
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The cluster is queried at most this often, regardless of the number of viewers.
 const CACHE_TTL: Duration = Duration::from_millis(500);
+
+const EVENTS_MAX: u32 = 60;
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
@@ -189,10 +192,11 @@ async fn cluster_info(app: &App) -> Result<Arc<Cluster>, ApiError> {
 async fn collect_cluster_info(app: &App) -> Result<Cluster, ApiError> {
     let service = app.admin();
     let deadline = Instant::now() + REPORT_TIMEOUT;
-    let (page_data, hot_keys, traffic) = tokio::join!(
+    let (page_data, hot_keys, traffic, history) = tokio::join!(
         view_and_reports(service),
         service.hot_keys(true, deadline),
         service.recent_traffic(deadline),
+        events::find(service, EventsParams { limit: Some(EVENTS_MAX), ..EventsParams::default() }),
     );
     let (view, reports) = page_data?;
     let status = status_of(service, &view, &reports, false).await;
@@ -209,6 +213,7 @@ async fn collect_cluster_info(app: &App) -> Result<Cluster, ApiError> {
         draft: draft.map(|draft| preview::draft(&draft)),
         hot_keys: &hot_keys,
         traffic: &traffic,
+        events: &history.events,
     };
     Ok(cluster_info.cluster())
 }

@@ -18,6 +18,7 @@ fn seen(down: &[u128], traffic: &RecentTraffic) -> Cluster {
         reports: &reports,
         status: &status,
         draft: None,
+        events: &[],
         hot_keys: &BTreeMap::new(),
         traffic,
     };

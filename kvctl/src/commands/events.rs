@@ -1,0 +1,134 @@
+//! `kvctl events`: prints the history of the cluster.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kvapi::events::{ClusterEvent, ClusterEvents, EVENTS_PATH};
+use kvapi::{Client, ProblemCode};
+use placement::NodeName;
+
+use crate::exit::{Exit, Failure};
+use crate::globals::Globals;
+use crate::input::whole;
+use crate::output::{self, Format};
+use crate::past_time::PastTime;
+
+const LIMIT_DEFAULT: u32 = 100;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time that nodes need to agree on an event's ID and token.
+const SETTLE_MS: u64 = 2000;
+/// An isolated node delivers its events late, so each poll overlaps the previous polls by this much.
+const OVERLAP_MS: u64 = 3_600_000;
+
+/// Arguments of `events`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Show events from this time on: an age such as 12h, or a time such as 2026-01-31T22:00:00Z.
+    #[arg(long, value_name = "TIME")]
+    since: Option<PastTime>,
+    /// Show events up to this time.
+    #[arg(long, value_name = "TIME", conflicts_with = "follow")]
+    until: Option<PastTime>,
+    /// Show only the events that involve this node.
+    #[arg(long, value_name = "NAME")]
+    node: Option<NodeName>,
+    /// Show only this many of the newest events [default: 100, or all with --since].
+    #[arg(long, value_name = "N", value_parser = whole::<u32>)]
+    limit: Option<u32>,
+    /// Keep printing new events until interrupted. JSON output then has one event per line.
+    #[arg(long, short, alias = "watch")]
+    follow: bool,
+}
+
+pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
+    let client = globals.client();
+    let now_ms = fetch(&client, "limit=0").await?.now_ms;
+    let since_ms = args.since.map_or(0, |it| it.resolve(now_ms));
+    // Times are printed in whole seconds.
+    let until_ms = args.until.map_or(u64::MAX, |it| it.resolve(now_ms).saturating_add(999));
+    if since_ms > until_ms {
+        return Err(Failure::usage("--since must be earlier than --until"));
+    }
+    let limit = args.limit.unwrap_or(if args.since.is_some() { u32::MAX } else { LIMIT_DEFAULT });
+    let node = args.node.as_ref().map(|it| format!("&node={it}")).unwrap_or_default();
+    let found =
+        fetch(&client, &format!("since_ms={since_ms}&until_ms={until_ms}&limit={limit}{node}"))
+            .await?;
+    if found.omitted > 0 {
+        output::note(&format!(
+            "not shown: {}; use --since or --limit",
+            output::count(found.omitted, "older event")
+        ));
+    }
+    if let Some(reason) = &found.incomplete {
+        output::note(&format!("warning: {reason}"));
+    }
+    if args.follow {
+        let first_shown_ms = found.events.first().map_or(found.now_ms, |it| it.at_ms);
+        return follow(
+            globals,
+            &client,
+            if found.omitted > 0 { first_shown_ms } else { since_ms },
+            &node,
+        )
+        .await;
+    }
+    if found.events.is_empty() && found.omitted == 0 {
+        output::note(&format!("no matching events; the cluster's time is {}", output::utc(now_ms)));
+    }
+    match globals.output {
+        Format::Json => output::json(&found),
+        Format::Table => output::text(&found.events.iter().map(line).collect::<String>()),
+    }
+}
+
+async fn fetch(client: &Client, query: &str) -> Result<ClusterEvents, Failure> {
+    client.ask(&format!("{EVENTS_PATH}?{query}")).await.map_err(|error| {
+        match error.problem().is_some_and(|it| it.code == ProblemCode::NoSuchRoute) {
+            true => Failure::new(Exit::Conflict, "the node keeps no history of events")
+                .with_hint("upgrade all nodes to version 0.4.0 or later"),
+            false => error.into(),
+        }
+    })
+}
+
+/// Outlasts outages, because that is when somebody follows the events.
+async fn follow(
+    globals: &Globals,
+    client: &Client,
+    mut since_ms: u64,
+    node: &str,
+) -> Result<(), Failure> {
+    let (mut printed, mut is_connected) = (BTreeSet::new(), true);
+    loop {
+        match fetch(client, &format!("since_ms={since_ms}{node}")).await {
+            Ok(ClusterEvents { events, now_ms, .. }) => {
+                let settled = events.iter().filter(|it| it.at_ms.abs_diff(now_ms) >= SETTLE_MS);
+                for event in settled.filter(|it| printed.insert((it.at_ms, it.id.clone()))) {
+                    output::text(&match globals.output {
+                        Format::Json => format!("{}\n", serde_json::json!(event)),
+                        Format::Table => line(event),
+                    })?;
+                }
+                since_ms = since_ms.max(now_ms.saturating_sub(OVERLAP_MS));
+                printed.retain(|(at_ms, _)| *at_ms >= since_ms);
+                is_connected = true;
+            }
+            Err(failure) if failure.exit != Exit::Unreachable => return Err(failure),
+            Err(failure) if std::mem::take(&mut is_connected) => {
+                output::note(&format!("retrying: {}", failure.message))
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+pub fn line(event: &ClusterEvent) -> String {
+    let severity = match event.severity.as_str() {
+        "info" => "INFO",
+        "warning" => "WARN",
+        _ => "ERROR",
+    };
+    format!("{}  {severity}  {}\n", event.time, event.sentence())
+}
