@@ -2,6 +2,7 @@
 
 mod guesses;
 mod help;
+mod wildcards;
 
 use std::ffi::OsString;
 use std::future::Future;
@@ -221,7 +222,10 @@ pub fn parse(mut arguments: Vec<OsString>) -> Result<Cli, ParseError> {
     // The loop ends because each rewrite replaces a guess with a real command or flag.
     loop {
         let error = match command().try_get_matches_from(&arguments) {
-            Ok(matches) => return Cli::from_arg_matches(&matches).map_err(ParseError::Clap),
+            Ok(matches) => {
+                wildcards::warn(&matches);
+                return Cli::from_arg_matches(&matches).map_err(ParseError::Clap);
+            }
             Err(error) => error,
         };
         match guesses::correct(&Cli::command(), &arguments, &error) {

@@ -404,6 +404,7 @@ fn node_config(
         client_advertised: advertised.unwrap_or_else(|| bound_address.to_string()),
         seeds: config.seeds.iter().map(text).collect(),
         value_bytes_max: config.value_bytes_max.get(),
+        shared_settings: config.shared_settings(),
         memory_bytes: config.memory_bytes.get(),
         disk_reserve_bytes: config.disk_reserve_bytes.get() as u64,
         stall_timeout: Some(config.stall_timeout).filter(|it| !it.is_zero()),

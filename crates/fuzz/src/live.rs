@@ -55,6 +55,7 @@ impl Live {
                 client_advertised: client_address.to_string(),
                 seeds: Vec::new(),
                 value_bytes_max: 1 << 20,
+                shared_settings: Default::default(),
                 memory_bytes: 1 << 30,
                 disk_reserve_bytes: 0,
                 stall_timeout: None,

@@ -41,6 +41,7 @@ pub mod token;
 pub mod ttl;
 pub mod txn;
 pub mod upkeep;
+pub mod warnings;
 pub mod watch;
 pub mod words;
 

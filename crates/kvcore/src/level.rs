@@ -174,6 +174,8 @@ impl Level {
     pub const CHECKED_MAINTENANCE: Self = Self(16);
     /// Nodes store and exchange the history of events.
     pub const EVENT_HISTORY: Self = Self(16);
+    /// Nodes report the settings that must agree, and their eviction timers.
+    pub const SETTINGS_REPORTS: Self = Self(16);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::WOUND_WAIT;

@@ -67,6 +67,19 @@ pub struct NodeReport {
     pub live_bytes: BTreeMap<PartitionId, u64>,
     #[serde(with = "Since::<16>")]
     pub sickness: Option<Sickness>,
+    /// The settings that should be the same on all nodes.
+    #[serde(with = "Since::<16>")]
+    pub settings: BTreeMap<String, String>,
+    #[serde(with = "Since::<16>")]
+    pub downtimes: BTreeMap<NodeId, Downtime>,
+}
+
+/// What the reporting node knows about a node that is down. Times are in Unix milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Downtime {
+    pub since_ms: u64,
+    /// When the repair delay began. Maintenance and an outage of group 0 reset it.
+    pub unplanned_since_ms: Option<u64>,
 }
 
 impl NodeReport {

@@ -20,6 +20,7 @@ pub struct Cluster {
     pub next_step: Option<String>,
     pub data: Data,
     pub alarms: Vec<Alarm>,
+    pub warnings: Vec<String>,
     /// All nodes, sorted by zone and name.
     pub nodes: Vec<Node>,
     /// All partitions, indexed by number.

@@ -163,6 +163,9 @@ fn verdict(cluster: &Cluster) -> Markup {
                 @if cluster.alarms.len() > ALARMS_MAX {
                     dt.trouble { "Alarm" } dd { (cluster.alarms.len() - ALARMS_MAX) " more" }
                 }
+                @for warning in &cluster.warnings {
+                    dt.trouble { "Warning" } dd { (sentence(warning)) }
+                }
             }
         }
     }

@@ -1,6 +1,8 @@
 //! `kvctl check`: prints one line per health check. Exits with code 1 only if an operator should
 //! act.
 
+mod mistakes;
+mod plans;
 mod timing;
 
 use std::collections::BTreeSet;
@@ -8,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use comfy_table::Cell;
-use kvapi::plans::{MIGRATIONS_PATH, Migrations, MoveStage, PlanPhase, PlanRecord};
+use kvapi::plans::{MIGRATIONS_PATH, Migrations, PlanPhase};
 use kvapi::{
     Alarm, Client, ClusterStatus, Health, NodeInfo, NodeStage, NodeStatus, ReplicaRole,
     RingDocument,
@@ -21,7 +23,9 @@ use crate::commands::plan::bytes;
 use crate::commands::status::{catching_up, zones_achieved};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
-use crate::output::{self, Format, count};
+use crate::output::{self, Format};
+pub use mistakes::fetch_warnings;
+use plans::{digests, is_open, plans};
 
 /// A disk with less free space than this causes a warning.
 const DISK_FREE_PERCENT_MIN: u64 = 10;
@@ -44,19 +48,20 @@ enum Verdict {
 
 /// The output of one check.
 #[derive(Debug, Serialize)]
-struct Line {
+pub struct Line {
     verdict: Verdict,
-    check: &'static str,
+    check: String,
     detail: String,
 }
 
-pub async fn run(globals: &Globals) -> Result<(), Failure> {
-    let client = globals.client();
-    let status = settled_status(&client).await?;
+/// Runs all checks. Also returns the next step.
+pub async fn check_all(client: &Client) -> Result<(Vec<Line>, Option<String>), Failure> {
+    let (status, warnings) = tokio::join!(settled_status(client), fetch_warnings(client));
+    let status = status?;
     let migrations: Migrations = client.ask(MIGRATIONS_PATH).await?;
     let ring: RingDocument = client.ring().await?;
     let ring = Ring::new(Arc::new(ring.snapshot));
-    let lines = [
+    let mut lines = vec![
         partitions(&status),
         membership(&status),
         nodes(&status),
@@ -71,6 +76,12 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
         timing::clocks(&status),
         alarms(&status),
     ];
+    mistakes::add(&mut lines, &status, warnings);
+    Ok((lines, status.hint))
+}
+
+pub async fn run(globals: &Globals) -> Result<(), Failure> {
+    let (lines, next_step) = check_all(&globals.client()).await?;
     let failed = lines.iter().filter(|line| line.verdict == Verdict::Fail).count();
     match globals.output {
         Format::Json => output::json(&lines)?,
@@ -95,7 +106,7 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
         1 => "1 check failed".to_owned(),
         count => format!("{count} checks failed"),
     };
-    let hint = status.hint.unwrap_or_else(|| "kvctl status".to_owned());
+    let hint = next_step.unwrap_or_else(|| "kvctl status".to_owned());
     Err(Failure::new(Exit::CheckFailed, message).with_hint(hint))
 }
 
@@ -118,11 +129,8 @@ async fn settled_status(client: &Client) -> Result<ClusterStatus, Failure> {
 impl Line {
     /// Builds a line with the worst verdict of `findings`, or a pass with `pass_detail` if there
     /// are no findings.
-    fn new(
-        check: &'static str,
-        findings: &[(Verdict, String)],
-        pass_detail: impl Into<String>,
-    ) -> Self {
+    fn new(check: &str, findings: &[(Verdict, String)], pass_detail: impl Into<String>) -> Self {
+        let check = check.to_owned();
         let verdict = findings.iter().map(|(verdict, _)| *verdict).max();
         let details: Vec<&str> = findings.iter().map(|(_, detail)| detail.as_str()).collect();
         match verdict {
@@ -253,13 +261,6 @@ fn format_partitions(partitions: &[PartitionId]) -> String {
     format!("{}{more}", names.collect::<Vec<_>>().join(", "))
 }
 
-/// Returns whether a plan may still add or remove replicas.
-fn is_open(plan: &PlanRecord) -> bool {
-    let is_over = plan.phase == PlanPhase::Finished
-        || (plan.phase == PlanPhase::Aborted && plan.moves.iter().all(|moved| !moved.residue));
-    !is_over
-}
-
 /// Checks that every responding node is a voter in all partitions that it owns. Under-replication
 /// caused by down nodes is only a warning, because the `nodes` check fails for them.
 fn replicas(status: &ClusterStatus, ring: &Ring, migrations: &Migrations) -> Line {
@@ -345,111 +346,6 @@ fn zones(status: &ClusterStatus, ring: &Ring) -> Line {
     };
     let findings: Vec<_> = finding.into_iter().map(|it| (it, detail.clone())).collect();
     Line::new("zones", &findings, detail)
-}
-
-/// Checks that no plan is stuck. A running plan or a grace period passes. A paused plan is a
-/// warning, or a failure while partitions are under-replicated.
-fn plans(status: &ClusterStatus, migrations: &Migrations) -> Line {
-    let paused = match status.availability.partitions_under_replicated {
-        0 => Verdict::Warn,
-        _ => Verdict::Fail,
-    };
-    let mut findings = Vec::new();
-    let mut in_progress = Vec::new();
-    for plan in migrations.plans.iter().filter(|plan| is_open(plan)) {
-        let id = plan.id;
-        let blocked = plan.moves.iter().filter(|moved| moved.stage == MoveStage::Blocked);
-        let blocked: Vec<_> = blocked.map(|moved| moved.step).collect();
-        // Once the new owner serves, a blocked move only delays deleting the old replica. That is
-        // harmless during the grace period.
-        let in_step = |step| blocked.iter().filter(|it| **it == Some(step)).count();
-        let old_replicas = in_step(MoveStage::Retiring);
-        let kept = in_step(MoveStage::Serving);
-        let blocked = blocked.len() - old_replicas - kept;
-        if old_replicas > 0 {
-            let detail = format!(
-                "plan {id} cannot delete its old replicas yet ({old_replicas}): `kvctl migrate why`"
-            );
-            findings.push((Verdict::Warn, detail));
-        }
-        if blocked > 0 {
-            let detail = format!("{blocked} moves of plan {id} are blocked: `kvctl migrate why`");
-            findings.push((Verdict::Fail, detail));
-        } else if plan.paused && plan.phase != PlanPhase::Aborted {
-            let detail = format!("plan {id} is paused: `kvctl migrate resume`");
-            findings.push((paused, detail));
-        } else if plan.phase == PlanPhase::Moving && plan.copies_paused {
-            let detail = format!(
-                "transfers of plan {id} are paused: `kvctl migrate throttle --bytes-per-second 1GiB`"
-            );
-            findings.push((paused, detail));
-        }
-        in_progress.push(match (plan.phase, plan.grace_ends_at) {
-            (PlanPhase::Moving, _) => format!("plan {id} is transferring data"),
-            (PlanPhase::Published, Some(_)) if kept > 0 => format!(
-                "plan {id} is in effect, but cannot delete its old replicas yet ({kept}): `kvctl migrate why`"
-            ),
-            (PlanPhase::Published, Some(at)) => {
-                format!("plan {id} is in effect, old replicas are kept until {}", output::utc(at))
-            }
-            (PlanPhase::Aborted, _) => {
-                format!("plan {id} was aborted and is deleting its new replicas")
-            }
-            (PlanPhase::Published | PlanPhase::Finished, _) => {
-                format!("plan {id} is finishing")
-            }
-        });
-    }
-    let pass_detail = match in_progress.is_empty() {
-        true => "none in progress".to_owned(),
-        false => in_progress.join("; "),
-    };
-    Line::new("plans", &findings, pass_detail)
-}
-
-/// Counts the moves whose replicas were compared after the voter swap, or were not, according to
-/// `is_compared`.
-fn compared_after(plan: &PlanRecord, is_compared: bool) -> u64 {
-    plan.moves.iter().filter(|moved| moved.after_swap.is_some() == is_compared).count() as u64
-}
-
-fn digests(migrations: &Migrations) -> Line {
-    let mut findings = Vec::new();
-    let (mut compared, mut pending) = (0_u64, 0_u64);
-    // Plans are listed newest first. If a later plan took a move's old replica back, the move ends
-    // without a comparison, and the later plan covers the partition.
-    let mut covered = BTreeSet::new();
-    for plan in &migrations.plans {
-        // An aborted plan keeps the old voters, so it has nothing left to compare.
-        if is_open(plan) && plan.phase != PlanPhase::Aborted {
-            pending += compared_after(plan, false);
-        }
-        compared += compared_after(plan, true);
-        for moved in plan.moves.iter().filter(|_| plan.phase == PlanPhase::Finished) {
-            let swapped =
-                moved.stage == MoveStage::Done && moved.lose.is_some() && moved.gain.is_some();
-            if swapped && moved.after_swap.is_none() && !covered.contains(&moved.partition) {
-                let detail = format!(
-                    "the checksums of partition {} were not compared after plan {}",
-                    moved.partition, plan.id
-                );
-                findings.push((Verdict::Fail, detail));
-            }
-        }
-        covered.extend(plan.moves.iter().map(|it| it.partition));
-    }
-    let pass_detail = match (compared, pending) {
-        (0, 0) => "no replicas have moved yet".to_owned(),
-        (compared, 0) => format!("checksums match for {}", count(compared, "moved replica")),
-        (0, pending) => {
-            format!("checksums are not compared yet for {}", count(pending, "moved replica"))
-        }
-        (compared, pending) => format!(
-            "checksums match for {}; {pending} not compared yet",
-            count(compared, "moved replica")
-        ),
-    };
-    Line::new("digests", &findings, pass_detail)
 }
 
 fn disks(status: &ClusterStatus) -> Line {

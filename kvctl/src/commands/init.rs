@@ -144,6 +144,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if let Some(warning) = zone_warning(&response.redundancy, replicas) {
         output::note(&warning);
     }
+    for warning in super::check::fetch_warnings(&client).await.unwrap_or_default() {
+        output::note(&format!("warning: {}", warning.detail));
+    }
     if let Some(explanation) = explanation {
         output::note(&explanation);
     }

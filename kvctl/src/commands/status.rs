@@ -9,6 +9,7 @@ use comfy_table::Cell;
 use kvapi::admin::{RedundancyStatus, USAGE_PATH, Usage};
 use kvapi::last_backup::{LAST_BACKUP_PATH, LastBackup};
 use kvapi::plans::{MoveStage, PlanPhase};
+use kvapi::warnings::Warning;
 use kvapi::{
     Alarm, Client, ClientError, ClusterStatus, NodeCondition, NodeInfo, NodeStage, NodeStatus,
 };
@@ -38,13 +39,23 @@ struct Report {
     usage: Option<Usage>,
     /// Needs feature level 16.
     last_backup: Option<LastBackup>,
+    warnings: Vec<Warning>,
 }
 
 impl Report {
     async fn fetch(client: &Client) -> Result<Self, ClientError> {
-        let (status, usage, last_backup) =
-            tokio::join!(client.status(), client.ask(USAGE_PATH), client.ask(LAST_BACKUP_PATH));
-        Ok(Self { status: status?, usage: usage.ok(), last_backup: last_backup.ok() })
+        let (status, usage, last_backup, warnings) = tokio::join!(
+            client.status(),
+            client.ask(USAGE_PATH),
+            client.ask(LAST_BACKUP_PATH),
+            super::check::fetch_warnings(client)
+        );
+        Ok(Self {
+            status: status?,
+            usage: usage.ok(),
+            last_backup: last_backup.ok(),
+            warnings: warnings.unwrap_or_default(),
+        })
     }
 
     /// Returns the report without the sizes and ages, which change all the time.
@@ -53,7 +64,7 @@ impl Report {
         for info in status.nodes.iter_mut().filter_map(|node| node.info.as_mut()) {
             (info.data_bytes, info.disk_total) = (0, 0);
         }
-        Self { status, usage: None, last_backup: None }
+        Self { status, usage: None, last_backup: None, warnings: self.warnings.clone() }
     }
 }
 
@@ -66,6 +77,7 @@ struct Document<'a> {
     usage: Option<Usage>,
     #[serde(skip_serializing_if = "Option::is_none")]
     last_backup: Option<LastBackup>,
+    warnings: &'a [Warning],
     /// The nodes at the endpoints, if the cluster is not bootstrapped yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     nodes: Vec<Surveyed<'a>>,
@@ -102,6 +114,7 @@ fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
             cluster: Some(status),
             usage: report.usage,
             last_backup: report.last_backup,
+            warnings: &report.warnings,
             nodes: Vec::new(),
             hint: status.hint.as_deref(),
         }),
@@ -109,17 +122,18 @@ fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
     }
 }
 
-fn screen(globals: &Globals, Report { status, usage, last_backup }: &Report) -> String {
+fn screen(globals: &Globals, Report { status, usage, last_backup, warnings }: &Report) -> String {
     let availability = &status.availability;
-    let mut text = match availability.is_full {
-        true => unwrapped_entry("available", &availability.now),
-        false => {
-            let label = "UNAVAILABLE";
-            unwrapped_entry(label, &availability.now).replacen(label, &output::red(label), 1)
-        }
+    let alarming =
+        |label| unwrapped_entry(label, &availability.now).replacen(label, &output::red(label), 1);
+    let mut text = match (availability.is_full, status.read_only_until_ms) {
+        (true, None) => unwrapped_entry("available", &availability.now),
+        (true, Some(_)) => alarming("READ-ONLY"),
+        (false, _) => alarming("UNAVAILABLE"),
     };
     text.push_str(&unwrapped_entry("at risk", &availability.at_risk));
     text.push_str(&unwrapped_entry("next step", status.hint.as_deref().unwrap_or("none")));
+    text.extend(warnings.iter().map(|it| entry("warning", &it.detail)));
     text.push('\n');
     text.push_str(&nodes(globals, status));
     text.push('\n');
@@ -183,9 +197,6 @@ fn data_line(usage: Usage) -> String {
 }
 
 fn cluster_lines(status: &ClusterStatus) -> String {
-    let names = |names: &[placement::NodeName]| {
-        names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(" ")
-    };
     let group0 = &status.group0;
     let leader = group0.leader.as_ref().map_or("none", |name| name.as_str());
     let zones = zones_achieved(&status.redundancy);
@@ -207,22 +218,8 @@ fn cluster_lines(status: &ClusterStatus) -> String {
         [] => String::new(),
         nodes => entry("maintenance", &names(nodes)),
     };
-    let read_only = match status.read_only_until_ms {
-        None => String::new(),
-        Some(u64::MAX) => entry("read-only", "until `kvctl read-only off`"),
-        Some(until_ms) => entry("read-only", &format!("until {}", output::utc(until_ms))),
-    };
-    let upgrade = match status.upgrade.as_ref().map(|it| it.waiting_for.as_slice()) {
-        None => {
-            let infos = status.nodes.iter().filter_map(|node| node.info.as_ref());
-            mixed_versions(infos.map(|it| (it.name.as_str(), it.version.as_str())))
-        }
-        Some([]) => entry("upgrade", "all nodes are upgraded: `kvctl upgrade finish`"),
-        Some(nodes) => entry(
-            "upgrade",
-            &format!("these nodes run an older version or are not responding: {}", names(nodes)),
-        ),
-    };
+    let read_only = read_only_period(status).map(|it| entry("read-only", &it)).unwrap_or_default();
+    let upgrade = unfinished_upgrade(status).map(|it| entry("upgrade", &it)).unwrap_or_default();
     [
         entry("cluster", &status.cluster_id),
         entry("ring", &format!("epoch {}, {} partitions", status.epoch, status.partitions)),
@@ -235,19 +232,41 @@ fn cluster_lines(status: &ClusterStatus) -> String {
     .concat()
 }
 
+fn names(names: &[NodeName]) -> String {
+    names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(" ")
+}
+
+pub fn read_only_period(status: &ClusterStatus) -> Option<String> {
+    Some(match status.read_only_until_ms? {
+        u64::MAX => "until `kvctl read-only off`".to_owned(),
+        until_ms => format!("until {}", output::utc(until_ms)),
+    })
+}
+
+pub fn unfinished_upgrade(status: &ClusterStatus) -> Option<String> {
+    match status.upgrade.as_ref().map(|it| it.waiting_for.as_slice()) {
+        None => {
+            let infos = status.nodes.iter().filter_map(|node| node.info.as_ref());
+            mixed_versions(infos.map(|it| (it.name.as_str(), it.version.as_str())))
+        }
+        Some([]) => Some("all nodes are upgraded: `kvctl upgrade finish`".to_owned()),
+        Some(nodes) => Some(format!(
+            "these nodes run an older version or are not responding: {}",
+            names(nodes)
+        )),
+    }
+}
+
 /// Lists the nodes of each version, if there are several. Releases can share a feature level, and
 /// the cluster then reports no upgrade.
-fn mixed_versions<'a>(versions: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+fn mixed_versions<'a>(versions: impl IntoIterator<Item = (&'a str, &'a str)>) -> Option<String> {
     let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (name, version) in versions {
         nodes.entry(version).or_default().push(name);
     }
     let parts: Vec<_> =
         nodes.iter().map(|(version, names)| format!("{version} on {}", names.join(", "))).collect();
-    if parts.len() < 2 {
-        return String::new();
-    }
-    entry("upgrade", &format!("nodes run different versions: {}", parts.join("; ")))
+    (parts.len() > 1).then(|| format!("nodes run different versions: {}", parts.join("; ")))
 }
 
 pub fn has_alarm(status: &ClusterStatus, node: &NodeName, code: &str) -> bool {
@@ -362,6 +381,7 @@ async fn show_uninitialised(
             cluster: None,
             usage: None,
             last_backup: None,
+            warnings: &[],
             nodes,
             hint,
         });
@@ -430,8 +450,8 @@ mod tests {
 
     #[test]
     fn versions_are_listed_only_if_they_differ() {
-        assert_eq!(mixed_versions([("n1", "0.4.0"), ("n2", "0.4.0")]), "");
-        let line = mixed_versions([("n1", "0.4.1"), ("n2", "0.4.0"), ("n3", "0.4.1")]);
+        assert_eq!(mixed_versions([("n1", "0.4.0"), ("n2", "0.4.0")]), None);
+        let line = mixed_versions([("n1", "0.4.1"), ("n2", "0.4.0"), ("n3", "0.4.1")]).unwrap();
         assert!(line.contains("0.4.0 on n2; 0.4.1 on n1, n3"), "{line}");
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use comfy_table::Cell;
+use kvapi::Client;
 use kvapi::token::{
     CreateToken, CreatedToken, REVOKE_TOKEN_PATH, RevokeToken, Scopes, TOKENS_PATH, TokenInfo,
     Tokens,
@@ -84,10 +85,23 @@ pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failur
             output::text(&format!("{}\n", created.token))
         }
         Command::Ls => print(globals, &client.ask(TOKENS_PATH).await?),
-        Command::Revoke { name } => {
-            print(globals, &client.order(REVOKE_TOKEN_PATH, &RevokeToken { name }).await?)
-        }
+        Command::Revoke { name } => revoke(globals, &client, name).await,
     }
+}
+
+async fn revoke(globals: &Globals, client: &Client, name: String) -> Result<(), Failure> {
+    let (before, clock): (Tokens, _) = tokio::try_join!(client.ask(TOKENS_PATH), client.clock())?;
+    let is_admin = |it: &TokenInfo| {
+        it.scopes.admin && it.expires_at_ms.is_none_or(|at_ms| at_ms > clock.now_ms())
+    };
+    let after: Tokens = client.order(REVOKE_TOKEN_PATH, &RevokeToken { name }).await?;
+    if before.tokens.iter().any(is_admin) && !after.tokens.iter().any(is_admin) {
+        note(
+            "warning: that was the only admin token. To create another, put ca.key into the credentials directory, and run \
+             `kvctl --credentials DIR token create NAME --admin`",
+        );
+    }
+    print(globals, &after)
 }
 
 fn print(globals: &Globals, tokens: &Tokens) -> Result<(), Failure> {

@@ -12,6 +12,7 @@ mod help;
 mod load;
 mod machine;
 mod minimums;
+mod shared;
 mod sizing;
 mod value;
 

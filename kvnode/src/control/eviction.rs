@@ -4,23 +4,25 @@
 //! An eviction plan follows the same rules as an operator's plan. If the rules reject it, nothing
 //! changes and an alarm reports the reason.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvcore::GroupId;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, PlanProposal};
 use kvcore::decisions::eviction::{Eviction, EvictionTimers};
-use kvcore::report::Reports;
+use kvcore::report::{Downtime, Reports};
 use migration::PlanKind;
 use placement::{Change, NodeId};
 
 use crate::core_handle::groups::GroupTable;
 use crate::observability::alarms::{AlarmCondition, Alarms};
+use crate::observability::journal::{Journal, Kind};
 use crate::router::Router;
 use crate::runtime::clock;
 use crate::status::advice::{IGNORE_DISK_SPACE, disk_space_advice};
 use crate::status::draft::{DraftRejection, prepare};
+use crate::status::millis;
 use crate::status::node_report::Reporter;
 use crate::status::plans::{name_of, with_names};
 use crate::status::sizes::Shortage;
@@ -37,6 +39,7 @@ pub(crate) struct Evictor {
     pub reporter: Reporter,
     pub router: Arc<Router>,
     pub alarms: Alarms,
+    pub journal: Journal,
 }
 
 /// The reason why dead nodes cannot be evicted.
@@ -61,6 +64,7 @@ impl Evictor {
             }
             let now = clock::now();
             timers.observe(&view.state, self.view.age().unwrap_or_default(), now);
+            self.reporter.note_downtimes(self.downtimes(&view, &timers));
             let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
             if !group0.is_some_and(|group| group.is_leader) {
                 failure = None;
@@ -92,6 +96,26 @@ impl Evictor {
             };
             self.update_alarm(&view, failure.as_ref());
         }
+    }
+
+    /// The timers start over when this node restarts, but the journal remembers when a node went down.
+    fn downtimes(&self, view: &View, timers: &EvictionTimers) -> BTreeMap<NodeId, Downtime> {
+        let unix_ms =
+            |time| self.router.clock_ms().saturating_sub(millis(clock::now().since(time)));
+        let down = view.state.nodes.iter().filter(|(id, _)| view.state.is_down(**id));
+        down.filter_map(|(id, record)| {
+            let unplanned_since_ms = timers.unplanned_since(*id).map(unix_ms);
+            let last = self
+                .journal
+                .about(&record.registration.name, &[Kind::NodeDown, Kind::NodeBack])
+                .pop();
+            let since_ms = last
+                .filter(|it| it.is(Kind::NodeDown))
+                .map(|it| it.at_ms)
+                .or(unplanned_since_ms)?;
+            Some((*id, Downtime { since_ms, unplanned_since_ms }))
+        })
+        .collect()
     }
 
     /// Applies a plan that rebuilds the dead nodes' replicas on other nodes.

@@ -225,6 +225,7 @@ impl Node {
         let acceptor = Acceptor::new(local.clone(), database.clone(), core.clone(), seeds.clone());
         let (epochs, epoch_hints) = epoch_channel();
         let reporter = Reporter::new(ReporterParts {
+            settings: Arc::new(config.shared_settings),
             local: local.clone(),
             peers: peers.clone(),
             core: core.clone(),
@@ -329,6 +330,7 @@ impl Node {
         ));
         tasks.spawn(watch_pressure(Arc::clone(&disk), database.clone(), core.clone(), synced));
         let evictor = Evictor {
+            journal: journal.clone(),
             view: local.view().clone(),
             groups: groups.clone(),
             reporter: reporter.clone(),

@@ -1,5 +1,6 @@
 //! A node's startup configuration and startup errors.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -47,6 +48,8 @@ pub struct NodeConfig {
     /// Peer addresses of nodes that may belong to the cluster.
     pub seeds: Vec<String>,
     pub value_bytes_max: usize,
+    /// The settings that `kvctl check` compares between nodes.
+    pub shared_settings: BTreeMap<String, String>,
     /// The node's memory budget.
     pub memory_bytes: usize,
     /// Client writes are rejected when the disk has less free space.

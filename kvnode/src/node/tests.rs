@@ -54,6 +54,7 @@ fn config(name: &str, dir: &Path) -> NodeConfig {
         client_advertised: format!("{name}.example:7400"),
         seeds: Vec::new(),
         value_bytes_max: 1 << 20,
+        shared_settings: Default::default(),
         memory_bytes: 1 << 30,
         disk_reserve_bytes: 0,
         stall_timeout: None,

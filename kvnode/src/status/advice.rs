@@ -11,11 +11,11 @@ use migration::{Move, Obstacle, Phase, Plan, PlanKind, Stage};
 use placement::{Change, NodeId, NodeState, Redundancy};
 
 use super::health_summary::{has_full_disk, is_displaced, is_down};
-use super::in_maintenance;
 use super::plans::{grace_ends_at, name_of, unfinished, with_names};
 use super::preconditions::{can_cancel, can_remove, can_roll_back, must_join_again};
 use super::sizes::Shortage;
 use super::words::{all_of, sorted};
+use super::{in_maintenance, read_only_partitions};
 use crate::observability::alarms::{AlarmCondition, Notice};
 use crate::view::View;
 
@@ -66,6 +66,8 @@ pub fn next_step(
     let is_evicting = evicted > 0 && !has_evicted_owners;
     let evict = || "wait a few seconds: evicted nodes are being removed from the ring".to_owned();
     let refill = || "start more nodes, then `kvctl join`: the owners were evicted".to_owned();
+    let enable_writes =
+        |_| "the cluster is read-only: `kvctl read-only off` enables writes".to_owned();
     alarm(Notice::DataLeftOut.code())
         .or_else(|| reconnect(view, nodes, reports))
         .or_else(|| restart(view, nodes, availability, reports))
@@ -78,6 +80,7 @@ pub fn next_step(
         .or_else(|| (availability.partitions_electing > 0).then(elect))
         .or_else(|| free_space(nodes))
         .or_else(|| alarm_advice(nodes, "history-differs"))
+        .or_else(|| read_only_partitions(reports).next().map(enable_writes))
         .or_else(|| alarm(AlarmCondition::MoveStalled.code()))
         .or_else(|| plan.and_then(|plan| plan_step(view, plan)))
         .or_else(|| is_evicting.then(evict))

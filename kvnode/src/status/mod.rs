@@ -5,6 +5,7 @@
 
 pub mod advice;
 pub(crate) mod changes;
+mod downtime;
 pub mod draft;
 mod duration;
 pub mod gauges;
@@ -20,7 +21,9 @@ mod risks;
 pub mod sizes;
 pub(crate) mod stalls;
 mod timing;
+pub mod warnings;
 pub mod words;
+mod zones;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -188,10 +191,18 @@ pub fn status(
         availability.without_majority = stuck.filter_map(|(group, _)| group.partition()).collect();
     }
     let plan = plans::unfinished(view);
-    let read_only_until_ms = read_only_until(reports);
+    let read_only_until_ms = read_only_partitions(reports).max();
     let timing = timing::timing(view, reports);
-    let end_read_only =
-        || Some("the cluster is read-only: `kvctl read-only off` enables writes".to_owned());
+    if read_only_until_ms.is_some() {
+        let (count, all) =
+            (read_only_partitions(reports).count(), state.ring.partition_bits().count() as usize);
+        let scope = if count + partitions.without_leader as usize >= all {
+            "the cluster is".to_owned()
+        } else {
+            format!("{count} of them are")
+        };
+        availability.now.push_str(&format!("; {scope} read-only"));
+    }
     ClusterStatus {
         cluster_id: state.cluster.to_string(),
         epoch: view.epoch(),
@@ -208,8 +219,7 @@ pub fn status(
         read_only_until_ms,
         maintenance: in_maintenance(view),
         alarms: nodes::cluster_alarms(view, &nodes, reports),
-        hint: advice::next_step(view, &nodes, &availability, &timing, reports)
-            .or_else(|| read_only_until_ms.and_then(|_| end_read_only())),
+        hint: advice::next_step(view, &nodes, &availability, &timing, reports),
         availability,
         timing,
         redis_rejected: redis_rejected(reports),
@@ -245,16 +255,15 @@ fn redis_rejected(reports: &Reports) -> BTreeMap<String, u64> {
     sums
 }
 
-/// Returns the latest time until which a partition leader reports being read-only, in Unix
-/// milliseconds.
-fn read_only_until(reports: &Reports) -> Option<u64> {
-    let until = |report: &NodeReport| {
+/// Returns when read-only mode ends, in Unix milliseconds, for each partition whose leader reports that mode.
+fn read_only_partitions(reports: &Reports) -> impl Iterator<Item = u64> {
+    reports.values().flat_map(|report| {
         let leading =
             report.replicas.iter().filter(|replica| replica.raft.role == RaftRole::Leader);
-        let until_ms = leading.map(|replica| replica.raft.read_only_until_ms).max();
-        until_ms.filter(|until_ms| *until_ms > report.unix_ms)
-    };
-    reports.values().filter_map(until).max()
+        leading
+            .map(|replica| replica.raft.read_only_until_ms)
+            .filter(|until_ms| *until_ms > report.unix_ms)
+    })
 }
 
 /// Returns the names of the nodes in maintenance. Skips nodes that have left, which earlier

@@ -11,7 +11,7 @@ use kvcore::event::Alarm;
 use kvcore::group::{GroupSummary, Role};
 use kvcore::health::{Sickness, Signal, Stall};
 use kvcore::message::FreeSpace;
-use kvcore::report::{AlarmReport, NodeReport, NodeStats, RaftReport, ReplicaReport};
+use kvcore::report::{AlarmReport, Downtime, NodeReport, NodeStats, RaftReport, ReplicaReport};
 use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
 use storage::{CountedReplica, Database, DiskGuard, DiskSpace, ReplicaSize};
@@ -39,6 +39,7 @@ pub struct Reporter {
     summaries: Arc<ArcSwap<Vec<GroupSummary>>>,
     samples: Arc<Mutex<VecDeque<Sample>>>,
     disk_usage: Arc<ArcSwap<DiskUsage>>,
+    downtimes: Arc<ArcSwap<BTreeMap<NodeId, Downtime>>>,
     /// Held while the disk is measured, so that a hung disk blocks only one thread.
     measuring: Arc<tokio::sync::Mutex<()>>,
 }
@@ -53,6 +54,7 @@ pub(crate) struct ReporterParts {
     pub database: Database,
     pub disk: Arc<DiskGuard>,
     pub alarms: Alarms,
+    pub settings: Arc<BTreeMap<String, String>>,
 }
 
 /// The part of a report that needs the disk.
@@ -77,6 +79,7 @@ impl Reporter {
             parts,
             summaries: Arc::default(),
             samples: Arc::default(),
+            downtimes: Arc::default(),
             disk_usage,
             measuring: Arc::default(),
         }
@@ -92,6 +95,10 @@ impl Reporter {
         if !summaries.is_empty() || self.parts.core.health().stall().is_none() {
             self.summaries.store(Arc::new(summaries));
         }
+    }
+
+    pub(crate) fn note_downtimes(&self, downtimes: BTreeMap<NodeId, Downtime>) {
+        self.downtimes.store(Arc::new(downtimes));
     }
 
     /// Samples the request counts of all replicas. Call it about once per second.
@@ -204,6 +211,12 @@ impl Reporter {
         let live_bytes =
             if level >= Level::FAILURE_ISOLATION { live.collect() } else { BTreeMap::new() };
         let view_age = view.age().unwrap_or_default();
+        let (settings, downtimes) = match level >= Level::SETTINGS_REPORTS {
+            true => {
+                (BTreeMap::clone(&self.parts.settings), BTreeMap::clone(&self.downtimes.load()))
+            }
+            false => Default::default(),
+        };
         NodeReport {
             disk_available: space.map_or(0, |space| space.available),
             disk_total: space.map_or(0, |space| space.total),
@@ -228,6 +241,8 @@ impl Reporter {
                 BTreeMap::new()
             },
             live_bytes,
+            settings,
+            downtimes,
             sickness: self.parts.core.health().sickness().filter(|_| level >= Level::NODE_HEALTH),
         }
     }

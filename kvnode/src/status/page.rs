@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use kvapi::events::ClusterEvent;
 use kvapi::moment::utc;
 use kvapi::plans::{Cause, DraftAnswer, MoveRecord, MoveStage, PlanPreview, PlanRecord, Remark};
+use kvapi::warnings::Warning;
 use kvapi::{ClusterStatus, NodeCondition, NodeStatus};
 use kvcore::decisions::survey::Survey;
 use kvcore::report::Reports;
@@ -54,13 +55,15 @@ impl PageInput<'_> {
     pub fn cluster(self) -> Cluster {
         let status = self.status;
         let (plan, usage) = (self.plan(), super::usage(self.view, self.reports));
+        let warnings = super::warnings::find(self.view, self.reports, self.at_ms);
         let alarm = |it: &kvapi::Alarm| Alarm { code: it.code.clone(), detail: it.detail.clone() };
         Cluster {
             seen_by: self.here.to_string(),
             seen_at: time_of_day(self.at_ms),
             id: status.cluster_id.clone(),
             epoch: status.epoch.get(),
-            condition: condition(status, plan.as_ref()),
+            condition: condition(status, plan.as_ref(), &warnings),
+            warnings: warnings.into_iter().map(|it| it.detail).collect(),
             available: status.availability.now.clone(),
             at_risk: status.availability.at_risk.clone(),
             next_step: status.hint.clone(),
@@ -211,12 +214,15 @@ fn display_name(name: &str) -> String {
     name.replace('_', " ")
 }
 
-fn condition(status: &ClusterStatus, plan: Option<&Plan>) -> Condition {
+fn condition(status: &ClusterStatus, plan: Option<&Plan>, warnings: &[Warning]) -> Condition {
     let availability = &status.availability;
     let is_blocked = plan.is_some_and(|plan| plan.waits.iter().any(|wait| wait.stage.is_none()));
     match availability.is_full {
         false => Condition::Unavailable,
         true if is_blocked
+|| status.read_only_until_ms.is_some()
+// A cache needs no backups.
+|| warnings.iter().any(|it| it.check != "backups")
             || !status.alarms.is_empty()
             || availability.partitions_under_replicated > 0 =>
         {

@@ -42,6 +42,9 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
     nodes.sort_by(|left, right| (&left.zone, &left.node).cmp(&(&right.zone, &right.node)));
     let warning =
         |it: &PlanWarning| Remark { code: it.code().to_owned(), detail: with_names(it, view) };
+    let new_zones = super::zones::created_by(view, plan)
+        .into_iter()
+        .map(|detail| Remark { code: "new-zone".to_owned(), detail });
     let shortage = sizes.shortage.map(|it| Remark {
         code: DISK_SPACE.to_owned(),
         detail: with_names(&format!("{it}: transfers stop at its disk reserve"), view),
@@ -59,7 +62,7 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
         nodes,
         before: achieved(&plan.balance_before, &risks.outlook.before),
         after: achieved(&plan.balance_after, &risks.outlook.after),
-        warnings: plan.warnings.iter().map(warning).chain(shortage).collect(),
+        warnings: new_zones.chain(plan.warnings.iter().map(warning)).chain(shortage).collect(),
         risks: risks.sentences().into_iter().chain(durations.and_then(Durations::range)).collect(),
         ends_rollback_of: rollback_candidate(view).map(PlanId::get),
         cancels: cancelled_by(view, plan).map(PlanId::get),

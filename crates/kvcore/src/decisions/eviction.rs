@@ -50,6 +50,12 @@ impl EvictionTimers {
         track(&mut self.unplanned_since, state, now, is_unplanned);
     }
 
+    /// Returns when the repair delay of a node began, if it is running.
+    #[must_use]
+    pub fn unplanned_since(&self, node: NodeId) -> Option<Time> {
+        self.unplanned_since.get(&node).copied()
+    }
+
     /// Decides which nodes to evict. If a live node has registered under an evicted node's name, it
     /// replaces that node. Otherwise the replicas are spread over the remaining nodes.
     pub fn decide(&mut self, state: &ClusterState, now: Time) -> Eviction {
@@ -140,6 +146,16 @@ pub fn overdue(
     // A replacement that has died is not in the ring yet.
     nodes.extend(state.ring.topology().get(node).map(|member| member.id));
     Some((nodes, obstacle(state, node).map_or(Ok(()), Err)))
+}
+
+/// Returns after how much downtime the cluster tries to evict a node, or `None` if it would not try.
+#[must_use]
+pub fn repair_delay(state: &ClusterState, node: NodeId) -> Option<Duration> {
+    let applies = state.level >= Level::REPAIRS
+        && state.ring.topology().get(node).is_some()
+        && !state.maintenance.contains(&node)
+        && obstacle(state, node).is_none();
+    state.settings.repair_after().filter(|_| applies)
 }
 
 fn obstacle(state: &ClusterState, node: NodeId) -> Option<RepairObstacle> {

@@ -4,6 +4,7 @@ use placement::{Epoch, PartitionBits, ReplicationFactor, TokenPolicy};
 use serde_json::json;
 
 use super::*;
+use kvapi::plans::{MoveStage, PlanRecord};
 
 fn ring() -> Ring {
     let rules = RingRules {

@@ -9,6 +9,7 @@ use kvapi::admin::{
     PartitionReport, RING_HISTORY_PATH, RingHistory, STATUS_PATH, TRANSFER_PATH, TransferAnswer,
     TransferRequest, USAGE_PATH, Usage,
 };
+use kvapi::warnings::{WARNINGS_PATH, Warnings};
 use kvapi::{Problem, ProblemCode};
 use kvcore::Level;
 use kvcore::decisions::bootstrap::BootstrapOptions;
@@ -121,6 +122,20 @@ pub async fn usage(
     let view = app.admin().view().ok_or_else(not_initialised)?;
     let reports = app.admin().reports(true, Instant::now() + REPORT_TIMEOUT).await;
     Ok(Json(status::usage(&view, &reports)))
+}
+
+/// Get warnings about likely mistakes and approaching deadlines.
+#[utoipa::path(
+    get,
+    path = WARNINGS_PATH,
+    responses((status = 200, description = "The warnings", body = Warnings))
+)]
+pub async fn warnings(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+) -> Result<Json<Warnings>, ApiError> {
+    let (view, reports) = view_and_reports(app.admin()).await?;
+    Ok(Json(status::warnings::find(&view, &reports, app.admin().clock_ms()).into()))
 }
 
 /// Builds the cluster status from the nodes' reports. Below the newest feature level, also queries

@@ -27,7 +27,6 @@ use crate::frontend::rejection::{ApiError, not_initialised, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::Params;
 use crate::http::server::problem::RETRY_AFTER_SECONDS;
-use crate::runtime::clock;
 use crate::status::page::PageInput;
 use crate::status::preview;
 
@@ -206,7 +205,7 @@ async fn collect_cluster_info(app: &App) -> Result<Cluster, ApiError> {
     };
     let cluster_info = PageInput {
         here: service.node_name(),
-        at_ms: clock::wall_ms(),
+        at_ms: service.clock_ms(),
         view: &view,
         reports: &reports,
         status: &status,

@@ -90,6 +90,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(cluster::node))
         .routes(routes!(cluster::status))
         .routes(routes!(cluster::usage))
+        .routes(routes!(cluster::warnings))
         .routes(routes!(events::events))
         .routes(routes!(cluster::ring_history))
         .routes(routes!(cluster::partitions))

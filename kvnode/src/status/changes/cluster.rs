@@ -10,6 +10,8 @@ use migration::{AbortReason, Move, Obstacle, Phase, Plan, PlanKind, Stage, Step}
 use placement::{Epoch, NodeId};
 
 use crate::observability::journal::{Kind, Line};
+use crate::status::downtime::{eviction_delay, postponement};
+use crate::status::millis;
 use crate::status::plans::{change, stage, why_move, with_names};
 use crate::view::View;
 
@@ -18,6 +20,7 @@ pub(crate) fn changes(old: &View, new: &View, here: NodeId) -> Vec<Line> {
     let mut lines = Vec::new();
     directory(&old.state, &new.state, &mut lines);
     health(&old.state, &new.state, here, &mut lines);
+    evictions(old, new, here, &mut lines);
     draft(old, new, &mut lines);
     lines.extend(super::settings::changes(&old.state, &new.state));
     for plan in &new.state.plans {
@@ -126,6 +129,25 @@ fn health(old: &ClusterState, new: &ClusterState, here: NodeId, lines: &mut Vec<
             (Health::Up | Health::Suspect, Health::Up | Health::Suspect) => None,
         };
         lines.push(Line { kind, ..line }.with_node(record.registration.name.as_str()));
+    }
+}
+
+fn evictions(old: &View, new: &View, here: NodeId, lines: &mut Vec<Line>) {
+    for (id, record) in new.state.nodes.iter().filter(|(id, _)| **id != here) {
+        if let Some(delay) =
+            eviction_delay(new, *id).filter(|it| Some(*it) != eviction_delay(old, *id))
+        {
+            let delay = kvapi::words::span(millis(delay));
+            let text = format!(
+                "node will be evicted for good once it has been down for {delay}: {}",
+                postponement(new, *id)
+            );
+            lines.push(
+                Line::warn(text)
+                    .event(Kind::EvictionScheduled)
+                    .with_node(record.registration.name.as_str()),
+            );
+        }
     }
 }
 

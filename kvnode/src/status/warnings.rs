@@ -1,0 +1,184 @@
+//! Finds likely mistakes and approaching deadlines, for `status`, `check` and the page.
+//!
+//! These are not alarms, because released versions of `kvctl check` fail on alarms that they do not know.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvapi::moment::utc;
+use kvapi::warnings::Warning;
+use kvcore::Level;
+use kvcore::cluster::{AccessToken, ClusterState};
+use kvcore::report::Reports;
+
+use super::plans::{name_of, with_names};
+use super::words::{all_of, sorted};
+use super::{downtime, zones};
+use crate::view::View;
+
+const HOUR_MS: u64 = 3_600_000;
+/// These two limits match the alerts.
+const TOKEN_NOTICE_MS: u64 = 7 * 24 * HOUR_MS;
+const BACKUP_AGE_MS_MAX: u64 = 30 * HOUR_MS;
+/// A token that expired longer ago is not in use anymore.
+const EXPIRED_TOKEN_MS: u64 = 24 * HOUR_MS;
+/// Further warnings of one check, and further nodes in one warning, are only counted.
+const LISTED_MAX: usize = 5;
+
+#[must_use]
+pub fn find(view: &View, reports: &Reports, now_ms: u64) -> Vec<Warning> {
+    let by_check = [
+        ("nodes", nodes(view, reports, now_ms)),
+        ("zones", zones::suspicious(view)),
+        ("settings", settings(view, reports)),
+        ("tokens", tokens(&view.state, now_ms)),
+        ("backups", backups(&view.state, now_ms).into_iter().collect()),
+    ];
+    let warnings = by_check.map(|(check, details)| {
+        shortened(details, "more like these").into_iter().map(|it| Warning::new(check, it))
+    });
+    warnings.into_iter().flatten().collect()
+}
+
+/// Returns the tokens that will expire or have just expired, with their expiry times.
+pub fn token_expiries(state: &ClusterState, now_ms: u64) -> impl Iterator<Item = (u64, &str)> {
+    let expiring = state
+        .access_tokens
+        .by_id
+        .values()
+        .filter_map(|it| Some((it.expires_at_ms?, it.name.as_str())));
+    expiring.filter(move |(at_ms, _)| now_ms.saturating_sub(*at_ms) < EXPIRED_TOKEN_MS)
+}
+
+fn shortened(mut texts: Vec<String>, more: &str) -> Vec<String> {
+    if texts.len() > LISTED_MAX + 1 {
+        let count = texts.split_off(LISTED_MAX).len();
+        texts.push(format!("{count} {more}"));
+    }
+    texts
+}
+
+fn nodes(view: &View, reports: &Reports, now_ms: u64) -> Vec<String> {
+    let state = &view.state;
+    let members = state.ring.nodes().iter().map(|it| it.id);
+    let down = members
+        .filter(|it| state.is_down(*it) && !state.is_evicted(*it) && !reports.contains_key(it));
+    let mut running = state.maintenance.iter().filter(|it| !state.is_down(**it));
+    let unsafe_maintenance =
+        running.find_map(|it| state.check_maintenance(*it).err()).map(|it| with_names(&it, view));
+    unsafe_maintenance
+        .into_iter()
+        .chain(sorted(down.map(|it| downtime::describe(view, reports, it, now_ms))))
+        .collect()
+}
+
+fn settings(view: &View, reports: &Reports) -> Vec<String> {
+    // A node may have host names of its own. Only the names that several nodes have are a load balancer's.
+    let mut seen = BTreeSet::new();
+    let host_names = reports
+        .values()
+        .filter_map(|it| it.settings.get("host_names"))
+        .flat_map(|it| it.split(','));
+    let shared_names: BTreeSet<&str> = host_names.filter(|it| !seen.insert(*it)).collect();
+    let mut nodes: BTreeMap<&str, BTreeMap<String, Vec<String>>> = BTreeMap::new();
+    for (node, report) in reports {
+        for (setting, value) in &report.settings {
+            let items: Vec<&str> = value
+                .split(',')
+                .filter(|it| setting != "host_names" || shared_names.contains(it))
+                .collect();
+            nodes
+                .entry(setting)
+                .or_default()
+                .entry(items.join(","))
+                .or_default()
+                .push(name_of(view, *node));
+        }
+    }
+    let describe = |(value, names): (String, Vec<String>)| {
+        format!(
+            "{} on {}",
+            if value.is_empty() { "unset" } else { &value },
+            all_of(shortened(sorted(names), "others"))
+        )
+    };
+    let differing = nodes.into_iter().filter(|(_, values)| values.len() > 1);
+    differing
+        .map(|(setting, values)| {
+            let values: Vec<String> = values.into_iter().map(describe).collect();
+            format!("{setting} must be the same on all nodes, but is {}", values.join(", and "))
+        })
+        .collect()
+}
+
+fn tokens(state: &ClusterState, now_ms: u64) -> Vec<String> {
+    let valid = state.access_tokens.by_id.values().filter(|it| !it.is_expired(now_ms));
+    let mut warnings = Vec::new();
+    if state.access_tokens.is_set_up && !valid.clone().any(|it| it.scopes.admin) {
+        warnings.push("no admin token is left: with the CA key, run `kvctl --credentials DIR token create NAME --admin`".to_owned());
+    }
+    let soon: BTreeSet<_> = token_expiries(state, now_ms)
+        .filter(|it| it.0.saturating_sub(now_ms) < TOKEN_NOTICE_MS)
+        .collect();
+    warnings.extend(soon.into_iter().map(|(at_ms, name)| {
+        let verb = if at_ms > now_ms { "expires" } else { "expired" };
+        format!("token {name} {verb} at {}: give its users a new token, then `kvctl token revoke {name}`", utc(at_ms))
+    }));
+    let has_star = |token: &&AccessToken| {
+        token.scopes.read.iter().chain(&token.scopes.write).any(|it| it.ends_with(b"*"))
+    };
+    warnings.extend(valid.filter(has_star).map(|it| {
+        format!(
+            "a prefix of token {} ends in *, which is not a wildcard: see `kvctl token ls`",
+            it.name
+        )
+    }));
+    warnings
+}
+
+fn backups(state: &ClusterState, now_ms: u64) -> Option<String> {
+    let since_ms = state.last_backup_ms.or(state.history.first().map(|it| it.activated_at_ms))?;
+    let is_overdue =
+        state.level >= Level::BACKUP_REPORTS && now_ms.saturating_sub(since_ms) > BACKUP_AGE_MS_MAX;
+    is_overdue.then(|| match state.last_backup_ms {
+        Some(began_ms) => format!("the last backup is from {}", utc(began_ms)),
+        None => "no backup is on record: schedule `kvctl backup create`".to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use kvcore::report::NodeReport;
+    use placement::NodeId;
+
+    use super::*;
+    use crate::http::tests::fake::first_view;
+
+    #[test]
+    fn only_host_names_that_several_nodes_have_must_be_on_all() {
+        let warnings = |names: [&str; 3]| {
+            let report = |names: &str| NodeReport {
+                settings: [("host_names".to_owned(), names.to_owned())].into(),
+                ..NodeReport::default()
+            };
+            settings(&first_view(), &(1..).map(NodeId::from_u128).zip(names.map(report)).collect())
+        };
+        assert_eq!(warnings(["a,lb", "b,lb", "lb"]), [""; 0]);
+        assert_eq!(
+            warnings(["a,lb", "b,lb", "c"]),
+            ["host_names must be the same on all nodes, but is unset on n3, and lb on n1 and n2"]
+        );
+    }
+
+    #[test]
+    fn a_cluster_gets_a_day_for_each_backup() {
+        let mut state =
+            ClusterState { level: Level::NEWEST, ..ClusterState::clone(&first_view().state) };
+        let created_ms = state.history[0].activated_at_ms;
+        let after = |state: &ClusterState, hours| {
+            backups(state, created_ms + hours * HOUR_MS).unwrap_or_default()
+        };
+        assert!(after(&state, 29).is_empty() && after(&state, 31).starts_with("no backup"));
+        state.last_backup_ms = Some(created_ms + 10 * HOUR_MS);
+        assert!(after(&state, 39).is_empty() && after(&state, 41).starts_with("the last backup"));
+    }
+}
