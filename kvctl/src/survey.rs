@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kvapi::{Client, ClientError, ClientOptions, Endpoint, NodeInfo};
+use kvapi::{Client, ClientError, ClientOptions, Endpoint, NodeInfo, Problem, ProblemCode};
 
 use crate::globals::Globals;
 
@@ -34,4 +34,22 @@ pub async fn query_once(
     };
     let client = Client::new(std::slice::from_ref(endpoint), options);
     client.node_info(endpoint.authority()).await
+}
+
+/// Returns the explanations of the empty nodes at the endpoints that were probably meant to join a cluster. Such a node does
+/// not recommend `kvctl init`.
+pub async fn seed_problems(globals: &Globals) -> Vec<Problem> {
+    let client = Client::new(&globals.endpoints, globals.options_within(NODE_TIMEOUT));
+    let probes =
+        join_all(globals.endpoints.iter().map(|it| client.probe(it.authority(), "/readyz"))).await;
+    let problems = probes
+        .into_iter()
+        .flatten()
+        .filter_map(|it| serde_json::from_slice::<Problem>(it.body()).ok());
+    problems
+        .filter(|it| {
+            it.code == ProblemCode::ClusterNotInitialised
+                && it.hint.as_ref().is_some_and(|it| it != "kvctl init")
+        })
+        .collect()
 }

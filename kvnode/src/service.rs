@@ -59,6 +59,14 @@ pub enum TransferError {
     Request(#[from] RequestError),
 }
 
+/// The seeds that a node could not query.
+#[derive(Clone, Debug, Default)]
+pub struct SeedErrors {
+    /// Each names its seed.
+    pub errors: Vec<String>,
+    pub any_responds: bool,
+}
+
 /// Reads, writes, scans and watches keys. Both frontends use it.
 pub trait KeyService: Debug + Send + Sync + 'static {
     fn node_name(&self) -> &NodeName;
@@ -238,6 +246,10 @@ pub trait AdminService: KeyService {
     /// Returns a seed that belonged to a cluster when this node last tried to register.
     fn seed_in_cluster(&self) -> Option<SeedInCluster> {
         None
+    }
+
+    fn seed_errors(&self) -> SeedErrors {
+        SeedErrors::default()
     }
 
     /// Recovers group 0 from a lost majority, using only the replica on `node`. The `lost` nodes

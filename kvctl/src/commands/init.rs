@@ -58,7 +58,7 @@ pub struct Args {
     /// Succeed without changes if the nodes already belong to a cluster.
     #[arg(long)]
     if_needed: bool,
-    /// Skip the confirmation prompt that appears if there are fewer nodes than replicas.
+    /// Skip the confirmation prompts that appear if there are fewer nodes than replicas, or seeds do not respond.
     #[arg(long)]
     yes: bool,
 }
@@ -103,6 +103,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let client = globals.client();
     let initial_nodes =
         if args.initial_nodes.is_empty() { peers_at(globals).await? } else { args.initial_nodes };
+    confirm_despite_seeds(globals, args.yes).await?;
     if initial_nodes.len() < usize::from(args.replication_factor) && !is_initialised(globals).await
     {
         let count = initial_nodes.len();
@@ -159,6 +160,19 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             output::text(&format!("cluster {id}, epoch {epoch}, nodes {}\n", names.join(" ")))
         }
     }
+}
+
+/// Warns if a node cannot use a seed, which may belong to the cluster that the node was meant to join.
+async fn confirm_despite_seeds(globals: &Globals, is_confirmed: bool) -> Result<(), Failure> {
+    let problems = crate::survey::seed_problems(globals).await;
+    let Some(problem) = problems.iter().find(|it| it.detail.contains("of its seeds")) else {
+        return Ok(());
+    };
+    let warning = format!(
+        "{}. If these seeds belong to a cluster, `kvctl init` creates a second, separate cluster.",
+        problem.detail
+    );
+    output::confirm_if_interactive(&warning, is_confirmed)
 }
 
 /// Fails if the new cluster would accept an admin token that has been replaced.

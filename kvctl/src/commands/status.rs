@@ -99,9 +99,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match Report::fetch(&client).await {
         Ok(report) if args.watch => watch::run(globals, client, report).await,
         Ok(report) => print(globals, &report),
-        Err(error) if error.is_not_initialised() => {
-            show_uninitialised(globals, &client, error.problem()).await
-        }
+        Err(error) if error.is_not_initialised() => show_uninitialised(globals, &client).await,
         Err(error) => Err(error.into()),
     }
 }
@@ -348,14 +346,11 @@ pub fn health_cell(status: &ClusterStatus, node: &NodeStatus) -> Cell {
     }
 }
 
-async fn show_uninitialised(
-    globals: &Globals,
-    client: &Client,
-    problem: Option<&kvapi::Problem>,
-) -> Result<(), Failure> {
+async fn show_uninitialised(globals: &Globals, client: &Client) -> Result<(), Failure> {
     let addresses: Vec<String> =
         client.endpoints().iter().map(|endpoint| endpoint.authority().to_string()).collect();
     let responses = survey::query_all(globals, &addresses).await;
+    let problems = survey::seed_problems(globals).await;
     let endpoints: Vec<String> = client.endpoints().iter().map(ToString::to_string).collect();
     let unreachable = addresses.iter().zip(&responses).filter(|(_, response)| response.is_err());
     let start: String =
@@ -363,16 +358,10 @@ async fn show_uninitialised(
     let credentials = globals.credentials.as_ref();
     let credentials = credentials.map(|it| format!(" --credentials {}", it.display()));
     let credentials = credentials.unwrap_or_default();
-    // A node gives a different hint if its seed belongs to a cluster.
-    let advice = problem
-        .and_then(|it| Some((&it.detail, it.hint.as_ref().filter(|hint| *hint != "kvctl init")?)));
-    let (state, hint) = match advice {
-        Some((detail, hint)) => (detail.as_str(), hint.clone()),
-        None => (
-            "not initialised: no data can be read or written yet",
-            format!("{start}kvctl{credentials} init --endpoints {}", endpoints.join(",")),
-        ),
-    };
+    let warnings: Vec<Warning> =
+        problems.iter().map(|it| Warning::new("seeds", it.detail.clone())).collect();
+    let init = || format!("{start}kvctl{credentials} init --endpoints {}", endpoints.join(","));
+    let hint = problems.into_iter().find_map(|it| it.hint).unwrap_or_else(init);
     if globals.output == Format::Json {
         let nodes = addresses.iter().zip(&responses).map(|(address, it)| surveyed(address, it));
         let (nodes, hint) = (nodes.collect(), Some(hint.as_str()));
@@ -381,7 +370,7 @@ async fn show_uninitialised(
             cluster: None,
             usage: None,
             last_backup: None,
-            warnings: &[],
+            warnings: &warnings,
             nodes,
             hint,
         });
@@ -414,7 +403,10 @@ async fn show_uninitialised(
             &format!("restart {} with --seeds to join an existing cluster", alone.join(", ")),
         ),
     };
-    output::text(&format!("cluster      {state}\n\n{nodes}\nnext step    {hint}\n{join}"))
+    let mut state =
+        unwrapped_entry("cluster", "not initialised: no data can be read or written yet");
+    state.extend(warnings.iter().map(|it| unwrapped_entry("seeds", &it.detail)));
+    output::text(&format!("{state}\n{nodes}\nnext step    {hint}\n{join}"))
 }
 
 fn surveyed<'a>(address: &'a str, response: &'a Result<NodeInfo, String>) -> Surveyed<'a> {

@@ -3,17 +3,22 @@
 //! A node that has lost its disk cannot register while its cluster has no majority. It looks like a
 //! new node then, but bootstrapping it would create a second cluster at the first one's addresses.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use kvcore::decisions::bootstrap::SeedInCluster;
 
+use crate::observability::log_once::LogOnce;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
-use crate::transport::Peers;
+use crate::service::SeedErrors;
+use crate::transport::{AddressCallError, ConnectError, Peers};
 
 /// Seeds that do not respond must not use up the timeout of a bootstrap.
 const TIMEOUT: Duration = Duration::from_secs(1);
+/// Nodes that are started together need a moment until they all listen.
+const STARTUP_GRACE: Duration = Duration::from_secs(2);
 
 /// A node's seeds, without the node itself. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -21,12 +26,22 @@ pub(crate) struct Seeds {
     addresses: Arc<[String]>,
     peers: Peers,
     last_found: Arc<Mutex<Option<SeedInCluster>>>,
+    errors: Arc<Mutex<BTreeMap<String, String>>>,
+    logged: LogOnce<String>,
+    started: Instant,
 }
 
 impl Seeds {
     pub fn new(addresses: &[String], own: &str, peers: Peers) -> Self {
         let addresses = addresses.iter().filter(|seed| *seed != own).cloned().collect();
-        Self { addresses, peers, last_found: Arc::default() }
+        Self {
+            addresses,
+            peers,
+            last_found: Arc::default(),
+            errors: Arc::default(),
+            logged: LogOnce::default(),
+            started: Instant::now(),
+        }
     }
 
     pub fn addresses(&self) -> &[String] {
@@ -37,7 +52,9 @@ impl Seeds {
     pub async fn find_cluster(&self) -> Option<SeedInCluster> {
         let deadline = Instant::now() + TIMEOUT;
         let queries = self.addresses.iter().map(async |address| {
-            match self.peers.call_address(address, PeerRequest::Identify, deadline).await {
+            let response = self.peers.call_address(address, PeerRequest::Identify, deadline).await;
+            self.note(address, response.as_ref().err());
+            match response {
                 Ok((_, PeerResponse::Identity(identity))) => {
                     Some(SeedInCluster { address: address.clone(), cluster: identity.cluster? })
                 }
@@ -47,6 +64,46 @@ impl Seeds {
         let found = join_all(queries).await.into_iter().flatten().next();
         self.last_found.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&found);
         found
+    }
+
+    fn note(&self, seed: &String, error: Option<&AddressCallError>) {
+        let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(error) = error else {
+            errors.remove(seed);
+            if self.logged.succeeded(seed) {
+                tracing::info!(%seed, "the seed responds now");
+            }
+            return;
+        };
+        let may_be_wrong_port = matches!(
+            error,
+            AddressCallError::Connect(
+                ConnectError::Protocol { .. } | ConnectError::Untrusted { .. }
+            )
+        );
+        let text = format!(
+            "{error}{}",
+            if may_be_wrong_port {
+                " (a seed needs the peer port, not the client port)"
+            } else {
+                ""
+            }
+        );
+        if (may_be_wrong_port || self.started.elapsed() > STARTUP_GRACE)
+            && self.logged.failed(seed.clone(), &text)
+        {
+            tracing::warn!(%seed, "cannot use the seed: {text}");
+        }
+        errors.insert(seed.clone(), text);
+    }
+
+    /// Returns the errors of the last [`Seeds::find_cluster`].
+    pub fn last_errors(&self) -> SeedErrors {
+        let errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+        SeedErrors {
+            errors: errors.values().cloned().collect(),
+            any_responds: self.addresses.iter().any(|it| !errors.contains_key(it)),
+        }
     }
 
     /// Returns the result of the last [`Seeds::find_cluster`].

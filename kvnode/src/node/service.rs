@@ -35,7 +35,7 @@ use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
 use crate::rpc::scan::KeyRange;
 use crate::rpc::transactions::CutRetention;
-use crate::service::{AdminService, KeyService, TransferError};
+use crate::service::{AdminService, KeyService, SeedErrors, TransferError};
 use crate::status::nodes as describe;
 use crate::status::nodes::ReportingNode;
 use crate::view::{View, ViewHandle};
@@ -44,6 +44,8 @@ use crate::watch::{Position, Subscription, WatchError, WatchHandle};
 /// Timeout for fetching the newest view from group 0's leader. It is short because an operator is
 /// waiting. Without a leader, the local view is used.
 const NEWEST_VIEW_TIMEOUT: Duration = Duration::from_millis(500);
+
+const SEEDS_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A running node, as the frontends use it.
 #[derive(Clone, Debug)]
@@ -217,6 +219,10 @@ impl AdminService for NodeService {
         Box::pin(self.node.nodes_at_seeds())
     }
 
+    fn seed_errors(&self) -> SeedErrors {
+        self.node.seeds.last_errors()
+    }
+
     fn seed_in_cluster(&self) -> Option<SeedInCluster> {
         self.node.seed_in_cluster()
     }
@@ -298,6 +304,10 @@ impl AdminService for NodeService {
     fn node_info(&self, with_replicas: bool) -> BoxFuture<'_, NodeInfo> {
         Box::pin(async move {
             let info = self.node.info();
+            if info.cluster.is_none() {
+                // `kvctl status` and `init` ask for the seeds' errors next, and a seed may have just started.
+                let _ = tokio::time::timeout(SEEDS_TIMEOUT, self.node.seeds.find_cluster()).await;
+            }
             let view = self.view();
             let report = self.node.own_report().await;
             let reporting = ReportingNode {

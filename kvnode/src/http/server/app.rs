@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::response::Response;
 use http::Extensions;
 use http::header::{CONTENT_LENGTH, HeaderValue};
-use kvapi::ProblemCode;
+use kvapi::{Problem, ProblemCode};
 use placement::Epoch;
 
 use super::audit::AuditLog;
@@ -19,7 +19,7 @@ use crate::frontend::rejection::ApiError;
 use crate::frontend::state::Frontend;
 use crate::http::admin::ui;
 use crate::http::kv::ring::RenderedRing;
-use crate::service::AdminService;
+use crate::service::{AdminService, SeedErrors};
 
 /// The state that all requests of one HTTP server share. Dereferences to the `Frontend`.
 #[derive(Debug)]
@@ -96,6 +96,25 @@ impl App {
         &self.node_name_header
     }
 
+    /// Replaces the advice to bootstrap a cluster if this node was probably meant to join one.
+    fn explain_seeds(&self, problem: &mut Problem) {
+        let SeedErrors { errors, any_responds } = self.admin.seed_errors();
+        if let Some(seed) = self.admin.seed_in_cluster() {
+            problem.detail =
+                format!("this node is empty, and {seed}, which has not admitted it yet");
+            problem.hint = Some(SEED_HINT.to_owned());
+        } else if !errors.is_empty() {
+            let (name, which) = (self.admin.node_name(), if any_responds { "some" } else { "any" });
+            problem.detail = format!(
+                "{name} is not initialised, and cannot use {which} of its seeds: {}",
+                errors.join("; ")
+            );
+            problem.hint = Some(format!(
+                "start these seeds, or restart {name} with the peer addresses of running nodes in --seeds"
+            ));
+        }
+    }
+
     /// Renders a rejection into `response`, and keeps the response's other headers. A problem
     /// without an epoch gets this node's current epoch.
     pub fn write_problem(&self, rejection: ApiError, response: &mut Response) {
@@ -103,12 +122,8 @@ impl App {
         if problem.epoch == Epoch::ZERO {
             problem.epoch = self.service().epoch();
         }
-        if problem.code == ProblemCode::ClusterNotInitialised
-            && let Some(seed) = self.admin.seed_in_cluster()
-        {
-            problem.detail =
-                format!("this node is empty, and {seed}, which has not admitted it yet");
-            problem.hint = Some(SEED_HINT.to_owned());
+        if problem.code == ProblemCode::ClusterNotInitialised {
+            self.explain_seeds(&mut problem);
         }
         let (head, body) = problem.to_response(RETRY_AFTER_SECONDS).into_parts();
         *response.status_mut() = head.status;
