@@ -212,6 +212,7 @@ pub struct Move {
     pub stage: Stage,
     /// Display name of the stage.
     pub stage_name: String,
+    pub is_blocked: bool,
     /// Bytes transferred so far, and in total. 0 while unknown.
     pub copied: (u64, u64),
     pub bytes_per_second: u64,

@@ -59,7 +59,7 @@ pub fn running(plan: &Plan) -> Markup {
             @if !plan.is_published { (help(&plan.waits_for)) }
             @for wait in plan.waits.iter().filter(|wait| wait.stage.is_none()).take(SHOWN_MAX) {
                 p.trouble {
-                    strong { (counted(wait.moves.into(), "move")) } ": " (sentence(&wait.reason))
+                    strong { (counted(wait.moves.into(), "move")) " blocked" } ": " (sentence(&wait.reason))
                 }
                 (help(wait))
             }
@@ -94,7 +94,7 @@ fn bar(plan: &Plan) -> Markup {
 }
 
 fn count(plan: &Plan, stage: Stage) -> usize {
-    plan.moves.iter().filter(|it| it.stage == stage).count()
+    plan.moves.iter().filter(|it| it.stage == stage && !it.is_blocked).count()
 }
 
 /// Renders the number of moves per stage and what they are waiting for. Until the ring is

@@ -7,12 +7,12 @@ use kvcore::cluster::{Health, returned_node};
 use kvcore::decisions::links::{Links, witness};
 use kvcore::health::Sickness;
 use kvcore::report::Reports;
-use migration::{Move, Obstacle, Phase, Plan, PlanKind, Stage};
+use migration::{AbortReason, Move, Obstacle, Phase, Plan, PlanKind, Stage};
 use placement::{Change, NodeId, NodeState, Redundancy};
 
 use super::health_summary::{has_full_disk, is_displaced, is_down};
 use super::plans::{grace_ends_at, name_of, unfinished, with_names};
-use super::preconditions::{can_cancel, can_remove, can_roll_back, must_join_again};
+use super::preconditions::{can_cancel, can_remove, can_roll_back, can_undo_join, must_join_again};
 use super::sizes::Shortage;
 use super::words::{all_of, sorted};
 use super::{in_maintenance, read_only_partitions};
@@ -202,6 +202,11 @@ fn restart(
             "{name} is in maintenance: when you are done, start it and run `kvctl node \
              maintenance off {name}`"
         ),
+        _ if down.iter().all(|node| can_undo_join(view, node.id)) => {
+            format!(
+                "{start}, or return to the previous ring without losing writes: `kvctl migrate rollback`"
+            )
+        }
         _ if !availability.is_full || down.len() > 1 => start,
         NodeStage::Member if is_draining(first.id) => {
             format!("{start}, so that its drain can finish; if its disk is lost, {}", remove(name))
@@ -347,6 +352,19 @@ fn end_maintenance(view: &View) -> Option<String> {
     Some(format!("{name} is in maintenance: `kvctl node maintenance off {name}` when you are done"))
 }
 
+/// Whether an operator has drained or replaced a spare, or has cancelled or rolled back its join.
+fn was_taken_out(view: &View, spare: NodeId) -> bool {
+    view.state.plans.iter().any(|plan| match &plan.phase {
+        Phase::Aborted { reason, .. } => {
+            *reason == AbortReason::Cancelled
+                && plan.changes.iter().flat_map(Change::nodes).any(|it| it == spare)
+        }
+        Phase::Moving | Phase::Published { .. } | Phase::Finished { .. } => {
+            plan.moves.iter().any(|mv| mv.lose.is_some_and(|it| it.node == spare))
+        }
+    })
+}
+
 /// Advice to join spares, or to start missing nodes.
 fn grow(
     view: &View,
@@ -356,11 +374,17 @@ fn grow(
 ) -> Option<String> {
     let is_spare =
         |node: &&NodeStatus| node.stage == NodeStage::Spare && node.state == NodeState::Spare;
-    let spares: Vec<_> = nodes.iter().filter(is_spare).collect();
+    let is_short = redundancy.under_replicated || redundancy.fewer_zones_than_replicas;
+    let (spares, unwanted): (Vec<_>, Vec<_>) =
+        nodes.iter().filter(is_spare).partition(|it| is_short || !was_taken_out(view, it.id));
+    let all = match unwanted.is_empty() {
+        true => "--all-spares".to_owned(),
+        false => spares.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(" "),
+    };
     let ids: Vec<NodeId> = spares.iter().map(|node| node.id).collect();
     if let Some(shortage) = Shortage::of_joining(view, reports, &ids) {
         let advice = disk_space_advice(view, shortage);
-        return Some(format!("{advice} `kvctl join --all-spares --now {IGNORE_DISK_SPACE}`"));
+        return Some(format!("{advice} `kvctl join {all} --now {IGNORE_DISK_SPACE}`"));
     }
     match spares.as_slice() {
         [] if redundancy.under_replicated => Some(format!(
@@ -375,9 +399,8 @@ fn grow(
         [node] => {
             Some(format!("{} holds no data yet: `kvctl join {} --now`", node.name, node.name))
         }
-        spares => Some(format!(
-            "{} nodes hold no data yet: `kvctl join --all-spares --now`",
-            spares.len()
-        )),
+        spares => {
+            Some(format!("{} nodes hold no data yet: `kvctl join {all} --now`", spares.len()))
+        }
     }
 }

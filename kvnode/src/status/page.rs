@@ -252,6 +252,7 @@ fn to_page_move(record: &MoveRecord) -> Option<Move> {
         to: record.gain.clone(),
         stage: stage(record.step.unwrap_or(record.stage))?,
         stage_name: display_name(record.stage.name()),
+        is_blocked: record.stage == MoveStage::Blocked,
         copied: (record.bytes_done, record.bytes_total),
         bytes_per_second: record.bytes_per_second,
         left_ms: record.eta_ms,

@@ -16,7 +16,9 @@ use migration::{
 };
 use placement::{Change, NodeId, PartitionId};
 
-use super::preconditions::{can_cancel, can_remove, can_replace, can_roll_back, must_join_again};
+use super::preconditions::{
+    can_cancel, can_remove, can_replace, can_roll_back, can_undo_join, must_join_again,
+};
 use super::words::all_of;
 use crate::runtime::clock;
 use crate::view::View;
@@ -419,6 +421,16 @@ pub fn why_move(view: &View, plan: &Plan, mv: &Move) -> migration::Explanation {
             command: Some(format!("kvctl replace {name} --now")),
         };
     }
+    if let Stage::Blocked { reason: Obstacle::VoterDown(node) | Obstacle::TargetDown(node), at: _ } =
+        mv.stage
+        && can_undo_join(view, node)
+    {
+        let name = name_of(view, node);
+        return migration::Explanation {
+            reason: format!("the replica on {name} is down or far behind"),
+            command: Some(format!("start {name}, or kvctl migrate rollback")),
+        };
+    }
     let is_possible = |way| match way {
         Remedy::Cancel => can_cancel(plan),
         Remedy::Rollback => can_roll_back(view, plan),
@@ -490,6 +502,9 @@ fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
         },
         Phase::Moving | Phase::Published { .. } if plan.paused => {
             (owned("the plan is paused"), Some("kvctl migrate resume"))
+        }
+        Phase::Published { .. } if blocked && plan.is_serving() => {
+            (owned("the new ring is in use; blocked moves keep their old replicas"), None)
         }
         Phase::Moving | Phase::Published { .. } if blocked => (owned("moves are blocked"), None),
         Phase::Moving if view.state.settings.transfer_rate(&plan.changes) == 0 && is_copying() => (

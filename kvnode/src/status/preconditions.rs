@@ -65,3 +65,13 @@ pub fn can_drain(view: &View, node: NodeId) -> bool {
 pub fn is_staged(view: &View, node: NodeId) -> bool {
     view.state.draft.iter().flat_map(Change::nodes).any(|named| named == node)
 }
+
+/// Whether `migrate rollback` would currently take a newly joined node out of the ring again.
+pub fn can_undo_join(view: &View, node: NodeId) -> bool {
+    let Some(plan) = view.state.current_plan() else { return false };
+    let Some(base) = plan.base.as_ref().map(|it| it.topology()) else { return false };
+    base.get(node).is_none()
+        && plan.topology.get(node).is_some()
+        && base.nodes().iter().all(|it| !view.state.is_down(it.id))
+        && can_roll_back(view, plan)
+}
