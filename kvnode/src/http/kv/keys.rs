@@ -275,6 +275,10 @@ async fn change(
     key: Bytes,
     received_at: &mut Option<Instant>,
 ) -> Result<Response, ApiError> {
+    if head.uri.query().is_none_or(|query| !query.contains("op=") && !query.contains('%')) {
+        let detail = "to store a value, use PUT (curl -X PUT); POST needs the parameter `op`: incr, append or touch";
+        return Err(reject(ProblemCode::MalformedRequest, detail));
+    }
     let ChangeParams { op, by, ttl } = parameters::<ChangeParams>(&head.uri)?;
     let not_applicable = |name: &str| {
         let detail = format!("the parameter `{name}` does not apply to this `op`");
