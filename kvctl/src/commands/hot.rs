@@ -27,6 +27,9 @@ pub async fn run(globals: &Globals, Args { limit }: Args) -> Result<(), Failure>
     if globals.output == Format::Json {
         return output::json(&found);
     }
+    if found.reads.is_empty() && found.writes.is_empty() && found.bytes.is_empty() {
+        return output::text("no key was hot in the last minute\n");
+    }
     let table = |title, keys: &[HotKey], amount: fn(f64) -> String| {
         let row = |it: &HotKey| {
             let key = match output::key_of(it.key.as_deref(), it.key_b64.as_deref()) {

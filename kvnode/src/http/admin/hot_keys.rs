@@ -20,6 +20,8 @@ use crate::observability::hot_keys::{HottestKeys, Ranking, Rate, aggregate};
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of keys of each kind in a response.
 const LIMIT_MAX: usize = 100;
+/// A rarely used key is hot only if it causes this much traffic.
+const BYTES_PER_SECOND_MIN: f64 = 16.0 * 1024.0;
 
 /// Parameters of `GET /v1/admin/hot-keys`.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -51,8 +53,15 @@ pub async fn hot_keys(
     let service = app.admin();
     let view = service.view().ok_or_else(not_initialised)?;
     let nodes = service.hot_keys(true, Instant::now() + TIMEOUT).await;
-    let top_keys = |ranking: fn(&HottestKeys) -> &Ranking| {
-        let keys = aggregate(nodes.values(), ranking, limit.min(LIMIT_MAX));
+    let top = |ranking: fn(&HottestKeys) -> &Ranking| {
+        aggregate(nodes.values(), ranking, limit.min(LIMIT_MAX))
+    };
+    let (reads, writes, mut bytes) =
+        (top(|it| &it.reads), top(|it| &it.writes), top(|it| &it.bytes));
+    bytes.retain(|(key, rate)| {
+        rate.min >= BYTES_PER_SECOND_MIN || reads.iter().chain(&writes).any(|it| it.0 == key)
+    });
+    let described = |keys: Vec<(Bytes, Rate)>| {
         let describe = |(key, rate): (Bytes, Rate)| {
             let partition = view.ring.partition_of(&key);
             let (key, key_b64) = match caller.require(Permission::Read(&key)) {
@@ -65,9 +74,9 @@ pub async fn hot_keys(
     };
     let unresponsive = view.state.nodes.iter().filter(|(node, _)| !nodes.contains_key(node));
     Ok(Json(HotKeys {
-        reads: top_keys(|node| &node.reads),
-        writes: top_keys(|node| &node.writes),
-        bytes: top_keys(|node| &node.bytes),
+        reads: described(reads),
+        writes: described(writes),
+        bytes: described(bytes),
         silent: unresponsive.map(|(_, record)| record.registration.name.to_string()).collect(),
     }))
 }

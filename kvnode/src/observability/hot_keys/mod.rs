@@ -170,6 +170,9 @@ impl HottestKeys {
     }
 }
 
+/// A key with fewer requests is not hot, even if it is the most used.
+const PER_SECOND_MIN: f64 = 1.0;
+
 /// Merges one ranking of several nodes and returns the `count` hottest keys.
 pub fn aggregate<'a>(
     nodes: impl IntoIterator<Item = &'a HottestKeys>,
@@ -191,8 +194,7 @@ pub fn aggregate<'a>(
         }
     }
     let mut keys: Vec<_> = keys.into_iter().map(|(key, rate)| (key.clone(), rate)).collect();
-    // A lower rate is shown as 0.0.
-    keys.retain(|(_, rate)| rate.min >= 0.05);
+    keys.retain(|(_, rate)| rate.min >= PER_SECOND_MIN);
     keys.iter_mut().for_each(|(_, rate)| rate.max += unreported);
     keys.sort_by(|one, other| other.1.min.total_cmp(&one.1.min));
     keys.truncate(count);
