@@ -41,6 +41,11 @@ pub fn raw(bytes: &[u8]) -> Result<(), Failure> {
 pub fn json(document: &impl Serialize) -> Result<(), Failure> {
     let json = serde_json::to_string_pretty(document)
         .map_err(|error| Failure::new(Exit::CheckFailed, error.to_string()))?;
+    // JSON allows these control characters unescaped, but terminals obey some of them.
+    let json = ('\u{7f}'..='\u{9f}').fold(json, |json, it| match json.contains(it) {
+        true => json.replace(it, &format!("\\u{:04x}", u32::from(it))),
+        false => json,
+    });
     text(&format!("{json}\n"))
 }
 

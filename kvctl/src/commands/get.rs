@@ -53,10 +53,17 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let response = globals.client().get(&key, options).await?;
     match response {
         GetAnswer::Found(value) => match globals.output {
-            Format::Table => {
-                output::raw(&value.bytes)?;
-                output::raw(line_end(&value.bytes, std::io::stdout().is_terminal()))
+            Format::Table if std::io::stdout().is_terminal() => {
+                let (text, is_escaped) = for_terminal(&value.bytes);
+                output::text(&text)?;
+                if is_escaped {
+                    output::note(
+                        "Control characters and binary data are escaped. A pipe or a file gets the exact bytes.",
+                    );
+                }
+                Ok(())
             }
+            Format::Table => output::raw(&value.bytes),
             Format::Json => output::json(&document(&key, &value)),
         },
         GetAnswer::Absent(_) => Err(Failure::new(Exit::NotFound, "key not found")),
@@ -67,10 +74,19 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// Returns the newline to append on a terminal, so that the prompt starts on its own line. Files
-/// and pipes get the exact value.
-fn line_end(value: &[u8], is_terminal: bool) -> &'static [u8] {
-    if is_terminal && !value.ends_with(b"\n") { b"\n" } else { b"" }
+/// Returns a value as lines that cannot control a terminal, and whether that needed escapes.
+fn for_terminal(value: &[u8]) -> (String, bool) {
+    let value = value.strip_suffix(b"\n").unwrap_or(value);
+    let is_plain = |line: &str| {
+        line.strip_suffix('\r').unwrap_or(line).chars().all(|it| it == '\t' || !it.is_control())
+    };
+    match std::str::from_utf8(value).ok().filter(|text| text.split('\n').all(is_plain)) {
+        Some(text) => (format!("{text}\n"), false),
+        None => (
+            value.split(|it| *it == b'\n').map(|line| output::printable(line) + "\n").collect(),
+            true,
+        ),
+    }
 }
 
 fn document<'a>(key: &[u8], value: &'a Value) -> Document<'a> {
@@ -106,10 +122,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_terminal_gets_a_line_end_that_the_value_lacks() {
-        assert_eq!(line_end(b"v", true), b"\n");
-        assert_eq!(line_end(b"", true), b"\n");
-        assert_eq!(line_end(b"v\n", true), b"");
-        assert_eq!(line_end(b"v", false), b"");
+    fn a_terminal_gets_whole_lines_without_control_characters() {
+        for (value, shown, is_escaped) in [
+            (&b""[..], "\n", false),
+            (b"a\\b\tc\r\nd\n", "a\\b\tc\r\nd\n", false),
+            (b"\x1b[2J\n\xff", "\\u{1b}[2J\n\\xff\n", true),
+            (b"a\rb\xc2\x9b", "a\\rb\\u{9b}\n", true),
+        ] {
+            assert_eq!(for_terminal(value), (shown.to_owned(), is_escaped));
+        }
     }
 }
