@@ -7,6 +7,7 @@
 pub mod json;
 pub mod table;
 pub mod text;
+mod title;
 pub mod value;
 
 use std::io;

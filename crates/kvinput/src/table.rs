@@ -9,6 +9,7 @@ use std::io::BufRead;
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
 use crate::text::{LineCounter, Text};
+use crate::title::is_dated_title;
 use crate::{Error, RECORD_BYTES_MAX};
 
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
@@ -143,6 +144,7 @@ pub struct Rows {
     /// For each field of the last row, whether it was quoted.
     quoted: Vec<bool>,
     skipped_comments: Option<SkippedComments>,
+    dated_title: Option<u64>,
 }
 
 /// The comments and separator rows that were skipped.
@@ -167,6 +169,7 @@ impl Rows {
             ends,
             quoted: Vec::new(),
             skipped_comments: None,
+            dated_title: None,
         }
     }
 
@@ -174,6 +177,12 @@ impl Rows {
     #[must_use]
     pub fn skipped_comments(&self) -> Option<SkippedComments> {
         self.skipped_comments
+    }
+
+    /// Returns the line of a skipped title that could also be a key with a date as its value.
+    #[must_use]
+    pub fn dated_title(&self) -> Option<u64> {
+        self.dated_title
     }
 
     /// Returns the next data row, or `None` at the end.
@@ -187,8 +196,11 @@ impl Rows {
             let is_blank = |field: &[u8]| field.trim_ascii().is_empty();
             let filled = fields.iter().filter(|field| !is_blank(field)).count();
             if line < *header_line && filled > 1 && !fields[0].starts_with(b"#") {
-                let reason = format!("expected no data above the header on line {header_line}");
-                return Err(Error::at(line, reason));
+                if !is_dated_title(&fields) {
+                    let reason = format!("expected no data above the header on line {header_line}");
+                    return Err(Error::at(line, reason));
+                }
+                self.dated_title = Some(line);
             }
             if filled == 0 || line <= *header_line || self.is_header(&fields) {
                 continue;

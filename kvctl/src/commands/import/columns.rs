@@ -94,6 +94,9 @@ impl Table {
             }
             return Ok(Some((line, record)));
         }
+        if let Some(line) = self.rows.dated_title() {
+            sink.warn(format!("skipped line {line} as a title with a date: if it is data, move it below the header"));
+        }
         if let Some(SkippedComments { count: rows, first_line }) = self.rows.skipped_comments() {
             sink.warn(format!(
                 "skipped {}, the first on line {first_line}: to import such a row, put its first field in double quotes",
