@@ -106,6 +106,9 @@ pub struct NodeStats {
     pub down_but_reachable: BTreeSet<NodeId>,
     /// The number of local voters that have not caught up since the node started.
     pub catching_up: u32,
+    /// The round trips to all peers, for this node's own metrics.
+    #[serde(skip)]
+    pub round_trips: Vec<(NodeId, Duration)>,
 }
 
 impl NodeStats {

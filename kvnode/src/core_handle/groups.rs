@@ -238,6 +238,10 @@ impl GroupWriter {
             if entry.leader.is_some() && leader.is_none() {
                 entry.lost_leader_at = Some(Instant::now());
             }
+            if leader.is_some() && leader != entry.leader {
+                metrics::counter!("ringkv_leader_changes_total").increment(1);
+                metrics::counter!("ringkv_elections_total").increment(is_leader.into());
+            }
             (entry.leader, entry.is_leader) = (leader, is_leader);
         });
     }

@@ -12,9 +12,12 @@ use kvcore::report::{ALARM_CODES, NodeReport, RaftRole, ReplicaReport, Reports};
 use migration::Plan;
 use placement::NodeId;
 
+use super::downtime::eviction_time;
 use super::plans::stage;
+use super::warnings::token_expiries;
 use crate::observability::hot_keys::HottestKeys;
 use crate::observability::metrics::gauge;
+use crate::runtime::clock;
 use crate::view::View;
 
 /// The cluster state is confirmed every two seconds. A view older than this means that group 0 is
@@ -34,7 +37,61 @@ pub fn render(view: &View, here: NodeId, own: &Reports, view_age: Duration) -> S
     let count = |code: &str| alarms.iter().filter(|alarm| alarm.code == code).count() as f64;
     let series = ALARM_CODES.map(|code| (format!("code=\"{code}\""), count(code)));
     gauge(&mut text, "ringkv_alarms_active", "Active alarms on this node, by code.", &series);
+    gauge(
+        &mut text,
+        "ringkv_feature_level",
+        "The cluster's feature level.",
+        &one(view.state.level.get().into()),
+    );
+    let help = "Partitions that this node leads, and that an operator has made read-only.";
+    gauge(
+        &mut text,
+        "ringkv_partitions_read_only",
+        help,
+        &one(super::read_only_partitions(own).count() as f64),
+    );
     plans(&mut text, view);
+    text
+}
+
+/// Renders round trips, the clock offset and deadlines. `now_ms` is the cluster's time.
+pub fn times(view: &View, own: &NodeReport, now_ms: u64) -> String {
+    let (mut text, seconds) = (String::new(), |millis: u64| millis as f64 / 1000.0);
+    let offset = (clock::wall_ms() as f64 - now_ms as f64) / 1000.0;
+    let help = "How far this node's wall clock is ahead of the cluster's time.";
+    gauge(&mut text, "ringkv_clock_offset_seconds", help, &[(String::new(), offset)]);
+
+    // A dead node and its replacement share a name.
+    let round_trips = own.stats.round_trips.iter().filter_map(|(peer, time)| {
+        Some((format!("peer=\"{}\"", view.name_of(*peer)?), time.as_secs_f64()))
+    });
+    let series = Vec::from_iter(round_trips.collect::<BTreeMap<_, _>>());
+    gauge(
+        &mut text,
+        "ringkv_peer_round_trip_seconds",
+        "The shortest recent round trip to a peer.",
+        &series,
+    );
+
+    let tokens = token_expiries(&view.state, now_ms)
+        .map(|(at_ms, name)| (format!("token=\"{name}\""), seconds(at_ms)));
+    let help = "Expiry time of a token, in Unix seconds.";
+    gauge(&mut text, "ringkv_token_expiry_timestamp_seconds", help, &tokens.collect::<Vec<_>>());
+
+    let evictions = own.downtimes.iter().filter_map(|(id, downtime)| {
+        let node = &view.node(*id)?.registration;
+        Some((
+            format!("node=\"{}\",zone=\"{}\"", node.name, node.zone),
+            seconds(eviction_time(view, *id, *downtime)?),
+        ))
+    });
+    let help = "When a node that is down is due for eviction, in Unix seconds.";
+    gauge(
+        &mut text,
+        "ringkv_node_eviction_timestamp_seconds",
+        help,
+        &evictions.collect::<Vec<_>>(),
+    );
     text
 }
 

@@ -249,6 +249,7 @@ impl<R> Core<R> {
         NodeStats {
             typical_sync: self.parts.disk.typical_sync(now),
             slowest_link: self.clocks.slowest_link(now),
+            round_trips: self.clocks.round_trips(now).collect(),
             clock_step: self.clocks.last_step(now),
             down_but_reachable: down
                 .into_iter()

@@ -87,6 +87,7 @@ pub async fn metrics(State(app): State<Arc<App>>, _: Params<NoParams>) -> impl I
             app.quotas().responses.used() as u64,
         ),
         ("ringkv_http_waiters", "Long polls in progress.", app.quotas().long_polls.used() as u64),
+        ("ringkv_watches_open", "Open watches on this node.", app.quotas().watchers.used() as u64),
     ];
     let mut text = app.metrics().render(&frontend_gauges);
     if let Some(credentials) = app.credentials() {
@@ -104,6 +105,7 @@ pub async fn metrics(State(app): State<Arc<App>>, _: Params<NoParams>) -> impl I
     });
     if let (Some(view), Some(local_node)) = (app.admin().view(), reports.keys().next()) {
         text.push_str(&gauges::render(&view, *local_node, &reports, app.admin().view_age()));
+        text.push_str(&gauges::times(&view, &reports[local_node], app.admin().clock_ms()));
     }
     ([(CONTENT_TYPE, PROMETHEUS)], text)
 }

@@ -20,6 +20,11 @@ const COUNTERS: &[(&str, &str)] = &[
     ),
     ("ringkv_core_requests_refused_total", "Requests rejected because the core thread was busy."),
     ("ringkv_disk_syncs_total", "Syncs of the write-ahead log."),
+    (
+        "ringkv_elections_total",
+        "Elections that this node's replicas have won, including leadership transfers.",
+    ),
+    ("ringkv_leader_changes_total", "New leaders that this node's replicas have seen."),
     ("ringkv_forwarded_requests_total", "Client requests forwarded to another node."),
     (
         "ringkv_idempotency_limit_rejections_total",
@@ -160,6 +165,8 @@ const HISTOGRAMS: &[(&str, &str)] = &[
 /// Counters of rare events. They are initialized to 0 because a rate needs a sample from before the
 /// first event.
 const RARE: &[&str] = &[
+    "ringkv_elections_total",
+    "ringkv_leader_changes_total",
     "ringkv_idempotency_limit_rejections_total",
     "ringkv_alarms_total",
     "ringkv_copy_damaged_chunks_total",
