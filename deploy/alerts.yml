@@ -5,6 +5,8 @@
 #
 # Clusters are identified by the labels `cluster` (if your scrape configuration sets it) and `job`, which must contain
 # "ringkv". Replace ringkv.example with the location of your copy of docs/runbooks.md.
+#
+# The rules need Prometheus 2.42 or later, and support scrape intervals from 15 s to 1 m.
 groups:
   - name: ringkv-availability
     rules:
@@ -52,29 +54,76 @@ groups:
           summary: Keys stay locked and unavailable, because their transactions cannot be decided.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvlocksstuck
 
+      # Fires immediately: a rejection is an event. Clears ten minutes after the last rejection.
       - alert: RingkvIdempotencyLimitReached
         expr: sum by (cluster, job) (increase(ringkv_idempotency_limit_rejections_total[10m])) > 0
-        for: 1m
         labels: { severity: warning }
         annotations:
           summary: A partition rejects writes, because it holds too many idempotency keys.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvidempotencylimitreached
 
+      # Data is still served, but failed nodes are not replaced. Ten minutes matches the delay before automatic repair.
+      - alert: RingkvMembershipUnavailable
+        expr: max by (cluster, job) (ringkv_membership_available) == 0
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: The membership service is unavailable, so the cluster cannot change or replace failed nodes.
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvmembershipunavailable
+
+  # Do not combine a range such as rate(...[5m]) with `for`: the range outlasts a burst, so the alert fires after recovery.
+  # These alerts require the problem in the latest scrape and in each of several earlier windows instead.
+  # `keep_firing_for` bridges the gaps of an intermittent problem.
+  - name: ringkv-performance
+    # irate() reads only the last two samples, so evaluate at least once per scrape.
+    interval: 15s
+    rules:
+      # Each recorded series exists only while the latest scrape shows the problem. `unless ... up == 0` drops the last
+      # rate of a node that has stopped.
+      - record: ringkv:requests_failing:irate
+        expr: >-
+          sum by (cluster, job) (
+            irate(ringkv_http_requests_total{operation!~"ring|admin|other", status=~"500|503|504|507"}[3m])
+            unless on (cluster, job, instance) up == 0
+          )
+          / sum by (cluster, job) (irate(ringkv_http_requests_total{operation!~"ring|admin|other"}[3m])) > 0.01
+          or sum by (cluster, job) (
+            irate(ringkv_redis_commands_total{result="failed"}[3m]) unless on (cluster, job, instance) up == 0
+          )
+          / sum by (cluster, job) (irate(ringkv_redis_commands_total[3m])) > 0.01
+      - record: ringkv:requests_slow:irate
+        expr: >-
+          histogram_quantile(0.99, sum by (cluster, job, le) (
+            irate(ringkv_http_request_duration_seconds_bucket{operation=~"get|put|delete|incr|append|touch"}[3m])
+            unless on (cluster, job, instance) up == 0
+          )) > 1
+      - record: ringkv:disk_slow:irate
+        expr: >-
+          histogram_quantile(0.99, sum by (cluster, job, instance, le) (
+            irate(ringkv_disk_sync_seconds_bucket[3m]) unless on (cluster, job, instance) up == 0
+          )) > 0.4
+
       # Counts only errors that clients did not cause. Five minutes covers a failover or a load spike. Fewer than one
       # error in ten seconds does not page.
       - alert: RingkvRequestsFail
         expr: >-
-          sum by (cluster, job) (
-            rate(ringkv_http_requests_total{operation!~"ring|admin|other", status=~"500|503|504|507"}[5m])
+          (
+            sum by (cluster, job) (
+              rate(ringkv_http_requests_total{operation!~"ring|admin|other", status=~"500|503|504|507"}[5m])
+            )
+            / sum by (cluster, job) (rate(ringkv_http_requests_total{operation!~"ring|admin|other"}[5m])) > 0.01
+            and sum by (cluster, job) (
+              rate(ringkv_http_requests_total{operation!~"ring|admin|other", status=~"500|503|504|507"}[5m])
+            ) > 0.1
+            or sum by (cluster, job) (rate(ringkv_redis_commands_total{result="failed"}[5m]))
+            / sum by (cluster, job) (rate(ringkv_redis_commands_total[5m])) > 0.01
+            and sum by (cluster, job) (rate(ringkv_redis_commands_total{result="failed"}[5m])) > 0.1
           )
-          / sum by (cluster, job) (rate(ringkv_http_requests_total{operation!~"ring|admin|other"}[5m])) > 0.01
-          and sum by (cluster, job) (
-            rate(ringkv_http_requests_total{operation!~"ring|admin|other", status=~"500|503|504|507"}[5m])
-          ) > 0.1
-          or sum by (cluster, job) (rate(ringkv_redis_commands_total{result="failed"}[5m]))
-          / sum by (cluster, job) (rate(ringkv_redis_commands_total[5m])) > 0.01
-          and sum by (cluster, job) (rate(ringkv_redis_commands_total{result="failed"}[5m])) > 0.1
-        for: 5m
+          and ringkv:requests_failing:irate
+          and present_over_time(ringkv:requests_failing:irate[2m] offset 1m)
+          and present_over_time(ringkv:requests_failing:irate[2m] offset 3m)
+          and present_over_time(ringkv:requests_failing:irate[2m] offset 5m)
+        keep_firing_for: 3m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value | humanizePercentage }} of key requests are failing."
@@ -89,20 +138,44 @@ groups:
           and sum by (cluster, job) (
             rate(ringkv_http_request_duration_seconds_count{operation=~"get|put|delete|incr|append|touch"}[5m])
           ) > 1
-        for: 10m
+          and ringkv:requests_slow:irate
+          and present_over_time(ringkv:requests_slow:irate[3m] offset 1m)
+          and present_over_time(ringkv:requests_slow:irate[3m] offset 4m)
+          and present_over_time(ringkv:requests_slow:irate[3m] offset 7m)
+          and present_over_time(ringkv:requests_slow:irate[3m] offset 10m)
+        keep_firing_for: 3m
         labels: { severity: critical }
         annotations:
           summary: "The p99 request latency is {{ $value | humanizeDuration }}."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvrequestsslow
 
-      # Data is still served, but failed nodes are not replaced. Ten minutes matches the delay before automatic repair.
-      - alert: RingkvMembershipUnavailable
-        expr: max by (cluster, job) (ringkv_membership_available) == 0
-        for: 10m
-        labels: { severity: critical }
+      # At 0.4 s, a node hands its leaderships to other nodes. Ten minutes covers a burst of writes.
+      - alert: RingkvDiskSlow
+        expr: >-
+          histogram_quantile(0.99, sum by (cluster, job, instance, le) (rate(ringkv_disk_sync_seconds_bucket[5m]))) > 0.4
+          and ringkv:disk_slow:irate
+          and present_over_time(ringkv:disk_slow:irate[3m] offset 1m)
+          and present_over_time(ringkv:disk_slow:irate[3m] offset 4m)
+          and present_over_time(ringkv:disk_slow:irate[3m] offset 7m)
+          and present_over_time(ringkv:disk_slow:irate[3m] offset 10m)
+        keep_firing_for: 3m
+        labels: { severity: warning }
         annotations:
-          summary: The membership service is unavailable, so the cluster cannot change or replace failed nodes.
-          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvmembershipunavailable
+          summary: "The disk of {{ $labels.instance }} takes up to {{ $value | humanizeDuration }} to sync."
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvdiskslow
+
+      # Writes are throttled from 0.6. The pressure drops after each compaction, so allow gaps of five minutes.
+      - alert: RingkvWritesThrottled
+        expr: >-
+          ringkv_write_pressure_ratio >= 0.6
+          and max_over_time(ringkv_write_pressure_ratio[5m] offset 1m) >= 0.6
+          and max_over_time(ringkv_write_pressure_ratio[5m] offset 5m) >= 0.6
+          and max_over_time(ringkv_write_pressure_ratio[5m] offset 10m) >= 0.6
+        keep_firing_for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot keep up with writes (limit: {{ $labels.limit }})."
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvwritesthrottled
 
   - name: ringkv-redundancy
     rules:
@@ -247,13 +320,17 @@ groups:
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvdiskfull
 
       # Less than 10% is free, or the disk will fill within a day at the rate of the last six hours. One hour covers the
-      # temporary files of transfers.
+      # temporary files of transfers. A bulk load skews the six-hour trend long after it ends, so recent trends must agree.
       - alert: RingkvDiskFillsUp
         expr: >-
-          ringkv_disk_available_bytes < 0.1 * ringkv_disk_size_bytes
-          or predict_linear(ringkv_disk_available_bytes[6h], 86400) < ringkv_disk_reserve_bytes
-          and ringkv_disk_available_bytes < 0.4 * ringkv_disk_size_bytes
-        for: 1h
+          max_over_time(ringkv_disk_available_bytes[1h]) < 0.1 * ringkv_disk_size_bytes
+          and ringkv_disk_available_bytes offset 1h
+          or max_over_time(ringkv_disk_available_bytes[1h]) < 0.4 * ringkv_disk_size_bytes
+          and predict_linear(ringkv_disk_available_bytes[6h] offset 1h, 86400) < ringkv_disk_reserve_bytes
+          and predict_linear(ringkv_disk_available_bytes[6h], 86400) < ringkv_disk_reserve_bytes
+          and predict_linear(ringkv_disk_available_bytes[30m], 86400) < ringkv_disk_reserve_bytes
+          and predict_linear(ringkv_disk_available_bytes[3m], 86400) < ringkv_disk_reserve_bytes
+        keep_firing_for: 30m
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full, or will be within a day."
@@ -267,25 +344,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is stalled, keeps crashing, or is much slower than its peers."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvnodesick
-
-      # At 0.4 s, a node hands its leaderships to other nodes. Ten minutes covers a burst of writes.
-      - alert: RingkvDiskSlow
-        expr: >-
-          histogram_quantile(0.99, sum by (cluster, job, instance, le) (rate(ringkv_disk_sync_seconds_bucket[5m]))) > 0.4
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: "The disk of {{ $labels.instance }} takes up to {{ $value | humanizeDuration }} to sync."
-          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvdiskslow
-
-      # Writes are throttled from 0.6. The pressure drops after each compaction, so use the five-minute maximum.
-      - alert: RingkvWritesThrottled
-        expr: max_over_time(ringkv_write_pressure_ratio[5m]) >= 0.6
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} cannot keep up with writes (limit: {{ $labels.limit }})."
-          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvwritesthrottled
 
       # More restarts than planned work would cause. No extra delay, because the query already spans an hour.
       - alert: RingkvNodeRestarts
