@@ -62,6 +62,15 @@ groups:
           summary: A partition rejects writes, because it holds too many idempotency keys.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvidempotencylimitreached
 
+      # Thirty minutes covers planned work. Each node counts only the partitions that it leads.
+      - alert: RingkvReadOnly
+        expr: sum by (cluster, job) (ringkv_partitions_read_only) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} partitions are in read-only mode and reject writes."
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvreadonly
+
       # Data is still served, but failed nodes are not replaced. Ten minutes matches the delay before automatic repair.
       - alert: RingkvMembershipUnavailable
         expr: max by (cluster, job) (ringkv_membership_available) == 0
@@ -376,6 +385,15 @@ groups:
         expr: ringkv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: { severity: warning }
         annotations: *certificate
+
+      # Every node reports every token, until a day after its expiry. One hour skips tokens created for a short task.
+      - alert: RingkvTokenExpires
+        expr: (max by (cluster, job, token) (ringkv_token_expiry_timestamp_seconds) - time() > 0) < 7 * 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The token {{ $labels.token }} expires in {{ $value | humanizeDuration }}."
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvtokenexpires
 
       # The node keeps its previous configuration. Fifteen minutes gives whoever changed the file time to see the log.
       - alert: RingkvNodeMisconfigured

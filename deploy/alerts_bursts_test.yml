@@ -112,6 +112,8 @@ tests:
       - { series: 'ringkv_node_up{job="ringkv", node="n1"}', values: '1 0x2 1x40' }
       - { series: 'ringkv_partitions_without_leader{job="ringkv"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_partitions_under_replicated{job="ringkv"}', values: '0 1x2 0x40' }
+      - { series: 'ringkv_partitions_read_only{job="ringkv"}', values: '0 1x2 0x40' }
+      - { series: 'ringkv_token_expiry_timestamp_seconds{job="ringkv", token="revoked"}', values: '86400x3 stale' }
       - { series: 'ringkv_plan_moves{job="ringkv", stage="blocked"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_ring_epoch{job="ringkv", instance="n1"}', values: '1 2x43' }
       - { series: 'ringkv_ring_epoch{job="ringkv", instance="n2"}', values: '1x3 2x40' }
@@ -134,7 +136,7 @@ tests:
       - expr: count by (alertstate) (max_over_time(ALERTS[10m]))
         eval_time: 10m
         exp_samples:
-          - { labels: '{alertstate="pending"}', value: 20 }
+          - { labels: '{alertstate="pending"}', value: 22 }
       - expr: max_over_time(ALERTS[9m])
         eval_time: 10m
         exp_samples: []

@@ -313,3 +313,36 @@ tests:
         eval_time: 31h
         exp_samples:
           - { labels: '{cluster="new"}', value: 1 }
+
+  - name: read-only mode fires after 30 minutes, across a change of leader
+    interval: 1m
+    input_series:
+      - { series: 'ringkv_partitions_read_only{job="ringkv", instance="n1"}', values: '16x10 0x20' }
+      - { series: 'ringkv_partitions_read_only{job="ringkv", instance="n2"}', values: '0x10 16x19 0' }
+    alert_rule_test:
+      - { alertname: RingkvReadOnly, eval_time: 29m, exp_alerts: [] }
+      - alertname: RingkvReadOnly
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: ringkv }
+            exp_annotations:
+              summary: 16 partitions are in read-only mode and reject writes.
+              runbook_url: https://ringkv.example/docs/runbooks.md#ringkvreadonly
+      - { alertname: RingkvReadOnly, eval_time: 31m, exp_alerts: [] }
+
+  - name: a token fires once per cluster in its last week, and not after its expiry
+    interval: 1m
+    input_series:
+      - { series: 'ringkv_token_expiry_timestamp_seconds{job="ringkv", instance="n1", token="shop"}', values: '522000x60' }
+      - { series: 'ringkv_token_expiry_timestamp_seconds{job="ringkv", instance="n2", token="shop"}', values: '522000x60' }
+      - { series: 'ringkv_token_expiry_timestamp_seconds{job="ringkv", instance="n1", token="later"}', values: '691200x60' }
+      - { series: 'ringkv_token_expiry_timestamp_seconds{job="ringkv", instance="n1", token="expired"}', values: '1800x60' }
+    alert_rule_test:
+      - { alertname: RingkvTokenExpires, eval_time: 59m, exp_alerts: [] }
+      - alertname: RingkvTokenExpires
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: { severity: warning, job: ringkv, token: shop }
+            exp_annotations:
+              summary: The token shop expires in 6d 0h 0m 0s.
+              runbook_url: https://ringkv.example/docs/runbooks.md#ringkvtokenexpires
