@@ -5,6 +5,7 @@
 //! reissued. Each file is written under a temporary name and then renamed. Secrets are readable
 //! only by their owner.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::Write;
 use std::net::IpAddr;
@@ -45,8 +46,11 @@ const ADMIN_FINGERPRINT: &str = "admin.token.sha256";
 const KEY: &str = "node.key";
 const CERTIFICATE: &str = "node.crt";
 const NODES: &str = "nodes";
+/// The names that every node's certificate has, one per line.
+const SHARED_HOSTS: &str = "shared.hosts";
 /// Names that a node's subdirectory must not have.
-const RESERVED_NAMES: [&str; 6] = [CA_CERTIFICATES, CA_KEY, ADMIN_TOKEN, NODES, ".", ".."];
+const RESERVED_NAMES: [&str; 7] =
+    [CA_CERTIFICATES, CA_KEY, ADMIN_TOKEN, NODES, SHARED_HOSTS, ".", ".."];
 
 /// A node and its client address: `NAME=HOST[:PORT][,HOST...]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,11 +80,7 @@ impl FromStr for NodeSpec {
             port = given.parse().ok().filter(|port| *port > 0).ok_or_else(form)?;
             hosts[0] = host.trim_matches(['[', ']']).to_owned();
         }
-        let is_host = |host: &String| {
-            let legal = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
-            host.parse::<IpAddr>().is_ok() || (!host.is_empty() && host.bytes().all(legal))
-        };
-        if !hosts.iter().all(is_host) {
+        if !hosts.iter().all(|host| parse_host(host).is_ok()) {
             return Err(form());
         }
         Ok(Self { name, hosts, port })
@@ -92,6 +92,17 @@ impl std::fmt::Display for NodeSpec {
         let (first, others) = self.hosts.split_first().expect("a node has a host");
         write!(formatter, "{}={}:{}", self.name, bracketed(first), self.port)?;
         others.iter().try_for_each(|host| write!(formatter, ",{host}"))
+    }
+}
+
+/// Parses a host name or an IP address.
+pub fn parse_host(host: &str) -> Result<String, String> {
+    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+    match host.parse::<IpAddr>().is_ok() || (!host.is_empty() && host.bytes().all(is_legal)) {
+        true => Ok(host.trim_end_matches('.').to_lowercase()),
+        false => {
+            Err("expected a host name or an IP address, without a scheme or a port".to_owned())
+        }
     }
 }
 
@@ -201,6 +212,29 @@ impl Credentials {
         let selected: Vec<&NodeSpec> = nodes.iter().filter(is_selected).collect();
         selected.iter().try_for_each(|node| self.issue(node))?;
         Ok(selected.iter().map(|node| node.name.clone()).collect())
+    }
+
+    /// Returns the names that the certificates of all current and future nodes have.
+    pub fn shared_hosts(&self) -> Result<BTreeSet<String>, Failure> {
+        let path = self.root.join(SHARED_HOSTS);
+        let text = if path.exists() { self.read(SHARED_HOSTS)? } else { String::new() };
+        let parse = |host| {
+            parse_host(host)
+                .map_err(|error| Failure::usage(format!("{}: {host:?}: {error}", path.display())))
+        };
+        text.split_whitespace().map(parse).collect()
+    }
+
+    /// Changes these names, and reissues all certificates.
+    pub fn set_shared_hosts(&self, hosts: &BTreeSet<String>) -> Result<(), Failure> {
+        // Change nothing unless the CA key is usable.
+        self.sign(params("trial", OPERATOR_VALIDITY))?;
+        self.write(
+            SHARED_HOSTS,
+            hosts.iter().flat_map(|it| [it, "\n"]).collect::<String>().as_bytes(),
+            false,
+        )?;
+        self.renew(&[]).map(drop)
     }
 
     /// Creates a new CA. The old CA stays trusted, so its certificates remain valid.
@@ -331,11 +365,18 @@ impl Credentials {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let names = ["localhost", "127.0.0.1", "::1", "node.ringkv"].into_iter();
-        let names = node.hosts.iter().map(String::as_str).chain(names).map(host);
+        let shared = self.shared_hosts()?;
+        let names = node.hosts.iter().chain(&shared).map(String::as_str).chain(names).map(host);
         params.subject_alt_names = names.collect::<Result<_, _>>()?;
         params.subject_alt_names.push(uri(&format!("ringkv://node/{}", node.name))?);
         params.subject_alt_names.dedup();
-        let (certificate, key) = self.sign(params)?;
+        let (mut certificate, key) = self.sign(params)?;
+        let ca = first_certificate(&self.read(CA_CERTIFICATES)?);
+        let (subject, issuer) = subject_and_issuer(&ca)?;
+        if subject != issuer {
+            // Clients that trust only the root need the intermediate CA.
+            certificate.push_str(&ca);
+        }
         let dir = Self::at(&self.node_dir(node.name.as_str()));
         make_directory(&dir.root)?;
         dir.write(CA_CERTIFICATES, self.read(CA_CERTIFICATES)?.as_bytes(), false)?;
@@ -483,100 +524,4 @@ fn file_failure(verb: &str, path: &Path, error: &std::io::Error) -> Failure {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
-    use super::*;
-
-    fn node(text: &str) -> NodeSpec {
-        text.parse().expect("a node")
-    }
-
-    #[test]
-    fn a_node_spec_round_trips() {
-        for (text, written) in [
-            ("n1=10.0.0.1", "n1=10.0.0.1:7400"),
-            ("n1=10.0.0.1:1", "n1=10.0.0.1:1"),
-            ("n1=::1", "n1=[::1]:7400"),
-            ("n1=[::1]:9,n1.example", "n1=[::1]:9,n1.example"),
-        ] {
-            assert_eq!(node(text).to_string(), written);
-            assert_eq!(node(written), node(text));
-        }
-        for text in ["ca.key=h", "n1", "n1=", "=h", "a b=h", "n1=h:0", "n1=h:x", "n1=h/x", "n1=h,"]
-        {
-            assert!(text.parse::<NodeSpec>().is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn secrets_are_owner_only_and_existing_credentials_are_not_overwritten() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let root = directory.path().join("creds");
-        let created = Credentials::create(&root, &[node("n1=h1"), node("n2=h2")]).expect("made");
-        let mode = |path: &str| {
-            let metadata = fs::metadata(root.join(path)).expect("it is there");
-            metadata.permissions().mode() & 0o777
-        };
-        for secret in ["ca.key", "admin.token", "n1/node.key", "n2/node.key"] {
-            assert_eq!(mode(secret), 0o600, "{secret}");
-        }
-        assert_eq!([mode("."), mode("n1")], [0o700, 0o700]);
-        assert!(!root.join("n1/ca.key").exists() && !root.join("n1/admin.token").exists());
-        let before = created.ca_certificates().expect("readable");
-        let again = Credentials::create(&root, &[node("n1=h1")]).expect_err("it is there");
-        assert_eq!(again.exit, Exit::Conflict);
-        assert_eq!(created.ca_certificates().expect("readable"), before);
-        assert_eq!(created.add(node("n1=h3")).expect_err("known").exit, Exit::Conflict);
-        created.add(node("n3=h3:7500")).expect("added");
-        let endpoints: Vec<String> =
-            created.endpoints().expect("readable").iter().map(ToString::to_string).collect();
-        assert_eq!(endpoints, ["https://h1:7400", "https://h2:7400", "https://h3:7500"]);
-    }
-
-    #[test]
-    fn nodes_refer_to_a_replaced_admin_token_until_they_are_renewed() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let created =
-            Credentials::create(&directory.path().join("creds"), &[node("n1=h1"), node("n2=h2")])
-                .expect("made");
-        let outdated = || created.nodes_with_another_token().expect("readable").len();
-        assert_eq!(outdated(), 0);
-        let replacement = Token::new(rand::random(), rand::random()).reveal();
-        created.write(ADMIN_TOKEN, replacement.as_bytes(), true).expect("written");
-        assert_eq!(outdated(), 2);
-        created.renew(&[]).expect("renewed");
-        assert_eq!(outdated(), 0);
-    }
-
-    #[test]
-    fn both_cas_are_trusted_during_a_rotation() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let root = directory.path().join("creds");
-        let created = Credentials::create(&root, &[node("n1=h1")]).expect("made");
-        let count = |created: &Credentials| {
-            created.ca_certificates().expect("readable").matches(PEM_END).count()
-        };
-        let old = created.ca_certificates().expect("readable");
-        let key = fs::read(root.join(CA_KEY)).expect("readable");
-        created.add_ca().expect("added");
-        let new_key = fs::read(root.join(CA_KEY)).expect("readable");
-        fs::write(root.join(CA_KEY), key).expect("writable");
-        let error = created.renew(&[]).expect_err("the new key was not written before a crash");
-        assert!(error.to_string().contains("ca.key does not match the newest CA"), "{error}");
-        fs::write(root.join(CA_KEY), new_key).expect("writable");
-        assert_eq!(count(&created), 2);
-        assert!(created.ca_certificates().expect("readable").ends_with(&old));
-        let rejected = created.retire_old_cas().expect_err("n1 has an old certificate");
-        assert!(rejected.to_string().contains("n1"), "{rejected}");
-        assert_eq!(created.renew(&[]).expect("renewed").len(), 1);
-        created.retire_old_cas().expect("retired");
-        let error = created.retire_old_cas().expect_err("only one CA is left");
-        assert!(error.to_string().contains("no old CA to retire"), "{error}");
-        assert_eq!(count(&created), 1);
-        assert_ne!(created.ca_certificates().expect("readable"), old);
-        let of_node = fs::read_to_string(root.join("n1/ca.crt")).expect("readable");
-        assert_eq!(of_node, created.ca_certificates().expect("readable"));
-        assert!(created.for_operator().expect("made").is_some());
-    }
-}
+mod tests;

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use placement::NodeName;
 
-use crate::credentials::{Credentials, NodeSpec};
-use crate::exit::Failure;
+use crate::credentials::{Credentials, NodeSpec, parse_host};
+use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, note};
 
@@ -35,6 +35,10 @@ enum Command {
         #[arg(value_name = "NAME=HOST")]
         node: NodeSpec,
     },
+    /// Add a name, such as a load balancer's, to the certificates of all current and future nodes.
+    AddHost(HostArgs),
+    /// Remove a name that `add-host` has added.
+    RemoveHost(HostArgs),
     /// Renew node certificates, or rotate the CA.
     Renew {
         #[command(flatten)]
@@ -53,6 +57,15 @@ enum Command {
         #[arg(long = "retire-ca", alias = "retire-authority", conflicts_with = "names")]
         retire_authority: bool,
     },
+}
+
+#[derive(Debug, clap::Args)]
+struct HostArgs {
+    #[command(flatten)]
+    place: DirArg,
+    /// Host names or IP addresses.
+    #[arg(value_name = "HOST", required = true, value_delimiter = ',', value_parser = parse_host)]
+    hosts: Vec<String>,
 }
 
 /// Location of the credentials.
@@ -91,6 +104,8 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
             );
             print_endpoints(&credentials)
         }
+        Command::AddHost(args) => change_hosts(globals, args, true),
+        Command::RemoveHost(args) => change_hosts(globals, args, false),
         Command::Renew { place, names, new_authority: new_ca, retire_authority: retire_ca } => {
             let credentials = Credentials::at(&place.path(globals));
             let copy = "copy each directory to its node, which reloads it within ten seconds";
@@ -112,6 +127,26 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
             Ok(())
         }
     }
+}
+
+fn change_hosts(globals: &Globals, args: HostArgs, is_added: bool) -> Result<(), Failure> {
+    let credentials = Credentials::at(&args.place.path(globals));
+    let mut shared = credentials.shared_hosts()?;
+    for host in args.hosts {
+        if is_added {
+            shared.insert(host);
+        } else if !shared.remove(&host) {
+            return Err(Failure::new(
+                Exit::NotFound,
+                format!("{host} was not added with `add-host`: nothing was changed"),
+            ));
+        }
+    }
+    credentials.set_shared_hosts(&shared)?;
+    note(
+        "Reissued the certificates. Now copy each directory to its node, which reloads it within ten seconds.",
+    );
+    shared.iter().try_for_each(|host| output::text(&format!("{host}\n")))
 }
 
 fn print_endpoints(credentials: &Credentials) -> Result<(), Failure> {

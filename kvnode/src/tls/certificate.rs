@@ -23,6 +23,7 @@ pub enum Subject {
 pub struct Certificate {
     /// `None` if the certificate has no recognized URI.
     pub subject: Option<Subject>,
+    pub host_names: Vec<String>,
     /// The start of the validity period, in Unix seconds.
     pub not_before_s: i64,
     /// The end of the validity period, in Unix seconds.
@@ -40,6 +41,10 @@ impl Certificate {
             X509Certificate::from_der(certificate).map_err(|_malformed| InvalidCertificate)?;
         let names = parsed.subject_alternative_name().map_err(|_malformed| InvalidCertificate)?;
         let names = names.iter().flat_map(|names| &names.value.general_names);
+        let host_names = names.clone().filter_map(|name| match name {
+            GeneralName::DNSName(name) => Some((*name).to_owned()),
+            _ => None,
+        });
         let subject = names.filter_map(|name| match name {
             GeneralName::URI(uri) => subject_of(uri),
             _ => None,
@@ -47,6 +52,7 @@ impl Certificate {
         let validity = parsed.validity();
         Ok(Self {
             subject: subject.take(1).next(),
+            host_names: host_names.collect(),
             not_before_s: validity.not_before.timestamp(),
             expires_s: validity.not_after.timestamp(),
         })

@@ -64,6 +64,7 @@ struct Loaded {
     to_nodes: TlsConnector,
     first_token: Option<(AccessTokenId, [u8; 32])>,
     expires_s: i64,
+    host_names: Vec<String>,
 }
 
 /// The security of a client connection.
@@ -120,6 +121,12 @@ impl Credentials {
     #[must_use]
     pub fn is_optional(&self) -> bool {
         self.shared.is_optional
+    }
+
+    /// Returns whether the certificate is for this host name.
+    #[must_use]
+    pub fn has_host_name(&self, host: &str) -> bool {
+        self.shared.loaded.load().host_names.iter().any(|it| it.eq_ignore_ascii_case(host))
     }
 
     /// Returns the certificate's expiry time in Unix seconds.
@@ -313,6 +320,7 @@ impl Loaded {
             to_nodes: TlsConnector::from(Arc::new(to_nodes)),
             first_token,
             expires_s: certificate.expires_s,
+            host_names: certificate.host_names,
         })
     }
 }

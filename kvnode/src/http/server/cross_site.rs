@@ -70,6 +70,7 @@ fn is_allowed_host(app: &App, host: &str) -> bool {
     }
     let is_named = |name: &str| name.eq_ignore_ascii_case(host);
     app.host_names().iter().any(|name| is_named(name))
+        || app.credentials().is_some_and(|it| it.has_host_name(host))
         || app.service().view().is_some_and(|view| {
             let mut nodes = view.state.nodes.values().map(|node| &node.registration);
             nodes.any(|node| is_named(host_of(&node.client_address)))
