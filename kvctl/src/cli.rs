@@ -14,10 +14,10 @@ use tokio::runtime::Builder;
 
 use self::guesses::Correction;
 use crate::commands::{
-    backup, batch, bench, check, compact, completion, credentials, del, dev, drain, events, export,
-    get, hot, import, init, join, limit, migrate, mirror, node, plan, put, read_only, recover,
-    remove, replace, restore, reweight, rezone, ring, scan, scrub, settings, simulate, status,
-    token, txn, undo, upgrade, watch,
+    backup, batch, bench, check, compact, completion, credentials, debug, del, dev, drain, events,
+    export, get, hot, import, init, join, limit, migrate, mirror, node, plan, put, read_only,
+    recover, remove, replace, restore, reweight, rezone, ring, scan, scrub, settings, simulate,
+    status, token, txn, undo, upgrade, watch,
 };
 use crate::exit::{Exit, Failure};
 use crate::globals::{FormatArg, Globals};
@@ -55,6 +55,8 @@ pub enum Command {
     Check,
     /// Show what has happened: failures, alarms, plans and operators' commands.
     Events(events::Args),
+    /// Collect information for a bug report.
+    Debug(debug::Args),
     /// Add spare nodes to the ring, as a staged change.
     Join(join::Args),
     /// Remove live nodes from the ring, as a staged change.
@@ -165,6 +167,7 @@ impl Cli {
             Command::Ring(args) => block_on(ring::run(globals, args)),
             Command::Check => block_on(check::run(globals)),
             Command::Events(args) => block_on(events::run(globals, args)),
+            Command::Debug(args) => block_on(debug::run(globals, args)),
             Command::Join(args) => block_on(join::run(globals, args)),
             Command::Drain(args) => block_on(drain::run(globals, args)),
             Command::Remove(args) => block_on(remove::run(globals, args)),

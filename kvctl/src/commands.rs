@@ -8,6 +8,7 @@ pub mod check;
 pub mod compact;
 pub mod completion;
 pub mod credentials;
+pub mod debug;
 pub mod del;
 pub mod dev;
 pub mod drain;

@@ -7,7 +7,7 @@ use clap::Command;
 pub const GROUPS: &[(&str, &[&str])] = &[
     ("Key commands", &["get", "put", "del", "scan", "watch", "batch", "txn"]),
     ("Setup commands", &["dev", "init", "completion"]),
-    ("Monitoring commands", &["status", "check", "events", "node", "ring", "hot"]),
+    ("Monitoring commands", &["status", "check", "events", "node", "ring", "hot", "debug"]),
     (
         "Scaling commands",
         &["join", "drain", "remove", "replace", "reweight", "rezone", "plan", "migrate"],
