@@ -13,11 +13,14 @@ use metrics::counter;
 const ALARMS_MAX: usize = 64;
 /// Long enough for an alert to fire and for an operator to look. The event stays in the log.
 const NOTICE_TTL: Duration = Duration::from_secs(3600);
+/// A faulty peer keeps sending its view. A starting node may send one bad view, which needs no action.
+const BAD_VIEW_TTL: Duration = Duration::from_secs(120);
 
 /// The node's alarms. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Alarms {
     recent: Arc<Mutex<VecDeque<Alarm>>>,
+    bad_view_at: Arc<Mutex<Option<Instant>>>,
     conditions: Arc<Mutex<BTreeMap<AlarmCondition, String>>>,
     notices: Arc<Mutex<BTreeMap<(Notice, String), Instant>>>,
 }
@@ -97,7 +100,16 @@ impl Alarms {
     /// Returns the core's distinct alarms, newest last.
     #[must_use]
     pub fn list(&self) -> Vec<Alarm> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+        self.list_at(Instant::now())
+    }
+
+    fn list_at(&self, now: Instant) -> Vec<Alarm> {
+        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bad_view_at = self.bad_view_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if bad_view_at.take_if(|at| now.duration_since(*at) > BAD_VIEW_TTL).is_some() {
+            recent.retain(|it| !matches!(it, Alarm::BadView { .. }));
+        }
+        recent.iter().cloned().collect()
     }
 
     /// Clears the `UnreadableData` alarms of a replica whose corrupt data has been replaced.
@@ -166,6 +178,9 @@ impl Alarms {
     pub(crate) fn raise(&self, alarm: Alarm) {
         counter!("ringkv_alarms_total").increment(1);
         let mut last = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        if matches!(alarm, Alarm::BadView { .. }) {
+            *self.bad_view_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        }
         if last.contains(&alarm) {
             return;
         }
@@ -183,4 +198,19 @@ pub fn format_partitions(partitions: &[placement::PartitionId]) -> String {
     let named: Vec<String> = partitions.iter().take(NAMED_MAX).map(ToString::to_string).collect();
     let more = if partitions.len() > NAMED_MAX { ", ..." } else { "" };
     format!("{noun} {}{more}", named.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_bad_view_is_forgotten_but_a_forked_epoch_is_not() {
+        let (alarms, forked) =
+            (Alarms::default(), Alarm::ForkedEpoch { epoch: placement::Epoch::ZERO });
+        alarms.raise(Alarm::BadView { reason: String::new() });
+        alarms.raise(forked.clone());
+        assert_eq!(alarms.list().len(), 2);
+        assert_eq!(alarms.list_at(Instant::now() + 2 * BAD_VIEW_TTL), [forked]);
+    }
 }
