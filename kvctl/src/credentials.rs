@@ -136,6 +136,15 @@ impl Credentials {
         Self { root: root.to_owned() }
     }
 
+    /// Like [`Credentials::at`], and waits for other commands that change the directory. They could otherwise leave one
+    /// command's key beside the other's certificate. Keep the returned file open.
+    pub fn lock(root: &Path) -> (Self, Option<File>) {
+        let lock = File::open(root)
+            .ok()
+            .filter(|it| rustix::fs::flock(it, rustix::fs::FlockOperation::LockExclusive).is_ok());
+        (Self::at(root), lock)
+    }
+
     /// Creates the credentials of a new cluster. Fails if `root` is not empty.
     pub fn create(root: &Path, nodes: &[NodeSpec]) -> Result<Self, Failure> {
         if fs::read_dir(root).is_ok_and(|mut entries| entries.next().is_some()) {

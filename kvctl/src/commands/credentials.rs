@@ -96,7 +96,7 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
             print_endpoints(&credentials)
         }
         Command::Add { place, node } => {
-            let credentials = Credentials::at(&place.path(globals));
+            let (credentials, _lock) = Credentials::lock(&place.path(globals));
             credentials.add(node)?;
             note(
                 "Copy the new node's subdirectory to its server, and start the node with \
@@ -107,7 +107,7 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
         Command::AddHost(args) => change_hosts(globals, args, true),
         Command::RemoveHost(args) => change_hosts(globals, args, false),
         Command::Renew { place, names, new_authority: new_ca, retire_authority: retire_ca } => {
-            let credentials = Credentials::at(&place.path(globals));
+            let (credentials, _lock) = Credentials::lock(&place.path(globals));
             let copy = "copy each directory to its node, which reloads it within ten seconds";
             if new_ca {
                 credentials.add_ca()?;
@@ -130,7 +130,7 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
 }
 
 fn change_hosts(globals: &Globals, args: HostArgs, is_added: bool) -> Result<(), Failure> {
-    let credentials = Credentials::at(&args.place.path(globals));
+    let (credentials, _lock) = Credentials::lock(&args.place.path(globals));
     let mut shared = credentials.shared_hosts()?;
     for host in args.hosts {
         if is_added {
