@@ -379,7 +379,7 @@ impl World {
         let reports = self.reports();
         if !on || maintenance::check(view, node, &reports, &reports).is_ok() {
             let command = match on && view.level >= kvcore::Level::CHECKED_MAINTENANCE {
-                true => ClusterCommand::BeginMaintenance(node),
+                true => ClusterCommand::BeginMaintenance { node, is_exclusive: false },
                 false => ClusterCommand::SetMaintenance { node, on },
             };
             self.send_command(leader, command);

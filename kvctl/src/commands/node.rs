@@ -40,9 +40,8 @@ enum Command {
         switch: Switch,
         /// Name of the node.
         name: NodeName,
-        /// Turn maintenance mode on even if stopping the node would make partitions unavailable.
-        #[arg(long)]
-        force: bool,
+        #[command(flatten)]
+        rules: maintenance::Rules,
     },
     /// Wait until a node is up and its replicas have caught up, so that the next node can be
     /// restarted.
@@ -67,11 +66,11 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match args.command {
         Command::Ls => list(globals).await,
         Command::Show { name } => show(globals, &name).await,
-        Command::Maintenance { switch, name, force } => {
+        Command::Maintenance { switch, name, rules } => {
             maintenance::set(
                 globals,
                 MaintenanceRequest { node: name, on: switch == Switch::On },
-                force,
+                rules,
             )
             .await
         }

@@ -111,7 +111,12 @@ fn change_plans(
         ClusterCommand::RetireGroup0 { epoch } => voters::retire_group0(state, epoch),
         ClusterCommand::ChooseGroup0 { without } => voters::choose_again(state, &without),
         ClusterCommand::RaiseLevel { to, supported_by } => raise_level(state, to, &supported_by),
-        ClusterCommand::BeginMaintenance(node) => maintenance::begin(state, node),
+        ClusterCommand::BeginMaintenance { node, is_exclusive: true }
+            if state.maintenance.contains(&node) =>
+        {
+            Err(ClusterRejection::AlreadyInMaintenance { node })
+        }
+        ClusterCommand::BeginMaintenance { node, .. } => maintenance::begin(state, node),
         ClusterCommand::SetMaintenance { node, on: true } => maintenance::force(state, node),
         ClusterCommand::SetMaintenance { node, on: false } => {
             state.maintenance.remove(&node);

@@ -141,7 +141,11 @@ pub enum ClusterCommand {
         at_ms: u64,
     },
     /// Turns maintenance mode on, unless groups need the node while other nodes are in maintenance.
-    BeginMaintenance(NodeId),
+    BeginMaintenance {
+        node: NodeId,
+        /// Whether to reject a node that is already in maintenance.
+        is_exclusive: bool,
+    },
 }
 
 impl ClusterCommand {
@@ -172,7 +176,7 @@ impl ClusterCommand {
             | Self::StageAll(_)
             | Self::RaiseLevel { .. }
             | Self::SetMaintenance { .. }
-            | Self::BeginMaintenance(_)
+            | Self::BeginMaintenance { .. }
             | Self::ChooseGroup0 { .. }
             | Self::SetRateLimit { .. }
             | Self::SetUpAccess { .. }
@@ -190,7 +194,7 @@ impl ClusterCommand {
             Self::SetMaintenance { .. } | Self::ChooseGroup0 { .. } | Self::Recover { .. } => {
                 Level::REPAIRS
             }
-            Self::BeginMaintenance(_) => Level::CHECKED_MAINTENANCE,
+            Self::BeginMaintenance { .. } => Level::CHECKED_MAINTENANCE,
             Self::RecordBackup { .. } => Level::BACKUP_REPORTS,
             Self::Scrub { .. } => Level::SCRUBS,
             Self::SetRateLimit { .. }
@@ -382,6 +386,8 @@ pub enum ClusterRejection {
     TooManyTokens,
     #[error("{other} is in maintenance, and stopping {node} too would make {} unavailable", stopped(*partitions))]
     UnsafeMaintenance { node: NodeId, other: NodeId, partitions: u32 },
+    #[error("{node} is already in maintenance, so somebody else may be about to stop it")]
+    AlreadyInMaintenance { node: NodeId },
 }
 
 fn stopped(partitions: u32) -> String {

@@ -26,6 +26,8 @@ async fn only_one_zone_is_in_maintenance_at_a_time() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::default() }).await?;
     let rounds = race_two_maintenances(&cluster).await?;
     ensure!(rounds.iter().all(|it| *it == [0, 4]), "{rounds:?}");
+    ensure!(at_once(&cluster, ["node maintenance on n1 --exclusive"; 2]).await? == [0, 4]);
+    expect_all(&cluster, &[("node maintenance off n1", 0, "")]).await?;
     ensure!(
         at_once(&cluster, ["node maintenance on n1", "node maintenance on n4"]).await? == [0, 0]
     );

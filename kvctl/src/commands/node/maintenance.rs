@@ -8,14 +8,29 @@ use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format};
 
+#[derive(Debug, clap::Args)]
+pub struct Rules {
+    /// Turn maintenance mode on even if stopping the node would make partitions unavailable.
+    #[arg(long)]
+    force: bool,
+    /// Fail if the node is already in maintenance, so that two copies of a script cannot both continue.
+    #[arg(long, conflicts_with = "force")]
+    exclusive: bool,
+}
+
 pub async fn set(
     globals: &Globals,
     request: MaintenanceRequest,
-    force: bool,
+    Rules { force, exclusive }: Rules,
 ) -> Result<(), Failure> {
     let client = globals.client();
     let before = client.status().await?;
-    let path = format!("{MAINTENANCE_PATH}{}", if force { "?force=true" } else { "" });
+    let query = match (force, exclusive) {
+        (true, _) => "?force=true",
+        (_, true) => "?exclusive=true",
+        _ => "",
+    };
+    let path = format!("{MAINTENANCE_PATH}{query}");
     let response: MaintenanceAnswer = client.order(&path, &request).await?;
     warnings(&before, &request).iter().for_each(|it| output::note(&format!("warning: {it}")));
     if globals.output == Format::Json {

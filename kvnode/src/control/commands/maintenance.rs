@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use kvcore::Level;
-use kvcore::cluster::ClusterCommand;
+use kvcore::cluster::{ClusterCommand, ClusterRejection};
 use kvcore::decisions::maintenance;
 use kvcore::report::RaftRole;
 use placement::{NodeId, NodeName};
@@ -19,6 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaintenanceChange {
     On,
+    /// Like `On`, unless the node is already in maintenance.
+    ExclusiveOn,
     /// Like `On`, even if the cluster needs the node.
     ForcedOn,
     Off,
@@ -34,8 +36,8 @@ pub async fn set_maintenance(
 ) -> Result<u32, CommandError> {
     let view = current_view(service).await?;
     let (node, on) = (resolve_name(&view, name)?, change != MaintenanceChange::Off);
-    if change == MaintenanceChange::On {
-        begin(service, &view, name, deadline).await?;
+    if matches!(change, MaintenanceChange::On | MaintenanceChange::ExclusiveOn) {
+        begin(service, &view, name, change == MaintenanceChange::ExclusiveOn, deadline).await?;
     } else {
         submit(service, ClusterCommand::SetMaintenance { node, on }, deadline).await?;
     }
@@ -55,6 +57,7 @@ async fn begin(
     service: &dyn AdminService,
     view: &View,
     name: &NodeName,
+    is_exclusive: bool,
     deadline: Instant,
 ) -> Result<(), CommandError> {
     let node = resolve_name(view, name)?;
@@ -64,7 +67,12 @@ async fn begin(
     wait_until_not_needed(service, name, node).await?;
     check(&*newest_view(service).await?)?;
     if view.state.level >= Level::CHECKED_MAINTENANCE {
-        return submit(service, ClusterCommand::BeginMaintenance(node), deadline).await.map(drop);
+        return submit(service, ClusterCommand::BeginMaintenance { node, is_exclusive }, deadline)
+            .await
+            .map(drop);
+    }
+    if is_exclusive && view.state.maintenance.contains(&node) {
+        return Err(ClusterRejection::AlreadyInMaintenance { node }.into());
     }
     // Group 0 checks nothing at this level. Of two concurrent commands, at least one sees the other and withdraws.
     submit(service, ClusterCommand::SetMaintenance { node, on: true }, deadline).await?;

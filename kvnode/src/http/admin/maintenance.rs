@@ -26,6 +26,9 @@ pub struct MaintenanceParams {
     /// Turn maintenance mode on even if stopping the node would make partitions unavailable.
     #[serde(default)]
     force: bool,
+    /// Reject a node that is already in maintenance. Ignored with `force`.
+    #[serde(default)]
+    exclusive: bool,
 }
 
 /// Turn maintenance mode on or off for a node.
@@ -40,11 +43,12 @@ pub struct MaintenanceParams {
 )]
 pub async fn maintain(
     State(app): State<Arc<App>>,
-    Params(MaintenanceParams { force }): Params<MaintenanceParams>,
+    Params(MaintenanceParams { force, exclusive }): Params<MaintenanceParams>,
     Deadline(deadline): Deadline,
     Json(MaintenanceRequest { node, on }): Json<MaintenanceRequest>,
 ) -> Result<Json<MaintenanceAnswer>, ApiError> {
     let change = match (on, force) {
+        (true, false) if exclusive => MaintenanceChange::ExclusiveOn,
         (true, false) => MaintenanceChange::On,
         (true, true) => MaintenanceChange::ForcedOn,
         (false, _) => MaintenanceChange::Off,

@@ -240,9 +240,11 @@ fn cluster_rejection(rejection: &ClusterRejection, detail: &str, view: Option<&V
         ClusterRejection::UnsafeMaintenance { other, .. } => {
             let other = view.map_or_else(|| other.to_string(), |view| name_of(view, *other));
             problem(ProblemCode::Conflict).with_hint(format!(
-"finish the work on {other} and run `kvctl node maintenance off {other}`, or override this rule with --force"
-))
+                "finish the work on {other} and run `kvctl node maintenance off {other}`, or override this rule with --force"
+            ))
         }
+        ClusterRejection::AlreadyInMaintenance { .. } => problem(ProblemCode::Conflict)
+            .with_hint("`kvctl events` shows who started the maintenance"),
         ClusterRejection::LevelTooLow { .. } => {
             problem(ProblemCode::Conflict).with_hint("kvctl upgrade finish")
         }

@@ -106,7 +106,7 @@ impl Kind {
             Command::Configure(_) => &[Self::SettingsChanged],
             Command::Evict(_) => &[Self::NodeEvicted],
             Command::RaiseLevel { .. } => &[Self::UpgradeFinished],
-            Command::BeginMaintenance(_) | Command::SetMaintenance { .. } => {
+            Command::BeginMaintenance { .. } | Command::SetMaintenance { .. } => {
                 &[Self::MaintenanceOn, Self::MaintenanceOff]
             }
             Command::Recover { .. } | Command::RecoverPartitions(_) => {

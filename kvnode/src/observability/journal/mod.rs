@@ -116,7 +116,7 @@ impl Journal {
         let Some(requester) = Requester::current() else { return };
         let (mut node, mut subject) = (None, None);
         if let ClusterCommand::SetMaintenance { node: named, .. }
-        | ClusterCommand::BeginMaintenance(named)
+        | ClusterCommand::BeginMaintenance { node: named, .. }
         | ClusterCommand::Evict(named) = command
         {
             node = Some(*named);
