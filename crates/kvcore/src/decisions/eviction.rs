@@ -24,6 +24,8 @@ pub struct EvictionTimers {
     down_since: BTreeMap<NodeId, Time>,
     /// Like `down_since`, but time in maintenance does not count.
     unplanned_since: BTreeMap<NodeId, Time>,
+    /// The nodes whose whole zone was down at the last observation.
+    in_zone_outage: BTreeSet<NodeId>,
     not_before: Time,
 }
 
@@ -46,6 +48,13 @@ impl EvictionTimers {
     pub fn observe(&mut self, state: &ClusterState, age: Duration, now: Time) {
         let is_down = |node: &NodeId| age < VIEW_AGE_MAX && state.is_down(*node);
         let is_unplanned = |node: &NodeId| is_down(node) && !state.maintenance.contains(node);
+        // The nodes of a zone return one by one, so the first must not trigger the eviction of the others.
+        let in_outage =
+            state.nodes.keys().filter(|it| state.is_down(**it) && obstacle(state, **it).is_some());
+        let before = std::mem::replace(&mut self.in_zone_outage, in_outage.copied().collect());
+        for node in before.difference(&self.in_zone_outage) {
+            self.unplanned_since.remove(node);
+        }
         track(&mut self.down_since, state, now, is_down);
         track(&mut self.unplanned_since, state, now, is_unplanned);
     }
@@ -182,4 +191,32 @@ pub(crate) fn outdated_group0(
     let votes = |node: &NodeId| state.group0.iter().any(|member| member.node == *node);
     let is_unchanged = chosen.len() == state.group0.len() && chosen.iter().all(votes);
     (!is_unchanged && state.group0_former.is_empty()).then_some(excluded)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::Health;
+    use crate::cluster::tests::bootstrapped;
+
+    #[test]
+    fn the_repair_delay_starts_over_when_a_zone_begins_to_return() {
+        let (mut state, id) = (bootstrapped(&["a", "b", "c", "a", "b", "c"]), NodeId::from_u128);
+        state.level = Level::REPAIRS;
+        let (mut timers, delay) =
+            (EvictionTimers::default(), state.settings.repair_after().unwrap());
+        let mut decide = |state: &ClusterState, delays: u32| {
+            let now = Time::default() + delay * delays;
+            timers.observe(state, Duration::ZERO, now);
+            timers.decide(state, now)
+        };
+        for node in [1, 4] {
+            state.nodes.get_mut(&id(node)).unwrap().health = Health::Down;
+        }
+        assert_eq!(decide(&state, 0), Eviction::None);
+        assert!(matches!(decide(&state, 2), Eviction::Blocked(..)));
+        state.nodes.get_mut(&id(1)).unwrap().health = Health::Up;
+        assert_eq!(decide(&state, 3), Eviction::None);
+        assert_eq!(decide(&state, 4), Eviction::Due(vec![Change::Remove(id(4))]));
+    }
 }
