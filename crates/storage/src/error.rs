@@ -50,7 +50,7 @@ pub enum StorageError {
     #[error("bad value in column family {family} under key {key}")]
     Value {
         family: Family,
-        /// The key, in hexadecimal.
+        /// The key, in hexadecimal. For a record, only its partition and generation.
         key: String,
         #[source]
         source: ValueError,
@@ -65,6 +65,9 @@ impl StorageError {
 
     /// Creates the error for an invalid value under `key`.
     pub(super) fn value(family: Family, key: &[u8], source: impl Into<ValueError>) -> Self {
+        // The message ends up in alarms and bug reports, which must not contain users' keys.
+        let key =
+            key.get(..keys::DATA_PREFIX_BYTES).filter(|_| family == Family::Data).unwrap_or(key);
         Self::Value { family, key: keys::hex(key), source: source.into() }
     }
 
