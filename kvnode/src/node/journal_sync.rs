@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::identity::local::LocalNode;
 use crate::observability::journal::file::JournalFile;
-use crate::observability::journal::{Cursor, Journal, JournalPage, Kind, Line};
+use crate::observability::journal::{Cursor, Entry, Journal, JournalPage, Kind, Line};
 use crate::observability::log_once::LogOnce;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::transport::Peers;
@@ -72,8 +72,17 @@ impl JournalSync {
             .journal
             .about(&self.local.registration().name, &[Kind::NodeStarted, Kind::NodeStopping]);
         let text = concat!("node started with version ", env!("CARGO_PKG_VERSION"));
-        let line = match earlier.last().is_some_and(|it| it.is(Kind::NodeStarted)) {
-            true => Line::warn(format!("{text}, after a crash, a kill or a power loss")),
+        let has_stopped = |start: &Entry| {
+            earlier.iter().any(|it| it.is(Kind::NodeStopping) && it.follows_in_process(start))
+        };
+        let line = match earlier
+            .iter()
+            .rfind(|it| it.is(Kind::NodeStarted))
+            .is_some_and(|it| !has_stopped(it))
+        {
+            true => Line::warn(format!(
+                "{text}, probably after a crash, a kill or a power loss: no clean stop is on record"
+            )),
             false => Line::info(text),
         };
         self.journal.record(line.event(Kind::NodeStarted));
@@ -129,7 +138,9 @@ impl JournalSync {
     /// Exchanges entries with the hubs. The error explains why the journal may lack events.
     pub async fn exchange(&self) -> Result<(), String> {
         let name = &self.local.registration().name;
-        let Some(view) = self.local.view().load() else { return Ok(()) };
+        let Some(view) = self.local.view().load() else {
+            return Err(format!("{name} belongs to no cluster, so these are only its own events"));
+        };
         if !is_enabled(&view) {
             return Err(format!(
                 "until `kvctl upgrade finish`, these are only the events that {name} has seen since it started"

@@ -1,9 +1,10 @@
 //! `/v1/admin/events`: the history of the cluster.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::State;
-use kvapi::events::{ClusterEvents, EVENTS_PATH};
+use kvapi::events::{ClusterEvent, ClusterEvents, EVENTS_PATH};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -43,7 +44,24 @@ pub async fn events(
     Json(find(app.admin(), params).await)
 }
 
-pub async fn find(service: &dyn AdminService, params: EventsParams) -> ClusterEvents {
+/// Returns the newest events for the page, oldest first. A flapping node gets only a few rows.
+pub async fn timeline(service: &dyn AdminService, limit: usize) -> Vec<ClusterEvent> {
+    const REPEATS_MAX: usize = 3;
+    // The page reports unreachable nodes elsewhere.
+    let _ = service.refresh_journal().await;
+    let (entries, mut repeats) =
+        (service.journal().newest(usize::MAX, |_| true).0, BTreeMap::new());
+    let shown = entries.iter().rev().filter(|it| {
+        let count = repeats.entry((&it.kind, &it.node, it.plan, &it.subject)).or_insert(0);
+        *count += 1;
+        it.node.is_none() || *count <= REPEATS_MAX
+    });
+    let mut events: Vec<ClusterEvent> = shown.take(limit).cloned().map(Into::into).collect();
+    events.reverse();
+    events
+}
+
+async fn find(service: &dyn AdminService, params: EventsParams) -> ClusterEvents {
     let mut found = ClusterEvents::default();
     found.now_ms = service.clock_ms();
     found.incomplete = service.refresh_journal().await.err();

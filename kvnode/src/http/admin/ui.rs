@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 use webui::{Asset, Cluster, Located, Page, SCRIPT, STYLE, Selection};
 
 use super::cluster::{status_of, view_and_reports};
-use super::events::{self, EventsParams};
+use super::events;
 use crate::control::commands;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, not_initialised, reject};
@@ -195,7 +195,7 @@ async fn collect_cluster_info(app: &App) -> Result<Cluster, ApiError> {
         view_and_reports(service),
         service.hot_keys(true, deadline),
         service.recent_traffic(deadline),
-        events::find(service, EventsParams { limit: Some(EVENTS_MAX), ..EventsParams::default() }),
+        events::timeline(service, EVENTS_MAX as usize),
     );
     let (view, reports) = page_data?;
     let status = status_of(service, &view, &reports, false).await;
@@ -212,7 +212,7 @@ async fn collect_cluster_info(app: &App) -> Result<Cluster, ApiError> {
         draft: draft.map(|draft| preview::draft(&draft)),
         hot_keys: &hot_keys,
         traffic: &traffic,
-        events: &history.events,
+        events: &history,
     };
     Ok(cluster_info.cluster())
 }

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Entry;
+use super::{Entry, Origin};
 
 /// Each kind has its own limit, so that frequent events cannot push out rare ones.
 pub(super) const PER_KIND_MAX: usize = 500;
 /// The part of that limit that one node or plan can take with one subject.
 pub(super) const PER_SUBJECT_MAX: usize = 50;
+/// The part that one node can take with its reports about other nodes.
+const PER_WITNESS_MAX: usize = 150;
 /// Leaves room for the kinds of later releases.
 const KINDS_MAX: usize = 80;
 
@@ -67,6 +69,11 @@ impl Entries {
             }
             (*changed, earlier.requester) = (change, new.requester);
         } else {
+            // A node that was away sees several changes as one, and its clock may be behind.
+            let mut later = entries.iter().map(|(_, it)| it).filter(|it| it.is_duplicate_of(&new));
+            if new.origin != Origin::Witnessed && later.nth(1).is_some() {
+                return false;
+            }
             while let Some(later) = entries.iter().position(|(_, it)| it.is_duplicate_of(&new)) {
                 new.requester = new.requester.or(entries.remove(later).1.requester);
             }
@@ -105,8 +112,14 @@ fn oldest_in_excess(entries: &[(u64, Entry)], new: &Entry) -> Option<usize> {
         (&it.node, it.plan, &it.subject) == (&new.node, new.plan, &new.subject)
     };
     let has_owner = new.node.is_some() || new.plan.is_some();
-    match has_owner && entries.iter().filter(|it| is_alike(it)).count() >= PER_SUBJECT_MAX {
-        true => entries.iter().position(is_alike),
-        false => (entries.len() >= PER_KIND_MAX).then_some(0),
+    // An isolated node reports all other nodes as unreachable.
+    let is_same_witness =
+        |(_, it): &(u64, Entry)| it.origin == Origin::Witnessed && it.reporter == new.reporter;
+    if has_owner && entries.iter().filter(|it| is_alike(it)).count() >= PER_SUBJECT_MAX {
+        entries.iter().position(is_alike)
+    } else if entries.iter().filter(|it| is_same_witness(it)).count() >= PER_WITNESS_MAX {
+        entries.iter().position(is_same_witness)
+    } else {
+        (entries.len() >= PER_KIND_MAX).then_some(0)
     }
 }

@@ -59,6 +59,11 @@ impl Entry {
         self.kind == kind.name()
     }
 
+    /// Whether the process that recorded `earlier` recorded this entry later. Unlike times, IDs are immune to clock changes.
+    pub(crate) fn follows_in_process(&self, earlier: &Self) -> bool {
+        u32::try_from(self.id.wrapping_sub(earlier.id)).is_ok()
+    }
+
     pub(super) fn order(&self) -> (u64, u64) {
         (self.at_ms, self.id)
     }

@@ -97,9 +97,15 @@ impl Journal {
         let after = old.map_or(kvcore::Revision(0), |it| it.revision);
         let accepted: Vec<CommandId> = new.recent_outcomes.accepted_after(after).collect();
         let name = |node| Some(old?.nodes.get(&node)?.registration.name.as_str());
+        // If concurrent commands have changed several settings, no name is better than a wrong one.
+        let is_setting =
+            |it: &Line| matches!(it.kind, Some(Kind::SettingsChanged | Kind::RateLimitChanged));
+        let are_settings_ambiguous =
+            accepted.len() > 1 && lines.iter().filter(|it| is_setting(it)).count() > 1;
         for mut line in lines {
             let is_cause = |it: &&SubmittedCommand| {
                 accepted.contains(&it.id)
+                    && !(are_settings_ambiguous && is_setting(&line))
                     && line.kind.is_some_and(|kind| it.effects.contains(&kind))
                     && it.node.is_none_or(|node| name(node) == line.node.as_deref())
                     && it.subject.as_ref().is_none_or(|it| *it == line.subject)

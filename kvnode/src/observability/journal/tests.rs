@@ -128,3 +128,26 @@ fn the_manual_lists_every_kind() {
         assert!(manual.contains(&format!("`{}`", kind.name())), "{kind:?}");
     }
 }
+
+#[test]
+fn an_isolated_node_does_not_push_out_the_reports_of_others() {
+    let report = |node: u64, at_ms| Entry {
+        origin: Origin::Witnessed,
+        ..entry(Kind::NodeUnreachable, &format!("n{node}"), at_ms)
+    };
+    let (journal, real) = (journal(), Entry { reporter: "n2".to_owned(), ..report(3, 1) });
+    journal.merge([real.clone()]);
+    journal.merge((10_000..12_000).map(|at_ms| report(at_ms % 120, at_ms)));
+    assert_eq!(all(&journal)[0], real);
+}
+
+#[test]
+fn a_late_report_from_a_slow_clock_does_not_replace_several_events() {
+    let seen = |at_ms, after, through| Entry {
+        origin: Origin::View { after, through },
+        ..entry(Kind::MaintenanceOn, "n2", at_ms)
+    };
+    let journal = journal();
+    journal.merge([seen(10, 4, 5), seen(50, 8, 9), seen(1, 1, 20)]);
+    assert_eq!(all(&journal), [seen(10, 4, 5), seen(50, 8, 9)]);
+}

@@ -9,7 +9,7 @@ use crate::status::millis;
 use crate::status::words::{all_of, count};
 
 pub(super) fn changes(old: &ClusterState, new: &ClusterState) -> Vec<Line> {
-    let mut lines = Vec::from_iter(settings(&old.settings, &new.settings));
+    let mut lines = settings(&old.settings, &new.settings);
     rate_limits(&old.rate_limits, &new.rate_limits, &mut lines);
     maintenance(old, new, &mut lines);
     tokens(old, new, &mut lines);
@@ -22,7 +22,8 @@ pub(super) fn changes(old: &ClusterState, new: &ClusterState) -> Vec<Line> {
     if let Some(began_ms) = new.last_backup_ms.filter(|it| Some(*it) != old.last_backup_ms) {
         lines.push(
             Line::info(format!("backup completed, with the data of {}", utc(began_ms)))
-                .event(Kind::BackupCompleted),
+                .event(Kind::BackupCompleted)
+                .with_subject(began_ms),
         );
     }
     if new.scrub_requested_ms != old.scrub_requested_ms {
@@ -80,7 +81,7 @@ fn repair_delay_seconds(settings: &ClusterSettings) -> u64 {
     settings.repair_after().unwrap_or_default().as_secs()
 }
 
-fn settings(old: &ClusterSettings, new: &ClusterSettings) -> Option<Line> {
+fn settings(old: &ClusterSettings, new: &ClusterSettings) -> Vec<Line> {
     let databases = |settings: &ClusterSettings| Database::count(settings.redis_databases).into();
     let scrub_seconds =
         |settings: &ClusterSettings| settings.scrub_every().unwrap_or_default().as_secs();
@@ -95,13 +96,14 @@ fn settings(old: &ClusterSettings, new: &ClusterSettings) -> Option<Line> {
         ("membership voters", old.group0_voters().into(), new.group0_voters().into()),
     ];
     let changed = pairs.iter().filter(|(_, old, new)| old != new);
-    let changed: Vec<String> =
-        changed.map(|(name, old, new)| format!("{name} {old} -> {new}")).collect();
-    (!changed.is_empty()).then(|| {
-        Line::info(format!("settings changed: {}", changed.join(", "))).event(Kind::SettingsChanged)
-    })
+    changed
+        .map(|(name, old, new)| {
+            Line::info(format!("settings changed: {name} {old} -> {new}"))
+                .event(Kind::SettingsChanged)
+                .with_subject(format!("{name} {new}"))
+        })
+        .collect()
 }
-
 fn rate_limits(old: &RateLimits, new: &RateLimits, lines: &mut Vec<Line>) {
     let number = |number: Option<u64>| number.map_or("unlimited".to_owned(), |it| it.to_string());
     for prefix in old.keys().chain(new.keys().filter(|prefix| !old.contains_key(*prefix))) {
