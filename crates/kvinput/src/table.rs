@@ -196,7 +196,7 @@ impl Rows {
             let is_blank = |field: &[u8]| field.trim_ascii().is_empty();
             let filled = fields.iter().filter(|field| !is_blank(field)).count();
             if line < *header_line && filled > 1 && !fields[0].starts_with(b"#") {
-                if !is_dated_title(&fields) {
+                if self.dated_title.is_some() || !is_dated_title(&fields) {
                     let reason = format!("expected no data above the header on line {header_line}");
                     return Err(Error::at(line, reason));
                 }

@@ -21,7 +21,10 @@ pub(crate) fn is_dated_title(fields: &[Vec<u8>]) -> bool {
     let (dates, others): (Vec<_>, Vec<_>) =
         cells.filter(|it| !it.is_empty()).partition(|it| has_date(it));
     let is_label = |cell: &str| {
-        cell.contains(':')
+        cell.ends_with(':')
+            || cell
+                .split_once(':')
+                .is_some_and(|(hour, rest)| hour.parse::<u8>().is_ok() || rest.starts_with(' '))
             || ["date", "exported", "generated", "created", "updated", "as of"]
                 .iter()
                 .any(|it| cell.starts_with(it))
@@ -71,8 +74,15 @@ mod tests {
         ] {
             assert!(is_title(row), "{row}");
         }
-        for row in ["a,1", "host,10.1.2.3", "version,1.2.3", "a,2026", "a,b,2026-12-31", "name,May"]
-        {
+        for row in [
+            "a,1",
+            "host,10.1.2.3",
+            "version,1.2.3",
+            "a,2026",
+            "a,b,2026-12-31",
+            "name,May",
+            "user:1,alice,2026-01-05",
+        ] {
             assert!(!is_title(row), "{row}");
         }
     }
