@@ -58,7 +58,7 @@ pub struct Args {
     /// Succeed without changes if the nodes already belong to a cluster.
     #[arg(long)]
     if_needed: bool,
-    /// Skip the confirmation prompts that appear if there are fewer nodes than replicas, or seeds do not respond.
+    /// Skip the confirmation prompts that appear if there are fewer nodes than replicas, or a seed is not a peer.
     #[arg(long)]
     yes: bool,
 }
@@ -172,6 +172,11 @@ async fn confirm_despite_seeds(globals: &Globals, is_confirmed: bool) -> Result<
         "{}. If these seeds belong to a cluster, `kvctl init` creates a second, separate cluster.",
         problem.detail
     );
+    // Seeds that are merely absent must not make a script wait at a prompt.
+    if !problem.detail.contains("peer port") {
+        output::note(&format!("warning: {warning}"));
+        return Ok(());
+    }
     output::confirm_if_interactive(&warning, is_confirmed)
 }
 

@@ -75,21 +75,17 @@ impl Seeds {
             }
             return;
         };
-        let may_be_wrong_port = matches!(
-            error,
-            AddressCallError::Connect(
-                ConnectError::Protocol { .. } | ConnectError::Untrusted { .. }
-            )
-        );
-        let text = format!(
-            "{error}{}",
-            if may_be_wrong_port {
+        let advice = match error {
+            AddressCallError::Connect(ConnectError::Protocol { .. }) => {
                 " (a seed needs the peer port, not the client port)"
-            } else {
-                ""
             }
-        );
-        if (may_be_wrong_port || self.started.elapsed() > STARTUP_GRACE)
+            AddressCallError::Connect(ConnectError::Untrusted { .. }) => {
+                " (check the credentials, and that this is the peer port)"
+            }
+            _ => "",
+        };
+        let text = format!("{error}{advice}");
+        if (!advice.is_empty() || self.started.elapsed() > STARTUP_GRACE)
             && self.logged.failed(seed.clone(), &text)
         {
             tracing::warn!(%seed, "cannot use the seed: {text}");

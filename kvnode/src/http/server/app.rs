@@ -109,9 +109,16 @@ impl App {
                 "{name} is not initialised, and cannot use {which} of its seeds: {}",
                 errors.join("; ")
             );
-            problem.hint = Some(format!(
+            let advice = format!(
                 "start these seeds, or restart {name} with the peer addresses of running nodes in --seeds"
-            ));
+            );
+            // The other seeds are empty nodes, so these may be nodes that will be added later.
+            let alternative = if any_responds {
+                "; for a new cluster without them, run `kvctl init`"
+            } else {
+                ""
+            };
+            problem.hint = Some(advice + alternative);
         }
     }
 
