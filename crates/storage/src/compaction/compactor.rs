@@ -197,6 +197,10 @@ impl Compactor {
         let rewritten = (affected + BASE_LEVEL_BYTES).min(tables)
             + database.all_table_bytes(Family::Log)
             + OVERHEAD_BYTES;
+        // The survey finds the rare single value that is large enough to matter.
+        if deletions.count == 1 && rewritten > SLICE_BYTES_MIN {
+            return false;
+        }
         self.allowance.take(rewritten, freed, now)
     }
 
