@@ -1,9 +1,8 @@
 //! Buffers a partition's row changes during a turn. Each row is written to the store once, with its
 //! final value.
 
-use std::collections::HashMap;
-
 use bytes::Bytes;
+use indexmap::IndexMap;
 use placement::PartitionId;
 use serde::de::DeserializeOwned;
 
@@ -52,7 +51,8 @@ pub(crate) struct EntryChanges {
     pub touched: LockMask,
 }
 
-type Rows = HashMap<Bytes, Row>;
+/// Keeps the order of insertion, so that the sorted rows of a restore need no sorting.
+type Rows = IndexMap<Bytes, Row>;
 
 /// Why a command cannot be applied.
 #[derive(Debug)]
@@ -96,7 +96,7 @@ impl WriteOverlay {
         for (kind, key, before) in std::mem::take(&mut self.undo_log) {
             match before {
                 Some(row) => self.rows(kind).insert(key, row),
-                None => self.rows(kind).remove(&key),
+                None => self.rows(kind).swap_remove(&key),
             };
         }
         self.end_entry();
@@ -127,7 +127,7 @@ impl WriteOverlay {
         {
             if !rows.is_empty() {
                 let start = ops.len();
-                ops.extend(rows.drain().map(op(generation)));
+                ops.extend(rows.drain(..).map(op(generation)));
                 ops[start..].sort_unstable_by(|one, other| key(one).cmp(&key(other)));
             }
             rows.shrink_to(ROWS_KEPT);
