@@ -18,7 +18,7 @@ pub mod capacity;
 pub mod checker;
 pub mod churn;
 pub mod cluster;
-mod command;
+pub mod command;
 pub mod counter;
 pub mod fleet;
 pub mod history;

@@ -269,6 +269,7 @@ fn joining(count: u32, bits: u8, is_published: bool) -> Cluster {
             _ => total,
         };
         Move {
+            is_blocked: false,
             partition: diff.partition.get(),
             from: names(diff.lost.first()),
             to: names(diff.gained.first()),

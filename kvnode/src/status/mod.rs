@@ -38,7 +38,7 @@ use kvapi::{Directory, DirectoryNode, Health, LeaderHint, LocateAnswer, OwnerHin
 use kvcore::cluster::{ClusterState, NodeRecord, node_state};
 use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::survey::Survey;
-use kvcore::report::{NodeReport, RaftRole, Reports};
+use kvcore::report::{RaftRole, Reports};
 use migration::Phase;
 use placement::{
     Epoch, NodeId, NodeName, NodeState, OwnerRole, PartitionBits, Redundancy, RingSnapshot,

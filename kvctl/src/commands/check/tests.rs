@@ -4,7 +4,6 @@ use placement::{Epoch, PartitionBits, ReplicationFactor, TokenPolicy};
 use serde_json::json;
 
 use super::*;
-use kvapi::plans::{MoveStage, PlanRecord};
 
 fn ring() -> Ring {
     let rules = RingRules {

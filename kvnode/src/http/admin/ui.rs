@@ -42,7 +42,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The cluster is queried at most this often, regardless of the number of viewers.
 const CACHE_TTL: Duration = Duration::from_millis(500);
 
-const EVENTS_MAX: u32 = 60;
+const EVENTS_MAX: usize = 60;
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
@@ -195,7 +195,7 @@ async fn collect_cluster_info(app: &App) -> Result<Cluster, ApiError> {
         view_and_reports(service),
         service.hot_keys(true, deadline),
         service.recent_traffic(deadline),
-        events::timeline(service, EVENTS_MAX as usize),
+        events::timeline(service, EVENTS_MAX),
     );
     let (view, reports) = page_data?;
     let status = status_of(service, &view, &reports, false).await;
