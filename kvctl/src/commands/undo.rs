@@ -196,6 +196,12 @@ async fn confirm(
         output::note(print::why_nothing_to_do(preview, args));
         return Ok(false);
     }
+    if plan.in_doubt() > 0 {
+        output::note(&format!(
+            "The interrupted run may already have changed {} of these keys.",
+            plan.in_doubt()
+        ));
+    }
     if !plan.is_atomic()? {
         output::note("The undo is too large to be atomic, so clients will see it in progress.");
     }

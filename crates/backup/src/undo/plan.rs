@@ -183,6 +183,11 @@ impl Plan {
         self.statuses.iter().filter(|(_, status)| status.is_pending()).count() as u64
     }
 
+    /// Returns how many of the remaining changes an interrupted run may have applied.
+    pub fn in_doubt(&self) -> u64 {
+        self.statuses.iter().filter(|(_, status)| *status == Status::Sent).count() as u64
+    }
+
     /// Describes the changes that are left.
     pub fn preview(&self) -> Result<Preview, Error> {
         let mut preview = Preview::default();

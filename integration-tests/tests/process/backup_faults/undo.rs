@@ -153,6 +153,9 @@ async fn an_undo_that_dies_at_any_write_of_its_journal_is_resumed_and_reverted()
             .faulty("P", torn, after)?
             .exits(1, "resume with")
             .await?;
+        if after == 1 {
+            site.kvctl("undo --apply P --dry-run").exits(0, "may already have changed").await?;
+        }
         if after < 3 {
             ensure!(site.json("undo --apply P --yes").await?["applied"]["written"] == 1100);
         }
