@@ -20,7 +20,11 @@ const NIGHT: [&str; 16] = [
     "token night created with the admin scope [by (operator) from 127.",
     "n2: node is down",
     "settings changed: grace period in seconds 3600 -> 60 [by night ",
-    concat!("n2: node started with version ", env!("CARGO_PKG_VERSION"), ", after a crash"),
+    concat!(
+        "n2: node started with version ",
+        env!("CARGO_PKG_VERSION"),
+        ", probably after a crash"
+    ),
     "n3: alarm credentials-unusable raised",
     "n3: alarm credentials-unusable cleared",
     "read-only mode turned on [by night ",

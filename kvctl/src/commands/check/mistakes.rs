@@ -21,7 +21,7 @@ pub(super) fn add(
     let warn = |finding: Option<String>| Vec::from_iter(finding.map(|it| (Verdict::Warn, it)));
     let read_only = read_only_period(status).map(|it| format!("the cluster is read-only {it}"));
     lines.push(Line::new("writes", &warn(read_only), "not disabled"));
-    lines.push(Line::new("upgrade", &warn(unfinished_upgrade(status)), "none in progress"));
+    lines.push(Line::new("upgrade", &warn(unfinished_upgrade(status)), "none is unfinished"));
     let warnings = match warnings {
         Ok(warnings) => warnings,
         // The node is too old for these checks.

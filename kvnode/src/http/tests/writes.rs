@@ -139,7 +139,7 @@ async fn invalid_input_is_rejected_and_has_no_effect() {
         ("PUT /v1/kv/a?ttl=none", "", "a number of seconds"),
         ("PUT /v1/kv/a?ttl=", "", "a number of seconds"),
         ("PUT /v1/kv/a?tttl=5", "", "unknown field"),
-        ("POST /v1/kv/a", "", "missing field `op`"),
+        ("POST /v1/kv/a", "", "use PUT"),
         ("POST /v1/kv/a?op=fly", "", "unknown variant"),
         ("POST /v1/kv/a?op=incr&by=x", "", "invalid digit"),
         ("POST /v1/kv/a?op=incr&by=9223372036854775808", "", "number too large"),
