@@ -42,7 +42,7 @@ pub struct Args {
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let client = globals.client();
-    let now_ms = fetch(&client, "limit=0").await?.now_ms;
+    let now_ms = fetch(globals, &client, "limit=0").await?.now_ms;
     let since_ms = args.since.map_or(0, |it| it.resolve(now_ms));
     // Times are printed in whole seconds.
     let until_ms = args.until.map_or(u64::MAX, |it| it.resolve(now_ms).saturating_add(999));
@@ -51,9 +51,12 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
     let limit = args.limit.unwrap_or(if args.since.is_some() { u32::MAX } else { LIMIT_DEFAULT });
     let node = args.node.as_ref().map(|it| format!("&node={it}")).unwrap_or_default();
-    let found =
-        fetch(&client, &format!("since_ms={since_ms}&until_ms={until_ms}&limit={limit}{node}"))
-            .await?;
+    let found = fetch(
+        globals,
+        &client,
+        &format!("since_ms={since_ms}&until_ms={until_ms}&limit={limit}{node}"),
+    )
+    .await?;
     if found.omitted > 0 {
         output::note(&format!(
             "not shown: {}; use --since or --limit",
@@ -74,7 +77,11 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         .await;
     }
     if found.events.is_empty() && found.omitted == 0 {
-        output::note(&format!("no matching events; the cluster's time is {}", output::utc(now_ms)));
+        let name = args.node.map(|it| format!(" name the node {it}")).unwrap_or_default();
+        output::note(&format!(
+            "no matching events{name}; the cluster's time is {}",
+            output::utc(now_ms)
+        ));
     }
     match globals.output {
         Format::Json => output::json(&found),
@@ -82,14 +89,25 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-async fn fetch(client: &Client, query: &str) -> Result<ClusterEvents, Failure> {
-    client.ask(&format!("{EVENTS_PATH}?{query}")).await.map_err(|error| {
-        match error.problem().is_some_and(|it| it.code == ProblemCode::NoSuchRoute) {
-            true => Failure::new(Exit::Conflict, "the node keeps no history of events")
-                .with_hint("upgrade all nodes to version 0.4.0 or later"),
-            false => error.into(),
+/// During an upgrade, only some endpoints have the route.
+async fn fetch(globals: &Globals, client: &Client, query: &str) -> Result<ClusterEvents, Failure> {
+    let path = format!("{EVENTS_PATH}?{query}");
+    match client.ask(&path).await {
+        Err(error) if error.problem().is_some_and(|it| it.code == ProblemCode::NoSuchRoute) => {}
+        found => return Ok(found?),
+    }
+    for endpoint in &globals.endpoints {
+        let response = client
+            .probe(endpoint.authority(), &path)
+            .await
+            .ok()
+            .filter(|it| it.status().is_success());
+        if let Some(found) = response.and_then(|it| serde_json::from_slice(it.body()).ok()) {
+            return Ok(found);
         }
-    })
+    }
+    Err(Failure::new(Exit::Conflict, "the node keeps no history of events")
+        .with_hint("upgrade all nodes to version 0.4.0 or later"))
 }
 
 /// Outlasts outages, because that is when somebody follows the events.
@@ -101,7 +119,7 @@ async fn follow(
 ) -> Result<(), Failure> {
     let (mut printed, mut is_connected) = (BTreeSet::new(), true);
     loop {
-        match fetch(client, &format!("since_ms={since_ms}{node}")).await {
+        match fetch(globals, client, &format!("since_ms={since_ms}{node}")).await {
             Ok(ClusterEvents { events, now_ms, .. }) => {
                 let settled = events.iter().filter(|it| it.at_ms.abs_diff(now_ms) >= SETTLE_MS);
                 for event in settled.filter(|it| printed.insert((it.at_ms, it.id.clone()))) {

@@ -68,6 +68,7 @@ mod from_f6fbd81 {
     use integration_tests::cluster::{find_binary, released_binary};
 
     use super::*;
+    use crate::mistakes::operator::run_on;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn slips_in_an_upgrade_are_caught_before_the_level_is_raised() -> anyhow::Result<()> {
@@ -77,7 +78,21 @@ mod from_f6fbd81 {
         expect(&cluster, "events", 4, "upgrade all nodes").await?;
         expect_no_warning(&cluster).await?;
         for node in 0..3 {
+            expect_all(
+                &cluster,
+                &[
+                    ("node maintenance on n1 --exclusive", 0, ""),
+                    ("node maintenance on n1 --exclusive", 4, "already in maintenance"),
+                    ("node maintenance off n1", 0, ""),
+                ],
+            )
+            .await?;
             if node == 2 {
+                for _ in 0..5 {
+                    let (code, text) =
+                        run_on(&[cluster.node(2), cluster.node(0)], "events").await?;
+                    ensure!(code == 0, "{text}");
+                }
                 ensure!(at_once(&cluster, ["upgrade finish --yes"; 2]).await? == [4, 4]);
             }
             cluster.node(node).terminate(READY_DEADLINE).await?;

@@ -31,7 +31,21 @@ pub async fn set(
         _ => "",
     };
     let path = format!("{MAINTENANCE_PATH}{query}");
-    let response: MaintenanceAnswer = client.order(&path, &request).await?;
+    if exclusive && request.on && before.maintenance.contains(&request.node) {
+        let message = format!(
+            "{} is already in maintenance, so somebody else may be about to stop it",
+            request.node
+        );
+        return Err(Failure::new(Exit::Conflict, message)
+            .with_hint("`kvctl events` shows who started the maintenance"));
+    }
+    let response: MaintenanceAnswer = match client.order(&path, &request).await {
+        // Nodes before version 0.4.0 know neither parameter.
+        Err(error) if !query.is_empty() && error.problem().is_some_and(|it| it.status == 400) => {
+            client.order(MAINTENANCE_PATH, &request).await?
+        }
+        response => response?,
+    };
     warnings(&before, &request).iter().for_each(|it| output::note(&format!("warning: {it}")));
     if globals.output == Format::Json {
         return output::json(&response);
