@@ -5,6 +5,8 @@
 //! reissued. Each file is written under a temporary name and then renamed. Secrets are readable
 //! only by their owner.
 
+mod foreign_ca;
+
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::Write;
@@ -223,6 +225,11 @@ impl Credentials {
         Ok(selected.iter().map(|node| node.name.clone()).collect())
     }
 
+    /// Returns the days until the newest CA expires, if it does so before a new node certificate.
+    pub fn ca_days_left(&self) -> Option<u64> {
+        foreign_ca::days_left(&self.ca_certificates().ok()?).filter(|days| *days < NODE_DAYS)
+    }
+
     /// Returns the names that the certificates of all current and future nodes have.
     pub fn shared_hosts(&self) -> Result<BTreeSet<String>, Failure> {
         let path = self.root.join(SHARED_HOSTS);
@@ -419,11 +426,12 @@ impl Credentials {
             // This happens if `add_ca` was interrupted between its two writes.
             let message = format!("{CA_KEY} does not match the newest CA certificate");
             return Err(Failure::new(Exit::Conflict, message)
-                .with_hint("run `kvctl credentials renew --new-ca` to create a new CA"));
+                .with_hint("put that CA's key there, or run `kvctl credentials renew --new-ca` to create a new CA"));
         }
         let issuer = Issuer::from_ca_cert_pem(&certificate, ca).map_err(|it| failed(&it))?;
         let key = new_key()?;
         let signed = params.signed_by(&key, &issuer).map_err(|it| failed(&it))?;
+        foreign_ca::verify(&signed.pem(), &certificate)?;
         Ok((signed.pem(), key.serialize_pem()))
     }
 

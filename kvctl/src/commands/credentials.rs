@@ -123,6 +123,12 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
                 let names: Vec<&str> = renewed.iter().map(|name| name.as_str()).collect();
                 output::text(&format!("{}\n", names.join(" ")))?;
                 note(&format!("Renewed the certificates. Now {copy}."));
+                if let Some(days) = credentials.ca_days_left() {
+                    note(&format!(
+                        "warning: the CA expires in {}: rotate it before then",
+                        output::count(days, "day")
+                    ));
+                }
             }
             Ok(())
         }

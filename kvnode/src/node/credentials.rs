@@ -79,7 +79,7 @@ fn warn_of_expiry(credentials: &Credentials, alarms: &Alarms) {
     let left = credentials.expires_in();
     let days = left.as_secs() / (24 * 3600);
     let reason = (left < EXPIRY_WARNING).then(|| {
-        format!("this node's certificate expires in {days} days: renew it with `kvctl credentials renew`")
+        format!("this node's certificate expires in {days} days: renew it with `kvctl credentials renew`, which also warns if the CA is the cause")
     });
     if alarms.set_condition(AlarmCondition::CertificateExpiring, reason.clone())
         && let Some(reason) = reason

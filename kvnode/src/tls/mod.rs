@@ -135,7 +135,7 @@ impl Credentials {
         self.shared.loaded.load().expires_s
     }
 
-    /// Returns the time until the certificate expires, or zero if it has expired.
+    /// Returns the time until the certificate or its CA expires, or zero if it has expired.
     #[must_use]
     pub fn expires_in(&self) -> Duration {
         let left = self.shared.loaded.load().expires_s - now_s();
@@ -287,6 +287,16 @@ impl Loaded {
         let client =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let node = client.clone().build().map_err(|error| fails(&error))?;
+        node.verify_client_cert(own, intermediates, UnixTime::now()).map_err(|error| {
+            fails(&format!("other nodes would reject this node's connections, which need the usage clientAuth: {error}"))
+        })?;
+        let expiry = |it: &CertificateDer<'_>| Certificate::parse(it).ok().map(|it| it.expires_s);
+        let last_ca = ca_certs.iter().filter_map(expiry).max();
+        let expires_s = intermediates
+            .iter()
+            .filter_map(expiry)
+            .chain(last_ca)
+            .fold(certificate.expires_s, i64::min);
         let client = client.allow_unauthenticated().build().map_err(|error| fails(&error))?;
         let server = |versions: &[&'static SupportedProtocolVersion], verifier| {
             let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
@@ -319,7 +329,7 @@ impl Loaded {
             for_nodes: TlsAcceptor::from(Arc::new(for_nodes)),
             to_nodes: TlsConnector::from(Arc::new(to_nodes)),
             first_token,
-            expires_s: certificate.expires_s,
+            expires_s,
             host_names: certificate.host_names,
         })
     }

@@ -133,3 +133,16 @@ async fn a_connection_that_closes_without_a_byte_is_not_called_unencrypted() {
     let error = ca.node("n1").accept_node(stream).await.err().unwrap();
     assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof, "{error}");
 }
+
+#[test]
+fn a_certificate_for_servers_only_is_rejected() {
+    let (ca, key) = (TestCa::new(), KeyPair::generate().unwrap());
+    let (credentials, files) = (ca.node("n1"), ca.directory.path().join("n1"));
+    let mut params = CertificateParams::new(["node.ringkv".to_owned()]).unwrap();
+    params.subject_alt_names.push(SanType::URI("ringkv://node/n1".try_into().unwrap()));
+    params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
+    fs::write(files.join(CERTIFICATE), params.signed_by(&key, &ca.issuer).unwrap().pem()).unwrap();
+    fs::write(files.join(KEY), key.serialize_pem()).unwrap();
+    let error = credentials.reload().unwrap_err().to_string();
+    assert!(error.contains("clientAuth"), "{error}");
+}

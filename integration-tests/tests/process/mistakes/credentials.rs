@@ -94,7 +94,7 @@ async fn a_load_balancers_name_stays_in_renewed_and_new_certificates() -> anyhow
 async fn a_running_cluster_moves_to_a_companys_intermediate_ca() -> anyhow::Result<()> {
     let cluster = secure_cluster().await?;
     let script = "
-        ca='-x509 -newkey rsa:2048 -nodes -days 2 -addext keyUsage=critical,keyCertSign'
+        ca='-x509 -newkey rsa:2048 -nodes -days 400 -addext keyUsage=critical,keyCertSign'
         openssl req $ca -subj /CN=root -keyout root.key -out root.crt
         openssl req $ca -subj /O=Example/CN=ringkv -CA root.crt -CAkey root.key -keyout credentials/ca.key -out new.crt
         cat new.crt credentials/ca.crt > both.crt
@@ -110,5 +110,39 @@ async fn a_running_cluster_moves_to_a_companys_intermediate_ca() -> anyhow::Resu
     cluster.node(2).start()?;
     expect_no_warning(&cluster).await?;
     expect(&cluster, "token create app --view", 0, "rk_").await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unsuitable_ca_is_rejected_or_reported() -> anyhow::Result<()> {
+    let cluster =
+        Cluster::start(ClusterOptions { nodes: 1, is_secure: true, ..ClusterOptions::default() })
+            .await?;
+    let shell = |script: &str| {
+        output_of(
+            Command::new("sh")
+                .args(["-ec", script])
+                .current_dir(cluster.directory().join("credentials")),
+        )
+    };
+    let before = shell("cp ca.crt old.crt; cp ca.key old.key; cat n1/node.crt")?;
+    for (flags, code, reason) in [
+        ("-subj /DC=com/DC=example/CN=ca", 4, "repeats an attribute"),
+        (
+            "-subj /CN=ca -addext 'nameConstraints=permitted;DNS:example.com'",
+            4,
+            "nodes would reject",
+        ),
+        ("-subj /CN=ca", 0, "the CA expires in"),
+    ] {
+        ensure!(shell("cat n1/node.crt")? == before);
+        shell(&format!(
+            "openssl req -x509 -newkey rsa:2048 -nodes -days 5 -CA old.crt -CAkey old.key -keyout ca.key -out ca.crt {flags}"
+        ))?;
+        shell("cat old.crt >> ca.crt")?;
+        expect(&cluster, "credentials renew", code, reason).await?;
+    }
+    cluster.node(0).signal(Signal::HUP)?;
+    eventually(&cluster, "status", 0, "certificate-expiring").await?;
     cluster.finish()
 }
