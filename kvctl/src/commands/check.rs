@@ -81,7 +81,10 @@ pub async fn check_all(client: &Client) -> Result<(Vec<Line>, Option<String>), F
 }
 
 pub async fn run(globals: &Globals) -> Result<(), Failure> {
-    let (lines, next_step) = check_all(&globals.client()).await?;
+    let client = globals.client();
+    let (checked, endpoints) = tokio::join!(check_all(&client), mistakes::endpoints(globals));
+    let (mut lines, next_step) = checked?;
+    lines.extend(endpoints);
     let failed = lines.iter().filter(|line| line.verdict == Verdict::Fail).count();
     match globals.output {
         Format::Json => output::json(&lines)?,

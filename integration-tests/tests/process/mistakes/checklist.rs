@@ -58,6 +58,13 @@ async fn a_seed_with_the_client_port_is_named_and_init_is_not_advised() -> anyho
         ensure!(code == 0 && status.contains(&seed) && !status.contains(" init "), "{status}");
         let (code, init) = run_on(&[cluster.node(new)], "init --partitions 1").await?;
         ensure!(code == 0 && init.contains("second, separate cluster"), "{init}");
+        wait_for("a warning of `check`", READY_DEADLINE, async || {
+            let (_, check) = run_on(&[cluster.node(0), cluster.node(new)], "check")
+                .await
+                .map_err(|it| it.to_string())?;
+            check.contains("belong to different clusters").then_some(()).ok_or(check)
+        })
+        .await?;
         cluster.finish()?;
     }
     Ok(())

@@ -5,6 +5,8 @@ use kvapi::{Client, ClientError, ClusterStatus, ProblemCode};
 
 use super::{Line, Verdict, responded_suffix};
 use crate::commands::status::{read_only_period, unfinished_upgrade};
+use crate::globals::Globals;
+use crate::survey;
 
 /// The feature level from which the cluster knows its nodes' settings and its last backup.
 const REPORTS_LEVEL: u8 = 16;
@@ -54,4 +56,24 @@ pub(super) fn add(
             None => lines.push(Line { verdict: Verdict::Warn, check, detail }),
         }
     }
+}
+
+/// Warns if the endpoints belong to several clusters, as after a second `kvctl init`.
+pub(super) async fn endpoints(globals: &Globals) -> Option<Line> {
+    let addresses: Vec<String> = globals.endpoints.iter().map(ToString::to_string).collect();
+    if addresses.len() < 2 {
+        return None;
+    }
+    let mut nodes = survey::query_all(globals, &addresses)
+        .await
+        .into_iter()
+        .flatten()
+        .filter(|it| it.cluster_id.is_some());
+    let first = nodes.next()?;
+    let other = nodes.find(|it| it.cluster_id != first.cluster_id)?;
+    let detail = format!(
+        "{} and {} belong to different clusters, and only one was checked",
+        first.client_address, other.client_address
+    );
+    Some(Line::new("endpoints", &[(Verdict::Warn, detail)], ""))
 }
