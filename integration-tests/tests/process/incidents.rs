@@ -199,3 +199,21 @@ async fn metrics_show_elections_round_trips_and_watches() -> anyhow::Result<()> 
     .await?;
     cluster.finish()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outage_that_no_node_survives_has_a_start_and_an_end() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    cluster.node(1).kill()?;
+    cluster.node(2).kill()?;
+    wait_for("the outage to be saved", READY_DEADLINE, async || {
+        let saved =
+            std::fs::read_to_string(cluster.node(0).data_dir.join("EVENTS")).unwrap_or_default();
+        saved.contains("leader-lost").then_some(()).ok_or(saved)
+    })
+    .await?;
+    cluster.node(0).kill()?;
+    (0..3).try_for_each(|node| cluster.node(node).start())?;
+    let history = eventually(&cluster, "events", 0, "have a leader again").await?;
+    ensure!(history.contains("it last ran at about"), "{history}");
+    cluster.finish()
+}

@@ -81,7 +81,14 @@ pub async fn run(
     write_archive(&mut archive, &files, now_ms).map_err(unwritable)?;
     archive.persist_noclobber(&file).map_err(|it| unwritable(it.error))?;
 
-    missing.iter().for_each(|it| output::note(&format!("warning: not included: {it}")));
+    for same in failures.chunk_by(|left, right| left.1.message == right.1.message) {
+        let names: Vec<&str> = same.iter().map(|(what, _)| what.as_str()).collect();
+        output::note(&format!(
+            "warning: not included: {}: {}",
+            names.join(", "),
+            same[0].1.message
+        ));
+    }
     match globals.output {
         Format::Json => {
             output::json(&json!({"files": files.keys().collect::<Vec<_>>(), "missing": missing}))

@@ -25,6 +25,8 @@ use crate::view::View;
 const HUBS: usize = 3;
 /// A node with nothing to report fetches the events of other nodes this often.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// An idle node touches its file this often, which dates an outage that no other node survives.
+const ALIVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Bursts of events are saved and sent together.
 const PAUSE: Duration = Duration::from_millis(100);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,6 +40,8 @@ pub(super) struct JournalSync {
     local: LocalNode,
     peers: Peers,
     file: Arc<tokio::sync::Mutex<JournalFile>>,
+    /// When the previous process was last known to run.
+    last_alive_ms: Option<u64>,
     failures: LogOnce<()>,
     cursors: Arc<Mutex<BTreeMap<NodeId, HubCursors>>>,
 }
@@ -61,6 +65,7 @@ impl JournalSync {
             journal,
             local,
             peers,
+            last_alive_ms: file.saved_at_ms(),
             file: Arc::new(file.into()),
             failures: LogOnce::default(),
             cursors: Arc::default(),
@@ -72,6 +77,10 @@ impl JournalSync {
             .journal
             .about(&self.local.registration().name, &[Kind::NodeStarted, Kind::NodeStopping]);
         let text = concat!("node started with version ", env!("CARGO_PKG_VERSION"));
+        let alive = self
+            .last_alive_ms
+            .map(|it| format!(", and it last ran at about {}", kvapi::moment::utc(it)))
+            .unwrap_or_default();
         let has_stopped = |start: &Entry| {
             earlier.iter().any(|it| it.is(Kind::NodeStopping) && it.follows_in_process(start))
         };
@@ -81,7 +90,7 @@ impl JournalSync {
             .is_some_and(|it| !has_stopped(it))
         {
             true => Line::warn(format!(
-                "{text}, probably after a crash, a kill or a power loss: no clean stop is on record"
+                "{text}, probably after a crash, a kill or a power loss: no clean stop is on record{alive}"
             )),
             false => Line::info(text),
         };
@@ -93,10 +102,8 @@ impl JournalSync {
         let saving = async {
             let mut changes = self.journal.changes();
             loop {
-                match self.save().await {
-                    true => drop(changes.changed().await),
-                    false => drop(timeout(IDLE_INTERVAL, changes.changed()).await),
-                }
+                let interval = if self.save().await { ALIVE_INTERVAL } else { IDLE_INTERVAL };
+                let _ = timeout(interval, changes.changed()).await;
                 sleep(PAUSE).await;
             }
         };

@@ -396,6 +396,17 @@ fn grow(
                 .to_owned(),
         ),
         [] => None,
+        spares
+            if !is_short
+                && spares.iter().any(|spare| {
+                    view.state.ring.nodes().iter().all(|it| it.zone != spare.zone)
+                }) =>
+        {
+            Some(format!(
+                "check --zone on {}, because joining creates a zone; then `kvctl join {all} --now`",
+                all_of(spares.iter().map(|it| &it.name))
+            ))
+        }
         [node] => {
             Some(format!("{} holds no data yet: `kvctl join {} --now`", node.name, node.name))
         }

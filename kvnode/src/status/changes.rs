@@ -25,7 +25,7 @@ use super::node_report::Reporter;
 use super::plans::with_names;
 use crate::core_handle::CoreHandle;
 use crate::observability::alarms::Alarms;
-use crate::observability::journal::{Journal, Line};
+use crate::observability::journal::{Entry, Journal, Kind, Line};
 use crate::runtime::clock::next_second;
 use crate::transport::Peers;
 use crate::view::{View, ViewHandle};
@@ -93,9 +93,13 @@ impl Observer {
         let mut changes = self.view.changes();
         let mut poll = pin!(next_second());
         let name = &self.reporter.parts().local.registration().name;
+        let is_outage = |it: &Entry| it.is(Kind::LeaderLost) || it.is(Kind::LeaderRestored);
+        let (outage, _) =
+            self.journal.newest(1, |it| it.reporter == name.as_str() && is_outage(it));
         let mut logged = LoggedState {
             view: self.view.load(),
-            replicas: Replicas::new(self.core.summaries().await),
+            replicas: Replicas::new(self.core.summaries().await)
+                .after_outage(outage.iter().any(|it| it.is(Kind::LeaderLost))),
             peers: Reachability::default(),
             alarms: Vec::new(),
             raised: RaisedAlarms::after(self.journal.about(name, &RaisedAlarms::KINDS)),

@@ -61,6 +61,7 @@ async fn a_mistyped_zone_is_reported_before_and_after_the_join() -> anyhow::Resu
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     cluster.add_spare("Z-1").await?;
     eventually(&cluster, "check", 0, "WARN zones n4 is in zone Z-1, which has no member").await?;
+    eventually(&cluster, "status", 0, "next step check --zone on n4").await?;
     expect(&cluster, "join n4 --now --yes", 0, "creates zone Z-1 for n4, beside z1, z2 and z3")
         .await?;
     eventually(&cluster, "check", 0, "Z-1 and z1 count as two zones").await?;
@@ -84,6 +85,11 @@ async fn a_new_node_that_dies_is_rolled_back_and_not_joined_again() -> anyhow::R
     cluster.restart(new).await?;
     expect_all(&cluster, &[("migrate watch", 0, ""), ("migrate end-grace --yes", 0, "")]).await?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
+    ensure!(
+        !expect(&cluster, "events", 0, "roll back plan 1")
+            .await?
+            .contains("plan 1: grace period cut short")
+    );
     eventually(&cluster, "status", 0, "n4 z1 up spare").await?;
     expect_all(&cluster, &[("status", 0, "next step none"), ("get k", 0, "kept")]).await?;
     cluster.finish()

@@ -6,6 +6,7 @@
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::{Cursor, Entry, Journal};
 
@@ -36,6 +37,12 @@ impl JournalFile {
         Self { path, journal, saved: Cursor::default(), appended: None }
     }
 
+    /// Returns when [`JournalFile::save`] was last called, in Unix milliseconds.
+    pub fn saved_at_ms(&self) -> Option<u64> {
+        let modified = fs::metadata(&self.path).and_then(|it| it.modified()).ok()?;
+        modified.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok()
+    }
+
     /// Writes the changes since the last successful call.
     pub fn save(&mut self) -> io::Result<()> {
         let appended = self.appended.take().filter(|it| *it < APPENDED_MAX);
@@ -44,6 +51,9 @@ impl JournalFile {
             .page_after(appended.map_or_else(Cursor::default, |_| self.saved), usize::MAX);
         let lines = encode(&page.entries)?;
         match appended {
+            Some(_) if lines.is_empty() => {
+                File::open(&self.path)?.set_modified(SystemTime::now())?
+            }
             Some(_) => File::options().append(true).open(&self.path)?.write_all(&lines)?,
             None => self.replace(&lines)?,
         }

@@ -102,7 +102,8 @@ fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
                 false => "node has left the cluster",
             };
             let kind = if departure.is_evicted { Kind::NodeEvicted } else { Kind::NodeLeft };
-            lines.push(Line::info(text).event(kind).with_node(departure.name.as_str()));
+            let line = if departure.is_evicted { Line::warn(text) } else { Line::info(text) };
+            lines.push(line.event(kind).with_node(departure.name.as_str()));
         }
     }
 }
@@ -203,6 +204,11 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
     if new.grace_ended
         && old.is_some_and(|plan| !plan.grace_ended && !plan.is_over())
         && new.lost().next().is_none()
+        && !view
+            .state
+            .plans
+            .iter()
+            .any(|it| it.kind == PlanKind::Rollback(new.id) && epoch_of(it).is_some())
     {
         emit(
             Line::info("grace period cut short: a rollback is no longer possible")

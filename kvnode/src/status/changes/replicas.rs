@@ -40,6 +40,11 @@ impl Replicas {
         }
     }
 
+    /// Sets whether the previous process ended while partitions had no leader, so that the end of that outage is logged.
+    pub fn after_outage(self, is_leaderless_logged: bool) -> Self {
+        Self { is_leaderless_logged, ..self }
+    }
+
     /// Takes the current summaries and returns the lines that are due.
     pub fn poll(
         &mut self,
