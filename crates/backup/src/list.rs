@@ -13,9 +13,9 @@ use crate::inventory::Inventory;
 use crate::target::{Target, TargetFile};
 use crate::{Error, pins};
 
-/// The limits on the manifests that are loaded at a time.
+/// The limits on the manifests that are loaded at a time. Each load uses other threads, which keep their heaps.
 const LOADS_MAX: u64 = 8;
-const LOADED_BYTES_MAX: u64 = 8 << 20;
+const LOADED_BYTES_MAX: u64 = 1 << 20;
 
 /// A backup in a listing.
 #[derive(Debug)]

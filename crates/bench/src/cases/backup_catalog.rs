@@ -56,9 +56,10 @@ pub fn run(run: &mut Run) -> Result<()> {
         );
         anyhow::Ok(())
     };
+    // First, because the worker notices that the synthetic chunks are corrupt.
+    measure("prune", "backup prune --keep-last 1 --yes", 1024, None)?;
     // With a range for each key, the worker needs all pages of its part.
     measure("a worker's planning", "backup create --part 1/16 --range-bytes 1", 1024, None)?;
-    measure("prune", "backup prune --keep-last 1 --yes", 1024, None)?;
     for day in 2..=LISTED_BACKUPS {
         fs::copy(
             target.join("verdicts").join(&first),
