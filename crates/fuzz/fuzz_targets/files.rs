@@ -3,7 +3,7 @@
 #![no_main]
 
 #[allow(dead_code)]
-#[path = "../../../kvctl/src/credentials.rs"]
+#[path = "../../../kvctl/src/credentials/mod.rs"]
 mod credentials;
 #[allow(dead_code)]
 #[path = "../../../kvctl/src/exit.rs"]
