@@ -22,6 +22,8 @@ async fn before_bootstrap_requests_are_rejected_with_a_hint_to_run_init() -> any
     ];
     for node in cluster.nodes() {
         let mut wire = Wire::new(node.client_address());
+        // This makes the node query its seeds again, in case they have started much later.
+        send(&mut wire, &Request::get("/v1/admin/node")).await?;
         for request in &requests {
             let reply = send(&mut wire, request).await?;
             let what = format!("{} {} at {}: {reply}", request.method, request.path, node.name);

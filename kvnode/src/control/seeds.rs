@@ -50,10 +50,19 @@ impl Seeds {
 
     /// Queries all seeds, and returns the first that belongs to a cluster.
     pub async fn find_cluster(&self) -> Option<SeedInCluster> {
+        self.query(self.started.elapsed() > STARTUP_GRACE).await
+    }
+
+    /// Updates [`Seeds::last_errors`] for an operator, who also wants to know of seeds that may still be starting.
+    pub async fn refresh_errors(&self) {
+        self.query(true).await;
+    }
+
+    async fn query(&self, reports_absence: bool) -> Option<SeedInCluster> {
         let deadline = Instant::now() + TIMEOUT;
         let queries = self.addresses.iter().map(async |address| {
             let response = self.peers.call_address(address, PeerRequest::Identify, deadline).await;
-            self.note(address, response.as_ref().err());
+            self.note(address, response.as_ref().err(), reports_absence);
             match response {
                 Ok((_, PeerResponse::Identity(identity))) => {
                     Some(SeedInCluster { address: address.clone(), cluster: identity.cluster? })
@@ -66,7 +75,7 @@ impl Seeds {
         found
     }
 
-    fn note(&self, seed: &String, error: Option<&AddressCallError>) {
+    fn note(&self, seed: &String, error: Option<&AddressCallError>, reports_absence: bool) {
         let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(error) = error else {
             errors.remove(seed);
@@ -84,10 +93,11 @@ impl Seeds {
             }
             _ => "",
         };
+        if advice.is_empty() && !reports_absence {
+            return;
+        }
         let text = format!("{error}{advice}");
-        if (!advice.is_empty() || self.started.elapsed() > STARTUP_GRACE)
-            && self.logged.failed(seed.clone(), &text)
-        {
+        if self.logged.failed(seed.clone(), &text) {
             tracing::warn!(%seed, "cannot use the seed: {text}");
         }
         errors.insert(seed.clone(), text);

@@ -306,7 +306,7 @@ impl AdminService for NodeService {
             let info = self.node.info();
             if info.cluster.is_none() {
                 // `kvctl status` and `init` ask for the seeds' errors next, and a seed may have just started.
-                let _ = tokio::time::timeout(SEEDS_TIMEOUT, self.node.seeds.find_cluster()).await;
+                let _ = tokio::time::timeout(SEEDS_TIMEOUT, self.node.seeds.refresh_errors()).await;
             }
             let view = self.view();
             let report = self.node.own_report().await;
