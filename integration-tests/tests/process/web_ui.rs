@@ -27,7 +27,10 @@ async fn the_page_updates_without_a_reload() -> anyhow::Result<()> {
         location.contains(&format!("partition {}:", located.partition)),
         "{location}: {located:?}"
     );
-    kvctl_ok(&cluster, &["put", KEY, "v"]).await?;
+    let client = cluster.client();
+    for _ in 0..200 {
+        client.put(KEY.as_bytes(), "v".into(), &kvapi::PutOptions::default()).await?;
+    }
     browser.wait_for_text("#hot", KEY).await?;
 
     cluster.add_spare("z1").await?;
