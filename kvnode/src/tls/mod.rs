@@ -65,6 +65,8 @@ struct Loaded {
     first_token: Option<(AccessTokenId, [u8; 32])>,
     expires_s: i64,
     host_names: Vec<String>,
+    /// Why peers reject the certificate, if they do. A node without peers works all the same.
+    peer_rejection: Option<String>,
 }
 
 /// The security of a client connection.
@@ -91,6 +93,9 @@ impl Credentials {
         is_optional: bool,
     ) -> Result<Self, CredentialsError> {
         let loaded = Loaded::read(Contents::read(&directory)?, &directory, &node)?;
+        if let Some(reason) = &loaded.peer_rejection {
+            tracing::error!("{}: {reason}", directory.join(CERTIFICATE).display());
+        }
         let loaded = ArcSwap::from_pointee(loaded);
         Ok(Self { shared: Arc::new(Shared { directory, node, is_optional, loaded }) })
     }
@@ -112,6 +117,13 @@ impl Credentials {
         if !loaded.ca_certs.iter().any(|ca| trusted.contains(ca)) {
             let file = shared.directory.join(CA_BUNDLE);
             return Err(CredentialsError::OtherCluster { file });
+        }
+        if let (Some(reason), None) = (&loaded.peer_rejection, &shared.loaded.load().peer_rejection)
+        {
+            return Err(CredentialsError::Unusable {
+                file: shared.directory.join(CERTIFICATE),
+                reason: reason.clone(),
+            });
         }
         shared.loaded.store(Arc::new(loaded));
         Ok(true)
@@ -287,9 +299,9 @@ impl Loaded {
         let client =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let node = client.clone().build().map_err(|error| fails(&error))?;
-        node.verify_client_cert(own, intermediates, UnixTime::now()).map_err(|error| {
-            fails(&format!("other nodes would reject this node's connections, which need the usage clientAuth: {error}"))
-        })?;
+        let peer_rejection = node.verify_client_cert(own, intermediates, UnixTime::now()).err().map(|error| {
+            format!("other nodes reject connections with this certificate, which needs the usage clientAuth: {error}")
+        });
         let expiry = |it: &CertificateDer<'_>| Certificate::parse(it).ok().map(|it| it.expires_s);
         let last_ca = ca_certs.iter().filter_map(expiry).max();
         let expires_s = intermediates
@@ -331,6 +343,7 @@ impl Loaded {
             first_token,
             expires_s,
             host_names: certificate.host_names,
+            peer_rejection,
         })
     }
 }

@@ -135,7 +135,7 @@ async fn a_connection_that_closes_without_a_byte_is_not_called_unencrypted() {
 }
 
 #[test]
-fn a_certificate_for_servers_only_is_rejected() {
+fn a_certificate_for_servers_only_starts_a_node_but_does_not_replace_a_complete_one() {
     let (ca, key) = (TestCa::new(), KeyPair::generate().unwrap());
     let (credentials, files) = (ca.node("n1"), ca.directory.path().join("n1"));
     let mut params = CertificateParams::new(["node.ringkv".to_owned()]).unwrap();
@@ -145,4 +145,5 @@ fn a_certificate_for_servers_only_is_rejected() {
     fs::write(files.join(KEY), key.serialize_pem()).unwrap();
     let error = credentials.reload().unwrap_err().to_string();
     assert!(error.contains("clientAuth"), "{error}");
+    assert!(Credentials::load(files, NodeName::parse("n1").unwrap(), false).is_ok());
 }
