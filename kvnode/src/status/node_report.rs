@@ -62,6 +62,7 @@ pub(crate) struct ReporterParts {
 struct DiskUsage {
     space: Option<DiskSpace>,
     sizes: BTreeMap<PartitionId, ReplicaSize>,
+    damaged_files: Vec<String>,
 }
 
 /// The numbers of reads and writes that each replica had served at one instant.
@@ -73,7 +74,11 @@ struct Sample {
 
 impl Reporter {
     pub(crate) fn new(parts: ReporterParts) -> Self {
-        let usage = DiskUsage { space: parts.disk.space().ok(), sizes: BTreeMap::new() };
+        let usage = DiskUsage {
+            space: parts.disk.space().ok(),
+            sizes: BTreeMap::new(),
+            damaged_files: parts.database.damaged_files(),
+        };
         let disk_usage = Arc::new(ArcSwap::from_pointee(usage));
         Self {
             parts,
@@ -175,6 +180,7 @@ impl Reporter {
         self.disk_usage.store(Arc::new(DiskUsage {
             space: self.parts.disk.space().ok(),
             sizes: sizes.collect(),
+            damaged_files: self.parts.database.damaged_files(),
         }));
     }
 
@@ -290,7 +296,7 @@ impl Reporter {
     fn alarms(&self) -> Vec<AlarmReport> {
         let raised = self.parts.alarms.list();
         let mut alarms: Vec<_> = raised.iter().map(AlarmReport::from).collect();
-        let damaged = self.parts.database.damaged_files();
+        let damaged = &self.disk_usage.load().damaged_files;
         if !damaged.is_empty()
             && !raised.iter().any(|it| matches!(it, Alarm::UnreadableData { .. }))
         {
