@@ -89,6 +89,8 @@ async fn a_slow_disk_loses_its_leaderships_and_regains_them_while_idle() -> anyh
     kvctl_ok(&cluster, &["node", "maintenance", "off", "n2"]).await?;
     shim.delay("n1", Duration::ZERO)?;
     wait_leading(&cluster, true).await?;
+    let events = kvctl_ok(&cluster, &["events", "--node", "n1"]).await?;
+    ensure!(events.contains("alarm node-degraded raised: a disk sync takes"), "{events}");
     cluster.finish()
 }
 

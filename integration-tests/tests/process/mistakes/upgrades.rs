@@ -41,6 +41,7 @@ async fn only_one_zone_is_in_maintenance_at_a_time() -> anyhow::Result<()> {
             ("check", 0, "n1 (z1) is in maintenance"),
             ("node maintenance on n2 --force", 0, ""),
             ("check", 0, "partitions unavailable"),
+            ("events --node n2", 0, "maintenance was forced"),
             ("node maintenance off n2", 0, ""),
         ],
     )
@@ -59,6 +60,9 @@ async fn only_one_zone_is_in_maintenance_at_a_time() -> anyhow::Result<()> {
         ],
     )
     .await?;
+    let forced =
+        ("node maintenance on n2 --force --timeout 2s", 0, "the membership service needs n2");
+    expect_all(&cluster, &[forced, ("node maintenance off n2", 0, "")]).await?;
     tokio::try_join!(cluster.restart(0), cluster.restart(3))?;
     expect_no_warning(&cluster).await?;
     cluster.finish()

@@ -52,6 +52,9 @@ pub async fn set(
     }
     let MaintenanceRequest { node, on } = request;
     match (on, output::count(response.leaders, "partition")) {
+        (false, _) if !before.maintenance.contains(&node) => {
+            output::text(&format!("{node} is not in maintenance\n"))
+        }
         (false, _) => output::text(&format!("{node} is no longer in maintenance\n")),
         _ if response.leaders == 0 => {
             output::text(&format!("{node} is in maintenance and leads no partitions\n"))
@@ -79,6 +82,19 @@ fn warnings(
             format!("{sick} is degraded, so requests may be slow while {node} is in maintenance")
         })
         .collect();
+    let voters = &before.group0.voters;
+    let running: Vec<_> =
+        voters.iter().filter(|it| !before.availability.nodes_down.contains(it)).collect();
+    if *on
+        && running.contains(&node)
+        && running.len() < voters.len()
+        && running.len() == voters.len() / 2 + 1
+    {
+        warnings.push(format!(
+            "the membership service needs {node} for its majority, because other voters are down: while {node} is \
+             stopped, no plan or repair can run"
+        ));
+    }
     warnings.extend(match (on, before.maintenance.contains(node)) {
         (true, true) => Some(format!(
             "{node} was already in maintenance: `kvctl events --node {node}` shows who started it"

@@ -54,6 +54,11 @@ pub async fn maintain(
         (false, _) => MaintenanceChange::Off,
     };
     let leaders = commands::set_maintenance(app.admin(), &node, change, deadline).await;
+    if change == MaintenanceChange::ForcedOn && leaders.is_ok() {
+        let line = Line::warn("maintenance was forced, without the safety check")
+            .event(Kind::MaintenanceForced);
+        app.admin().journal().log(line.with_node(node.as_str()));
+    }
     Ok(Json(MaintenanceAnswer { leaders: leaders.map_err(|error| app.rejection(error))? }))
 }
 

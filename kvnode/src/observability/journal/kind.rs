@@ -45,6 +45,7 @@ kinds! {
     DiskSlow = "disk-slow",
     DiskFast = "disk-fast",
     MaintenanceOn = "maintenance-on",
+    MaintenanceForced = "maintenance-forced",
     MaintenanceOff = "maintenance-off",
     AlarmRaised = "alarm-raised",
     AlarmCleared = "alarm-cleared",
