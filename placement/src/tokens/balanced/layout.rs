@@ -13,11 +13,11 @@ pub(super) struct Layout {
     pub(super) zone_of: Vec<usize>,
     pub(super) nodes_in_zone: Vec<Vec<Node>>,
     /// For each zone, the minimum number of replicas of every partition.
-    pub(super) base: Vec<usize>,
+    base: Vec<usize>,
     /// For each zone, whether it may hold one replica more than its base.
-    pub(super) may_have_extra: Vec<bool>,
+    may_have_extra: Vec<bool>,
     /// The number of zones that hold an extra replica of each partition.
-    pub(super) extras_per_partition: usize,
+    extras_per_partition: usize,
     /// The number of replicas that each node should have.
     pub(super) quota: Vec<usize>,
     seeds: Vec<u64>,
@@ -62,13 +62,13 @@ impl Layout {
             quota: vec![0; nodes.len()],
             seeds: nodes.iter().map(|node| node_seed(node)).collect(),
         };
-        layout.set_quotas(before);
+        layout.quota = layout.shares(partitions, before);
         layout
     }
 
-    /// Computes the quotas. A node holds at most one replica of a partition, and a zone holds its
-    /// base or one more.
-    fn set_quotas(&mut self, before: &Rows) {
+    /// Divides the replicas of this many equal partitions among the nodes. A node holds at most one replica of a
+    /// partition, and a zone holds its base or one more.
+    pub(super) fn shares(&self, partitions: usize, before: &[Vec<Node>]) -> Vec<usize> {
         let mut held = vec![0; self.quota.len()];
         for node in before.iter().flatten() {
             held[*node] += 1;
@@ -78,20 +78,22 @@ impl Layout {
                 .iter()
                 .map(|&node| Claim {
                     weight: self.weights[node],
-                    cap: self.partitions,
+                    cap: partitions,
                     held: held[node],
                 })
                 .collect(),
-            floor: self.partitions * self.base[zone],
-            cap: self.partitions * (self.base[zone] + usize::from(self.may_have_extra[zone])),
+            floor: partitions * self.base[zone],
+            cap: partitions * (self.base[zone] + usize::from(self.may_have_extra[zone])),
         };
         let groups: Vec<Group> = self.nodes_in_zone.iter().enumerate().map(group).collect();
-        let shares = divide_in_groups(self.partitions * self.owners_per_partition, &groups);
+        let shares = divide_in_groups(partitions * self.owners_per_partition, &groups);
+        let mut by_node = vec![0; self.nodes()];
         for (nodes, shares) in self.nodes_in_zone.iter().zip(shares) {
             for (node, share) in nodes.iter().zip(shares) {
-                self.quota[*node] = share;
+                by_node[*node] = share;
             }
         }
+        by_node
     }
 
     /// Returns the number of primaries that each node should have: proportional to its weight, and
@@ -101,6 +103,55 @@ impl Layout {
             .map(|node| Claim { weight: self.weights[node], cap: replicas[node], held: held[node] })
             .collect();
         divide(self.partitions, &claims)
+    }
+
+    /// Returns the owners of which one must lose its replica next: a zone holds too many, or too many zones hold one
+    /// more than their base. The result is empty if the layout allows all owners.
+    pub(super) fn excess(&self, row: &[Node]) -> Vec<Node> {
+        let zones = 0..self.base.len();
+        let is_overfull = |zone: &usize| {
+            self.in_zone(row, *zone) > self.base[*zone] + usize::from(self.may_have_extra[*zone])
+        };
+        let owners = row.iter().copied();
+        if let Some(zone) = zones.clone().find(is_overfull) {
+            return owners.filter(|it| self.zone_of[*it] == zone).collect();
+        }
+        let has_too_many =
+            zones.filter(|it| self.has_extra(row, *it)).count() > self.extras_per_partition;
+        owners.filter(|it| has_too_many && self.has_extra(row, self.zone_of[*it])).collect()
+    }
+
+    /// Returns the nodes of which one must get a replica next. The result is empty if the row is complete.
+    pub(super) fn vacancies(&self, row: &[Node]) -> Vec<Node> {
+        let is_free = |node: &Node| !row.contains(node);
+        let is_open = |zone: usize| self.may_have_extra[zone] && !self.has_extra(row, zone);
+        match (0..self.base.len()).find(|it| self.in_zone(row, *it) < self.base[*it]) {
+            Some(zone) => self.nodes_in_zone[zone].iter().copied().filter(is_free).collect(),
+            None if row.len() >= self.owners_per_partition => Vec::new(),
+            None => {
+                (0..self.nodes()).filter(|it| is_free(it) && is_open(self.zone_of[*it])).collect()
+            }
+        }
+    }
+
+    /// Returns a test for the nodes that may take the replica of `source`. A replica may move to another zone only if its
+    /// own zone holds an extra replica beyond its base and the other zone does not.
+    pub(super) fn may_take_from(&self, row: &[Node], source: Node) -> impl Fn(&Node) -> bool {
+        let from = self.zone_of[source];
+        let may_leave = self.has_extra(row, from);
+        move |node| {
+            let zone = self.zone_of[*node];
+            (zone == from || (may_leave && self.may_have_extra[zone] && !self.has_extra(row, zone)))
+                && !row.contains(node)
+        }
+    }
+
+    fn in_zone(&self, row: &[Node], zone: usize) -> usize {
+        row.iter().filter(|node| self.zone_of[**node] == zone).count()
+    }
+
+    fn has_extra(&self, row: &[Node], zone: usize) -> bool {
+        self.in_zone(row, zone) > self.base[zone]
     }
 
     pub(super) fn nodes(&self) -> usize {

@@ -54,14 +54,6 @@ impl<'a> Replicas<'a> {
         }
     }
 
-    fn in_zone(&self, partition: usize, zone: usize) -> usize {
-        self.rows[partition].iter().filter(|node| self.layout.zone_of[**node] == zone).count()
-    }
-
-    fn has_extra(&self, partition: usize, zone: usize) -> bool {
-        self.in_zone(partition, zone) > self.layout.base[zone]
-    }
-
     /// Returns a node's fill level with a per-partition tie-break, so equally full nodes sort
     /// differently for each partition.
     fn fill(&self, node: Node, partition: usize) -> (Fill, u64) {
@@ -69,59 +61,30 @@ impl<'a> Replicas<'a> {
         (Fill::new(self.held[node], self.layout.quota[node], jitter), jitter)
     }
 
-    /// Drops the replicas that the layout does not allow: a zone holds too many, or too many zones
-    /// hold one more than their base. The fullest nodes lose their replicas first.
+    /// Drops the replicas that the layout does not allow, from the fullest nodes.
     fn drop_excess(&mut self, partition: usize) {
-        let layout = self.layout;
-        for zone in 0..layout.base.len() {
-            let most = layout.base[zone] + usize::from(layout.may_have_extra[zone]);
-            while self.in_zone(partition, zone) > most {
-                self.drop_fullest(partition, |node| layout.zone_of[node] == zone);
-            }
+        while let Some(node) = self
+            .layout
+            .excess(&self.rows[partition])
+            .into_iter()
+            .max_by_key(|it| self.fill(*it, partition))
+        {
+            self.rows[partition].retain(|it| *it != node);
+            self.held[node] -= 1;
         }
-        loop {
-            let zones = 0..layout.base.len();
-            let extra: Vec<bool> = zones.map(|zone| self.has_extra(partition, zone)).collect();
-            let count = extra.iter().filter(|has| **has).count();
-            if count <= layout.extras_per_partition {
-                return;
-            }
-            self.drop_fullest(partition, |node| extra[layout.zone_of[node]]);
-        }
-    }
-
-    fn drop_fullest(&mut self, partition: usize, may_drop: impl Fn(Node) -> bool) {
-        let fullest = (0..self.rows[partition].len())
-            .filter(|index| may_drop(self.rows[partition][*index]))
-            .max_by_key(|index| self.fill(self.rows[partition][*index], partition));
-        let index = fullest.expect("called only when there is an excess replica");
-        let node = self.rows[partition].remove(index);
-        self.held[node] -= 1;
     }
 
     /// Adds replicas on the emptiest nodes until the partition has all its owners.
     fn add_missing(&mut self, partition: usize) {
-        let layout = self.layout;
-        for zone in 0..layout.base.len() {
-            while self.in_zone(partition, zone) < layout.base[zone] {
-                self.add_emptiest(partition, |_, node| layout.zone_of[node] == zone);
-            }
+        while let Some(node) = self
+            .layout
+            .vacancies(&self.rows[partition])
+            .into_iter()
+            .min_by_key(|it| self.fill(*it, partition))
+        {
+            self.rows[partition].push(node);
+            self.held[node] += 1;
         }
-        while self.rows[partition].len() < layout.owners_per_partition {
-            self.add_emptiest(partition, |replicas, node| {
-                let zone = layout.zone_of[node];
-                layout.may_have_extra[zone] && !replicas.has_extra(partition, zone)
-            });
-        }
-    }
-
-    fn add_emptiest(&mut self, partition: usize, may_receive: impl Fn(&Self, Node) -> bool) {
-        let emptiest = (0..self.layout.nodes())
-            .filter(|&node| may_receive(self, node) && !self.rows[partition].contains(&node))
-            .min_by_key(|&node| self.fill(node, partition));
-        let node = emptiest.expect("the layout needs no more replicas than there are nodes");
-        self.rows[partition].push(node);
-        self.held[node] += 1;
     }
 
     fn set_reassignable(&mut self, is_allowed: impl Fn(Node, usize) -> bool) {
@@ -179,24 +142,11 @@ impl Units for Replicas<'_> {
         self.layout.quota[node]
     }
 
-    /// A replica may move to another node in its zone. It may move to another zone only if its own
-    /// zone holds an extra replica beyond its base and the other zone does not.
     fn targets(&self, partition: usize, source: Node, among: &[Node], targets: &mut Vec<Node>) {
-        let (layout, row) = (self.layout, &self.rows[partition]);
-        if !row.contains(&source) {
-            return;
+        let row = &self.rows[partition];
+        if row.contains(&source) {
+            targets.extend(among.iter().copied().filter(self.layout.may_take_from(row, source)));
         }
-        let zones_of_row = row.iter().map(|node| layout.zone_of[*node]);
-        let with_extra: Vec<usize> =
-            zones_of_row.filter(|zone| self.has_extra(partition, *zone)).collect();
-        let from = layout.zone_of[source];
-        let may_leave = with_extra.contains(&from);
-        let may_enter = |zone: usize| {
-            zone == from
-                || (may_leave && layout.may_have_extra[zone] && !with_extra.contains(&zone))
-        };
-        let may_receive = |node: &Node| may_enter(layout.zone_of[*node]) && !row.contains(node);
-        targets.extend(among.iter().copied().filter(may_receive));
     }
 
     fn are_close(&self, source: Node, target: Node) -> bool {
