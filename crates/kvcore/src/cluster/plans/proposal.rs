@@ -1,0 +1,150 @@
+//! Checks a proposal, and creates its plan.
+
+use std::sync::Arc;
+
+use migration::{Phase, Plan, PlanId, PlanKind, Stage, Step};
+use placement::{Change, NodeId, Ring, RingDiff};
+
+use super::Applied;
+use super::draft::{is_same_draft, restage_for_repair, supersede_moving};
+use super::moves::moves_of;
+use super::publish::{has_only_evicted_nodes, next_ring};
+use super::rollback::inherit_gates;
+use crate::cluster::command::{ClusterOutcome, ClusterRejection, PlanProposal};
+use crate::cluster::names::deregister_unused_replacements;
+use crate::cluster::rules::{
+    check_lost_nodes_are_down, check_nodes, check_redundancy, check_single_eviction, is_repair,
+};
+use crate::cluster::state::ClusterState;
+
+/// The number of ended plans that stay on record.
+const ENDED_PLANS_KEPT: usize = 8;
+
+/// Creates a plan from a proposal, if the base epoch and the draft have not changed since the
+/// proposal was computed.
+pub(crate) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -> Applied {
+    if proposal.base_epoch != state.epoch() {
+        let (base, epoch) = (proposal.base_epoch, state.epoch());
+        return Err(ClusterRejection::StaleEpoch { base, epoch });
+    }
+    if matches!(proposal.kind, PlanKind::Changes) && !is_same_draft(&proposal.changes, &state.draft)
+    {
+        return Err(ClusterRejection::StaleDraft);
+    }
+    let only_evicts = is_repair(&proposal.changes);
+    // An operator's plan may also only evict nodes, but `PlanKind::Repair` is always automatic.
+    let is_automatic = proposal.kind == PlanKind::Repair;
+    check_lost_nodes_are_down(state, &proposal.changes)?;
+    if is_automatic {
+        check_single_eviction(state, &proposal.changes)?;
+    }
+    check_no_plan_in_progress(state, &proposal, only_evicts)?;
+    check_nodes(state, &proposal.topology)?;
+    let illegal = |reason: String| ClusterRejection::IllegalRing { reason };
+    let target = next_ring(state, &proposal.topology, &proposal.tokens, proposal.at_ms)
+        .map_err(|error| illegal(error.to_string()))?;
+    let base = Ring::new(Arc::new(state.ring.clone()));
+    let target = Ring::new(Arc::new(target));
+    // An operator may accept fewer replicas when nodes are lost. An automatic repair must restore
+    // all replicas, except those on nodes that are already evicted.
+    let accepted_losses: Vec<Change> = proposal
+        .changes
+        .iter()
+        .filter(|it| !is_automatic || is_already_evicted(state, it))
+        .cloned()
+        .collect();
+    check_redundancy(&base, &target, &accepted_losses)?;
+    let diff = RingDiff::between(&base, &target).map_err(|error| illegal(error.to_string()))?;
+
+    let id = state.next_plan;
+    state.next_plan = PlanId(id.get() + 1);
+    let restaged = if only_evicts { supersede_moving(state, id, &proposal) } else { Vec::new() };
+    let mut plan = Plan {
+        id,
+        kind: proposal.kind,
+        changes: proposal.changes,
+        base_epoch: proposal.base_epoch,
+        digest: proposal.digest,
+        topology: proposal.topology,
+        tokens: proposal.tokens,
+        base: None,
+        copies_min: proposal.copies_min,
+        applied_at_ms: proposal.at_ms,
+        phase: Phase::Moving,
+        paused: false,
+        grace_ended: false,
+        moves: Vec::new(),
+        signals: None,
+    };
+    let lost: Vec<NodeId> = plan.lost().collect();
+    for partition in &diff.partitions {
+        plan.moves.extend(moves_of(state, partition, &lost, proposal.at_ms));
+    }
+    for mv in &mut plan.moves {
+        if mv.gain.is_some() && mv.stage == Stage::Running(Step::Pending) {
+            mv.progress.bytes_total =
+                proposal.snapshot_bytes.get(&mv.partition).copied().unwrap_or(0);
+        }
+    }
+    inherit_gates(state, &mut plan);
+    for earlier in &mut state.plans {
+        // An operator's plan ends earlier grace periods. A rollback spares the plan that it undoes:
+        // until the rollback is published, another rollback may need the old replicas.
+        earlier.grace_ended |= !is_automatic && plan.kind != PlanKind::Rollback(earlier.id);
+    }
+    let changes = plan.changes.clone();
+    match is_automatic {
+        true => restage_for_repair(state, restaged, &changes),
+        false => state.draft = restaged,
+    }
+    state.plans.push(plan);
+    deregister_unused_replacements(state, &changes);
+    prune_old_plans(state);
+    Ok(ClusterOutcome::Planned(id))
+}
+
+fn is_already_evicted(state: &ClusterState, change: &Change) -> bool {
+    change.lost().is_some_and(|node| state.is_evicted(node))
+}
+
+/// Rejects a proposal while another plan is not serving yet, unless the proposal is a repair. Also
+/// checks that a rollback undoes the current, serving plan.
+fn check_no_plan_in_progress(
+    state: &ClusterState,
+    proposal: &PlanProposal,
+    only_evicts: bool,
+) -> Result<(), ClusterRejection> {
+    for plan in &state.plans {
+        let done = plan.is_over()
+            || plan.is_serving()
+            || matches!(plan.phase, Phase::Aborted { .. })
+            || has_only_evicted_nodes(state, plan);
+        if !done && !only_evicts {
+            return Err(ClusterRejection::PlanInProgress { plan: plan.id });
+        }
+    }
+    if let PlanKind::Rollback(of) = proposal.kind {
+        let last = state.current_plan().filter(|plan| plan.id == of && plan.is_serving());
+        if last.is_none_or(|plan| plan.base.is_none()) {
+            let phase = state.plan(of).map_or("unknown", |plan| plan.phase.name()).to_owned();
+            return Err(ClusterRejection::WrongPhase { plan: of, phase });
+        }
+    }
+    Ok(())
+}
+
+/// Drops the oldest ended plans, and clears the fields that only a running plan needs from the
+/// other ended plans.
+fn prune_old_plans(state: &mut ClusterState) {
+    let ended = state.plans.iter().filter(|plan| plan.is_over()).count();
+    let mut surplus = ended.saturating_sub(ENDED_PLANS_KEPT);
+    state.plans.retain(|plan| {
+        let is_pruned = surplus > 0 && plan.is_over();
+        surplus -= usize::from(is_pruned);
+        !is_pruned
+    });
+    for plan in state.plans.iter_mut().filter(|plan| plan.is_over()) {
+        plan.tokens = Vec::new();
+        plan.base = None;
+    }
+}
