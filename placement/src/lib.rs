@@ -5,7 +5,8 @@
 //! write.
 //!
 //! Reading order: [`ids`], [`hash`], [`topology`], [`tokens`], [`snapshot`], [`ring`], [`diff`],
-//! [`plan`](mod@plan). [`balance`] measures a ring, [`availability`] computes what the live nodes
+//! [`plan`](mod@plan). [`weighting`] holds the measured load that plans can use.
+//! [`balance`] and [`skew`] measure a ring, [`availability`] computes what the live nodes
 //! can serve, [`alternatives`] has other schemes for comparison, and [`simulate`] shows how each
 //! scheme distributes a load.
 //!
@@ -33,6 +34,10 @@ pub mod diff;
 
 pub mod balance;
 
+pub mod weighting;
+
+pub mod skew;
+
 pub mod availability;
 
 pub mod plan;
@@ -51,12 +56,14 @@ pub use hash::{HashSpec, PartitionBits, key_hash, key_tag, share_tag};
 pub use ids::{Epoch, NodeId, NodeName, PartitionId, Zone};
 pub use plan::{
     AffectedPartitions, CHANGES_MAX, Change, NodeMovement, PlanRejection, PlanRules, PlanWarning,
-    ReplicaFlow, RingPlan, check_protection, plan,
+    ReplicaFlow, RingPlan, Subject, check_protection, plan, plan_weighted,
 };
 pub use ring::{NodeIndex, Owner, OwnerRole, Placement, Redundancy, Ring};
+pub use skew::Skew;
 pub use snapshot::{Checksum, RingSnapshot, SnapshotParts};
 pub use tokens::{Token, TokenPolicy, allocate};
 pub use topology::{NodeSpec, NodeState, ReplicationFactor, Topology, Weight};
+pub use weighting::{Amounts, BalanceBy, Measurements, Rebalance, Weighting};
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

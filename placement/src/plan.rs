@@ -1,7 +1,7 @@
 //! Computes the ring that staged membership changes produce, with its cost and its risks.
 //!
-//! A plan is a pure function of the current ring, the changes and the rules. The order in which the
-//! changes were staged does not matter. Equal arguments give an equal plan on every machine, so
+//! A plan is a pure function of the current ring, the changes, the rules and the frozen measurements.
+//! The order in which the changes were staged does not matter. Equal arguments give an equal plan on every machine, so
 //! [`RingPlan::digest`] identifies the plan. If two operators apply different plans to the same
 //! ring, one wins by compare-and-swap on the base epoch and the digest.
 //!
@@ -34,7 +34,8 @@ use crate::ids::{Epoch, NodeId, Zone};
 use crate::ring::{Redundancy, Ring};
 use crate::snapshot::{Checksum, RingSnapshot, SnapshotParts};
 use crate::tokens::TokenPolicy;
-use crate::topology::{NodeSpec, Weight};
+use crate::topology::{NodeSpec, ReplicationFactor, Weight};
+use crate::weighting::{Rebalance, Weighting};
 
 pub use movement::{NodeMovement, ReplicaFlow};
 pub use protection::check_protection;
@@ -90,21 +91,65 @@ pub enum Change {
         /// The new zone.
         zone: Zone,
     },
+    /// Evens out the measured load. Later plans keep using its measures. Requires feature level 16.
+    Rebalance(Rebalance),
+    /// Changes the number of replicas of every partition. Requires feature level 16.
+    ReplicationFactor {
+        /// The new number.
+        factor: ReplicationFactor,
+        /// Whether the operator accepts that a lower factor tolerates fewer failures.
+        may_lower: bool,
+    },
+}
+
+/// What a change is about. A plan has at most one change for each subject.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Subject {
+    /// A node's membership, weight or zone.
+    Node(NodeId),
+    /// The number of replicas.
+    ReplicationFactor,
+    /// The balance of the measured load.
+    Balance,
+}
+
+impl std::fmt::Display for Subject {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Node(node) => write!(f, "a change of node {node}"),
+            Self::ReplicationFactor => f.write_str("a change of the replication factor"),
+            Self::Balance => f.write_str("a rebalance"),
+        }
+    }
 }
 
 impl Change {
-    /// Returns the nodes that the change refers to: one node, or the old and the new node of a
-    /// replacement.
-    pub fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
+    /// Returns what the change is about. Only a replacement has two subjects: the old and the new node.
+    pub fn subjects(&self) -> impl Iterator<Item = Subject> + use<> {
         let (first, second) = match self {
-            Self::Join(spec) => (spec.id, None),
+            Self::Join(spec) => (Subject::Node(spec.id), None),
             Self::Drain(node)
             | Self::Remove(node)
             | Self::Reweight { node, .. }
-            | Self::Rezone { node, .. } => (*node, None),
-            Self::Replace { old, new } | Self::ReplaceLost { old, new } => (*old, Some(new.id)),
+            | Self::Rezone { node, .. } => (Subject::Node(*node), None),
+            Self::Replace { old, new } | Self::ReplaceLost { old, new } => {
+                (Subject::Node(*old), Some(Subject::Node(new.id)))
+            }
+            Self::Rebalance(_) => (Subject::Balance, None),
+            Self::ReplicationFactor { .. } => (Subject::ReplicationFactor, None),
         };
         std::iter::once(first).chain(second)
+    }
+
+    /// Returns the nodes among the change's subjects.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
+        self.subjects()
+            .filter_map(|it| if let Subject::Node(node) = it { Some(node) } else { None })
+    }
+
+    /// Returns the request if the change is a rebalance.
+    pub fn rebalance(&self) -> Option<Rebalance> {
+        if let Self::Rebalance(rebalance) = self { Some(*rebalance) } else { None }
     }
 
     /// Returns the member that the change removes as dead, if any.
@@ -115,7 +160,9 @@ impl Change {
             | Self::Drain(_)
             | Self::Replace { .. }
             | Self::Reweight { .. }
-            | Self::Rezone { .. } => None,
+            | Self::Rezone { .. }
+            | Self::Rebalance(_)
+            | Self::ReplicationFactor { .. } => None,
         }
     }
 }
@@ -134,7 +181,7 @@ pub struct PlanRules {
 pub struct RingPlan {
     /// The epoch of the ring that the plan starts from.
     pub base_epoch: Epoch,
-    /// The changes, ordered by the ID of their first node.
+    /// The changes, ordered by their first subject.
     pub changes: Vec<Change>,
     /// A preview of the next ring. The published ring differs only in its activation time, and
     /// therefore its checksum; see [`RingPlan::parts`].
@@ -174,7 +221,7 @@ impl RingPlan {
     }
 }
 
-/// Computes the plan that applies `changes` to the current ring.
+/// Computes the plan that applies `changes` to a ring that was never rebalanced.
 ///
 /// # Errors
 /// Returns a [`PlanRejection`] that names the rule that the changes violate.
@@ -183,19 +230,38 @@ pub fn plan(
     changes: &[Change],
     rules: &PlanRules,
 ) -> Result<RingPlan, PlanRejection> {
+    plan_weighted(base, changes, rules, &Weighting::default())
+}
+
+/// Computes the plan that applies `changes` to the current ring.
+///
+/// # Errors
+/// Returns a [`PlanRejection`] that names the rule that the changes violate.
+pub fn plan_weighted(
+    base: &RingSnapshot,
+    changes: &[Change],
+    rules: &PlanRules,
+    weighting: &Weighting,
+) -> Result<RingPlan, PlanRejection> {
     let staged = staging::stage(base, changes)?;
     let base_ring = Ring::new(Arc::new(base.clone()));
-    let target = Ring::new(Arc::new(target::snapshot(base, &staged, rules)?));
+    let target = Ring::new(Arc::new(target::snapshot(base, &staged, rules, weighting)?));
     check_protection(&base_ring, &target, &staged.removed)?;
 
     let diff = RingDiff::between(&base_ring, &target)
         .expect("a published ring has the same partitions as its predecessor");
+    if diff.is_empty() && staged.keeps_members_and_factor(base) {
+        return Err(PlanRejection::NothingToDo);
+    }
     let balance_before = Balance::of(&base_ring);
     let balance_after = Balance::of(&target);
     let redundancy_after = target.redundancy();
     let no_majority = protection::without_majority(&base_ring, &staged);
     let no_majority = no_majority.map(|partitions| PlanWarning::NoMajority { partitions });
-    let warnings = warning::warnings(&target, &balance_after, &redundancy_after);
+    let mut warnings = warning::warnings(&target, &balance_after, &redundancy_after);
+    if weighting.balanced_by.union(staged.rebalance.by).bytes {
+        warnings.retain(|it| !matches!(it, PlanWarning::Overloaded { .. }));
+    }
     Ok(RingPlan {
         base_epoch: base.epoch(),
         nodes: movement::by_node(&base_ring, &target, &diff),

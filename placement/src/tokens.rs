@@ -19,6 +19,8 @@ use crate::ids::NodeId;
 use crate::snapshot::RingSnapshot;
 use crate::topology::{NodeSpec, ReplicationFactor, Topology};
 
+pub(crate) use balanced::allocate_measured;
+
 /// Maximum number of tokens in a ring: enough for 7 replicas of 65536 partitions, or for 8738
 /// random vnodes on each of 120 nodes. It bounds the memory allocated for an unverified document.
 pub const TOKENS_MAX: usize = 1 << 20;

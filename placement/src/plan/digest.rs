@@ -26,6 +26,8 @@ fn put_change(bytes: &mut Vec<u8>, change: &Change) {
         Change::Reweight { .. } => 4,
         Change::ReplaceLost { .. } => 5,
         Change::Rezone { .. } => 6,
+        Change::ReplicationFactor { .. } => 7,
+        Change::Rebalance(it) => 8 + u8::from(it.by.bytes) + 2 * u8::from(it.by.requests),
     };
     bytes.push(kind);
     for node in change.nodes() {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::staging::Staged;
 use crate::diff::{PartitionDiff, RingDiff};
-use crate::ids::{NodeId, Zone};
+use crate::ids::{NodeId, PartitionId, Zone};
 use crate::ring::Ring;
 use crate::topology::NodeSpec;
 
@@ -53,7 +53,7 @@ impl NodeMovement {
 }
 
 /// The replicas that one node receives from another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaFlow {
     /// The expected source. An owner in the target's zone is preferred, then an owner that loses
     /// the replica. Any other owner may be used instead while the plan runs.
@@ -62,6 +62,8 @@ pub struct ReplicaFlow {
     pub target: NodeId,
     /// The number of replicas.
     pub copies: u32,
+    /// Their partitions.
+    pub partitions: Vec<PartitionId>,
 }
 
 /// Returns each node's gains and losses, ordered by node ID.
@@ -103,18 +105,23 @@ pub(super) fn flows(
     diff: &RingDiff,
     staged: &Staged,
 ) -> Vec<ReplicaFlow> {
-    let mut flows: BTreeMap<(NodeId, NodeId), u32> = BTreeMap::new();
+    let mut flows: BTreeMap<(NodeId, NodeId), Vec<PartitionId>> = BTreeMap::new();
     for change in &diff.partitions {
         for gained in &change.gained {
             let zone = &target.snapshot().topology().get(*gained).expect("owners are members").zone;
             if let Some(source) = source(base, change, zone, staged) {
-                *flows.entry((source, *gained)).or_default() += 1;
+                flows.entry((source, *gained)).or_default().push(change.partition);
             }
         }
     }
     flows
         .into_iter()
-        .map(|((source, target), copies)| ReplicaFlow { source, target, copies })
+        .map(|((source, target), partitions)| ReplicaFlow {
+            source,
+            target,
+            copies: partitions.len() as u32,
+            partitions,
+        })
         .collect()
 }
 

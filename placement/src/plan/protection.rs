@@ -24,7 +24,7 @@ pub(super) fn without_majority(base: &Ring, staged: &Staged) -> Option<AffectedP
 }
 
 /// Rejects a ring that lowers the redundancy or the zone coverage of any partition. Replicas on the
-/// nodes in `dead` do not count.
+/// nodes in `dead` do not count. A ring with a lower replication factor must keep what that factor allows.
 ///
 /// # Errors
 /// Returns a [`PlanRejection`] that names the lowered guarantee and the affected partitions.
@@ -37,7 +37,13 @@ pub fn check_protection(
         .partition_bits()
         .partitions()
         .map(|partition| {
-            let before = Protection::of(base, target, partition, |node| !dead.contains(&node));
+            let mut before = Protection::of(base, target, partition, |node| !dead.contains(&node));
+            let factor = target.snapshot().replication_factor();
+            if factor < base.snapshot().replication_factor() {
+                let (replicas, zones) =
+                    (before.replicas.min(factor.as_usize()), before.zones.min(factor.as_usize()));
+                before = Protection { replicas, zones, survives_zone_loss: false };
+            }
             (partition, before, Protection::of(target, target, partition, |_| true))
         })
         .collect();

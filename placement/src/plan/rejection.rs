@@ -5,14 +5,15 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::CHANGES_MAX;
+use super::{CHANGES_MAX, Subject};
 use crate::error::{PlacementError, SnapshotError};
 use crate::ids::{NodeId, NodeName, PartitionId, Zone};
+use crate::topology::ReplicationFactor;
 
 /// The rule that a plan would violate, with the details that an operator needs.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PlanRejection {
-    /// The changes leave the members and their weights unchanged.
+    /// The changes leave the ring unchanged.
     #[error("the changes have no effect")]
     NothingToDo,
     /// There are more changes than a plan allows.
@@ -84,6 +85,47 @@ pub enum PlanRejection {
         /// The partitions that would not survive the loss of some zone.
         partitions: AffectedPartitions,
     },
+    /// There are two rebalances, or two changes of the replication factor.
+    #[error("{subject} is already staged")]
+    DuplicateSubject {
+        /// What both changes are about.
+        subject: Subject,
+    },
+    /// The replication factor would be lowered without the operator's override.
+    #[error(
+        "lowering the replication factor from {from} to {to} reduces redundancy. To accept that, pass \
+         --reduce-redundancy (HTTP: ?reduce_redundancy=true)"
+    )]
+    LowerFactor {
+        /// The current factor.
+        from: ReplicationFactor,
+        /// The requested factor.
+        to: ReplicationFactor,
+    },
+    /// The replication factor would be raised above the number of nodes.
+    #[error(
+        "{factor} replicas need {factor} nodes, but the ring would have {nodes}: stage the joins first"
+    )]
+    TooFewNodes {
+        /// The number of nodes after the changes.
+        nodes: usize,
+        /// The requested factor.
+        factor: ReplicationFactor,
+    },
+    /// A plan that evicts a node has no grace period and must not wait, unlike a rebalance or a new replication factor.
+    #[error(
+        "{subject} cannot share a plan with the removal of a dead node: apply the removal by itself first"
+    )]
+    RepairFirst {
+        /// What the other change is about.
+        subject: Subject,
+    },
+    /// A rebalance was requested under the random policy.
+    #[error(
+        "a rebalance needs the token policy `balanced`, but this ring has `random`, where hashes place the partitions: \
+         change the weights of nodes instead"
+    )]
+    RandomPolicy,
     /// Token allocation failed for the resulting nodes.
     #[error("no ring can be built from these nodes")]
     Placement(#[from] PlacementError),
@@ -98,7 +140,7 @@ impl PlanRejection {
         match self {
             Self::NothingToDo => "nothing-to-do",
             Self::TooManyChanges { .. } => "too-many-changes",
-            Self::DuplicateChange { .. } => "duplicate-change",
+            Self::DuplicateChange { .. } | Self::DuplicateSubject { .. } => "duplicate-change",
             Self::UnknownNode { .. } => "unknown-node",
             Self::AlreadyMember { .. } => "already-member",
             Self::NameTaken { .. } => "name-taken",
@@ -106,6 +148,10 @@ impl PlanRejection {
             Self::Redundancy { .. } => "redundancy",
             Self::ZoneCover { .. } => "zone-cover",
             Self::ZoneLoss { .. } => "zone-loss",
+            Self::LowerFactor { .. } => "lower-factor",
+            Self::TooFewNodes { .. } => "too-few-nodes",
+            Self::RepairFirst { .. } => "repair-first",
+            Self::RandomPolicy => "token-policy",
             Self::Placement(_) => "placement",
             Self::Snapshot(_) => "snapshot",
         }

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CHANGES_MAX, Change, PlanRejection};
+use super::{CHANGES_MAX, Change, PlanRejection, Subject};
 use crate::ids::NodeId;
 use crate::snapshot::RingSnapshot;
-use crate::topology::{NodeSpec, NodeState, Topology};
+use crate::topology::{NodeSpec, NodeState, ReplicationFactor, Topology};
+use crate::weighting::{BalanceBy, Rebalance};
 
 /// Changes that are consistent with each other and with the members.
 pub(super) struct Staged {
-    /// Ordered by the ID of their first node.
+    /// Ordered by their first subject.
     pub(super) changes: Vec<Change>,
     /// The members after the changes.
     pub(super) topology: Topology,
@@ -17,6 +18,16 @@ pub(super) struct Staged {
     pub(super) removed: BTreeSet<NodeId>,
     /// Maps each replaced node to the node that takes its tokens.
     pub(super) replacements: BTreeMap<NodeId, NodeId>,
+    /// The replication factor after the changes.
+    pub(super) factor: ReplicationFactor,
+    /// Has no measures unless a rebalance is staged.
+    pub(super) rebalance: Rebalance,
+}
+
+impl Staged {
+    pub(super) fn keeps_members_and_factor(&self, ring: &RingSnapshot) -> bool {
+        self.topology == *ring.topology() && self.factor == ring.replication_factor()
+    }
 }
 
 /// Validates the changes individually and against each other, and applies them to the members.
@@ -25,7 +36,7 @@ pub(super) fn stage(base: &RingSnapshot, changes: &[Change]) -> Result<Staged, P
         return Err(PlanRejection::TooManyChanges { count: changes.len() });
     }
     let mut changes = changes.to_vec();
-    changes.sort_by_key(|change| change.nodes().next());
+    changes.sort_by_key(|change| change.subjects().next());
     check_no_duplicates(&changes)?;
 
     let members = base.topology();
@@ -33,6 +44,7 @@ pub(super) fn stage(base: &RingSnapshot, changes: &[Change]) -> Result<Staged, P
         members.nodes().iter().map(|node| (node.id, node.clone())).collect();
     let mut removed = BTreeSet::new();
     let mut replacements = BTreeMap::new();
+    let (mut factor, mut rebalance) = (base.replication_factor(), Rebalance::default());
     for change in &changes {
         match change {
             Change::Join(new) => {
@@ -63,27 +75,40 @@ pub(super) fn stage(base: &RingSnapshot, changes: &[Change]) -> Result<Staged, P
                     nodes.get_mut(node).ok_or(PlanRejection::UnknownNode { node: *node })?;
                 member.zone = zone.clone();
             }
+            Change::Rebalance(requested) => rebalance = *requested,
+            Change::ReplicationFactor { factor: to, may_lower: false } if *to < factor => {
+                return Err(PlanRejection::LowerFactor { from: factor, to: *to });
+            }
+            Change::ReplicationFactor { factor: to, may_lower: _ } => factor = *to,
         }
     }
     check_names(members, &changes)?;
+    let without_node =
+        changes.iter().flat_map(Change::subjects).find(|it| !matches!(it, Subject::Node(_)));
+    if let Some(subject) = without_node.filter(|_| !removed.is_empty()) {
+        return Err(PlanRejection::RepairFirst { subject });
+    }
     if nodes.is_empty() {
         return Err(PlanRejection::NoNodesLeft);
     }
     let topology = Topology::new(nodes.into_values().collect())?;
-    if topology == *members {
+    if factor > base.replication_factor() && factor.as_usize() > topology.len() {
+        return Err(PlanRejection::TooFewNodes { nodes: topology.len(), factor });
+    }
+    let staged = Staged { changes, topology, removed, replacements, factor, rebalance };
+    if staged.keeps_members_and_factor(base) && rebalance.by == BalanceBy::COUNT {
         return Err(PlanRejection::NothingToDo);
     }
-    Ok(Staged { changes, topology, removed, replacements })
+    Ok(staged)
 }
 
 fn check_no_duplicates(changes: &[Change]) -> Result<(), PlanRejection> {
     let mut seen = BTreeSet::new();
-    for node in changes.iter().flat_map(Change::nodes) {
-        if !seen.insert(node) {
-            return Err(PlanRejection::DuplicateChange { node });
-        }
+    match changes.iter().flat_map(Change::subjects).find(|it| !seen.insert(*it)) {
+        Some(Subject::Node(node)) => Err(PlanRejection::DuplicateChange { node }),
+        Some(subject) => Err(PlanRejection::DuplicateSubject { subject }),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 fn check_is_new(members: &Topology, new: &NodeSpec) -> Result<(), PlanRejection> {
@@ -113,7 +138,9 @@ fn check_names(members: &Topology, changes: &[Change]) -> Result<(), PlanRejecti
             Change::Drain(_)
             | Change::Remove(_)
             | Change::Reweight { .. }
-            | Change::Rezone { .. } => continue,
+            | Change::Rezone { .. }
+            | Change::Rebalance(_)
+            | Change::ReplicationFactor { .. } => continue,
         };
         let holder = holders.insert(&new.name, new.id);
         if let Some(holder) = holder.filter(|holder| Some(*holder) != replaced) {

@@ -7,22 +7,36 @@ use super::staging::Staged;
 use super::{PlanRejection, PlanRules};
 use crate::ids::NodeId;
 use crate::snapshot::{RingSnapshot, SnapshotParts};
-use crate::tokens::{Token, TokenPolicy, allocate};
+use crate::tokens::{Token, TokenPolicy, allocate, allocate_measured};
 use crate::topology::{NodeSpec, Topology};
+use crate::weighting::{BalanceBy, Weighting};
 
 /// Returns a preview of the next ring, with an activation time of 0.
 pub(super) fn snapshot(
     base: &RingSnapshot,
     staged: &Staged,
     rules: &PlanRules,
+    weighting: &Weighting,
 ) -> Result<RingSnapshot, PlanRejection> {
     let inherited = inherit(base, staged)?;
-    let tokens = if staged.topology == *inherited.topology() {
-        inherited.tokens().collect()
-    } else {
-        allocate_tokens(&inherited, staged, rules)?
+    let nodes: Vec<&NodeSpec> =
+        staged.topology.nodes().iter().filter(|it| it.state.receives_tokens()).collect();
+    let tokens =
+        if staged.keeps_members_and_factor(&inherited) && staged.rebalance.by == BalanceBy::COUNT {
+            inherited.tokens().collect()
+        } else if weighting.balanced_by.union(staged.rebalance.by) == BalanceBy::COUNT
+            || nodes.is_empty()
+        {
+            allocate_tokens(&inherited, staged, rules)?
+        } else if rules.policy == TokenPolicy::Balanced {
+            allocate_measured(&nodes, staged.factor, &inherited, weighting, staged.rebalance)
+        } else {
+            return Err(PlanRejection::RandomPolicy);
+        };
+    let parts = SnapshotParts {
+        replication_factor: staged.factor,
+        ..parts(base, staged.topology.clone(), tokens)
     };
-    let parts = parts(base, staged.topology.clone(), tokens);
     Ok(RingSnapshot::publish(parts, Some(base))?)
 }
 
@@ -51,7 +65,7 @@ fn allocate_tokens(
     let tokens = allocate(
         &staged.topology,
         inherited.partition_bits(),
-        inherited.replication_factor(),
+        staged.factor,
         rules.vnodes_per_node,
         Some(inherited),
         rules.policy,

@@ -1,7 +1,9 @@
 //! Tests plans: their rejections, resulting rings and warnings.
 
+mod factor;
 mod min_moves;
 mod properties;
+mod rebalance;
 mod rejections;
 mod shares;
 mod targets;

@@ -161,7 +161,7 @@ pub(super) fn warnings(
         warnings.push(PlanWarning::OneZone { zone });
         return with_overloaded(warnings, balance, &[]);
     }
-    if redundancy.fewer_zones_than_replicas {
+    if redundancy.needs_more_zones() {
         let zones = redundancy.zones_total;
         warnings.push(PlanWarning::FewerZonesThanReplicas { zones, replicas });
     }

@@ -1,5 +1,7 @@
 //! The fault tolerance of a ring's replica placement.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::Ring;
@@ -29,6 +31,11 @@ pub struct Redundancy {
 }
 
 impl Redundancy {
+    /// Returns whether another zone is needed to survive the loss of one. Five replicas in three zones need none.
+    pub fn needs_more_zones(&self) -> bool {
+        self.fewer_zones_than_replicas && !self.survives_zone_loss
+    }
+
     pub(super) fn of(ring: &Ring) -> Self {
         let owners = ring.owners_per_partition();
         let majority = owners / 2 + 1;
@@ -77,4 +84,24 @@ fn owners_in_fullest_zone(ring: &Ring, partition: PartitionId) -> usize {
         owners.iter().filter(|other| ring.node(**other).zone == *zone).count()
     };
     owners.iter().map(|index| in_zone_of(*index)).max().unwrap_or(0)
+}
+
+impl Ring {
+    /// Returns the number of pairs of nodes whose failure leaves some partition without a majority, and the number of all pairs.
+    pub fn fatal_pairs(&self) -> (usize, usize) {
+        let pairs = |nodes: usize| nodes * nodes.saturating_sub(1) / 2;
+        let rows = self.partition_bits().partitions().map(|it| self.owners(it));
+        let (nodes, failures_tolerated) =
+            (self.nodes().len(), self.owners_per_partition().saturating_sub(1) / 2);
+        let fatal = match failures_tolerated {
+            0 => pairs(nodes) - pairs(nodes - BTreeSet::from_iter(rows.flatten()).len()),
+            1 => {
+                let sharing = rows
+                    .flat_map(|row| row.iter().flat_map(move |a| row.iter().map(move |b| (a, b))));
+                BTreeSet::from_iter(sharing.filter(|(a, b)| a < b)).len()
+            }
+            _ => 0,
+        };
+        (fatal, pairs(nodes))
+    }
 }

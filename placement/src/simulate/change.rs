@@ -7,7 +7,10 @@ use super::{Load, PartitionLoads, RingRules, SimulateError, theory};
 use crate::diff::RingDiff;
 use crate::ids::{NodeId, NodeName, PartitionId, Zone};
 use crate::ring::{NodeIndex, Ring};
+use crate::snapshot::{RingSnapshot, SnapshotParts};
+use crate::tokens::{TokenPolicy, allocate_measured};
 use crate::topology::{NodeSpec, NodeState, Topology, Weight};
+use crate::weighting::{BalanceBy, Rebalance, Weighting};
 
 /// A simulated membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +25,8 @@ pub enum Change {
     LoseZone(Zone),
     /// A node's weight changes.
     Reweight(NodeName, Weight),
+    /// The load is evened out.
+    Rebalance(Rebalance),
 }
 
 impl Change {
@@ -45,6 +50,7 @@ impl Change {
                 after.retain(|node| node.zone != *zone);
             }
             Self::Reweight(name, weight) => after[find(name)?].weight = *weight,
+            Self::Rebalance(_) => {}
         }
         if !after.iter().any(|node| node.state.receives_tokens()) {
             return Err(SimulateError::NothingLeft);
@@ -67,10 +73,45 @@ pub struct Transition {
 }
 
 impl Transition {
-    /// Builds the ring that follows `before` under these rules.
+    /// Builds the ring that follows `before` under these rules, in a cluster that was never rebalanced.
     pub fn new(before: Ring, rules: &RingRules, change: &Change) -> Result<Self, SimulateError> {
+        Self::weighted(before, rules, change, &Weighting::default())
+    }
+
+    /// Builds the ring that follows `before` under these rules.
+    pub fn weighted(
+        before: Ring,
+        rules: &RingRules,
+        change: &Change,
+        weighting: &Weighting,
+    ) -> Result<Self, SimulateError> {
         let (nodes, dead) = change.apply(before.nodes())?;
-        let after = rules.ring(Topology::new(nodes)?, Some(&before))?;
+        let topology = Topology::new(nodes)?;
+        let rebalance = if let Change::Rebalance(it) = change { *it } else { Rebalance::default() };
+        let after = match (weighting.balanced_by.union(rebalance.by), rules.policy) {
+            (BalanceBy::COUNT, _) => rules.ring(topology, Some(&before))?,
+            (_, TokenPolicy::Random) => return Err(SimulateError::RandomPolicy),
+            (_, TokenPolicy::Balanced) => {
+                let RingRules { partition_bits, replication_factor, .. } = *rules;
+                let owners =
+                    Vec::from_iter(topology.nodes().iter().filter(|it| it.state.receives_tokens()));
+                let tokens = allocate_measured(
+                    &owners,
+                    replication_factor,
+                    before.snapshot(),
+                    weighting,
+                    rebalance,
+                );
+                let parts = SnapshotParts {
+                    partition_bits,
+                    replication_factor,
+                    topology,
+                    tokens,
+                    activated_at_ms: 0,
+                };
+                Ring::new(RingSnapshot::publish(parts, Some(before.snapshot()))?.into())
+            }
+        };
         let diff = RingDiff::between(&before, &after).expect("both rings have the rules' bits");
         Ok(Self { before, after, diff, dead })
     }

@@ -22,6 +22,9 @@ pub enum SimulateError {
     /// The tokens do not form a valid ring.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
+    /// A rebalance was requested under the random policy.
+    #[error("a rebalance needs the token policy `balanced`, not `random`")]
+    RandomPolicy,
     /// The number of zones is zero.
     #[error("there must be at least one zone")]
     NoZones,

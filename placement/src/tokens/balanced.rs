@@ -15,12 +15,18 @@
 //! below it ([`rebalance`]), and then for cycles of nodes that save moves ([`min_cost`]). Ties are
 //! broken by a hash of partition and node, so each node shares partitions with many others, which
 //! split its load when it fails.
+//!
+//! After a rebalance, partitions are weighted by their bytes in step 2, or by their requests in step 3 ([`measured`]).
+//! Units of different sizes ([`packing`]) cannot meet quotas exactly, so a local [`search`] reassigns them.
 
 mod layout;
+mod measured;
 mod min_cost;
+mod packing;
 mod primaries;
 mod rebalance;
 mod replicas;
+mod search;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -33,7 +39,9 @@ use crate::hash::PartitionBits;
 use crate::ring::partition_table;
 use crate::snapshot::RingSnapshot;
 use crate::topology::{NodeSpec, ReplicationFactor};
+use crate::weighting::{BalanceBy, Rebalance, Weighting};
 use layout::Layout;
+use measured::Measured;
 
 /// An index into the nodes that receive tokens.
 type Node = usize;
@@ -54,11 +62,67 @@ pub(super) fn allocate(
         None => vec![Vec::new(); partitions],
     };
     let layout = Layout::new(nodes, partitions, replication_factor, &before);
-    let mut rows = replicas::assign(&layout, &before);
-    primaries::assign(&layout, &mut rows, &before);
+    let rows = replicas::assign(&layout, &before);
+    let primaries = primaries::assign(&layout, &rows, &before);
+    tokens(nodes, partition_bits, &layout, rows, &primaries)
+}
 
-    let mut tokens = Vec::with_capacity(partitions * layout.owners_per_partition);
-    for (partition, row) in partition_bits.partitions().zip(rows) {
+/// Like [`allocate`], with partitions weighted by the measures that the ring is or will be balanced by.
+pub(crate) fn allocate_measured(
+    nodes: &[&NodeSpec],
+    replication_factor: ReplicationFactor,
+    previous: &RingSnapshot,
+    weighting: &Weighting,
+    rebalance: Rebalance,
+) -> Vec<Token> {
+    let before = owners_before(nodes, previous);
+    let layout = Layout::new(nodes, before.len(), replication_factor, &before);
+    let growth = nodes.iter().map(|it| measured::growth(it, previous)).collect();
+    let measured = Measured::new(&layout, &before, growth, weighting, rebalance);
+    let BalanceBy { bytes, requests } = weighting.balanced_by.union(rebalance.by);
+
+    let has_changed = replication_factor != previous.replication_factor()
+        || !nodes.iter().copied().eq(previous.nodes());
+    let mut rows = match (bytes, has_changed) {
+        (true, _) => measured.replicas(has_changed),
+        (false, true) => replicas::assign(&layout, &before),
+        (false, false) => before.clone(),
+    };
+    let has_changed = has_changed
+        || rows.iter().zip(&before).any(|(new, old)| new.iter().any(|it| !old.contains(it)));
+    let mut primaries = match (requests, has_changed) {
+        (true, _) => measured.primaries(&rows, has_changed),
+        (false, true) => primaries::assign(&layout, &rows, &before),
+        (false, false) => before.iter().map(|row| row[0]).collect(),
+    };
+    // Replicas and primaries constrain each other, so a second pass can find a gain that would otherwise take another plan.
+    if rebalance == (Rebalance { by: BalanceBy::BOTH, bytes_max: None }) {
+        let first = ordered(&layout, rows.clone(), &primaries);
+        if first != before {
+            let weighting = Weighting { balanced_by: BalanceBy::BOTH, ..weighting.clone() };
+            let second = Measured::new(
+                &layout,
+                &first,
+                vec![packing::FULL; nodes.len()],
+                &weighting,
+                rebalance,
+            );
+            rows = second.replicas(false);
+            primaries = second.primaries(&rows, rows != first);
+        }
+    }
+    tokens(nodes, previous.partition_bits(), &layout, rows, &primaries)
+}
+
+fn tokens(
+    nodes: &[&NodeSpec],
+    partition_bits: PartitionBits,
+    layout: &Layout,
+    rows: Rows,
+    primaries: &[Node],
+) -> Vec<Token> {
+    let mut tokens = Vec::with_capacity(layout.partitions * layout.owners_per_partition);
+    for (partition, row) in partition_bits.partitions().zip(ordered(layout, rows, primaries)) {
         for (rank, node) in row.into_iter().enumerate() {
             tokens.push(Token {
                 position: partition_bits.last_hash(partition),
@@ -71,6 +135,15 @@ pub(super) fn allocate(
         }
     }
     tokens
+}
+
+/// Puts each primary first. The other owners are ordered differently for each partition, so that a failed primary's load
+/// spreads over many nodes. Their order does not change when other nodes join or leave.
+fn ordered(layout: &Layout, mut rows: Rows, primaries: &[Node]) -> Rows {
+    for (partition, (row, primary)) in rows.iter_mut().zip(primaries).enumerate() {
+        row.sort_unstable_by_key(|node| (node != primary, layout.tie_break(*node, partition)));
+    }
+    rows
 }
 
 /// Returns each partition's previous owners that still receive tokens, primary first.

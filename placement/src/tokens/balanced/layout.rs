@@ -146,6 +146,12 @@ impl Layout {
         }
     }
 
+    /// Returns whether the zones allow any replica to move between two nodes.
+    pub(super) fn may_exchange(&self, one: Node, other: Node) -> bool {
+        let (one, other) = (self.zone_of[one], self.zone_of[other]);
+        one == other || (self.may_have_extra[one] && self.may_have_extra[other])
+    }
+
     fn in_zone(&self, row: &[Node], zone: usize) -> usize {
         row.iter().filter(|node| self.zone_of[**node] == zone).count()
     }

@@ -1,23 +1,15 @@
-//! Chooses the primary of each partition, and the order of its other owners.
+//! Chooses the primary of each partition.
 
 use super::layout::Layout;
 use super::rebalance::{Fill, Units, rebalance};
 use super::{Node, Rows};
 
-/// Orders each row with the primary first. Primaries are balanced, and change as little as
-/// possible.
-pub(super) fn assign(layout: &Layout, rows: &mut Rows, before: &Rows) {
+/// Returns the primary of each partition. Primaries are balanced, and change as little as possible.
+pub(super) fn assign(layout: &Layout, rows: &Rows, before: &Rows) -> Vec<Node> {
     let mut primaries = Primaries::new(layout, rows, before);
     rebalance(&mut primaries);
     primaries.share_excess(layout);
-    let primary_of = primaries.primary_of;
-    for (partition, row) in rows.iter_mut().enumerate() {
-        // Order the other owners differently for each partition, so that a failed primary's load
-        // spreads over many nodes. The order does not change when other nodes join or leave.
-        row.sort_unstable_by_key(|&node| {
-            (Some(node) != primary_of[partition], layout.tie_break(node, partition))
-        });
-    }
+    primaries.primary_of.into_iter().flatten().collect()
 }
 
 struct Primaries<'a> {

@@ -16,7 +16,7 @@ fn primaries_that_cannot_reach_the_others_are_shared_among_their_owners() {
     let before = rows.clone();
     let factor = ReplicationFactor::new(2).unwrap();
     let layout = Layout::new(&nodes, rows.len(), factor, &before);
-    primaries::assign(&layout, &mut rows, &before);
-    let led = |node| rows.iter().filter(|row| row[0] == node).count();
+    let primaries = primaries::assign(&layout, &rows, &before);
+    let led = |node| primaries.iter().filter(|it| **it == node).count();
     assert_eq!([led(0), led(1)], [3, 3]);
 }
