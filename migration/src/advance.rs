@@ -108,7 +108,7 @@ pub fn next_advance(mv: &Move, observed: &Observed, context: &AdvanceContext<'_>
 }
 
 fn copying(mv: &Move, observed: &Observed) -> Advance {
-    let installed = mv.gain.is_some_and(|gain| {
+    let installed = mv.gain.is_none_or(|gain| {
         observed
             .follower(gain.replica)
             .is_some_and(|it| !it.needs_snapshot && it.matched > LogIndex(0))
@@ -173,13 +173,17 @@ fn catching_up(mv: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> 
     }
 }
 
-/// Returns the replicas whose digests must match before a move is verified: the new replica and
-/// every remaining owner.
+/// Returns the replicas whose digests must match before a move is verified: the new replica, every remaining
+/// owner, and the old replica if the replication factor is lowered.
 pub(crate) fn replicas_to_compare<'a>(
     mv: &'a Move,
     staying: &'a [Member],
 ) -> impl Iterator<Item = ReplicaId> + 'a {
-    mv.gain.iter().chain(staying).map(|member| member.replica)
+    mv.gain
+        .into_iter()
+        .chain(mv.witness())
+        .chain(staying.iter().copied())
+        .map(|member| member.replica)
 }
 
 /// Returns whether the partition's leader should compare digests for this move. That requires that
@@ -352,7 +356,8 @@ fn obstacle(
     }
     // Verification, the swap and retirement all wait for every remaining owner.
     let needs_voters = step >= Step::CatchingUp;
-    let mut staying = context.staying.iter().map(|it| it.node);
+    let witness = mv.witness().filter(|_| step == Step::CatchingUp);
+    let mut staying = context.staying.iter().chain(&witness).map(|it| it.node);
     if let Some(owner) = staying.find(is_down).filter(|_| needs_voters) {
         return Some(Obstacle::VoterDown(owner));
     }

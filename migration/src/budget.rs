@@ -74,7 +74,10 @@ pub fn admit(
     pending.sort_by_key(|(_, _, holders)| holders.len());
     for (id, mv, holders) in pending {
         let Some(gain) = mv.gain else {
-            admitted.push((id, Transition::Skip));
+            admitted.push((
+                id,
+                if mv.witness().is_some() { Transition::Admit } else { Transition::Skip },
+            ));
             continue;
         };
         let from = holders.first().copied();

@@ -7,7 +7,7 @@ use crate::stage::Step;
 /// The roles of a partition's replicas in a comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ComparisonRoles {
-    /// The replicas that the moves remove.
+    /// The replicas that the moves remove, unless a gate needs their digests.
     departing: Vec<ReplicaId>,
     /// The owners that stay, and that are not being verified themselves.
     established: Vec<ReplicaId>,
@@ -26,7 +26,10 @@ impl ComparisonRoles {
         };
         let is_new =
             |member: &Member| moves().any(|mv| mv.gain == Some(*member) && mv.after_swap.is_none());
-        let departing = moves().filter_map(|mv| mv.lose).filter(|it| !stays(it));
+        let departing = moves()
+            .filter(|mv| mv.witness().is_none())
+            .filter_map(|mv| mv.lose)
+            .filter(|it| !stays(it));
         let established = owners.iter().filter(|it| stays(it) && !is_new(it));
         Self {
             departing: departing.map(|it| it.replica).collect(),

@@ -30,7 +30,7 @@ pub enum PublishObstacle {
 }
 
 /// Checks whether a plan's epoch may be published, based only on the plan's record. Partitions
-/// without a majority do not delay publication.
+/// without a majority do not delay publication, unless the plan changes the policy, which is never urgent.
 pub fn may_publish(plan: &Plan) -> Result<(), PublishObstacle> {
     match plan.phase {
         Phase::Moving => {}
@@ -41,7 +41,10 @@ pub fn may_publish(plan: &Plan) -> Result<(), PublishObstacle> {
     if plan.paused {
         return Err(PublishObstacle::Paused);
     }
-    let waits = |stage: &Stage| *stage != Stage::Running(Step::Verified) && !stage.lacks_majority();
+    let waits = |stage: &Stage| {
+        *stage != Stage::Running(Step::Verified)
+            && (plan.policy.is_some() || !stage.lacks_majority())
+    };
     match plan.moves.iter().filter(|mv| waits(&mv.stage)).count() {
         0 => Ok(()),
         unverified => Err(PublishObstacle::Unverified(unverified)),

@@ -43,7 +43,7 @@ pub use moves::{Move, MoveId};
 pub use observed::{
     Follower, Installation, Observed, ObservedTransfer, TransferProblem, Verification,
 };
-pub use plan::{Phase, Plan, PlanKind, Signals};
+pub use plan::{Phase, Plan, PlanKind, Policy, PolicyChange, Signals};
 pub use reconcile::{ChangeObstacle, Desired, GroupStep, LAG_MAX, Next, reconcile};
 pub use rollback::{EarlierGate, installation_wanted};
 pub use stage::{AbortReason, Obstacle, OutOfOrder, Stage, Step, Transition};

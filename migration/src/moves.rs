@@ -47,6 +47,10 @@ pub struct Move {
     /// Only in a rollback: the gate that the returning replica passed in the plan being undone.
     #[serde(with = "Since::<14>")]
     pub earlier_gate: Option<EarlierGate>,
+    /// Set if the plan lowers the replication factor. Too few owners may remain to show a difference among themselves, so
+    /// the gate includes the old replica.
+    #[serde(with = "Since::<16>")]
+    pub compares_old_replica: bool,
 }
 
 impl Move {
@@ -72,6 +76,7 @@ impl Move {
             residue: None,
             old_replica_generation: None,
             earlier_gate: None,
+            compares_old_replica: false,
         }
     }
 
@@ -86,6 +91,13 @@ impl Move {
     ) -> Self {
         let stage = Stage::Running(Step::Copying);
         Self { stage, ..Self::new(partition, Some(gain), lose, now_ms) }
+    }
+
+    /// Returns the old replica if the move's gate cannot do without its digest.
+    #[must_use]
+    pub fn witness(&self) -> Option<Member> {
+        let is_unpublished = self.stage.step().is_some_and(Step::is_before_publication);
+        self.lose.filter(|_| self.compares_old_replica && is_unpublished && !self.is_old_node_lost)
     }
 
     /// Returns the gate that the old replica passed, for a rollback to reuse.
@@ -180,8 +192,8 @@ impl Move {
         let Some(step) = self.stage.step() else { return };
         // The survivor may lack entries that were compared.
         (self.old_replica_generation, self.earlier_gate) = (None, None);
-        let needs_transfer =
-            matches!(step, Step::CatchingUp | Step::Verified) && self.gain.is_some();
+        let needs_transfer = matches!(step, Step::CatchingUp | Step::Verified)
+            && self.gain.or(self.witness()).is_some();
         self.stage = Stage::Running(if needs_transfer { Step::Copying } else { step });
         self.since_ms = now_ms;
         self.clear_stale_fields(Some(step));

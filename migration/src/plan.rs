@@ -1,10 +1,13 @@
 //! The durable record of one plan.
 
-use placement::{Change, Checksum, Epoch, NodeId, RingSnapshot, Token, Topology};
+use placement::{
+    BalanceBy, Change, Checksum, Epoch, NodeId, ReplicationFactor, RingSnapshot, Token, Topology,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::ids::PlanId;
 use crate::moves::{Move, MoveId};
+use crate::since::Since;
 use crate::stage::{AbortReason, Stage, Step};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,6 +95,20 @@ impl Signals {
     }
 }
 
+/// How a cluster places its partitions, apart from its members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Policy {
+    pub factor: ReplicationFactor,
+    pub balanced_by: BalanceBy,
+}
+
+/// The policy before and after a plan. A repeated rebalance leaves it the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyChange {
+    pub before: Policy,
+    pub after: Policy,
+}
+
 /// An applied membership change and its moves. The record is kept for a while after the plan ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
@@ -122,6 +139,9 @@ pub struct Plan {
     pub moves: Vec<Move>,
     /// The last recorded signals.
     pub signals: Option<Signals>,
+    /// Set for a rebalance, a change of the replication factor, and their rollbacks.
+    #[serde(with = "Since::<16>")]
+    pub policy: Option<PolicyChange>,
 }
 
 impl Plan {
@@ -179,6 +199,28 @@ impl Plan {
         }
     }
 
+    /// Returns whether only the signals keep a published plan from finishing. A plan that changes the policy stays open for
+    /// its grace period even if it has no old replicas, so that it can be rolled back.
+    #[must_use]
+    pub fn is_complete(&self, grace_ms: u64, now_ms: u64) -> bool {
+        self.moves.iter().all(Move::is_over)
+            && (self.policy.is_none() || self.is_grace_over(grace_ms, now_ms))
+    }
+
+    /// Returns the command that undoes the plan. Undoing a higher replication factor needs an override.
+    #[must_use]
+    pub fn rollback_command(&self) -> &'static str {
+        match self.policy.is_some_and(|it| it.after.factor > it.before.factor) {
+            true => "kvctl migrate rollback --reduce-redundancy",
+            false => "kvctl migrate rollback",
+        }
+    }
+
+    #[must_use]
+    pub fn has_old_replicas(&self) -> bool {
+        self.moves.iter().any(|mv| mv.lose.is_some() && !mv.is_over())
+    }
+
     /// Returns the moves with their IDs.
     pub fn numbered(&self) -> impl Iterator<Item = (MoveId, &Move)> {
         let plan = self.id;
@@ -194,7 +236,11 @@ impl Plan {
         self.changes.iter().filter_map(|change| match change {
             Change::Drain(node) | Change::Remove(node) => Some(*node),
             Change::Replace { old, .. } | Change::ReplaceLost { old, .. } => Some(*old),
-            Change::Join(_) | Change::Reweight { .. } | Change::Rezone { .. } => None,
+            Change::Join(_)
+            | Change::Reweight { .. }
+            | Change::Rezone { .. }
+            | Change::Rebalance(_)
+            | Change::ReplicationFactor { .. } => None,
         })
     }
 

@@ -146,7 +146,7 @@ pub enum Stage {
 pub enum Transition {
     /// The budget has a free slot, so the transfer starts.
     Admit,
-    /// The move adds no replica, so it needs no transfer.
+    /// The move adds no replica, and has no old replica to compare.
     Skip,
     /// The snapshot is installed.
     Installed,

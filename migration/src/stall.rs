@@ -52,7 +52,8 @@ impl Awaited {
             Stage::Running(step) => step,
         };
         let gain = mv.gain.filter(|_| step.is_before_publication());
-        let mut needed = gain.iter().chain(staying);
+        let witness = mv.witness().filter(|_| step == Step::CatchingUp);
+        let mut needed = gain.iter().chain(&witness).chain(staying);
         let Some(behind) = needed.find(|it| !observed.is_caught_up(it.replica, LAG_MAX)) else {
             return match step {
                 Step::CatchingUp | Step::Serving => Some((Self::Digest(late_digest?), 0)),

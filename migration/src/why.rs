@@ -8,13 +8,18 @@ use crate::stage::{AbortReason, Obstacle, Stage, Step};
 
 /// Returns the commands available to an operator during a plan's grace period.
 #[must_use]
-pub fn grace_period_commands(can_roll_back: bool) -> &'static str {
+pub fn grace_period_commands(plan: &Plan, can_roll_back: bool) -> String {
+    let effect = if plan.has_old_replicas() {
+        "deletes the old replicas now"
+    } else {
+        "finishes the plan now"
+    };
     match can_roll_back {
-        true => {
-            "kvctl migrate end-grace (deletes the old replicas now), or kvctl migrate rollback \
-             (undoes this plan)"
-        }
-        false => "kvctl migrate end-grace (deletes the old replicas now)",
+        true => format!(
+            "kvctl migrate end-grace ({effect}), or {} (undoes this plan)",
+            plan.rollback_command()
+        ),
+        false => format!("kvctl migrate end-grace ({effect})"),
     }
 }
 
@@ -169,6 +174,9 @@ fn running(
     let raise = || Some("kvctl migrate throttle --bytes-per-second N".to_owned());
     let step = if mv.is_transferred_late() { Step::Copying } else { step };
     match step {
+        Step::Copying | Step::CatchingUp if mv.gain.is_none() => {
+            ("the replicas that stay are being compared with those that leave".to_owned(), None)
+        }
         Step::Pending | Step::Copying if throttled => {
             ("copying is paused: the throttle is 0".to_owned(), raise())
         }
@@ -214,7 +222,7 @@ fn running(
         }
         Step::Serving if plan.has_grace() => {
             let reason = "complete; the old replica is kept until the grace period ends".to_owned();
-            (reason, Some(grace_period_commands(is_allowed(Remedy::Rollback)).to_owned()))
+            (reason, Some(grace_period_commands(plan, is_allowed(Remedy::Rollback))))
         }
         Step::Serving => (
             "complete; the old replica is deleted when all replicas are up, caught up and compared"

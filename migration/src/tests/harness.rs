@@ -46,6 +46,7 @@ pub fn plan_of(moves: Vec<Move>) -> Plan {
         phase: Phase::Moving,
         paused: false,
         grace_ended: false,
+        policy: None,
         moves,
         signals: None,
     }
