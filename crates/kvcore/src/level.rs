@@ -176,6 +176,8 @@ impl Level {
     pub const EVENT_HISTORY: Self = Self(16);
     /// Nodes report the settings that must agree, and their eviction timers.
     pub const SETTINGS_REPORTS: Self = Self(16);
+    /// Plans can balance the measured load, and change the replication factor.
+    pub const POLICY_PLANS: Self = Self(16);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::WOUND_WAIT;

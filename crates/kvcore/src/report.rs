@@ -72,6 +72,9 @@ pub struct NodeReport {
     pub settings: BTreeMap<String, String>,
     #[serde(with = "Since::<16>")]
     pub downtimes: BTreeMap<NodeId, Downtime>,
+    /// The requests per 1,000 seconds that each busy replica served, averaged over the last minute.
+    #[serde(with = "Since::<16>")]
+    pub minute_rates: BTreeMap<PartitionId, u64>,
 }
 
 /// What the reporting node knows about a node that is down. Times are in Unix milliseconds.

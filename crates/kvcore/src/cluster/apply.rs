@@ -89,6 +89,10 @@ fn change_plans(
     match command {
         ClusterCommand::Stage(change) => plans::stage_changes(state, vec![change]),
         ClusterCommand::StageAll(changes) => plans::stage_changes(state, changes),
+        ClusterCommand::StageMeasured { changes, measurements } => {
+            plans::stage_changes(state, changes)
+                .inspect(|_| state.weighting.measurements = measurements)
+        }
         ClusterCommand::ClearDraft => {
             state.draft.clear();
             Ok(ClusterOutcome::Done)

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use migration::{Advance, MoveId, PlanId, PlanKind, ReplicaId, Signals, Step};
-use placement::{Change, Checksum, Epoch, NodeId, PartitionId, RingPlan, Token, Topology};
+use placement::{
+    Change, Checksum, Epoch, Measurements, NodeId, PartitionId, RingPlan, Subject, Token, Topology,
+};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -146,6 +148,11 @@ pub enum ClusterCommand {
         /// Whether to reject a node that is already in maintenance.
         is_exclusive: bool,
     },
+    /// Like [`ClusterCommand::StageAll`], and freezes the measurements that the draft's plan is computed from.
+    StageMeasured {
+        changes: Vec<Change>,
+        measurements: Measurements,
+    },
 }
 
 impl ClusterCommand {
@@ -177,6 +184,7 @@ impl ClusterCommand {
             | Self::RaiseLevel { .. }
             | Self::SetMaintenance { .. }
             | Self::BeginMaintenance { .. }
+            | Self::StageMeasured { .. }
             | Self::ChooseGroup0 { .. }
             | Self::SetRateLimit { .. }
             | Self::SetUpAccess { .. }
@@ -202,18 +210,20 @@ impl ClusterCommand {
             | Self::CreateAccessToken { .. }
             | Self::RevokeAccessToken(_) => Level::WATCHES_AND_TOKENS,
             Self::RecoverPartitions(_) | Self::Overtake | Self::KeepLaterRing(_) => Level::RECOVERY_HISTORY,
-            Self::Stage(Change::Rezone { .. }) => Level::REZONING,
-            Self::StageAll(changes) if has_rezone(changes) => Level::REZONING,
-            Self::Apply(proposal) if has_rezone(&proposal.changes) => Level::REZONING,
-            Self::Apply(proposal) if proposal.kind == PlanKind::Repair => Level::REPAIRS,
+            Self::Stage(change) => level_of(std::slice::from_ref(change)),
+            Self::StageAll(changes) => level_of(changes),
+            Self::StageMeasured { .. } => Level::POLICY_PLANS,
+            Self::Apply(proposal) if proposal.may_lower_factor => Level::POLICY_PLANS,
+            Self::Apply(proposal) if proposal.kind == PlanKind::Repair => {
+                level_of(&proposal.changes).max(Level::REPAIRS)
+            }
+            Self::Apply(proposal) => level_of(&proposal.changes),
             Self::Configure(change) => change.since(),
             Self::Idempotent(idempotent) => idempotent.command.since().max(Level::IDEMPOTENT_COMMANDS),
             Self::Register(_)
             | Self::SetHealth(_)
             | Self::Truncate { .. }
-            | Self::Stage(_)
             | Self::ClearDraft
-            | Self::Apply(_)
             | Self::Advance { .. }
             | Self::Publish { .. }
             | Self::Cancel { .. }
@@ -222,15 +232,24 @@ impl ClusterCommand {
             | Self::RecordSignals { .. }
             | Self::Evict(_)
             | Self::RetireGroup0 { .. }
-            | Self::StageAll(_)
             // The proposer has already checked that every node supports the level.
             | Self::RaiseLevel { .. } => Level::INITIAL,
         }
     }
 }
 
-fn has_rezone(changes: &[Change]) -> bool {
-    changes.iter().any(|change| matches!(change, Change::Rezone { .. }))
+fn level_of(changes: &[Change]) -> Level {
+    let level = |change: &Change| match change {
+        Change::Join(_)
+        | Change::Drain(_)
+        | Change::Remove(_)
+        | Change::Replace { .. }
+        | Change::Reweight { .. }
+        | Change::ReplaceLost { .. } => Level::INITIAL,
+        Change::Rezone { .. } => Level::REZONING,
+        Change::Rebalance(_) | Change::ReplicationFactor { .. } => Level::POLICY_PLANS,
+    };
+    changes.iter().map(level).max().unwrap_or_default()
 }
 
 /// A request to create a plan. The proposer computed the target ring from this base epoch and these
@@ -256,6 +275,9 @@ pub struct PlanProposal {
     /// known from the start.
     #[serde(with = "Since::<14>")]
     pub snapshot_bytes: BTreeMap<PartitionId, u64>,
+    /// The operator's override for a rollback that lowers the replication factor.
+    #[serde(with = "Since::<16>")]
+    pub may_lower_factor: bool,
 }
 
 impl PlanProposal {
@@ -273,6 +295,7 @@ impl PlanProposal {
             copies_min: plan.diff.copies_moved_min,
             at_ms,
             snapshot_bytes: BTreeMap::new(),
+            may_lower_factor: false,
         }
     }
 }
@@ -388,6 +411,9 @@ pub enum ClusterRejection {
     UnsafeMaintenance { node: NodeId, other: NodeId, partitions: u32 },
     #[error("{node} is already in maintenance, so somebody else may be about to stop it")]
     AlreadyInMaintenance { node: NodeId },
+    /// Like [`ClusterRejection::AlreadyStaged`], for a change without a node.
+    #[error("{subject} is already staged")]
+    SubjectStaged { subject: Subject },
 }
 
 fn stopped(partitions: u32) -> String {

@@ -158,7 +158,9 @@ fn replaced(changes: &[Change]) -> impl Iterator<Item = NodeId> {
         | Change::Remove(_)
         | Change::Replace { .. }
         | Change::Reweight { .. }
-        | Change::Rezone { .. } => None,
+        | Change::Rezone { .. }
+        | Change::Rebalance(_)
+        | Change::ReplicationFactor { .. } => None,
     })
 }
 

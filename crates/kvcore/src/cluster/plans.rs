@@ -1,8 +1,12 @@
 //! Applies the commands that change the draft, the plans and their moves.
+//!
+//! [`invariants`] states what all of them keep.
 
 mod departures;
 mod draft;
+mod invariants;
 mod moves;
+mod policy;
 mod progress;
 mod proposal;
 mod publish;

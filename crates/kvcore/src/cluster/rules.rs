@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use migration::Plan;
-use placement::{Change, NodeId, Ring, Topology, check_protection};
+use placement::{Change, NodeId, PlanRejection, Ring, Topology, check_protection};
 
 use super::command::ClusterRejection;
 use super::state::ClusterState;
@@ -66,10 +66,14 @@ pub(super) fn check_redundancy(
     changes: &[Change],
 ) -> Result<(), ClusterRejection> {
     let lost: BTreeSet<NodeId> = changes.iter().filter_map(Change::lost).collect();
-    check_protection(base, target, &lost).map_err(|rejection| ClusterRejection::Unprotected {
+    check_protection(base, target, &lost).map_err(|it| unprotected(&it))
+}
+
+pub(super) fn unprotected(rejection: &PlanRejection) -> ClusterRejection {
+    ClusterRejection::Unprotected {
         rule: rejection.rule().to_owned(),
         reason: rejection.to_string(),
-    })
+    }
 }
 
 /// Checks that an automatic repair evicts at most one more node, and does not start during another

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use migration::{Desired, Member, Move, Phase, Plan, PlanId, ReplicaId, Step};
 use placement::{
     Change, Checksum, Epoch, NodeId, NodeName, PartitionId, ReplicationFactor, RingSnapshot,
-    SnapshotError, Weight, Zone,
+    SnapshotError, Weight, Weighting, Zone,
 };
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -130,6 +130,9 @@ pub struct ClusterState {
     /// When the newest complete backup began, in Unix milliseconds.
     #[serde(with = "Since::<16>")]
     pub last_backup_ms: Option<u64>,
+    /// What the ring is balanced by, and the measurements from when a change was last staged.
+    #[serde(with = "Since::<16>")]
+    pub weighting: Weighting,
 }
 
 /// The record of a node that left the cluster.

@@ -59,6 +59,7 @@ impl Cluster {
             topology: parts.topology,
             tokens: parts.tokens,
             snapshot_bytes: Default::default(),
+            may_lower_factor: false,
             copies_min: 0,
             at_ms: 2000,
         })

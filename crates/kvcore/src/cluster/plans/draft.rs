@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use migration::{AbortReason, PlanId};
-use placement::{CHANGES_MAX, Change, NodeId};
+use placement::{CHANGES_MAX, Change, Subject};
 
 use super::Applied;
 use super::progress::abort;
@@ -13,9 +13,11 @@ use crate::cluster::state::ClusterState;
 
 /// Adds changes to the draft atomically.
 pub(crate) fn stage_changes(state: &mut ClusterState, changes: Vec<Change>) -> Applied {
-    let mut named: BTreeSet<NodeId> = state.draft.iter().flat_map(Change::nodes).collect();
-    if let Some(node) = changes.iter().flat_map(Change::nodes).find(|node| !named.insert(*node)) {
-        return Err(ClusterRejection::AlreadyStaged { node });
+    let mut staged: BTreeSet<Subject> = state.draft.iter().flat_map(Change::subjects).collect();
+    match changes.iter().flat_map(Change::subjects).find(|it| !staged.insert(*it)) {
+        Some(Subject::Node(node)) => return Err(ClusterRejection::AlreadyStaged { node }),
+        Some(subject) => return Err(ClusterRejection::SubjectStaged { subject }),
+        None => {}
     }
     if state.draft.len() + changes.len() > CHANGES_MAX {
         return Err(ClusterRejection::DraftFull);
@@ -35,12 +37,11 @@ pub(super) fn supersede_moving(
     by: PlanId,
     proposal: &PlanProposal,
 ) -> Vec<Change> {
-    let lost: Vec<NodeId> = proposal.changes.iter().flat_map(Change::nodes).collect();
     let mut restaged = Vec::new();
     let moving = state.plans.iter().filter(|plan| plan.is_moving()).map(|plan| plan.id);
     for id in moving.collect::<Vec<_>>() {
         abort(state, id, &AbortReason::Superseded(by), proposal.at_ms);
-        let unaffected = |change: &&Change| change.nodes().all(|node| !lost.contains(&node));
+        let unaffected = |change: &&Change| outlives(change, &proposal.changes);
         let plan = state.plan(id).expect("it was found above");
         restaged.extend(plan.changes.iter().filter(unaffected).cloned());
     }
@@ -48,18 +49,23 @@ pub(super) fn supersede_moving(
 }
 
 /// Updates the draft for an automatic repair. Keeps the staged changes and restages those of the
-/// superseded plan, except for changes to the repaired nodes.
+/// superseded plan, if they outlive the repair.
 pub(super) fn restage_for_repair(
     state: &mut ClusterState,
     restaged: Vec<Change>,
     repair: &[Change],
 ) {
-    let repaired: BTreeSet<NodeId> = repair.iter().flat_map(Change::nodes).collect();
-    state.draft.retain(|change| change.nodes().all(|node| !repaired.contains(&node)));
-    let mut named: BTreeSet<NodeId> = state.draft.iter().flat_map(Change::nodes).collect();
+    state.draft.retain(|change| outlives(change, repair));
+    let mut staged: BTreeSet<Subject> = state.draft.iter().flat_map(Change::subjects).collect();
     for change in restaged {
-        if change.nodes().all(|node| named.insert(node)) && state.draft.len() < CHANGES_MAX {
+        if change.subjects().all(|it| staged.insert(it)) && state.draft.len() < CHANGES_MAX {
             state.draft.push(change);
         }
     }
+}
+
+/// Returns whether a change still applies after a repair. A rebalance does not, because its measurements are then outdated.
+fn outlives(change: &Change, repair: &[Change]) -> bool {
+    change.rebalance().is_none()
+        && repair.iter().flat_map(Change::nodes).all(|node| change.nodes().all(|it| it != node))
 }

@@ -101,15 +101,15 @@ pub(crate) fn end_grace(state: &mut ClusterState, id: PlanId) -> Applied {
     }
 }
 
-/// Records a published plan's health signals. Finishes the plan if all signals pass, all its moves
-/// are over, and no open move involves a leaving node, other than a lost node.
+/// Records a published plan's health signals. Finishes the plan if all signals pass, it is
+/// complete, and no open move involves a leaving node, other than a lost node.
 pub(crate) fn record_signals(
     state: &mut ClusterState,
     id: PlanId,
     signals: Signals,
     at_ms: u64,
 ) -> Applied {
-    let partitions = state.ring.partition_bits().count();
+    let (partitions, grace_ms) = (state.ring.partition_bits().count(), state.settings.grace_ms);
     // A lost node cannot confirm that its replicas are destroyed, so the plan does not wait for it.
     let are_leaving_nodes_clear = state.plan(id).is_some_and(|plan| {
         let must_confirm = |node: &NodeId| !is_still_lost(state, plan, *node);
@@ -121,7 +121,7 @@ pub(crate) fn record_signals(
         return Err(ClusterRejection::WrongPhase { plan: id, phase });
     };
     plan.signals = Some(signals);
-    if signals.pass(partitions) && are_leaving_nodes_clear && plan.moves.iter().all(Move::is_over) {
+    if signals.pass(partitions) && are_leaving_nodes_clear && plan.is_complete(grace_ms, at_ms) {
         plan.phase = Phase::Finished { epoch, at_ms };
         plan.base = None;
         let plan = plan.clone();

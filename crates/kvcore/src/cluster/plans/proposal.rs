@@ -8,6 +8,7 @@ use placement::{Change, NodeId, Ring, RingDiff};
 use super::Applied;
 use super::draft::{is_same_draft, restage_for_repair, supersede_moving};
 use super::moves::moves_of;
+use super::policy::policy_change;
 use super::publish::{has_only_evicted_nodes, next_ring};
 use super::rollback::inherit_gates;
 use crate::cluster::command::{ClusterOutcome, ClusterRejection, PlanProposal};
@@ -16,6 +17,7 @@ use crate::cluster::rules::{
     check_lost_nodes_are_down, check_nodes, check_redundancy, check_single_eviction, is_repair,
 };
 use crate::cluster::state::ClusterState;
+use crate::level::Level;
 
 /// The number of ended plans that stay on record.
 const ENDED_PLANS_KEPT: usize = 8;
@@ -23,6 +25,23 @@ const ENDED_PLANS_KEPT: usize = 8;
 /// Creates a plan from a proposal, if the base epoch and the draft have not changed since the
 /// proposal was computed.
 pub(crate) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -> Applied {
+    // Nothing but the safety rules may hold up a repair, and an earlier release may have left an irregular state.
+    if state.level < Level::POLICY_PLANS
+        || is_repair(&proposal.changes)
+        || state.check_plans().is_err()
+    {
+        return create_plan(state, proposal);
+    }
+    let mut next = state.clone();
+    let outcome = create_plan(&mut next, proposal)?;
+    next.check_plans().map_err(|it| ClusterRejection::IllegalRing {
+        reason: format!("it breaks the rule that {it}"),
+    })?;
+    *state = next;
+    Ok(outcome)
+}
+
+fn create_plan(state: &mut ClusterState, proposal: PlanProposal) -> Applied {
     if proposal.base_epoch != state.epoch() {
         let (base, epoch) = (proposal.base_epoch, state.epoch());
         return Err(ClusterRejection::StaleEpoch { base, epoch });
@@ -41,7 +60,8 @@ pub(crate) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -
     check_no_plan_in_progress(state, &proposal, only_evicts)?;
     check_nodes(state, &proposal.topology)?;
     let illegal = |reason: String| ClusterRejection::IllegalRing { reason };
-    let target = next_ring(state, &proposal.topology, &proposal.tokens, proposal.at_ms)
+    let policy = policy_change(state, &proposal)?;
+    let target = next_ring(state, &proposal.topology, &proposal.tokens, policy, proposal.at_ms)
         .map_err(|error| illegal(error.to_string()))?;
     let base = Ring::new(Arc::new(state.ring.clone()));
     let target = Ring::new(Arc::new(target));
@@ -75,12 +95,14 @@ pub(crate) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -
         grace_ended: false,
         moves: Vec::new(),
         signals: None,
+        policy,
     };
     let lost: Vec<NodeId> = plan.lost().collect();
     for partition in &diff.partitions {
         plan.moves.extend(moves_of(state, partition, &lost, proposal.at_ms));
     }
     for mv in &mut plan.moves {
+        mv.compares_old_replica = policy.is_some_and(|it| it.after.factor < it.before.factor);
         if mv.gain.is_some() && mv.stage == Stage::Running(Step::Pending) {
             mv.progress.bytes_total =
                 proposal.snapshot_bytes.get(&mv.partition).copied().unwrap_or(0);

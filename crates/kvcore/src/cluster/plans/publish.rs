@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use migration::{Advance, Member, Phase, Plan, PlanId, PlanKind, Transition, may_publish};
+use migration::{
+    Advance, Member, Phase, Plan, PlanId, PlanKind, PolicyChange, Transition, may_publish,
+};
 use placement::{Epoch, NodeId, PartitionId, Ring, RingSnapshot, SnapshotParts, Topology};
 
 use super::Applied;
@@ -37,7 +39,7 @@ pub(crate) fn publish(
         return Err(ClusterRejection::NotReady { plan: id, reason });
     }
     let illegal = |reason: String| ClusterRejection::IllegalRing { reason };
-    let ring = next_ring(state, &plan.topology, &plan.tokens, at_ms)
+    let ring = next_ring(state, &plan.topology, &plan.tokens, plan.policy, at_ms)
         .map_err(|error| illegal(error.to_string()))?;
     let replicas = next_replicas(state, plan, &ring)
         .ok_or_else(|| illegal("an owner has no replica".to_owned()))?;
@@ -55,6 +57,9 @@ pub(crate) fn publish(
     let epoch = state.epoch();
     let plan = state.plans.iter_mut().find(|plan| plan.id == id).expect("it was found above");
     plan.base = Some(base);
+    if let Some(policy) = plan.policy {
+        state.weighting.balanced_by = policy.after.balanced_by;
+    }
     plan.phase = Phase::Published { epoch, at_ms };
     for mv in &mut plan.moves {
         mv.advance(&Advance::to(Transition::Published), at_ms)
@@ -86,11 +91,12 @@ pub(super) fn next_ring(
     state: &ClusterState,
     topology: &Topology,
     tokens: &[placement::Token],
+    policy: Option<PolicyChange>,
     activated_at_ms: u64,
 ) -> Result<RingSnapshot, placement::SnapshotError> {
     let parts = SnapshotParts {
         partition_bits: state.ring.partition_bits(),
-        replication_factor: state.ring.replication_factor(),
+        replication_factor: policy.map_or(state.ring.replication_factor(), |it| it.after.factor),
         topology: topology.clone(),
         tokens: tokens.to_vec(),
         activated_at_ms,

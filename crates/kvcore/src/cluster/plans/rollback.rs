@@ -39,6 +39,7 @@ pub fn rollback_proposal(
         copies_min: 0,
         at_ms,
         snapshot_bytes: BTreeMap::new(),
+        may_lower_factor: false,
     })
 }
 
@@ -49,7 +50,7 @@ pub(super) fn inherit_gates(state: &ClusterState, plan: &mut Plan) {
     let undone = state.plan(of).into_iter().flat_map(|undone| &undone.moves);
     let gates: BTreeMap<Member, _> =
         undone.filter_map(|mv| mv.lose.zip(mv.gate_of_old_replica())).collect();
-    for mv in &mut plan.moves {
+    for mv in plan.moves.iter_mut().filter(|it| !it.compares_old_replica) {
         mv.earlier_gate = mv.gain.and_then(|gain| gates.get(&gain).copied());
     }
 }

@@ -2,6 +2,7 @@
 
 mod malformed;
 mod names;
+mod policy;
 mod recoveries;
 mod repairs;
 
@@ -41,6 +42,7 @@ impl Log {
         self.index += 1;
         let outcome = apply(&mut self.state, Revision(self.index), command);
         self.state.check().unwrap();
+        self.state.check_plans().unwrap();
         outcome
     }
 
@@ -60,8 +62,7 @@ impl Log {
     }
 
     fn proposal(&self, changes: &[Change]) -> PlanProposal {
-        let rules = self.state.settings.rules();
-        PlanProposal::of(&placement::plan(&self.state.ring, changes, &rules).unwrap(), 5_000)
+        PlanProposal::of(&self.state.compute_plan(changes).unwrap(), 5_000)
     }
 
     /// Returns the proposal for an automatic repair.
@@ -214,6 +215,7 @@ fn a_rollback_that_leaves_fewer_replicas_is_rejected_like_any_plan() {
         base_epoch: log.state.epoch(),
         digest: base.checksum(),
         snapshot_bytes: Default::default(),
+        may_lower_factor: false,
         changes: Vec::new(),
         topology: base.topology().clone(),
         tokens: base.tokens().collect(),

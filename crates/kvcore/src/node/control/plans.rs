@@ -249,7 +249,8 @@ impl<R> Evaluation<'_, R> {
         for plan in state.plans.iter().filter(published) {
             let signals = self.signals(state, plan);
             let partitions = state.ring.partition_bits().count();
-            let finishes = signals.pass(partitions) && plan.moves.iter().all(Move::is_over);
+            let finishes =
+                signals.pass(partitions) && plan.is_complete(state.settings.grace_ms, at_ms);
             // The backlog fluctuates with the load, so a change in the backlog alone is not
             // recorded.
             let reported =
