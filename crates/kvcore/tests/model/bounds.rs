@@ -5,6 +5,8 @@
 pub struct Bounds {
     /// Plans, whether started by an operator or automatically.
     pub plans: u8,
+    /// Whether plans also rebalance, and change the replication factor.
+    pub policy_plans: bool,
     /// Client writes.
     pub writes: u8,
     /// Node stops. A stopped node may restart.
@@ -25,6 +27,7 @@ impl Bounds {
     /// Allows no events.
     pub const NOTHING: Self = Self {
         plans: 0,
+        policy_plans: false,
         writes: 0,
         stops: 0,
         losses: 0,
@@ -43,6 +46,8 @@ pub enum Rule {
     TargetsAreLearners,
     /// A new replica is verified only if its digest matches those of the remaining voters.
     ReplicasAreCompared,
+    /// A lower replication factor is published only after the departing replicas were compared.
+    DepartingReplicasAreCompared,
     /// A rollback reuses a gate only if the old replica still has the generation that was compared.
     GenerationsAreChecked,
     /// A digest mismatch aborts the move.

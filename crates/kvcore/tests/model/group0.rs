@@ -7,10 +7,10 @@ use std::time::Duration;
 use kvcore::cluster::{ClusterCommand, ClusterState, Health, PlanProposal, rollback_proposal};
 use kvcore::decisions::eviction::overdue;
 use migration::{AbortReason, Advance, Move, Phase, PlanKind, Signals, Stage, Step, Transition};
-use placement::{Change, NodeId, plan};
+use placement::{BalanceBy, Change, NodeId, Rebalance, ReplicationFactor};
 
 use super::interned::{Applied, InternedState, NODES, node_at, registration, slot_of, spec};
-use super::invariants::{audit_plans, audit_proposal, retires};
+use super::invariants::{Invariant, audit_plans, audit_proposal, retires};
 use super::state::{NodeStatus, PARTITION, Successor};
 use super::{MoveModel, Rule};
 
@@ -47,7 +47,8 @@ impl MoveModel {
         if after == state.cluster {
             return false;
         }
-        state.violation = audit_plans(state, &after);
+        let is_irregular = self.without.is_none() && after.check_plans().is_err();
+        state.violation = audit_plans(state, &after).or(is_irregular.then_some(Invariant::Plans));
         state.cluster = after;
         for slot in (0..NODES).filter(|slot| after.is_evicted(node_at(*slot))) {
             if !state.nodes[slot].is_permanently_down() {
@@ -134,6 +135,34 @@ impl MoveModel {
         self.begin_plan(state, applied)
     }
 
+    pub(super) fn set_factor(&self, state: &mut Successor<'_>, factor: u8) -> bool {
+        let cluster = &state.cluster;
+        let mut applied = cluster.after_cached(("factor", factor), || {
+            let factor = ReplicationFactor::new(factor).expect("the model has few replicas");
+            commands_of_plan(
+                cluster,
+                vec![Change::ReplicationFactor { factor, may_lower: true }],
+                PlanKind::Changes,
+            )
+        });
+        if self.lacks(Rule::DepartingReplicasAreCompared) {
+            applied.after = applied.after.tampered(|it| {
+                it.plans
+                    .iter_mut()
+                    .flat_map(|plan| &mut plan.moves)
+                    .for_each(|mv| mv.compares_old_replica = false);
+            });
+        }
+        self.begin_plan(state, applied)
+    }
+
+    pub(super) fn rebalance(&self, state: &mut Successor<'_>, slot: usize) -> bool {
+        let cluster = &state.cluster;
+        let applied = cluster
+            .after_cached(("rebalance", slot), || commands_of_rebalance(cluster, node_at(slot)));
+        self.begin_plan(state, applied)
+    }
+
     fn begin_plan(&self, state: &mut Successor<'_>, applied: Applied) -> bool {
         let begins = !applied.is_rejected && self.adopt(state, applied);
         if begins {
@@ -157,7 +186,11 @@ impl MoveModel {
         let applied = cluster.after_cached("rollback", || {
             let proposal =
                 cluster.current_plan().and_then(|it| rollback_proposal(cluster, it.id, 0).ok());
-            proposal.map(Box::new).map(ClusterCommand::Apply).into_iter().collect()
+            proposal
+                .map(|it| Box::new(PlanProposal { may_lower_factor: true, ..it }))
+                .map(ClusterCommand::Apply)
+                .into_iter()
+                .collect()
         });
         self.begin_plan(state, applied)
     }
@@ -241,8 +274,7 @@ fn commands_of_plan(
     changes: Vec<Change>,
     kind: PlanKind,
 ) -> Vec<ClusterCommand> {
-    let rules = cluster.settings.rules();
-    let Ok(plan) = plan(&cluster.ring, &changes, &rules) else { return Vec::new() };
+    let Ok(plan) = cluster.compute_plan(&changes) else { return Vec::new() };
     let proposal = PlanProposal { kind, ..PlanProposal::of(&plan, 0) };
     let new = (0..NODES).filter(|slot| proposal.topology.get(node_at(*slot)).is_some());
     let mut commands: Vec<_> =
@@ -252,6 +284,30 @@ fn commands_of_plan(
     }
     commands.push(ClusterCommand::Apply(Box::new(proposal)));
     commands
+}
+
+/// The planner finds nothing to balance in one partition, so this chooses the tokens.
+fn commands_of_rebalance(cluster: &InternedState, primary: NodeId) -> Vec<ClusterCommand> {
+    let mut tokens = Vec::from_iter(cluster.ring.tokens());
+    let old = std::mem::replace(&mut tokens[0].node, primary);
+    if old == primary {
+        return Vec::new();
+    }
+    tokens[1..].iter_mut().filter(|it| it.node == primary).for_each(|it| it.node = old);
+    let changes = vec![Change::Rebalance(Rebalance { by: BalanceBy::BOTH, bytes_max: None })];
+    let proposal = PlanProposal {
+        kind: PlanKind::Changes,
+        base_epoch: cluster.epoch(),
+        digest: cluster.ring.checksum(),
+        changes: changes.clone(),
+        topology: cluster.ring.topology().clone(),
+        tokens,
+        copies_min: 0,
+        at_ms: 0,
+        snapshot_bytes: BTreeMap::new(),
+        may_lower_factor: false,
+    };
+    vec![ClusterCommand::StageAll(changes), ClusterCommand::Apply(Box::new(proposal))]
 }
 
 fn commands_of_repair(

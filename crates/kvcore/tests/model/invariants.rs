@@ -33,6 +33,8 @@ pub enum Invariant {
     Grace,
     /// An epoch is proposed only if its owners could take over at that time.
     Gate,
+    /// `ClusterState::check_plans` holds.
+    Plans,
 }
 
 impl Invariant {
@@ -48,6 +50,7 @@ impl Invariant {
             Self::I10 => "I10: replicas outside the ring diff do not move",
             Self::I11 => "I11: replicas are on distinct nodes",
             Self::I12 => "I12: every plan can end",
+            Self::Plans => "plans: overlapping plans agree",
             Self::Grace => "grace: old replicas are kept",
             Self::Gate => "gate: the next owners are live and caught up",
         }
@@ -57,7 +60,8 @@ impl Invariant {
 type Condition = fn(&MoveModel, &State) -> bool;
 
 /// The invariants that can be checked on a single state: all except I12.
-const SAFETY: [(Invariant, Condition); 9] = [
+const SAFETY: [(Invariant, Condition); 10] = [
+    (Invariant::Plans, |_, state| state.violation != Some(Invariant::Plans)),
     (Invariant::I1, |_, state| leader_has_every_write(state)),
     (Invariant::I6, |_, state| state.violation != Some(Invariant::I6)),
     (Invariant::I7, |_, state| voters_are_owners_or_sources(state)),
@@ -138,7 +142,8 @@ pub fn audit_proposal(state: &State, commands: &[ClusterCommand]) -> Option<Inva
         }
         let ClusterCommand::Publish { plan, .. } = command else { return None };
         let plan = state.cluster.plan(*plan)?;
-        let staying = || owners.iter().filter(|owner| plan.topology.get(owner.node).is_some());
+        let staying =
+            || owners.iter().filter(|owner| plan.tokens.iter().any(|it| it.node == owner.node));
         let is_ready = |mv: &Move| {
             mv.stage.lacks_majority()
                 || (staying().all(is_healthy) && mv.gain.iter().all(is_healthy))
@@ -206,7 +211,9 @@ fn audit_publication(state: &State, after: &InternedState, plan: &Plan) -> Optio
             || mv.gain.is_none()
             || mv.stage.lacks_majority()
     };
-    if !plan.moves.iter().all(is_verified) {
+    let is_lowered = after.ring.replication_factor() < state.cluster.ring.replication_factor();
+    let was_compared = |mv: &Move| mv.gate.is_some() || mv.lose.is_none() || mv.is_old_node_lost;
+    if !plan.moves.iter().all(|mv| is_verified(mv) && (!is_lowered || was_compared(mv))) {
         return Some(Invariant::I8);
     }
     let owners = after.replicas_of(PARTITION);

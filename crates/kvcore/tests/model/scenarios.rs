@@ -98,6 +98,46 @@ fn a_second_plan_or_a_rollback_may_follow_at_any_time() {
     assert!(holds(Bounds { plans: 2, ..PLAN }).rollbacks > 0);
 }
 
+const POLICY: Bounds = Bounds { policy_plans: true, ..PLAN };
+
+#[test]
+fn a_new_factor_or_a_rebalance_keeps_all_invariants_through_faults() {
+    for first in
+        [Action::SetFactor(1), Action::SetFactor(2), Action::Rebalance(0), Action::Rebalance(1)]
+    {
+        let bounds = Bounds { writes: 1, stops: 1, ..POLICY };
+        let model = MoveModel::new(bounds, None);
+        // One of the nodes may be the primary already.
+        if model.next(&State::bootstrapped(&bounds), &first).is_some() {
+            let explored = model.after(&[first]).explore();
+            assert!(explored.violation.is_none(), "{explored}");
+        }
+    }
+}
+
+#[test]
+fn any_plan_or_a_rollback_may_follow_a_lower_factor() {
+    for factor in [1, 2] {
+        let explored = MoveModel::new(Bounds { plans: 2, ..POLICY }, None)
+            .after(&[Action::SetFactor(factor)])
+            .explore();
+        assert!(explored.violation.is_none() && explored.coverage.rollbacks > 0, "{explored}");
+    }
+}
+
+#[test]
+fn a_lower_factor_ends_whenever_a_node_is_lost() {
+    let explored = MoveModel::new(Bounds { losses: 1, ..POLICY }, None)
+        .after(&[Action::SetFactor(2)])
+        .explore();
+    assert!(explored.violation.is_none(), "{explored}");
+}
+
+#[test]
+fn without_rule_departing_replicas_are_compared() {
+    fails_after(&[Action::SetFactor(1)], Rule::DepartingReplicasAreCompared, POLICY, Invariant::I8);
+}
+
 #[test]
 fn without_rule_replicas_are_compared() {
     fails_without(Rule::ReplicasAreCompared, Bounds { wrong_copies: 1, ..PLAN }, Invariant::I8);

@@ -255,6 +255,10 @@ pub enum Action {
     DropProposal,
     /// A plan whose moves have ended is finished.
     Finish,
+    /// An operator changes the replication factor.
+    SetFactor(u8),
+    /// An operator's rebalance makes this member the primary. It replaces the old primary unless it is an owner.
+    Rebalance(usize),
     /// An operator replaces an owner with a spare node.
     Replace {
         /// The owner.

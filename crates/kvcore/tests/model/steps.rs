@@ -41,6 +41,9 @@ pub fn possible(state: &State, actions: &mut Vec<Action>) {
         actions.extend(pairs.map(|(old, new)| Action::Replace { old, new }));
         actions.extend((0..NODES).map(Action::Repair));
     }
+    if remaining.plans > 0 && remaining.policy_plans {
+        actions.extend((1..=3).map(Action::SetFactor).chain((0..NODES).map(Action::Rebalance)));
+    }
 
     for slot in 0..NODES {
         actions.extend([Action::CatchUp, Action::Elect, Action::ApplyRemoval].map(|act| act(slot)));
@@ -131,6 +134,8 @@ impl MoveModel {
             Action::DropProposal => state.proposed.is_some() && next.proposed.take().is_some(),
             Action::Finish => self.finish(&mut next),
             Action::Replace { old, new } => self.replace(&mut next, *old, *new),
+            Action::SetFactor(factor) => self.set_factor(&mut next, *factor),
+            Action::Rebalance(slot) => self.rebalance(&mut next, *slot),
             Action::RollBack => self.roll_back(&mut next),
             Action::Cancel => self.cancel(&mut next),
             Action::EndGrace => {
