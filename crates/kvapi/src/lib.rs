@@ -11,6 +11,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod admin;
+pub mod balance;
 pub mod batch;
 mod bounded;
 pub mod bulk;

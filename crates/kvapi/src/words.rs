@@ -77,6 +77,15 @@ impl Achieved {
 }
 
 impl PlanPreview {
+    /// The beginning of the entry in [`PlanPreview::risks`] that gives the balance of bytes and requests.
+    pub const SKEW_PREFIX: &str = "max-to-mean per unit of weight: ";
+
+    /// The balance of bytes and requests before and after the plan, if there is enough load to measure.
+    #[must_use]
+    pub fn skew(&self) -> Option<&String> {
+        self.risks.iter().find(|it| it.starts_with(Self::SKEW_PREFIX))
+    }
+
     /// The warnings to review before applying the plan.
     #[must_use]
     pub fn cautions(&self) -> Vec<String> {
@@ -101,7 +110,7 @@ impl PlanPreview {
         let cancelled = self.cancels.map(|plan| {
             format!(
                 "Plan {plan} is running and will be cancelled. Its changes to the dead node are \
-                 dropped. Its other changes will be staged again."
+                 dropped. Its other changes will be staged again. A rebalance is dropped."
             )
         });
         let ended = self.ends_rollback_of.map(|plan| {

@@ -233,6 +233,7 @@ fn staged() -> Cluster {
             duration_ms: Some(95_000),
             protection_before: protection.to_owned(),
             protection_after: protection.to_owned(),
+            notes: vec!["max-to-mean per unit of weight: bytes 1.31 -> 1.02".to_owned()],
             warnings: vec![
                 "zone z1 has more nodes than the others: they hold less each".to_owned(),
             ],

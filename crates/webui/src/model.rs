@@ -19,6 +19,10 @@ pub struct Cluster {
     /// The operator's next step, if any.
     pub next_step: Option<String>,
     pub data: Data,
+    /// A sentence about how evenly bytes and requests are spread.
+    pub balance: String,
+    /// The key that alone overloads the busiest node, if the viewer may read it.
+    pub overloading_key: Option<Vec<u8>>,
     pub alarms: Vec<Alarm>,
     pub warnings: Vec<String>,
     /// All nodes, sorted by zone and name.
@@ -163,6 +167,8 @@ pub struct Preview {
     pub protection_before: String,
     /// The failures that the new ring tolerates.
     pub protection_after: String,
+    /// Sentences about failures and the balance.
+    pub notes: Vec<String>,
     pub warnings: Vec<String>,
 }
 

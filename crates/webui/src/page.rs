@@ -157,6 +157,14 @@ fn verdict(cluster: &Cluster) -> Markup {
                 dt { "At risk" } dd { (sentence(&cluster.at_risk)) }
                 dt { "Next step" } dd { (sentence(next_step)) }
                 dt { "Data" } dd { (data(cluster)) }
+                @if !cluster.balance.is_empty() {
+                    dt { "Balance" } dd {
+                        (sentence(&cluster.balance))
+                        @if let Some(key) = &cluster.overloading_key {
+                            "; the hot key is " code { (key.escape_ascii().to_string()) }
+                        }
+                    }
+                }
                 @for alarm in cluster.alarms.iter().take(ALARMS_MAX) {
                     dt.trouble { "Alarm" } dd { (alarm.code) ": " (sentence(&alarm.detail)) }
                 }

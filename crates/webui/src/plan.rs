@@ -43,6 +43,7 @@ fn preview(preview: &Preview) -> Markup {
         p.facts {
             @if before == after { (after) } @else { "Before: " (before) ". After: " (after) }
         }
+        @for note in &preview.notes { p.facts { (sentence(note)) } }
         @for warning in &preview.warnings { p.trouble { (sentence(warning)) } }
     }
 }

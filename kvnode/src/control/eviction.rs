@@ -125,7 +125,6 @@ impl Evictor {
         changes: Vec<Change>,
         reports: Reports,
     ) -> Result<(), String> {
-        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let computed = {
             let view = Arc::clone(view);
             tokio::task::spawn_blocking(move || prepare(&view, &changes, reports)).await
@@ -139,7 +138,7 @@ impl Evictor {
         let proposal = prepared.proposal(view.state.level, clock::wall_ms());
         let proposal = PlanProposal { kind: PlanKind::Repair, ..proposal };
         let command = ClusterCommand::Apply(Box::new(proposal));
-        match self.router.cluster(command, deadline).await {
+        match self.router.cluster(command, Instant::now() + RESPONSE_TIMEOUT).await {
             Ok(ClusterOutcome::Rejected(ClusterRejection::Unprotected { rule, reason })) => {
                 Err(explain(&rule, reason))
             }

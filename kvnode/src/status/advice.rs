@@ -250,9 +250,12 @@ fn evicted(change: &Change) -> Option<NodeId> {
         Change::Remove(node)
         | Change::Replace { old: node, new: _ }
         | Change::ReplaceLost { old: node, new: _ } => Some(*node),
-        Change::Join(_) | Change::Drain(_) | Change::Reweight { .. } | Change::Rezone { .. } => {
-            None
-        }
+        Change::Join(_)
+        | Change::Drain(_)
+        | Change::Reweight { .. }
+        | Change::Rezone { .. }
+        | Change::Rebalance(_)
+        | Change::ReplicationFactor { .. } => None,
     }
 }
 
@@ -307,11 +310,18 @@ fn grace(view: &View, plan: &Plan) -> Option<String> {
     }
     let rollback = match plan.kind {
         _ if !can_roll_back(view, plan) => String::new(),
-        PlanKind::Rollback(_) => ", `kvctl migrate rollback` undoes the last rollback".to_owned(),
+        PlanKind::Rollback(_) => {
+            format!(", `{}` undoes the last rollback", plan.rollback_command())
+        }
         PlanKind::Changes | PlanKind::Repair => {
-            format!(", `kvctl migrate rollback` undoes plan {}", plan.id)
+            format!(", `{}` undoes plan {}", plan.rollback_command(), plan.id)
         }
     };
+    if !plan.has_old_replicas() {
+        return Some(format!(
+            "none; the grace period lasts until {until} (`kvctl migrate end-grace` ends it{rollback})"
+        ));
+    }
     Some(format!(
         "none; old replicas are kept until {until} (`kvctl migrate end-grace` deletes them{rollback})"
     ))
@@ -374,7 +384,7 @@ fn grow(
 ) -> Option<String> {
     let is_spare =
         |node: &&NodeStatus| node.stage == NodeStage::Spare && node.state == NodeState::Spare;
-    let is_short = redundancy.under_replicated || redundancy.fewer_zones_than_replicas;
+    let is_short = redundancy.under_replicated || redundancy.needs_more_zones();
     let (spares, unwanted): (Vec<_>, Vec<_>) =
         nodes.iter().filter(is_spare).partition(|it| is_short || !was_taken_out(view, it.id));
     let all = match unwanted.is_empty() {
@@ -391,7 +401,7 @@ fn grow(
             "start more nodes, then `kvctl join`: the replication factor is {}",
             redundancy.replication_factor
         )),
-        [] if redundancy.fewer_zones_than_replicas => Some(
+        [] if redundancy.needs_more_zones() => Some(
             "start nodes in another zone: a zone holds several replicas of the same partition"
                 .to_owned(),
         ),

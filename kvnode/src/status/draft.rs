@@ -6,11 +6,12 @@ use kvcore::Level;
 use kvcore::cluster::PlanProposal;
 use kvcore::decisions::links;
 use kvcore::report::Reports;
-use placement::{Change, NodeId, PlanRejection, RingPlan};
+use placement::{BalanceBy, Change, Measurements, NodeId, PlanRejection, RingPlan, Weighting};
 use thiserror::Error;
 
 use super::health_summary::is_displaced;
 use super::sizes::{Shortage, Sizes};
+use super::{balance, measurements};
 use crate::view::View;
 
 /// The name of the rule that a plan must fit on the disks.
@@ -23,6 +24,15 @@ pub enum DiskRule {
     Enforce,
     /// An operator has overridden the rule. Transfers still stop at a node's reserve.
     Ignore,
+}
+
+/// The measurements that a plan is computed from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Basis {
+    /// Those from when a change was last staged, so that a review and its plan agree.
+    Frozen,
+    /// Those in the reports, where they have any. For staging, and for an automatic repair.
+    Fresh,
 }
 
 /// The plan for the staged changes.
@@ -77,6 +87,10 @@ pub struct Prepared {
     /// Bytes that the nodes hold, gain and lose.
     pub sizes: Sizes,
     pub reports: Reports,
+    /// The measurements that the plan depends on, if it does.
+    pub measurements: Option<Measurements>,
+    /// Empty with [`Basis::Fresh`], since nobody reviews that plan.
+    pub balance: balance::Review,
 }
 
 impl Prepared {
@@ -98,7 +112,7 @@ pub fn prepare(
     draft: &[Change],
     reports: Reports,
 ) -> Result<Prepared, DraftRejection> {
-    prepare_with(view, draft, reports, DiskRule::Enforce)
+    prepare_with(view, draft, reports, DiskRule::Enforce, Basis::Fresh)
 }
 
 /// Like [`prepare`], for a command that may override the rule `disk-space`.
@@ -107,6 +121,7 @@ pub fn prepare_with(
     draft: &[Change],
     reports: Reports,
     disk_rule: DiskRule,
+    basis: Basis,
 ) -> Result<Prepared, DraftRejection> {
     for node in draft.iter().filter_map(Change::lost) {
         if let Some(witness) = links::witness(&reports, node) {
@@ -114,7 +129,16 @@ pub fn prepare_with(
         }
     }
     let rules = view.state.settings.rules();
-    let plan = placement::plan(&view.state.ring, draft, &rules)?;
+    let is_weighted = view.state.balanced_by_after(draft) != BalanceBy::COUNT;
+    let weighting = match basis {
+        _ if !is_weighted => Weighting {
+            measurements: measurements::current(view, &reports),
+            ..Weighting::default()
+        },
+        Basis::Frozen => view.state.weighting.clone(),
+        Basis::Fresh => measurements::refreshed(view, &reports, draft),
+    };
+    let plan = placement::plan_weighted(&view.state.ring, draft, &rules, &weighting)?;
     let is_new = |node: NodeId| view.state.ring.topology().get(node).is_none();
     for node in plan.nodes.iter().map(|movement| movement.node) {
         if is_new(node) && view.state.is_down(node) && is_displaced(&reports, node) {
@@ -124,6 +148,18 @@ pub fn prepare_with(
     let sizes = Sizes::new(view, &plan, &reports);
     match (sizes.shortage, disk_rule) {
         (Some(shortage), DiskRule::Enforce) => Err(DraftRejection::DiskSpace(shortage)),
-        (None, _) | (_, DiskRule::Ignore) => Ok(Prepared { plan, sizes, reports }),
+        (None, _) | (_, DiskRule::Ignore) => {
+            let measurements = is_weighted.then(|| weighting.measurements.clone());
+            Ok(Prepared {
+                balance: match basis {
+                    Basis::Frozen => balance::review(view, &plan, weighting),
+                    Basis::Fresh => balance::Review::default(),
+                },
+                plan,
+                sizes,
+                reports,
+                measurements,
+            })
+        }
     }
 }

@@ -95,10 +95,12 @@ impl Durations {
     }
 }
 
-fn work(view: &View, Prepared { plan, sizes, reports }: &Prepared) -> BTreeMap<NodeId, Work> {
+fn work(view: &View, Prepared { plan, sizes, reports, .. }: &Prepared) -> BTreeMap<NodeId, Work> {
     let mut nodes: BTreeMap<NodeId, Work> = BTreeMap::new();
-    for difference in &plan.diff.partitions {
-        let Some(&bytes) = sizes.snapshots.get(&difference.partition) else { continue };
+    let is_lowered =
+        plan.redundancy_after.replication_factor < plan.redundancy_before.replication_factor;
+    for difference in plan.diff.partitions.iter().filter(|it| is_lowered || !it.gained.is_empty()) {
+        let bytes = sizes.uncompressed(difference.partition);
         let add = |it: &mut Transfers| {
             *it = Transfers { bytes: it.bytes.saturating_add(bytes), count: it.count + 1 }
         };

@@ -4,12 +4,14 @@
 //! API's types.
 
 pub mod advice;
+pub mod balance;
 pub(crate) mod changes;
 mod downtime;
 pub mod draft;
 mod duration;
 pub mod gauges;
 mod health_summary;
+pub mod measurements;
 pub(crate) mod node_report;
 pub mod nodes;
 pub mod page;
@@ -17,6 +19,7 @@ pub mod partitions;
 pub mod plans;
 pub(crate) mod preconditions;
 pub mod preview;
+mod rates;
 mod risks;
 pub mod sizes;
 pub(crate) mod stalls;

@@ -1,8 +1,8 @@
 //! Builds this node's report, and requests the reports of other nodes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -17,6 +17,7 @@ use placement::{NodeId, PartitionId};
 use storage::{CountedReplica, Database, DiskGuard, DiskSpace, ReplicaSize};
 use tokio::time::timeout;
 
+use super::rates::RequestSamples;
 use crate::core_handle::CoreHandle;
 use crate::core_handle::groups::GroupTable;
 use crate::identity::local::LocalNode;
@@ -27,9 +28,6 @@ use crate::runtime::clock;
 use crate::transport::Peers;
 use crate::view::View;
 
-/// Number of request count samples from which rates are computed. Housekeeping takes one per
-/// second.
-const SAMPLES_MAX: usize = 10;
 const SICK_DISK_WAIT: Duration = Duration::from_millis(100);
 
 /// Builds this node's report and collects the reports of other nodes. Cheap to clone.
@@ -37,7 +35,7 @@ const SICK_DISK_WAIT: Duration = Duration::from_millis(100);
 pub struct Reporter {
     parts: ReporterParts,
     summaries: Arc<ArcSwap<Vec<GroupSummary>>>,
-    samples: Arc<Mutex<VecDeque<Sample>>>,
+    samples: Arc<Mutex<RequestSamples>>,
     disk_usage: Arc<ArcSwap<DiskUsage>>,
     downtimes: Arc<ArcSwap<BTreeMap<NodeId, Downtime>>>,
     /// Held while the disk is measured, so that a hung disk blocks only one thread.
@@ -63,13 +61,6 @@ struct DiskUsage {
     space: Option<DiskSpace>,
     sizes: BTreeMap<PartitionId, ReplicaSize>,
     damaged_files: Vec<String>,
-}
-
-/// The numbers of reads and writes that each replica had served at one instant.
-#[derive(Clone, Debug)]
-struct Sample {
-    at: Instant,
-    counts: Vec<(PartitionId, u64, u64)>,
 }
 
 impl Reporter {
@@ -115,11 +106,7 @@ impl Reporter {
                 group.partition().map(|partition| (partition, reads, writes))
             };
         let counts = groups.local().filter_map(count).collect();
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
-        samples.push_back(Sample { at: Instant::now(), counts });
-        if samples.len() > SAMPLES_MAX {
-            samples.pop_front();
-        }
+        self.samples().add(Instant::now(), counts);
     }
 
     /// Returns the last stored replica summaries.
@@ -249,6 +236,11 @@ impl Reporter {
             live_bytes,
             settings,
             downtimes,
+            minute_rates: if level >= Level::POLICY_PLANS {
+                self.samples().minute_rates()
+            } else {
+                BTreeMap::new()
+            },
             sickness: self.parts.core.health().sickness().filter(|_| level >= Level::NODE_HEALTH),
         }
     }
@@ -336,7 +328,7 @@ impl Reporter {
         summaries: &[GroupSummary],
         level: Level,
     ) -> (Vec<ReplicaReport>, Vec<ReplicaSize>) {
-        let rates = self.rates();
+        let rates = self.samples().recent_rates();
         let mut local: Vec<_> = summaries
             .iter()
             .filter_map(|summary| Some((summary.group.partition()?, summary)))
@@ -354,13 +346,8 @@ impl Reporter {
         (replicas, sizes)
     }
 
-    /// Returns each partition's reads and writes per second, in thousandths.
-    fn rates(&self) -> BTreeMap<PartitionId, (u64, u64)> {
-        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
-        let (Some(first), Some(last)) = (samples.front(), samples.back()) else {
-            return BTreeMap::new();
-        };
-        rates_between(first, last)
+    fn samples(&self) -> MutexGuard<'_, RequestSamples> {
+        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -369,43 +356,4 @@ fn stall_in(alarms: &[AlarmReport]) -> Option<Sickness> {
     let alarm = alarms.iter().find(|it| it.code == AlarmCondition::Stalled.code())?;
     let stalls = [Stall::Core, Stall::Syncs, Stall::Reads].map(Sickness::Stalled);
     stalls.into_iter().find(|it| alarm.detail.starts_with(&it.to_string()))
-}
-
-fn rates_between(first: &Sample, last: &Sample) -> BTreeMap<PartitionId, (u64, u64)> {
-    let millis = u64::try_from(last.at.duration_since(first.at).as_millis()).unwrap_or(u64::MAX);
-    if millis == 0 {
-        return BTreeMap::new();
-    }
-    let before: BTreeMap<_, _> = first
-        .counts
-        .iter()
-        .map(|(partition, reads, writes)| (*partition, (*reads, *writes)))
-        .collect();
-    // A recreated replica counts from 0 again.
-    let rate = |now: u64, then: u64| now.saturating_sub(then).saturating_mul(1_000_000) / millis;
-    let of = |(partition, reads, writes): &(PartitionId, u64, u64)| {
-        let then = before.get(partition).copied().unwrap_or_default();
-        (*partition, (rate(*reads, then.0), rate(*writes, then.1)))
-    };
-    last.counts.iter().map(of).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rates_are_computed_between_samples_and_never_negative() {
-        let start = Instant::now();
-        let partition = PartitionId::new;
-        let sample = |seconds, counts| Sample { at: start + Duration::from_secs(seconds), counts };
-        let first = sample(0, vec![(partition(1), 100, 10), (partition(2), 500, 50)]);
-        let last =
-            sample(4, vec![(partition(1), 300, 11), (partition(2), 4, 0), (partition(3), 8, 4)]);
-        let rates = rates_between(&first, &last);
-        assert_eq!(rates[&partition(1)], (50_000, 250));
-        assert_eq!(rates[&partition(2)], (0, 0), "the replica was recreated between the samples");
-        assert_eq!(rates[&partition(3)], (2000, 1000));
-        assert!(rates_between(&first, &first).is_empty());
-    }
 }

@@ -50,7 +50,7 @@ pub struct PageInput<'a> {
 }
 
 impl PageInput<'_> {
-    /// Builds the cluster description.
+    /// Builds the cluster description, except for the balance, which needs a blocking thread.
     #[must_use]
     pub fn cluster(self) -> Cluster {
         let status = self.status;
@@ -80,6 +80,7 @@ impl PageInput<'_> {
             hot_keys: hot_keys(self.hot_keys),
             events: self.events.iter().rev().map(event).collect(),
             staged: (!status.staged.is_empty()).then(|| staged(status, self.draft)),
+            ..Cluster::default()
         }
     }
 
@@ -217,12 +218,13 @@ fn display_name(name: &str) -> String {
 fn condition(status: &ClusterStatus, plan: Option<&Plan>, warnings: &[Warning]) -> Condition {
     let availability = &status.availability;
     let is_blocked = plan.is_some_and(|plan| plan.waits.iter().any(|wait| wait.stage.is_none()));
+    // A cache needs no backups.
+    let has_warnings = warnings.iter().any(|it| it.check != "backups");
     match availability.is_full {
         false => Condition::Unavailable,
         true if is_blocked
-|| status.read_only_until_ms.is_some()
-// A cache needs no backups.
-|| warnings.iter().any(|it| it.check != "backups")
+            || status.read_only_until_ms.is_some()
+            || has_warnings
             || !status.alarms.is_empty()
             || availability.partitions_under_replicated > 0 =>
         {
@@ -285,6 +287,7 @@ fn preview(plan: &PlanPreview) -> Preview {
         protection_before: plan.before.protection(),
         protection_after: plan.after.protection(),
         warnings: plan.cautions(),
+        notes: plan.risks.clone(),
     }
 }
 

@@ -14,7 +14,7 @@ use migration::{
     Gate, Move, MoveId, Obstacle, Phase, Plan, PlanId, PlanKind, Remedy, Signals, Stage, Step,
     transferred_bytes,
 };
-use placement::{Change, NodeId, PartitionId};
+use placement::{Change, NodeId, PartitionId, Rebalance};
 
 use super::preconditions::{
     can_cancel, can_remove, can_replace, can_roll_back, can_undo_join, must_join_again,
@@ -86,6 +86,17 @@ pub fn change(view: &View, change: &Change) -> String {
             format!("change the weight of {} to {weight}", name_of(view, *node))
         }
         Change::Rezone { node, zone } => format!("move {} to zone {zone}", name_of(view, *node)),
+        Change::Rebalance(Rebalance { by, bytes_max }) => {
+            let measures = all_of(
+                by.bytes.then_some("bytes").into_iter().chain(by.requests.then_some("requests")),
+            );
+            let limit =
+                bytes_max.map(|it| format!(", moving at most {}", migration::readable_bytes(it)));
+            format!("rebalance by {measures}{}", limit.unwrap_or_default())
+        }
+        Change::ReplicationFactor { factor, may_lower: _ } => {
+            format!("change the replication factor to {factor}")
+        }
     }
 }
 
@@ -181,13 +192,12 @@ pub fn kind(plan: &Plan) -> String {
     }
 }
 
-/// Returns until when old replicas are kept for a rollback, in Unix milliseconds. Returns `None` if
-/// there are no old replicas or they are being deleted.
+/// Returns the end of the grace period in Unix milliseconds, or `None` if it is over or the plan does not wait for it.
 pub fn grace_ends_at(view: &View, plan: &Plan) -> Option<u64> {
     let Phase::Published { at_ms, .. } = plan.phase else { return None };
-    let has_old_replicas = plan.moves.iter().any(|mv| mv.lose.is_some() && !mv.is_over());
     let grace_ms = view.state.settings.grace_ms;
-    let is_kept = has_old_replicas && !plan.is_grace_over(grace_ms, clock::wall_ms());
+    let is_kept = (plan.has_old_replicas() || plan.policy.is_some())
+        && !plan.is_grace_over(grace_ms, clock::wall_ms());
     is_kept.then(|| at_ms.saturating_add(grace_ms))
 }
 
@@ -354,10 +364,7 @@ pub fn why_plan(view: &View, plan: &Plan, reports: &Reports) -> WhyAnswer {
     }
     causes.sort_by_key(|cause| (cause.stage != MoveStage::Blocked, std::cmp::Reverse(cause.moves)));
     let lost = without_majority(view, reports).filter(|_| !plan.is_over());
-    let (reason, command) = lost.unwrap_or_else(|| {
-        let (reason, command) = plan_waits_for(view, plan);
-        (reason, command.map(str::to_owned))
-    });
+    let (reason, command) = lost.unwrap_or_else(|| plan_waits_for(view, plan));
     let plan = PlanWhy { plan: plan.id.get(), phase: phase(plan), reason, command };
     WhyAnswer { causes, plan: Some(plan), ..WhyAnswer::default() }
 }
@@ -486,7 +493,7 @@ fn without_majority(view: &View, reports: &Reports) -> Option<(String, Option<St
 }
 
 /// Returns what the plan as a whole is waiting for, and the command that advances it.
-fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
+fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<String>) {
     let blocked = plan.moves.iter().any(|mv| matches!(mv.stage, Stage::Blocked { .. }));
     let is_copying = || {
         plan.moves
@@ -501,7 +508,7 @@ fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
             false => (owned("the plan was aborted; its new replicas are being deleted"), None),
         },
         Phase::Moving | Phase::Published { .. } if plan.paused => {
-            (owned("the plan is paused"), Some("kvctl migrate resume"))
+            (owned("the plan is paused"), Some(owned("kvctl migrate resume")))
         }
         Phase::Published { .. } if blocked && plan.is_serving() => {
             (owned("the new ring is in use; blocked moves keep their old replicas"), None)
@@ -509,7 +516,7 @@ fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
         Phase::Moving | Phase::Published { .. } if blocked => (owned("moves are blocked"), None),
         Phase::Moving if view.state.settings.transfer_rate(&plan.changes) == 0 && is_copying() => (
             owned("transfers are paused: the throttle is 0"),
-            Some("kvctl migrate throttle --bytes-per-second N"),
+            Some(owned("kvctl migrate throttle --bytes-per-second N")),
         ),
         Phase::Moving => {
             (owned("data is being transferred and verified; then the new ring is published"), None)
@@ -519,8 +526,11 @@ fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
             None,
         ),
         Phase::Published { .. } if grace_ends_at(view, plan).is_some() => (
-            owned("the new ring is in use; old replicas are kept until the grace period ends"),
-            Some(migration::grace_period_commands(can_roll_back(view, plan))),
+            owned(match plan.has_old_replicas() {
+                true => "the new ring is in use; old replicas are kept until the grace period ends",
+                false => "the new ring is in use; the plan stays open until the grace period ends",
+            }),
+            Some(migration::grace_period_commands(plan, can_roll_back(view, plan))),
         ),
         Phase::Published { .. } => (unmet_signals(plan.signals.as_ref()), None),
     }

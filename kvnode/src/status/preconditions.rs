@@ -27,7 +27,10 @@ pub fn can_roll_back(view: &View, plan: &Plan) -> bool {
         let is_serving = mv.stage.step() == Some(Step::Serving);
         mv.lose.is_none_or(|old| is_serving && !view.state.is_down(old.node))
     };
+    // Undoing a raise compares all current replicas.
+    let is_raise = plan.policy.is_some_and(|it| it.after.factor > it.before.factor);
     is_current
+        && !(is_raise && view.ring.nodes().iter().any(|it| view.state.is_down(it.id)))
         && plan.is_serving()
         && plan.moves.iter().all(is_kept)
         && rollback_proposal(&view.state, plan.id, 0).is_ok()

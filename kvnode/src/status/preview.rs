@@ -1,8 +1,6 @@
 //! The preview of staged changes: the plan, its disk space and duration, and what may fail while it
 //! runs.
 
-use std::collections::BTreeMap;
-
 use kvapi::plans::{Achieved, DraftAnswer, Flow, NodeChange, PlanPreview, Remark};
 use kvcore::cluster;
 use kvcore::decisions::survey::Tolerance;
@@ -49,6 +47,8 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
         code: DISK_SPACE.to_owned(),
         detail: with_names(&format!("{it}: transfers stop at its disk reserve"), view),
     });
+    let skew =
+        prepared.balance.warning.clone().map(|detail| Remark { code: "skew".to_owned(), detail });
     PlanPreview {
         base_epoch: plan.base_epoch,
         digest: plan.digest.to_string(),
@@ -62,12 +62,39 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
         nodes,
         before: achieved(&plan.balance_before, &risks.outlook.before),
         after: achieved(&plan.balance_after, &risks.outlook.after),
-        warnings: new_zones.chain(plan.warnings.iter().map(warning)).chain(shortage).collect(),
-        risks: risks.sentences().into_iter().chain(durations.and_then(Durations::range)).collect(),
+        warnings: new_zones
+            .chain(plan.warnings.iter().map(warning))
+            .chain(shortage)
+            .chain(few_voters(view, plan))
+            .chain(skew)
+            .collect(),
+        risks: risks
+            .sentences()
+            .into_iter()
+            .chain(durations.and_then(Durations::range))
+            .chain(prepared.balance.figures.clone())
+            .collect(),
         ends_rollback_of: rollback_candidate(view).map(PlanId::get),
         cancels: cancelled_by(view, plan).map(PlanId::get),
         flows: flows(view, prepared),
     }
+}
+
+fn few_voters(view: &View, plan: &RingPlan) -> Option<Remark> {
+    let (voters, replicas) =
+        (view.state.settings.group0_voters() as usize, plan.target.owners_per_partition());
+    let advice = if voters < 5 {
+        ": run `kvctl settings --membership-voters 5`"
+    } else {
+        "; five voters are the maximum"
+    };
+    (voters < replicas).then(|| Remark {
+        code: "few-membership-voters".to_owned(),
+        detail: format!(
+            "the membership service has {voters} voters, but the data will have {replicas} replicas, so failures that \
+             clients survive can stop plans and repairs{advice}"
+        ),
+    })
 }
 
 /// Returns the plan that `migrate rollback` could currently undo without transferring data.
@@ -84,20 +111,14 @@ fn cancelled_by(view: &View, plan: &RingPlan) -> Option<PlanId> {
     cluster::is_repair(&plan.changes).then_some(moving.id)
 }
 
-/// Returns the transfers by source and target. A target's bytes are divided evenly among its
-/// transfers.
+/// Returns the transfers by source and target.
 fn flows(view: &View, prepared: &Prepared) -> Vec<Flow> {
     let Prepared { plan, sizes, .. } = prepared;
-    let mut replicas: BTreeMap<NodeId, u32> = BTreeMap::new();
-    for flow in &plan.flows {
-        *replicas.entry(flow.target).or_default() += flow.copies;
-    }
     let flow = |flow: &placement::ReplicaFlow| Flow {
         source: name_of(view, flow.source),
         target: name_of(view, flow.target),
         copies: flow.copies,
-        bytes: u64::from(flow.copies).saturating_mul(sizes.of(flow.target).gained)
-            / u64::from(replicas.get(&flow.target).copied().unwrap_or(1).max(1)),
+        bytes: sizes.of_partitions(&flow.partitions),
     };
     let mut flows: Vec<(String, Flow)> =
         plan.flows.iter().map(|it| (zone_of(plan, it.target), flow(it))).collect();

@@ -34,7 +34,26 @@ impl<'a> Risks<'a> {
     }
 
     pub fn sentences(&self) -> Vec<String> {
-        [self.failures(), self.missing_nodes(), self.sick_nodes(), self.targets()].concat()
+        [
+            self.failures(),
+            self.missing_nodes(),
+            self.sick_nodes(),
+            self.targets(),
+            self.two_failures(),
+        ]
+        .concat()
+    }
+
+    /// Unlike the other sentences, this describes the rings with all their nodes up.
+    fn two_failures(&self) -> Vec<String> {
+        let percent = |(fatal, all): (usize, usize)| (all > 0).then(|| (100 * fatal).div_ceil(all));
+        let before = percent(self.view.ring.fatal_pairs())
+            .map(|it| format!(" (current ring: {it}%)"))
+            .unwrap_or_default();
+        let after = percent(self.plan.target.fatal_pairs());
+        Vec::from_iter(after.map(|it| {
+            format!("in the new ring, {it}% of two-node failures would stop a partition{before}")
+        }))
     }
 
     fn sick_nodes(&self) -> Vec<String> {
@@ -95,7 +114,17 @@ impl<'a> Risks<'a> {
             .iter()
             .filter(|it| !it.gained.is_empty() || !it.lost.is_empty())
         {
-            for node in self.plan.target.owner_ids(mv.partition) {
+            let is_lowered = self.plan.redundancy_after.replication_factor
+                < self.plan.redundancy_before.replication_factor;
+            let is_compared = |node: &NodeId| {
+                is_lowered && self.plan.changes.iter().all(|it| it.lost() != Some(*node))
+            };
+            for node in self
+                .plan
+                .target
+                .owner_ids(mv.partition)
+                .chain(mv.lost.iter().copied().filter(is_compared))
+            {
                 let replicas = self.reports.get(&node).map_or(&[][..], |report| &report.replicas);
                 let index = replicas.binary_search_by_key(&mv.partition, |it| it.partition);
                 if !self.is_live(node) {

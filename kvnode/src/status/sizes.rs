@@ -32,6 +32,7 @@ pub struct Shortage {
 #[derive(Debug)]
 pub struct Sizes {
     nodes: BTreeMap<NodeId, NodeSizes>,
+    partitions: Partitions,
     /// The uncompressed size of each partition that gains a replica.
     pub snapshots: BTreeMap<PartitionId, u64>,
     /// The first node on which the plan does not fit.
@@ -54,9 +55,10 @@ pub struct NodeSizes {
 }
 
 /// The size of each partition, taken from its largest replica.
+#[derive(Debug)]
 struct Partitions(BTreeMap<PartitionId, PartitionSize>);
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct PartitionSize {
     on_disk: u64,
     uncompressed: u64,
@@ -107,6 +109,7 @@ impl Sizes {
         Self {
             nodes,
             snapshots: snapshots.collect(),
+            partitions,
             shortage,
             unresponsive: unresponsive.into_iter().collect(),
         }
@@ -115,6 +118,16 @@ impl Sizes {
     #[must_use]
     pub fn of(&self, node: NodeId) -> NodeSizes {
         self.nodes.get(&node).copied().unwrap_or_default()
+    }
+
+    #[must_use]
+    pub fn of_partitions(&self, partitions: &[PartitionId]) -> u64 {
+        sum(partitions.iter().map(|it| self.partitions.get(*it).on_disk))
+    }
+
+    #[must_use]
+    pub fn uncompressed(&self, partition: PartitionId) -> u64 {
+        self.partitions.get(partition).uncompressed
     }
 
     /// Total bytes that all nodes receive.
@@ -159,8 +172,7 @@ impl Shortage {
             Self::of(spec.id, reports.get(&spec.id)?, needed)
         })?;
         let changes: Vec<Change> = specs.into_iter().map(Change::Join).collect();
-        let plan =
-            placement::plan(&view.state.ring, &changes, &view.state.settings.rules()).ok()?;
+        let plan = view.state.compute_plan(&changes).ok()?;
         Sizes::new(view, &plan, reports).shortage
     }
 }

@@ -43,7 +43,7 @@ pub fn suspicious(view: &View) -> Vec<String> {
             ));
         }
     }
-    let has_enough = zones.len() >= usize::from(view.state.ring.replication_factor().get());
+    let has_enough = zones.len() >= view.state.ring.replication_factor().as_usize().min(3);
     for spare in view.state.nodes.values().map(|it| &it.registration) {
         let is_unexpected =
             !zones.contains(&spare.zone) && (has_enough || spare.zone.as_str() == DEFAULT);

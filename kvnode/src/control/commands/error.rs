@@ -54,6 +54,8 @@ pub enum CommandError {
     /// or behind.
     #[error("{} partitions need {name} while these nodes are {}", why.partitions, awaited(why))]
     Needed { name: NodeName, why: StillNeeded },
+    #[error("a rebalance needs current measurements, but {reason}")]
+    Unmeasured { reason: String },
     #[error("there is no plan")]
     NoPlan,
     /// The plan differs from the reviewed plan.

@@ -3,34 +3,33 @@
 //! This node computes a plan from its own view. Group 0 accepts or rejects the plan, by the state
 //! and the rules that are current when it applies the command.
 
+mod draft;
 mod error;
 mod maintenance;
 mod membership;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvapi::plans::{ChangeRequest, PlanAction};
+use kvapi::plans::PlanAction;
 use kvcore::Level;
 use kvcore::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, Health, PlanProposal,
-    SettingsChange, returned_node, rollback_proposal,
+    SettingsChange, rollback_proposal,
 };
-use kvcore::report::Reports;
 use migration::{Phase, PlanId};
-use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, Weight};
-use tokio::time::{sleep, timeout_at};
+use placement::{NodeId, NodeName};
+use tokio::time::sleep;
 
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 use crate::service::AdminService;
-use crate::status::draft::{DiskRule, Draft, DraftRejection, Prepared, prepare_with};
 use crate::view::View;
 
+pub use draft::{apply, clear, draft, draft_in, stage, stage_factor, stage_rebalance, to_stage};
 pub use error::CommandError;
 pub use maintenance::{MaintenanceChange, set_maintenance};
-use membership::{VISIBLE_TIMEOUT, confirmed_view};
+use membership::confirmed_view;
 pub use membership::{current_view, newest_view};
 pub(crate) use membership::{submit, wait_until_visible};
 
@@ -40,175 +39,6 @@ pub const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETURN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval for checking whether that node is reachable.
 const RETURN_POLL: Duration = Duration::from_millis(200);
-
-/// Returns the staged changes and the resulting plan. A draft that yields no valid plan is not an
-/// error.
-pub async fn draft(service: &dyn AdminService, rule: DiskRule) -> Result<Draft, CommandError> {
-    let view = current_view(service).await?;
-    let prepared = match view.state.draft.is_empty() {
-        true => None,
-        false => Some(prepared(service, &view, view.state.draft.clone(), rule).await?),
-    };
-    Ok(Draft { view, prepared })
-}
-
-/// Returns the changes staged in `view`, and the resulting plan given `reports`.
-pub async fn draft_in(view: Arc<View>, reports: Reports) -> Result<Draft, CommandError> {
-    let prepared = match view.state.draft.is_empty() {
-        true => None,
-        false => {
-            Some(prepared_with(&view, view.state.draft.clone(), reports, DiskRule::Enforce).await?)
-        }
-    };
-    Ok(Draft { view, prepared })
-}
-
-/// Computes the plan for a draft from fresh node reports.
-async fn prepared(
-    service: &dyn AdminService,
-    view: &Arc<View>,
-    draft: Vec<Change>,
-    rule: DiskRule,
-) -> Result<Result<Prepared, DraftRejection>, CommandError> {
-    let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
-    prepared_with(view, draft, reports, rule).await
-}
-
-/// Computes the plan for a draft on a blocking thread.
-async fn prepared_with(
-    view: &Arc<View>,
-    draft: Vec<Change>,
-    reports: Reports,
-    rule: DiskRule,
-) -> Result<Result<Prepared, DraftRejection>, CommandError> {
-    let view = Arc::clone(view);
-    let computed =
-        tokio::task::spawn_blocking(move || prepare_with(&view, &draft, reports, rule)).await;
-    computed.map_err(|error| CommandError::Interrupted { reason: error.to_string() })
-}
-
-/// Stages changes atomically. Rejects them if, together with the changes already staged, they yield
-/// no valid plan.
-///
-/// # Errors
-/// Nothing was staged, unless the error is an unknown outcome.
-pub async fn stage(
-    service: &dyn AdminService,
-    changes: &[ChangeRequest],
-    rule: DiskRule,
-    deadline: Instant,
-) -> Result<(), CommandError> {
-    let view = current_view(service).await?;
-    let changes = match to_stage(&view, changes) {
-        Err(CommandError::Cluster(ClusterRejection::NotDown { node })) => {
-            return Err(not_down_error(service, node, deadline).await);
-        }
-        computed => computed?,
-    };
-    let draft = view.state.draft.iter().chain(&changes).cloned().collect();
-    prepared(service, &view, draft, rule).await??;
-    submit(service, ClusterCommand::StageAll(changes.clone()), deadline).await?;
-    wait_until_visible(service, |state| changes.iter().all(|change| state.draft.contains(change)))
-        .await;
-    Ok(())
-}
-
-/// Returns the changes that a request adds to the draft.
-///
-/// # Errors
-/// Fails if the request names a node that is unknown, or is not in the state that the change
-/// requires.
-pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, CommandError> {
-    let changes = changes.iter().map(|change| change_of(view, change));
-    let mut changes = changes.collect::<Result<Vec<_>, _>>()?;
-    // Repeating a command with `--now` is not a conflict.
-    let is_staged = |change: &Change| view.state.draft.contains(change);
-    changes.retain(|change| !matches!(change, Change::ReplaceLost { .. }) || !is_staged(change));
-    if let Some(node) = returned_node(&view.state, &changes) {
-        return Err(ClusterRejection::NotDown { node }.into());
-    }
-    // If a recovery has evicted the whole ring, no repair can remove its nodes: they leave when
-    // others join.
-    let is_ring_evicted = view.state.evicted_members().len() == view.ring.nodes().len();
-    let joins = |change: &Change| is_ring_evicted && matches!(change, Change::Join(_));
-    if changes.iter().any(|change| change.lost().is_some() || joins(change)) {
-        let named: Vec<_> =
-            view.state.draft.iter().chain(&changes).flat_map(Change::nodes).collect();
-        let pending = view.state.pending_evictions().into_iter();
-        changes.extend(pending.filter(|change| change.nodes().all(|node| !named.contains(&node))));
-    }
-    Ok(changes)
-}
-
-/// Returns the reason why a node cannot be evicted: it is not down, or group 0 has no leader that
-/// could mark it down.
-async fn not_down_error(
-    service: &dyn AdminService,
-    node: NodeId,
-    deadline: Instant,
-) -> CommandError {
-    match submit(service, ClusterCommand::StageAll(Vec::new()), deadline).await {
-        Ok(_) => ClusterRejection::NotDown { node }.into(),
-        Err(error) => error,
-    }
-}
-
-/// Discards the staged changes.
-pub async fn clear(service: &dyn AdminService, deadline: Instant) -> Result<(), CommandError> {
-    submit(service, ClusterCommand::ClearDraft, deadline).await?;
-    wait_until_visible(service, |state| state.draft.is_empty()).await;
-    Ok(())
-}
-
-/// Applies the reviewed plan, with a compare-and-swap on epoch and digest.
-///
-/// # Errors
-/// [`CommandError::Stale`] if the ring or the staged changes differ from those reviewed.
-pub async fn apply(
-    service: &dyn AdminService,
-    base_epoch: Epoch,
-    digest: &str,
-    rule: DiskRule,
-    deadline: Instant,
-) -> Result<PlanId, CommandError> {
-    let level = current_view(service).await?.state.level;
-    let prepared = reviewed(service, base_epoch, digest, rule).await?;
-    propose(service, prepared.proposal(level, clock::wall_ms()), deadline).await
-}
-
-/// Returns the staged plan with this base epoch and digest. The plan may have been reviewed on a
-/// node with a newer view, so this waits briefly for the local view to catch up.
-async fn reviewed(
-    service: &dyn AdminService,
-    base_epoch: Epoch,
-    digest: &str,
-    rule: DiskRule,
-) -> Result<Prepared, CommandError> {
-    let evict = Instant::now() + VISIBLE_TIMEOUT;
-    loop {
-        let view = service.view().ok_or(RequestError::NotInitialised)?;
-        // Epochs only increase, so waiting would not help.
-        if view.epoch() > base_epoch {
-            let (epoch, base) = (view.epoch(), base_epoch);
-            return Err(CommandError::Stale(format!("the current epoch is {epoch}, not {base}")));
-        }
-        let error = match view.state.draft.is_empty() {
-            true => CommandError::Stale("no changes are staged".to_owned()),
-            false => match prepared(service, &view, view.state.draft.clone(), rule).await? {
-                Ok(computed) if computed.plan.digest.to_string() == digest => return Ok(computed),
-                Ok(_) => {
-                    let reason = "the staged changes were modified after the review";
-                    CommandError::Stale(reason.to_owned())
-                }
-                Err(rejection) => rejection.into(),
-            },
-        };
-        let newer = service.views().wait_until(|it| it.state.revision > view.state.revision);
-        if timeout_at(evict.into(), newer).await.is_err() {
-            return Err(error);
-        }
-    }
-}
 
 /// Evicts a node that is not in any ring. Such a node owns nothing, so no plan is needed.
 ///
@@ -235,6 +65,7 @@ pub async fn apply_action(
     service: &dyn AdminService,
     action: PlanAction,
     plan: Option<PlanId>,
+    may_lower_factor: bool,
     deadline: Instant,
 ) -> Result<PlanId, CommandError> {
     let view = match plan {
@@ -264,7 +95,8 @@ pub async fn apply_action(
         PlanAction::Cancel => ClusterCommand::Cancel { plan, at_ms },
         PlanAction::EndGrace => ClusterCommand::EndGrace { plan },
         PlanAction::Rollback => {
-            return propose(service, rollback_proposal(&view.state, plan, at_ms)?, deadline).await;
+            return propose(service, rollback(&view.state, plan, may_lower_factor)?, deadline)
+                .await;
         }
     };
     match submit(service, command, deadline).await {
@@ -286,10 +118,13 @@ pub async fn apply_action(
 ///
 /// # Errors
 /// The [`CommandError`] that the rollback would return.
-pub async fn check_rollback(service: &dyn AdminService, plan: PlanId) -> Result<(), CommandError> {
+pub async fn check_rollback(
+    service: &dyn AdminService,
+    plan: PlanId,
+    may_lower_factor: bool,
+) -> Result<(), CommandError> {
     let mut state = ClusterState::clone(&current_view(service).await?.state);
-    let command =
-        ClusterCommand::Apply(Box::new(rollback_proposal(&state, plan, clock::wall_ms())?));
+    let command = ClusterCommand::Apply(Box::new(rollback(&state, plan, may_lower_factor)?));
     let revision = state.revision;
     match kvcore::cluster::apply(&mut state, revision, command) {
         ClusterOutcome::Rejected(rejection) => Err(rejection.into()),
@@ -298,6 +133,15 @@ pub async fn check_rollback(service: &dyn AdminService, plan: PlanId) -> Result<
         | ClusterOutcome::Truncate(_)
         | ClusterOutcome::Unknown => Ok(()),
     }
+}
+
+fn rollback(
+    state: &ClusterState,
+    plan: PlanId,
+    may_lower_factor: bool,
+) -> Result<PlanProposal, ClusterRejection> {
+    let may_lower_factor = may_lower_factor && state.level >= Level::POLICY_PLANS;
+    Ok(PlanProposal { may_lower_factor, ..rollback_proposal(state, plan, clock::wall_ms())? })
 }
 
 /// Evicts the nodes that lost their disks while joining, so that each name refers to one node
@@ -397,59 +241,8 @@ async fn propose(
     }
 }
 
-/// Resolves the node names in a change request to IDs.
-fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError> {
-    Ok(match change {
-        ChangeRequest::Join { node } => {
-            let id = resolve_name(view, node)?;
-            if view.state.successor(id).is_some() {
-                return Err(CommandError::Replaceable { name: node.clone() });
-            }
-            Change::Join(spec(view, view.state.restarted_empty(id).unwrap_or(id))?)
-        }
-        ChangeRequest::Drain { node } => Change::Drain(resolve_name(view, node)?),
-        ChangeRequest::Remove { node } => Change::Remove(resolve_name(view, node)?),
-        ChangeRequest::Replace { old, new } if old == new => replace_lost(view, old)?,
-        ChangeRequest::Replace { old, new } => {
-            let (old, new) = (resolve_name(view, old)?, resolve_name(view, new)?);
-            Change::Replace {
-                old,
-                new: spec(view, view.state.restarted_empty(new).unwrap_or(new))?,
-            }
-        }
-        ChangeRequest::Reweight { node, weight } => {
-            let weight = Weight::new(*weight)
-                .map_err(|error| CommandError::Malformed { reason: error.to_string() })?;
-            Change::Reweight { node: resolve_name(view, node)?, weight }
-        }
-        ChangeRequest::Rezone { node, zone } => {
-            Change::Rezone { node: resolve_name(view, node)?, zone: zone.clone() }
-        }
-    })
-}
-
-/// Builds the change that replaces a down member with the new node that has registered under its
-/// name.
-fn replace_lost(view: &View, name: &NodeName) -> Result<Change, CommandError> {
-    let old = resolve_name(view, name)?;
-    match view.state.successor(old) {
-        Some(new) => Ok(Change::ReplaceLost { old, new: spec(view, new)? }),
-        None if returned_node(&view.state, &[Change::Remove(old)]).is_some() => {
-            Err(CommandError::NotLost { name: name.clone() })
-        }
-        None if view.state.ring.topology().get(old).is_none() => {
-            Err(CommandError::NothingToReplace { name: name.clone() })
-        }
-        None => Err(CommandError::NoReplacement { name: name.clone() }),
-    }
-}
-
 fn resolve_name(view: &View, name: &NodeName) -> Result<NodeId, CommandError> {
     let record = view.state.node_named(name);
     let id = record.map(|record| record.registration.id);
     id.ok_or_else(|| CommandError::NoSuchNode { name: name.clone() })
-}
-
-fn spec(view: &View, node: NodeId) -> Result<NodeSpec, RequestError> {
-    view.state.spec(node).ok_or(RequestError::NotInitialised)
 }

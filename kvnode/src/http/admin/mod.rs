@@ -1,6 +1,7 @@
 //! The admin API, the health probes and the web UI.
 
 pub(crate) mod backup;
+pub(crate) mod balance;
 pub(crate) mod cluster;
 pub(crate) mod compaction;
 pub(crate) mod cuts;

@@ -51,11 +51,11 @@ impl App {
 pub struct DraftParams {
     /// Override the rule `disk-space` for this request. Transfers still stop at a node's disk
     /// reserve.
-    ignore_disk_space: Option<bool>,
+    pub(super) ignore_disk_space: Option<bool>,
 }
 
 impl DraftParams {
-    fn disk_rule(&self) -> DiskRule {
+    pub(super) fn disk_rule(&self) -> DiskRule {
         if self.ignore_disk_space == Some(true) { DiskRule::Ignore } else { DiskRule::Enforce }
     }
 }
@@ -204,20 +204,33 @@ pub async fn why(
     Ok(Json(describe::why_partition(&view, PartitionId::new(partition), plan, &reports)))
 }
 
+/// Parameters of the commands that act on a plan.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct ActionParams {
+    /// Permit a rollback that lowers the replication factor.
+    #[serde(default)]
+    reduce_redundancy: bool,
+}
+
 /// Pause, resume, cancel or roll back a plan, or end its grace period.
 #[utoipa::path(
     post,
     path = ORDER_PATH,
+    params(ActionParams),
     request_body = PlanActionRequest,
     responses((status = 200, description = "The command was accepted", body = PlanAnswer))
 )]
 pub async fn act(
     State(app): State<Arc<App>>,
-    _: Params<NoParams>,
+    Params(ActionParams { reduce_redundancy }): Params<ActionParams>,
     Deadline(deadline): Deadline,
     Json(PlanActionRequest { order, plan }): Json<PlanActionRequest>,
 ) -> Reply<PlanAnswer> {
-    let plan = commands::apply_action(app.admin(), order, plan.map(PlanId), deadline).await;
+    let plan =
+        commands::apply_action(app.admin(), order, plan.map(PlanId), reduce_redundancy, deadline)
+            .await;
     Ok(Json(PlanAnswer { plan: plan.map_err(|error| app.rejection(error))?.get() }))
 }
 
@@ -228,6 +241,9 @@ pub async fn act(
 pub struct RollbackParams {
     /// Plan ID.
     plan: u64,
+    /// Permit a rollback that lowers the replication factor.
+    #[serde(default)]
+    reduce_redundancy: bool,
 }
 
 /// Check whether a rollback of a plan would be accepted. If not, the response is the rollback's error.
@@ -239,9 +255,9 @@ pub struct RollbackParams {
 )]
 pub async fn check_rollback(
     State(app): State<Arc<App>>,
-    Params(RollbackParams { plan }): Params<RollbackParams>,
+    Params(RollbackParams { plan, reduce_redundancy }): Params<RollbackParams>,
 ) -> Reply<Done> {
-    commands::check_rollback(app.admin(), PlanId(plan))
+    commands::check_rollback(app.admin(), PlanId(plan), reduce_redundancy)
         .await
         .map_err(|error| app.rejection(error))?;
     Ok(Json(Done {}))

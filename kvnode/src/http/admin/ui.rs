@@ -154,7 +154,8 @@ async fn page_data(
     let mut cluster = cluster_info(app).await?;
     // All viewers share the cached description, so key names are redacted in a clone.
     if caller.require(Permission::Read(b"")).is_err() {
-        let keys = &mut Arc::make_mut(&mut cluster).hot_keys;
+        let Cluster { hot_keys: keys, overloading_key, .. } = Arc::make_mut(&mut cluster);
+        overloading_key.take_if(|key| caller.require(Permission::Read(key)).is_err());
         for hot in keys.reads.iter_mut().chain(&mut keys.writes) {
             hot.key.take_if(|key| caller.require(Permission::Read(key)).is_err());
         }
@@ -214,7 +215,9 @@ async fn collect_cluster_info(app: &App) -> Result<Cluster, ApiError> {
         traffic: &traffic,
         events: &history,
     };
-    Ok(cluster_info.cluster())
+    let cluster = cluster_info.cluster();
+    let (balance, hot_key) = super::balance::report_of(app, view, reports, hot_keys).await?;
+    Ok(Cluster { balance: balance.detail, overloading_key: hot_key.map(Vec::from), ..cluster })
 }
 
 /// Wraps a page in an HTML response that must not be cached.

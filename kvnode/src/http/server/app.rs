@@ -17,6 +17,7 @@ use super::slow::SlowRequests;
 use crate::frontend::quotas::Quotas;
 use crate::frontend::rejection::ApiError;
 use crate::frontend::state::Frontend;
+use crate::http::admin::balance::BalanceCache;
 use crate::http::admin::ui;
 use crate::http::kv::ring::RenderedRing;
 use crate::service::{AdminService, SeedErrors};
@@ -29,6 +30,7 @@ pub struct App {
     node_name_header: HeaderValue,
     pub(crate) rendered_ring: RenderedRing,
     pub(crate) cluster_cache: ui::ClusterCache,
+    pub(crate) balance_cache: BalanceCache,
     pub(super) offload: Offload,
     pub(super) slow_log: SlowRequests,
     pub(super) security: HttpSecurity,
@@ -64,6 +66,7 @@ impl App {
             admin,
             rendered_ring: RenderedRing::default(),
             cluster_cache: ui::ClusterCache::default(),
+            balance_cache: BalanceCache::default(),
             offload: Offload::new(),
             slow_log: SlowRequests::default(),
             security: HttpSecurity::default(),

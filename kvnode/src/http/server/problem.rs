@@ -130,8 +130,11 @@ pub fn command_rejection(error: &CommandError, view: Option<&View>) -> ApiError 
                     PlanRejection::UnknownNode { .. } | PlanRejection::AlreadyMember { .. },
                 ) => problem.with_hint("kvctl node ls"),
                 DraftRejection::Rule(
-                    PlanRejection::DuplicateChange { .. } | PlanRejection::TooManyChanges { .. },
+                    PlanRejection::DuplicateChange { .. }
+                    | PlanRejection::DuplicateSubject { .. }
+                    | PlanRejection::TooManyChanges { .. },
                 ) => problem.with_hint("kvctl plan show"),
+DraftRejection::Rule(PlanRejection::RepairFirst { .. }) => problem.with_hint("`kvctl plan show` lists the staged changes, and `kvctl plan clear` discards them"),
                 DraftRejection::StillAlive { .. } => problem.with_hint("kvctl status"),
                 DraftRejection::Displaced { node } => match view {
                     Some(view) if can_remove(view, *node) => problem.with_hint(format!(
@@ -160,11 +163,10 @@ pub fn command_rejection(error: &CommandError, view: Option<&View>) -> ApiError 
         )),
         CommandError::NoReplacement { name: _ } => problem(ProblemCode::NoSuchNode),
         CommandError::AlreadyPublished { plan } => {
-            let can_undo = |view: &View| Some(can_roll_back(view, view.state.plan(*plan)?));
-            problem(ProblemCode::WrongPhase).with_hint(match view.and_then(can_undo) {
-                Some(true) => "kvctl migrate rollback",
-                Some(false) | None => "kvctl status",
-            })
+            let undoable =
+                view.and_then(|view| view.state.plan(*plan).filter(|it| can_roll_back(view, it)));
+            problem(ProblemCode::WrongPhase)
+                .with_hint(undoable.map_or("kvctl status", |it| it.rollback_command()))
         }
         CommandError::NothingToReplace { name: _ } => {
             problem(ProblemCode::NoSuchNode).with_hint("kvctl status")
@@ -176,6 +178,7 @@ pub fn command_rejection(error: &CommandError, view: Option<&View>) -> ApiError 
         }
         CommandError::NotUpgraded { nodes: _ }
         | CommandError::Needed { .. }
+        | CommandError::Unmeasured { .. }
         | CommandError::StillReached { .. } => {
             problem(ProblemCode::Conflict).with_hint("kvctl status")
         }
@@ -228,13 +231,15 @@ fn cluster_rejection(rejection: &ClusterRejection, detail: &str, view: Option<&V
         ClusterRejection::WrongPhase { plan, .. } => {
             let plan = view.and_then(|view| Some((view, view.state.plan(*plan)?)));
             problem(ProblemCode::WrongPhase).with_hint(match plan {
-                Some((view, plan)) if can_roll_back(view, plan) => "kvctl migrate rollback",
+                Some((view, plan)) if can_roll_back(view, plan) => plan.rollback_command(),
                 Some((_, plan)) if can_cancel(plan) => "kvctl migrate cancel",
                 Some((_, plan)) if !plan.is_over() => "kvctl migrate watch",
                 _ => "kvctl migrate ls",
             })
         }
-        ClusterRejection::AlreadyStaged { .. } | ClusterRejection::DraftFull => {
+        ClusterRejection::AlreadyStaged { .. }
+        | ClusterRejection::SubjectStaged { .. }
+        | ClusterRejection::DraftFull => {
             problem(ProblemCode::Conflict).with_hint("kvctl plan show")
         }
         ClusterRejection::UnsafeMaintenance { other, .. } => {

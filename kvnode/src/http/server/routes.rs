@@ -30,8 +30,8 @@ use super::extract::{NoParams, Params};
 use super::problem::{method_not_allowed, no_such_path};
 use crate::frontend::auth::Permission;
 use crate::http::admin::{
-    backup, cluster, compaction, cuts, events, hot_keys, last_backup, maintenance, plans, probes,
-    rate_limits, recovery, scrub, tokens, ui,
+    backup, balance, cluster, compaction, cuts, events, hot_keys, last_backup, maintenance, plans,
+    probes, rate_limits, recovery, scrub, tokens, ui,
 };
 use crate::http::kv::{batch, keys, multiplex, ring, scan, txn, watch};
 use constraints::{constrain, constrain_bodies};
@@ -99,6 +99,9 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(cluster::transfer))
         .routes(routes!(plans::draft))
         .routes(routes!(plans::stage))
+        .routes(routes!(balance::balance))
+        .routes(routes!(balance::stage_rebalance))
+        .routes(routes!(balance::stage_replication_factor))
         .routes(routes!(plans::clear))
         .routes(routes!(plans::apply))
         .routes(routes!(plans::remove_node))

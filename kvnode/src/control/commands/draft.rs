@@ -1,0 +1,343 @@
+//! Stages changes, computes their plan, and applies the plan that was reviewed.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use kvapi::plans::ChangeRequest;
+use kvcore::cluster::{ClusterCommand, ClusterRejection, returned_node};
+use kvcore::report::Reports;
+use migration::PlanId;
+use placement::{
+    Amounts, BalanceBy, Change, Epoch, NodeId, NodeName, NodeSpec, PlanRejection, Rebalance,
+    ReplicationFactor, Subject, TokenPolicy, Weight,
+};
+use tokio::time::timeout_at;
+
+use super::membership::{VISIBLE_TIMEOUT, current_view, submit, wait_until_visible};
+use super::{CommandError, REPORT_TIMEOUT, propose, resolve_name};
+use crate::rpc::error::RequestError;
+use crate::runtime::clock;
+use crate::service::AdminService;
+use crate::status::draft::{Basis, DiskRule, Draft, DraftRejection, Prepared, prepare_with};
+use crate::status::measurements;
+use crate::view::View;
+
+/// Returns the staged changes and the resulting plan. A draft that yields no valid plan is not an
+/// error.
+pub async fn draft(service: &dyn AdminService, rule: DiskRule) -> Result<Draft, CommandError> {
+    let view = current_view(service).await?;
+    let prepared = match view.state.draft.is_empty() {
+        true => None,
+        false => Some(prepared(service, &view, view.state.draft.clone(), rule).await?),
+    };
+    Ok(Draft { view, prepared })
+}
+
+/// Returns the changes staged in `view`, and the resulting plan given `reports`.
+pub async fn draft_in(view: Arc<View>, reports: Reports) -> Result<Draft, CommandError> {
+    let prepared = match view.state.draft.is_empty() {
+        true => None,
+        false => Some(
+            prepared_with(
+                &view,
+                view.state.draft.clone(),
+                reports,
+                DiskRule::Enforce,
+                Basis::Frozen,
+            )
+            .await?,
+        ),
+    };
+    Ok(Draft { view, prepared })
+}
+
+/// Computes the plan for a draft from fresh node reports.
+async fn prepared(
+    service: &dyn AdminService,
+    view: &Arc<View>,
+    draft: Vec<Change>,
+    rule: DiskRule,
+) -> Result<Result<Prepared, DraftRejection>, CommandError> {
+    let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+    prepared_with(view, draft, reports, rule, Basis::Frozen).await
+}
+
+/// Computes the plan for a draft on a blocking thread.
+async fn prepared_with(
+    view: &Arc<View>,
+    draft: Vec<Change>,
+    reports: Reports,
+    rule: DiskRule,
+    basis: Basis,
+) -> Result<Result<Prepared, DraftRejection>, CommandError> {
+    let view = Arc::clone(view);
+    let computed =
+        tokio::task::spawn_blocking(move || prepare_with(&view, &draft, reports, rule, basis))
+            .await;
+    computed.map_err(|error| CommandError::Interrupted { reason: error.to_string() })
+}
+
+/// Stages changes atomically. Rejects them if, together with the changes already staged, they yield
+/// no valid plan.
+///
+/// # Errors
+/// Nothing was staged, unless the error is an unknown outcome.
+pub async fn stage(
+    service: &dyn AdminService,
+    changes: &[ChangeRequest],
+    rule: DiskRule,
+    deadline: Instant,
+) -> Result<(), CommandError> {
+    let view = current_view(service).await?;
+    let changes = match to_stage(&view, changes) {
+        Err(CommandError::Cluster(ClusterRejection::NotDown { node })) => {
+            return Err(not_down_error(service, node, deadline).await);
+        }
+        computed => computed?,
+    };
+    let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+    add_to_draft(service, (view, reports), changes, rule, deadline).await
+}
+
+/// Stages a new replication factor.
+pub async fn stage_factor(
+    service: &dyn AdminService,
+    factor: ReplicationFactor,
+    may_lower: bool,
+    rule: DiskRule,
+    deadline: Instant,
+) -> Result<(), CommandError> {
+    let view = current_view(service).await?;
+    let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+    add_to_draft(
+        service,
+        (view, reports),
+        vec![Change::ReplicationFactor { factor, may_lower }],
+        rule,
+        deadline,
+    )
+    .await
+}
+
+/// Stages a rebalance by those of the requested measures that have enough load.
+pub async fn stage_rebalance(
+    service: &dyn AdminService,
+    rebalance: Rebalance,
+    rule: DiskRule,
+    deadline: Instant,
+) -> Result<(), CommandError> {
+    let view = current_view(service).await?;
+    let state = &view.state;
+    if state.settings.policy == TokenPolicy::Random {
+        return Err(DraftRejection::from(PlanRejection::RandomPolicy).into());
+    }
+    if state.draft.iter().any(|it| it.rebalance().is_some()) {
+        return Err(ClusterRejection::SubjectStaged { subject: Subject::Balance }.into());
+    }
+    if let Some(plan) = state.plans.iter().find(|it| it.is_in_progress()) {
+        return Err(ClusterRejection::PlanInProgress { plan: plan.id }.into());
+    }
+    let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+    if let Some(silent) = view.ring.nodes().iter().find(|it| !reports.contains_key(&it.id)) {
+        return Err(CommandError::Unmeasured {
+            reason: format!("{} does not respond", silent.name),
+        });
+    }
+    let current = measurements::current(&view, &reports);
+    let significant = measurements::significant(&view, &current);
+    let by = BalanceBy {
+        bytes: rebalance.by.bytes && significant.bytes,
+        requests: rebalance.by.requests && significant.requests,
+    };
+    let unknown = |amounts: &Amounts, is_used: bool| {
+        (0..state.replicas.len()).find(|it| is_used && amounts.get(*it).is_none())
+    };
+    if let Some(partition) =
+        unknown(&current.bytes, rebalance.by.bytes).or(unknown(&current.requests, by.requests))
+    {
+        return Err(CommandError::Unmeasured {
+            reason: format!("partition {partition} has no leader that reports them"),
+        });
+    }
+    if by == BalanceBy::COUNT {
+        return Err(DraftRejection::from(PlanRejection::NothingToDo).into());
+    }
+    add_to_draft(
+        service,
+        (view, reports),
+        vec![Change::Rebalance(Rebalance { by, ..rebalance })],
+        rule,
+        deadline,
+    )
+    .await
+}
+
+/// Stages changes if the draft then yields a valid plan, and freezes the measurements that the plan depends on.
+async fn add_to_draft(
+    service: &dyn AdminService,
+    (view, reports): (Arc<View>, Reports),
+    changes: Vec<Change>,
+    rule: DiskRule,
+    deadline: Instant,
+) -> Result<(), CommandError> {
+    let draft = view.state.draft.iter().chain(&changes).cloned().collect();
+    let command =
+        match prepared_with(&view, draft, reports, rule, Basis::Fresh).await??.measurements {
+            Some(measurements) => {
+                ClusterCommand::StageMeasured { changes: changes.clone(), measurements }
+            }
+            None => ClusterCommand::StageAll(changes.clone()),
+        };
+    submit(service, command, deadline).await?;
+    wait_until_visible(service, |state| changes.iter().all(|change| state.draft.contains(change)))
+        .await;
+    Ok(())
+}
+
+/// Returns the changes that a request adds to the draft.
+///
+/// # Errors
+/// Fails if the request names a node that is unknown, or is not in the state that the change
+/// requires.
+pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, CommandError> {
+    let changes = changes.iter().map(|change| change_of(view, change));
+    let mut changes = changes.collect::<Result<Vec<_>, _>>()?;
+    // Repeating a command with `--now` is not a conflict.
+    let is_staged = |change: &Change| view.state.draft.contains(change);
+    changes.retain(|change| !matches!(change, Change::ReplaceLost { .. }) || !is_staged(change));
+    if let Some(node) = returned_node(&view.state, &changes) {
+        return Err(ClusterRejection::NotDown { node }.into());
+    }
+    // If a recovery has evicted the whole ring, no repair can remove its nodes: they leave when
+    // others join.
+    let is_ring_evicted = view.state.evicted_members().len() == view.ring.nodes().len();
+    let joins = |change: &Change| is_ring_evicted && matches!(change, Change::Join(_));
+    if changes.iter().any(|change| change.lost().is_some() || joins(change)) {
+        let named: Vec<_> =
+            view.state.draft.iter().chain(&changes).flat_map(Change::nodes).collect();
+        let pending = view.state.pending_evictions().into_iter();
+        changes.extend(pending.filter(|change| change.nodes().all(|node| !named.contains(&node))));
+    }
+    Ok(changes)
+}
+
+/// Returns the reason why a node cannot be evicted: it is not down, or group 0 has no leader that
+/// could mark it down.
+async fn not_down_error(
+    service: &dyn AdminService,
+    node: NodeId,
+    deadline: Instant,
+) -> CommandError {
+    match submit(service, ClusterCommand::StageAll(Vec::new()), deadline).await {
+        Ok(_) => ClusterRejection::NotDown { node }.into(),
+        Err(error) => error,
+    }
+}
+
+/// Discards the staged changes.
+pub async fn clear(service: &dyn AdminService, deadline: Instant) -> Result<(), CommandError> {
+    submit(service, ClusterCommand::ClearDraft, deadline).await?;
+    wait_until_visible(service, |state| state.draft.is_empty()).await;
+    Ok(())
+}
+
+/// Applies the reviewed plan, with a compare-and-swap on epoch and digest.
+///
+/// # Errors
+/// [`CommandError::Stale`] if the ring or the staged changes differ from those reviewed.
+pub async fn apply(
+    service: &dyn AdminService,
+    base_epoch: Epoch,
+    digest: &str,
+    rule: DiskRule,
+    deadline: Instant,
+) -> Result<PlanId, CommandError> {
+    let level = current_view(service).await?.state.level;
+    let prepared = reviewed(service, base_epoch, digest, rule).await?;
+    propose(service, prepared.proposal(level, clock::wall_ms()), deadline).await
+}
+
+/// Returns the staged plan with this base epoch and digest. The plan may have been reviewed on a
+/// node with a newer view, so this waits briefly for the local view to catch up.
+async fn reviewed(
+    service: &dyn AdminService,
+    base_epoch: Epoch,
+    digest: &str,
+    rule: DiskRule,
+) -> Result<Prepared, CommandError> {
+    let evict = Instant::now() + VISIBLE_TIMEOUT;
+    loop {
+        let view = service.view().ok_or(RequestError::NotInitialised)?;
+        // Epochs only increase, so waiting would not help.
+        if view.epoch() > base_epoch {
+            let (epoch, base) = (view.epoch(), base_epoch);
+            return Err(CommandError::Stale(format!("the current epoch is {epoch}, not {base}")));
+        }
+        let error = match view.state.draft.is_empty() {
+            true => CommandError::Stale("no changes are staged".to_owned()),
+            false => match prepared(service, &view, view.state.draft.clone(), rule).await? {
+                Ok(computed) if computed.plan.digest.to_string() == digest => return Ok(computed),
+                Ok(_) => {
+                    let reason = "the staged changes were modified after the review";
+                    CommandError::Stale(reason.to_owned())
+                }
+                Err(rejection) => rejection.into(),
+            },
+        };
+        let newer = service.views().wait_until(|it| it.state.revision > view.state.revision);
+        if timeout_at(evict.into(), newer).await.is_err() {
+            return Err(error);
+        }
+    }
+}
+
+/// Resolves the node names in a change request to IDs.
+fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError> {
+    Ok(match change {
+        ChangeRequest::Join { node } => {
+            let id = resolve_name(view, node)?;
+            if view.state.successor(id).is_some() {
+                return Err(CommandError::Replaceable { name: node.clone() });
+            }
+            Change::Join(spec(view, view.state.restarted_empty(id).unwrap_or(id))?)
+        }
+        ChangeRequest::Drain { node } => Change::Drain(resolve_name(view, node)?),
+        ChangeRequest::Remove { node } => Change::Remove(resolve_name(view, node)?),
+        ChangeRequest::Replace { old, new } if old == new => replace_lost(view, old)?,
+        ChangeRequest::Replace { old, new } => {
+            let (old, new) = (resolve_name(view, old)?, resolve_name(view, new)?);
+            Change::Replace {
+                old,
+                new: spec(view, view.state.restarted_empty(new).unwrap_or(new))?,
+            }
+        }
+        ChangeRequest::Reweight { node, weight } => {
+            let weight = Weight::new(*weight)
+                .map_err(|error| CommandError::Malformed { reason: error.to_string() })?;
+            Change::Reweight { node: resolve_name(view, node)?, weight }
+        }
+        ChangeRequest::Rezone { node, zone } => {
+            Change::Rezone { node: resolve_name(view, node)?, zone: zone.clone() }
+        }
+    })
+}
+
+/// Builds the change that replaces a down member with the new node that has registered under its
+/// name.
+fn replace_lost(view: &View, name: &NodeName) -> Result<Change, CommandError> {
+    let old = resolve_name(view, name)?;
+    match view.state.successor(old) {
+        Some(new) => Ok(Change::ReplaceLost { old, new: spec(view, new)? }),
+        None if returned_node(&view.state, &[Change::Remove(old)]).is_some() => {
+            Err(CommandError::NotLost { name: name.clone() })
+        }
+        None if view.state.ring.topology().get(old).is_none() => {
+            Err(CommandError::NothingToReplace { name: name.clone() })
+        }
+        None => Err(CommandError::NoReplacement { name: name.clone() }),
+    }
+}
+
+fn spec(view: &View, node: NodeId) -> Result<NodeSpec, RequestError> {
+    view.state.spec(node).ok_or(RequestError::NotInitialised)
+}
