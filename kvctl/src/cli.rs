@@ -16,8 +16,8 @@ use self::guesses::Correction;
 use crate::commands::{
     backup, batch, bench, check, compact, completion, credentials, debug, del, dev, drain, events,
     export, get, hot, import, init, join, limit, migrate, mirror, node, plan, put, read_only,
-    recover, remove, replace, restore, reweight, rezone, ring, scan, scrub, settings, simulate,
-    status, token, txn, undo, upgrade, watch,
+    rebalance, recover, remove, replace, replication_factor, restore, reweight, rezone, ring, scan,
+    scrub, settings, simulate, status, token, txn, undo, upgrade, watch,
 };
 use crate::exit::{Exit, Failure};
 use crate::globals::{FormatArg, Globals};
@@ -69,6 +69,10 @@ pub enum Command {
     Reweight(reweight::Args),
     /// Change the zone of a node that has moved with its data, as a staged change.
     Rezone(rezone::Args),
+    /// Even out bytes and requests across the nodes, as a staged change.
+    Rebalance(rebalance::Args),
+    /// Change the number of replicas, as a staged change.
+    ReplicationFactor(replication_factor::Args),
     /// Review, apply or discard staged changes.
     Plan(plan::Args),
     /// Monitor and control applied plans.
@@ -173,6 +177,8 @@ impl Cli {
             Command::Remove(args) => block_on(remove::run(globals, args)),
             Command::Replace(args) => block_on(replace::run(globals, args)),
             Command::Reweight(args) => block_on(reweight::run(globals, args)),
+            Command::Rebalance(args) => block_on(rebalance::run(globals, args)),
+            Command::ReplicationFactor(args) => block_on(replication_factor::run(globals, args)),
             Command::Rezone(args) => block_on(rezone::run(globals, args)),
             Command::Plan(args) => block_on(plan::run(globals, args)),
             Command::Migrate(args) => block_on(migrate::run(globals, args)),

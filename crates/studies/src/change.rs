@@ -1,12 +1,12 @@
-//! Measures the data that a join, drain, failure, zone loss or reweight moves, and the load on each
-//! node before, during and after the change.
+//! Measures the data that a join, drain, failure, zone loss, reweight or rebalance moves, and the
+//! load on each node before, during and after the change.
 
 use std::collections::BTreeMap;
 
 use placement::simulate::change::{Change, Movement, Stage, Transition};
 use placement::simulate::proof::Proof;
 use placement::simulate::{Load, Measure, Spread};
-use placement::{NodeId, NodeSpec, Ring, Zone};
+use placement::{Measurements, NodeId, NodeSpec, Ring, Weighting, Zone};
 use serde_json::json;
 
 use super::balance::by_number;
@@ -39,7 +39,7 @@ pub enum Event {
         zone: Option<Zone>,
         weight: u32,
     },
-    /// A change that names an existing node or zone.
+    /// Any other change.
     Named(Change),
 }
 
@@ -48,7 +48,9 @@ pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error>
     let scenario = Scenario::new(&options.setup, options.policy, observer)?;
     let change = change_of(options, &scenario)?;
     let before = scenario.first_ring()?;
-    let transition = Transition::new(before, &scenario.rules, &change).map_err(invalid)?;
+    let transition =
+        Transition::weighted(before, &scenario.rules, &change, &weighting(options, &scenario))
+            .map_err(invalid)?;
     let keys = scenario.replay.key_count(&scenario.loads);
     let proof = Sampled::new(Proof::new(&transition), options.proof_keys, keys);
     let proof = scenario.replay.run("checked", &proof, observer)?.tally;
@@ -64,6 +66,7 @@ pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error>
     settings["policy"] = json!(scenario.rules.policy);
     settings["vnodes"] = json!(scenario.rules.vnodes_per_node);
     let mut notes = scenario.notes.clone();
+    notes.extend(matches!(change, Change::Rebalance(_)).then(|| outcome.gain()));
     notes.extend(outcome.findings(&proof));
     Ok(Study {
         name: "change",
@@ -97,6 +100,27 @@ fn title(change: &Change) -> String {
         Change::Fail(name) => format!("{name} fails"),
         Change::LoseZone(zone) => format!("zone {zone} is lost"),
         Change::Reweight(name, weight) => format!("{name} gets weight {weight}"),
+        Change::Rebalance(_) => "the load is rebalanced".to_owned(),
+    }
+}
+
+fn weighting(options: &Options, scenario: &Scenario) -> Weighting {
+    let live = options.setup.cluster.as_ref();
+    let amounts = |measure| {
+        let is_known = |partition| live.is_none_or(|it| !it.unreported.contains(&partition));
+        scenario
+            .rules
+            .partition_bits
+            .partitions()
+            .map(|it| is_known(it).then(|| scenario.loads.get(it).get(measure)))
+            .collect()
+    };
+    Weighting {
+        balanced_by: live.map(|it| it.balanced_by).unwrap_or_default(),
+        measurements: Measurements {
+            bytes: amounts(Measure::Bytes),
+            requests: amounts(Measure::Requests),
+        },
     }
 }
 
@@ -285,6 +309,22 @@ impl Outcome<'_> {
         }
         sheet.rows.sort_by_cached_key(|row| by_number(&row[0].display()));
         sheet
+    }
+
+    fn gain(&self) -> String {
+        let Transition { before, after, diff, .. } = self.transition;
+        if diff.is_empty() {
+            return "a rebalance has nothing to do".to_owned();
+        }
+        let stored = self.movement.total.bytes.max(1) as f64 * before.owners_per_partition() as f64;
+        format!(
+            "max-to-mean per unit of weight: bytes {:.2} -> {:.2}, requests {:.2} -> {:.2}, for moving {:.1}% of the data",
+            spread(before, &self.before.replicas, Measure::Bytes).max_over_mean,
+            spread(after, &self.after.replicas, Measure::Bytes).max_over_mean,
+            spread(before, &self.before.primaries, Measure::Requests).max_over_mean,
+            spread(after, &self.after.primaries, Measure::Requests).max_over_mean,
+            100.0 * self.movement.replicas.bytes as f64 / stored,
+        )
     }
 
     fn findings(&self, proof: &Proof<'_>) -> Vec<String> {

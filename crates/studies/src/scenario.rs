@@ -1,10 +1,12 @@
 //! The options that studies share, and the scenario built from them: nodes, ring and load.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use placement::simulate::{FleetSpec, PartitionLoads, RingRules};
 use placement::{
-    PartitionBits, PlacementError, ReplicationFactor, Ring, TokenPolicy, Topology, Zone,
+    BalanceBy, PartitionBits, PartitionId, PlacementError, ReplicationFactor, Ring, TokenPolicy,
+    Topology, Zone,
 };
 use serde_json::{Value, json};
 
@@ -60,6 +62,10 @@ pub struct LiveCluster {
     pub ring: Ring,
     /// The load of every partition.
     pub loads: PartitionLoads,
+    /// The partitions whose load is unknown.
+    pub unreported: BTreeSet<PartitionId>,
+    /// The measures that the cluster's plans keep even.
+    pub balanced_by: BalanceBy,
     /// Describes the statistics that are missing.
     pub notes: Vec<String>,
 }

@@ -10,7 +10,18 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Monitoring commands", &["status", "check", "events", "node", "ring", "hot", "debug"]),
     (
         "Scaling commands",
-        &["join", "drain", "remove", "replace", "reweight", "rezone", "plan", "migrate"],
+        &[
+            "join",
+            "drain",
+            "remove",
+            "replace",
+            "reweight",
+            "rezone",
+            "rebalance",
+            "replication-factor",
+            "plan",
+            "migrate",
+        ],
     ),
     (
         "Backup and data transfer commands",

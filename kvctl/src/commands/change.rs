@@ -1,4 +1,4 @@
-//! Shared logic of `join`, `drain`, `remove`, `replace`, `reweight` and `rezone`. The change is
+//! Shared logic of `join`, `drain` and the other commands that change the ring. The change is
 //! staged; with `--now`, the plan is also shown, confirmed, applied and followed.
 //!
 //! `--now` applies only its own changes. It requires that nothing else is staged, and discards its
@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use kvapi::plans::{
     ChangeRequest, Done, DraftAnswer, PLAN_CLEAR_PATH, PLAN_PATH, PLAN_STAGE_PATH, StageRequest,
 };
-use kvapi::{Client, ClientError, NodeStatus};
+use kvapi::{Client, ClientError, NodeStatus, ProblemCode};
 use placement::NodeName;
+use serde::Serialize;
 use serde_json::json;
 
 use crate::commands::plan::{self, FollowMode, MOVES_DATA, Overrides};
@@ -28,7 +29,7 @@ const REGISTRATION_POLL: Duration = Duration::from_millis(250);
 pub struct ApplyArgs {
     /// Apply the change immediately, after confirmation, and wait until the new ring is in use.
     #[arg(long)]
-    now: bool,
+    pub now: bool,
     /// With --now, also wait until the grace period has ended and the old replicas are deleted.
     #[arg(long, requires = "now")]
     wait: bool,
@@ -105,13 +106,41 @@ pub async fn request(
     when: ApplyArgs,
 ) -> Result<Result<DraftAnswer, ClientError>, Failure> {
     let client = globals.client();
+    check_draft(&client, &changes, when).await?;
+    Ok(client.order(&when.overrides.path(PLAN_STAGE_PATH), &StageRequest { changes }).await)
+}
+
+/// Like [`request`], for a change that has a route of its own.
+pub async fn request_at(
+    globals: &Globals,
+    path: &str,
+    body: &(impl Serialize + Sync),
+    when: ApplyArgs,
+) -> Result<Result<DraftAnswer, ClientError>, Failure> {
+    when.check()?;
+    let client = globals.client();
+    check_draft(&client, &[], when).await?;
+    match client.order(&when.overrides.path(path), body).await {
+        Err(error) if error.problem().is_some_and(|it| it.code == ProblemCode::NoSuchRoute) => {
+            Err(Failure::new(Exit::Conflict, "this change needs nodes of version 0.4.0 or later")
+                .with_hint("upgrade all nodes, then run `kvctl upgrade finish`"))
+        }
+        response => Ok(response),
+    }
+}
+
+async fn check_draft(
+    client: &Client,
+    changes: &[ChangeRequest],
+    when: ApplyArgs,
+) -> Result<(), Failure> {
     if when.now {
         let staged = client.ask::<DraftAnswer>(PLAN_PATH).await?.changes;
-        if !staged.is_empty() && !is_staged_again(&staged, &changes) {
+        if !staged.is_empty() && !is_staged_again(&staged, changes) {
             return Err(others_staged(&staged));
         }
     }
-    Ok(client.order(&when.overrides.path(PLAN_STAGE_PATH), &StageRequest { changes }).await)
+    Ok(())
 }
 
 /// Returns whether `changes` repeats the staged replacement of a dead node. The cluster treats the
@@ -189,7 +218,7 @@ async fn apply_now(
 
 /// Discards the staged changes of a plan that did not start, and adds to `failure` whether they are
 /// still staged.
-async fn unstage(client: &Client, draft: &DraftAnswer, failure: Failure) -> Failure {
+pub async fn unstage(client: &Client, draft: &DraftAnswer, failure: Failure) -> Failure {
     if failure.exit == Exit::Unknown {
         return failure.with_hint(
             "check `kvctl migrate ls` and `kvctl plan show` to see whether the plan started",

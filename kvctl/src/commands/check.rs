@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use comfy_table::Cell;
+use kvapi::balance::BalanceReport;
 use kvapi::plans::{MIGRATIONS_PATH, Migrations, PlanPhase};
 use kvapi::{
     Alarm, Client, ClusterStatus, Health, NodeInfo, NodeStage, NodeStatus, ReplicaRole,
@@ -20,7 +21,7 @@ use serde::Serialize;
 
 use crate::capacity;
 use crate::commands::plan::bytes;
-use crate::commands::status::{catching_up, zones_achieved};
+use crate::commands::status::{balance_with_key, catching_up, fetch_balance, zones_achieved};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format};
@@ -29,6 +30,8 @@ use plans::{digests, is_open, plans};
 
 /// A disk with less free space than this causes a warning.
 const DISK_FREE_PERCENT_MIN: u64 = 10;
+/// A node with this many times the mean load causes a warning, if a rebalance would help.
+const SKEW_MAX: f64 = 1.25;
 /// Maximum number of partitions listed in one message.
 const PARTITIONS_NAMED_MAX: usize = 8;
 /// Maximum number of status polls. Elections and epoch changes finish within a second or two.
@@ -82,9 +85,10 @@ pub async fn check_all(client: &Client) -> Result<(Vec<Line>, Option<String>), F
 
 pub async fn run(globals: &Globals) -> Result<(), Failure> {
     let client = globals.client();
-    let (checked, endpoints) = tokio::join!(check_all(&client), mistakes::endpoints(globals));
+    let (checked, endpoints, report) =
+        tokio::join!(check_all(&client), mistakes::endpoints(globals), fetch_balance(&client));
     let (mut lines, next_step) = checked?;
-    lines.extend(endpoints);
+    lines.extend(report.as_ref().map(balance).into_iter().chain(endpoints));
     let failed = lines.iter().filter(|line| line.verdict == Verdict::Fail).count();
     match globals.output {
         Format::Json => output::json(&lines)?,
@@ -344,11 +348,26 @@ fn zones(status: &ClusterStatus, ring: &Ring) -> Line {
     };
     let finding = match achieved {
         _ if achieved < redundancy.zones_possible => Some(Verdict::Fail),
-        _ if achieved < u32::from(replica_count) => Some(Verdict::Warn),
+        _ if achieved < u32::from(replica_count)
+            && (achieved < 3 || !ring.redundancy().survives_zone_loss) =>
+        {
+            Some(Verdict::Warn)
+        }
         _ => None,
     };
     let findings: Vec<_> = finding.into_iter().map(|it| (it, detail.clone())).collect();
     Line::new("zones", &findings, detail)
+}
+
+/// This line can name a key, so it is not part of [`check_all`], whose lines go into bug reports.
+fn balance(report: &BalanceReport) -> Line {
+    let is_skewed = [report.bytes_max_over_mean, report.requests_max_over_mean]
+        .iter()
+        .flatten()
+        .any(|it| *it > SKEW_MAX);
+    let verdict =
+        if is_skewed && report.would_rebalance_help { Verdict::Warn } else { Verdict::Pass };
+    Line { verdict, check: "balance".to_owned(), detail: balance_with_key(report) }
 }
 
 fn disks(status: &ClusterStatus) -> Line {

@@ -58,7 +58,7 @@ enum Command {
     /// Cancel a plan before its ring is published, and delete its new replicas.
     Cancel(action::Args),
     /// Roll back to the previous ring during the grace period; no writes are lost.
-    Rollback(action::Args),
+    Rollback(action::RollbackArgs),
     /// End a plan's grace period now, and delete the old replicas.
     #[command(alias = "finish")]
     EndGrace(action::Args),
@@ -78,7 +78,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Command::Pause(args) => action::run(globals, PlanAction::Pause, &args).await,
         Command::Resume(args) => action::run(globals, PlanAction::Resume, &args).await,
         Command::Cancel(args) => action::run(globals, PlanAction::Cancel, &args).await,
-        Command::Rollback(args) => action::run(globals, PlanAction::Rollback, &args).await,
+        Command::Rollback(args) => action::roll_back(globals, args).await,
         Command::EndGrace(args) => action::run(globals, PlanAction::EndGrace, &args).await,
         Command::Throttle(args) => throttle::run(globals, &args).await,
     }

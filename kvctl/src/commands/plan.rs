@@ -72,16 +72,18 @@ impl Overrides {
     /// Appends the overrides to `path`. Earlier releases reject the query, so it is sent only if
     /// needed.
     pub fn path(self, path: &str) -> String {
-        match self.ignore_disk_space {
-            true => format!("{path}?{IGNORE_DISK_SPACE_QUERY}"),
-            false => path.to_owned(),
-        }
+        with_query(path, self.ignore_disk_space.then_some(IGNORE_DISK_SPACE_QUERY))
     }
 
     /// Formats the overrides as flags for a suggested command, with a leading space.
     pub fn flags(self) -> &'static str {
         if self.ignore_disk_space { " --ignore-disk-space" } else { "" }
     }
+}
+
+pub fn with_query(path: &str, query: Option<&str>) -> String {
+    let separator = if path.contains('?') { '&' } else { '?' };
+    query.map_or(path.to_owned(), |query| format!("{path}{separator}{query}"))
 }
 
 /// How long to follow a plan.
@@ -181,7 +183,8 @@ pub async fn proceed(
 
 /// Describes the effect of applying a draft, for the confirmation prompt.
 fn consequence(draft: &DraftAnswer, preview: &PlanPreview) -> String {
-    let mut sentences = vec![format!("Changes: {}. {MOVES_DATA}", draft.changes.join(", "))];
+    let effect = if preview.copies_moved == 0 { "No data is copied." } else { MOVES_DATA };
+    let mut sentences = vec![format!("Changes: {}. {effect}", draft.changes.join(", "))];
     sentences.extend(preview.ended_plans());
     sentences.join(" ")
 }

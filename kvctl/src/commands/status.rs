@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use comfy_table::Cell;
 use kvapi::admin::{RedundancyStatus, USAGE_PATH, Usage};
+use kvapi::balance::{BALANCE_PATH, BalanceReport};
 use kvapi::last_backup::{LAST_BACKUP_PATH, LastBackup};
 use kvapi::plans::{MoveStage, PlanPhase};
 use kvapi::warnings::Warning;
@@ -40,21 +41,24 @@ struct Report {
     /// Needs feature level 16.
     last_backup: Option<LastBackup>,
     warnings: Vec<Warning>,
+    balance: Option<BalanceReport>,
 }
 
 impl Report {
     async fn fetch(client: &Client) -> Result<Self, ClientError> {
-        let (status, usage, last_backup, warnings) = tokio::join!(
+        let (status, usage, last_backup, warnings, balance) = tokio::join!(
             client.status(),
             client.ask(USAGE_PATH),
             client.ask(LAST_BACKUP_PATH),
-            super::check::fetch_warnings(client)
+            super::check::fetch_warnings(client),
+            fetch_balance(client)
         );
         Ok(Self {
             status: status?,
             usage: usage.ok(),
             last_backup: last_backup.ok(),
             warnings: warnings.unwrap_or_default(),
+            balance,
         })
     }
 
@@ -64,7 +68,13 @@ impl Report {
         for info in status.nodes.iter_mut().filter_map(|node| node.info.as_mut()) {
             (info.data_bytes, info.disk_total) = (0, 0);
         }
-        Self { status, usage: None, last_backup: None, warnings: self.warnings.clone() }
+        Self {
+            status,
+            usage: None,
+            last_backup: None,
+            warnings: self.warnings.clone(),
+            balance: None,
+        }
     }
 }
 
@@ -78,6 +88,8 @@ struct Document<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     last_backup: Option<LastBackup>,
     warnings: &'a [Warning],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    balance: Option<&'a BalanceReport>,
     /// The nodes at the endpoints, if the cluster is not bootstrapped yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     nodes: Vec<Surveyed<'a>>,
@@ -113,6 +125,7 @@ fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
             usage: report.usage,
             last_backup: report.last_backup,
             warnings: &report.warnings,
+            balance: report.balance.as_ref(),
             nodes: Vec::new(),
             hint: status.hint.as_deref(),
         }),
@@ -120,7 +133,10 @@ fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
     }
 }
 
-fn screen(globals: &Globals, Report { status, usage, last_backup, warnings }: &Report) -> String {
+fn screen(
+    globals: &Globals,
+    Report { status, usage, last_backup, warnings, balance }: &Report,
+) -> String {
     let availability = &status.availability;
     let alarming =
         |label| unwrapped_entry(label, &availability.now).replacen(label, &output::red(label), 1);
@@ -136,6 +152,7 @@ fn screen(globals: &Globals, Report { status, usage, last_backup, warnings }: &R
     text.push_str(&nodes(globals, status));
     text.push('\n');
     text.extend(usage.map(data_line));
+    text.extend(balance.as_ref().map(|it| entry("balance", &balance_with_key(it))));
     text.extend(last_backup.map(backup_line));
     text.push_str(&cluster_lines(status));
     text.push_str(&plan_lines(status));
@@ -147,6 +164,16 @@ fn screen(globals: &Globals, Report { status, usage, last_backup, warnings }: &R
     let alarm = |alarm: &Alarm| entry("alarm", &format!("{}: {}", alarm.code, alarm.detail));
     text.extend(status.alarms.iter().map(alarm));
     text
+}
+
+/// Nodes before version 0.4.0 do not report the balance.
+pub async fn fetch_balance(client: &Client) -> Option<BalanceReport> {
+    client.ask(BALANCE_PATH).await.ok()
+}
+
+pub fn balance_with_key(balance: &BalanceReport) -> String {
+    let key = balance.hot_key.as_ref().map(|it| format!("; the hot key is `{it}`"));
+    format!("{}{}", balance.detail, key.unwrap_or_default())
 }
 
 fn backup_line(last: LastBackup) -> String {
@@ -313,7 +340,8 @@ fn plan_lines(status: &ClusterStatus) -> String {
         PlanPhase::Published => "new ring published".to_owned(),
         phase => phase.to_string(),
     };
-    let (id, stages) = (plan.id, stages.join(", "));
+    let (id, stages) =
+        (plan.id, if stages.is_empty() { "none".to_owned() } else { stages.join(", ") });
     text.push_str(&entry("plan", &format!("{id} ({what}), {phase}{paused}; moves: {stages}")));
     if plan.phase == PlanPhase::Moving {
         let left = plan.eta_ms.map(|left| format!(", {} left", output::span(left)));
@@ -371,6 +399,7 @@ async fn show_uninitialised(globals: &Globals, client: &Client) -> Result<(), Fa
             usage: None,
             last_backup: None,
             warnings: &warnings,
+            balance: None,
             nodes,
             hint,
         });

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use kvapi::balance::REDUCE_REDUNDANCY_QUERY;
 use kvapi::plans::{
     Done, MIGRATIONS_PATH, Migrations, MoveRecord, ORDER_PATH, PlanAction, PlanActionRequest,
     PlanAnswer, PlanPhase, PlanRecord, ROLLBACK_CHECK_PATH,
@@ -11,6 +12,7 @@ use kvapi::{Client, Health, NodeStatus, ProblemCode};
 use placement::Ring;
 
 use super::{find, purpose};
+use crate::commands::plan::with_query;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format, confirm, note, require_confirmable};
@@ -23,6 +25,36 @@ pub struct Args {
     /// Skip the confirmation prompt; required when there is no terminal.
     #[arg(long)]
     yes: bool,
+    #[arg(skip)]
+    query: Option<&'static str>,
+}
+
+/// Arguments of `migrate rollback`.
+#[derive(Debug, clap::Args)]
+pub struct RollbackArgs {
+    #[command(flatten)]
+    args: Args,
+    /// Permit a rollback that lowers the replication factor.
+    #[arg(long)]
+    reduce_redundancy: bool,
+}
+
+pub async fn roll_back(
+    globals: &Globals,
+    RollbackArgs { args, reduce_redundancy }: RollbackArgs,
+) -> Result<(), Failure> {
+    run(
+        globals,
+        PlanAction::Rollback,
+        &Args { query: reduce_redundancy.then_some(REDUCE_REDUNDANCY_QUERY), ..args },
+    )
+    .await
+}
+
+/// Returns the flag that a rollback of the plan needs, with a leading space.
+pub fn rollback_flag(plan: &PlanRecord) -> &'static str {
+    let gains = plan.moves.iter().any(|it| it.gain.is_some() && it.lose.is_none());
+    if gains { " --reduce-redundancy" } else { "" }
 }
 
 pub async fn run(globals: &Globals, action: PlanAction, args: &Args) -> Result<(), Failure> {
@@ -31,9 +63,9 @@ pub async fn run(globals: &Globals, action: PlanAction, args: &Args) -> Result<(
     {
         note(&warning);
     }
-    let plan = if args.yes { args.plan } else { confirmed(globals, action, args.plan).await? };
+    let plan = if args.yes { args.plan } else { confirmed(globals, action, args).await? };
     let request = PlanActionRequest { order: action, plan };
-    let response = globals.client().order(ORDER_PATH, &request).await;
+    let response = globals.client().order(&with_query(ORDER_PATH, args.query), &request).await;
     let response: PlanAnswer = response.map_err(|error| fit_hint(action, error.into()))?;
     let (done, next) = match action {
         PlanAction::Pause => ("paused", "Run `kvctl migrate resume` to resume it."),
@@ -82,7 +114,8 @@ async fn old_owners_down(client: &Client, id: Option<u64>) -> Result<Option<Stri
     let is_needed = |node: &NodeStatus, mv: &MoveRecord| {
         let name = Some(node.name.as_str());
         let mut owners = ring.iter().flat_map(|ring| ring.owner_ids(mv.partition));
-        let has_stayed = owners.any(|id| id == node.id) && mv.gain.as_deref() != name;
+        let has_stayed =
+            owners.any(|id| id == node.id) && (mv.gain.as_deref() != name || mv.lose.is_none());
         has_stayed || mv.lose.as_deref() == name
     };
     down.retain(|node| plan.moves.iter().any(|mv| is_needed(node, mv)));
@@ -96,7 +129,7 @@ async fn old_owners_down(client: &Client, id: Option<u64>) -> Result<Option<Stri
 async fn confirmed(
     globals: &Globals,
     action: PlanAction,
-    id: Option<u64>,
+    &Args { plan: id, query, .. }: &Args,
 ) -> Result<Option<u64>, Failure> {
     let name = id.map_or("the last plan".to_owned(), |id| format!("plan {id}"));
     let Some(generic_prompt) = consequence(action, &name) else { return Ok(id) };
@@ -106,8 +139,8 @@ async fn confirmed(
     }
     let plan = target_plan(&globals.client(), id).await?;
     check_phase(action, &plan)?;
-    if action == PlanAction::Rollback && !plan.can_roll_back {
-        check_rollback(&globals.client(), plan.id).await?;
+    if action == PlanAction::Rollback && (!plan.can_roll_back || !rollback_flag(&plan).is_empty()) {
+        check_rollback(&globals.client(), plan.id, query).await?;
     }
     let name = format!("plan {} ({})", plan.id, purpose(&plan));
     confirm(&consequence(action, &name).unwrap_or(generic_prompt), false)?;
@@ -130,6 +163,7 @@ async fn target_plan(client: &Client, id: Option<u64>) -> Result<PlanRecord, Fai
 
 /// Fails before the prompt if the cluster would reject the action in the plan's phase.
 fn check_phase(action: PlanAction, plan: &PlanRecord) -> Result<(), Failure> {
+    let rollback = format!("kvctl migrate rollback{}", rollback_flag(plan));
     let (state, hint) = match (plan.phase, action) {
         (PlanPhase::Finished, _) => ("is already finished", "kvctl migrate ls"),
         (PlanPhase::Aborted, _) => ("was aborted", "kvctl migrate ls"),
@@ -141,7 +175,7 @@ fn check_phase(action: PlanAction, plan: &PlanRecord) -> Result<(), Failure> {
         }
         (PlanPhase::Published, PlanAction::Cancel) => (
             "has already published its ring",
-            if plan.can_roll_back { "kvctl migrate rollback" } else { "kvctl migrate why" },
+            if plan.can_roll_back { rollback.as_str() } else { "kvctl migrate why" },
         ),
         (PlanPhase::Moving | PlanPhase::Published, _) => return Ok(()),
     };
@@ -150,8 +184,9 @@ fn check_phase(action: PlanAction, plan: &PlanRecord) -> Result<(), Failure> {
 }
 
 /// Fails with the error that a rollback would return. Nodes of version 0.2.0 lack this check.
-async fn check_rollback(client: &Client, id: u64) -> Result<(), Failure> {
-    match client.ask::<Done>(&format!("{ROLLBACK_CHECK_PATH}?plan={id}")).await {
+async fn check_rollback(client: &Client, id: u64, query: Option<&str>) -> Result<(), Failure> {
+    match client.ask::<Done>(&with_query(&format!("{ROLLBACK_CHECK_PATH}?plan={id}"), query)).await
+    {
         Err(error) if error.problem().is_none_or(|it| it.code != ProblemCode::NoSuchRoute) => {
             Err(error.into())
         }
@@ -171,8 +206,8 @@ fn consequence(action: PlanAction, plan: &str) -> Option<String> {
             "This rolls back {plan} and restores the previous ring. No writes are lost."
         )),
         PlanAction::EndGrace => Some(format!(
-            "This ends the grace period of {plan} and deletes the old replicas. Once they \
-             are deleted, the plan cannot be rolled back."
+            "This ends the grace period of {plan} and deletes the old replicas, if it has any. The \
+             plan then cannot be rolled back."
         )),
     }
 }

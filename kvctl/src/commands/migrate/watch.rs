@@ -7,6 +7,7 @@ use kvapi::Client;
 use kvapi::moment::now_ms;
 use kvapi::plans::{MoveStage, PlanPhase, PlanRecord, WHY_PATH, WhyAnswer};
 
+use super::action::rollback_flag;
 use super::find;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
@@ -153,7 +154,7 @@ fn interrupted(id: u64, last: Option<&PlanRecord>) -> Failure {
             format!(", `kvctl migrate cancel {id}` cancels it")
         }
         Some(plan) if plan.can_roll_back => {
-            format!(", `kvctl migrate rollback {id}` rolls it back")
+            format!(", `kvctl migrate rollback {id}{}` rolls it back", rollback_flag(plan))
         }
         Some(_) | None => String::new(),
     };
@@ -269,14 +270,22 @@ fn print_end(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure>
     }
     if let (End::Serving, Some(at)) = (end, plan.grace_ends_at) {
         let at = output::utc(at);
-        if plan.can_roll_back {
+        let rollback = format!(
+            "Run `kvctl migrate rollback{}` to return to the previous ring.",
+            rollback_flag(plan)
+        );
+        if plan.can_roll_back && plan.moves.iter().any(|it| it.lose.is_some()) {
             note(&format!("Old replicas are kept until {at}."));
-            note("Run `kvctl migrate rollback` to return to the previous ring.");
+            note(&rollback);
             note("Run `kvctl migrate end-grace` to delete the old replicas now.");
         } else {
             note(&format!("The grace period ends at {at}."));
             note("Run `kvctl migrate end-grace` to end it now.");
-            note("If a node is down, `kvctl status` shows what to do about it.");
+            note(if plan.can_roll_back {
+                &rollback
+            } else {
+                "If a node is down, `kvctl status` shows what to do about it."
+            });
         }
     }
     Ok(())

@@ -67,6 +67,7 @@ fn describe(globals: &Globals, preview: &PlanPreview) -> String {
                 after.primaries_max_over_mean,
             ),
         ),
+        preview.skew().map(|it| entry("", it)).unwrap_or_default(),
         redundancy(before, after),
     ]
     .concat();
@@ -82,7 +83,7 @@ fn describe(globals: &Globals, preview: &PlanPreview) -> String {
     for caution in preview.cautions() {
         text.push_str(&entry("warning", &caution));
     }
-    for risk in &preview.risks {
+    for risk in preview.risks.iter().filter(|it| Some(*it) != preview.skew()) {
         text.push_str(&entry("note", risk));
     }
     text

@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use placement::simulate::change::Change;
-use placement::{NodeName, TokenPolicy, Weight, Zone};
+use placement::{BalanceBy, NodeName, Rebalance, TokenPolicy, Weight, Zone};
 use studies::change::{self, Event};
 use studies::{
     Fleet, Keys, Policy, Setup, Sizes, Workload, balance, cache, hot_key, read_sizes, strategies,
 };
 
 use super::live;
+use crate::commands::rebalance::By;
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::input::{parse_amount, positive, whole, within};
@@ -55,6 +56,12 @@ pub struct ChangeArgs {
     /// Weight of the joining node.
     #[arg(long, default_value_t = 1, requires = "join", value_parser = whole::<u32>)]
     weight: u32,
+    /// With --rebalance, even out only this measure [default: both].
+    #[arg(long, conflicts_with_all = OTHER_EVENTS)]
+    by: Option<By>,
+    /// With --rebalance, move at most this much data.
+    #[arg(long, value_name = "SIZE", conflicts_with_all = OTHER_EVENTS, value_parser = parse_amount)]
+    max_data: Option<u64>,
     #[command(flatten)]
     fleet: FleetArgs,
     #[command(flatten)]
@@ -67,6 +74,8 @@ pub struct ChangeArgs {
     #[arg(long, default_value_t = 10_000, value_parser = whole::<u64>)]
     proof_keys: u64,
 }
+
+const OTHER_EVENTS: [&str; 5] = ["join", "drain", "fail", "lose_zone", "reweight"];
 
 /// The change to simulate; exactly one is required.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -87,11 +96,14 @@ struct EventArgs {
     /// Change the weight of a node.
     #[arg(long, value_name = "NODE=WEIGHT", value_parser = parse_reweight)]
     reweight: Option<(NodeName, Weight)>,
+    /// Even out bytes and requests, as `kvctl rebalance` does.
+    #[arg(long)]
+    rebalance: bool,
 }
 
 impl ChangeArgs {
     pub fn options(self, globals: &Globals) -> Result<change::Options, Failure> {
-        let Self { event, weight, fleet, policy, workload, live, proof_keys } = self;
+        let Self { event, weight, by, max_data, fleet, policy, workload, live, proof_keys } = self;
         let event = match event {
             EventArgs { join: Some(zone), .. } => Event::Join { zone, weight },
             EventArgs { drain: Some(name), .. } => Event::Named(Change::Drain(name)),
@@ -99,6 +111,11 @@ impl ChangeArgs {
             EventArgs { lose_zone: Some(zone), .. } => Event::Named(Change::LoseZone(zone)),
             EventArgs { reweight: Some((name, weight)), .. } => {
                 Event::Named(Change::Reweight(name, weight))
+            }
+            EventArgs { rebalance: true, .. } => {
+                let by =
+                    BalanceBy { bytes: by != Some(By::Requests), requests: by != Some(By::Bytes) };
+                Event::Named(Change::Rebalance(Rebalance { by, bytes_max: max_data }))
             }
             EventArgs { .. } => return Err(Failure::usage("specify a change, such as --join")),
         };

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use kvapi::balance::Measure;
 use kvapi::{Client, PartitionStats};
 use placement::simulate::{Load, PartitionLoads};
-use placement::{PartitionId, Ring};
+use placement::{BalanceBy, PartitionId, Ring};
 use studies::LiveCluster;
 
+use crate::commands::status::fetch_balance;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 
@@ -61,7 +63,14 @@ async fn query(client: &Client) -> Result<LiveCluster, Failure> {
             "{unreported} partitions were not reported by any node and count as empty"
         ));
     }
-    Ok(LiveCluster { ring, loads, notes })
+    let unreported =
+        ring.partition_bits().partitions().filter(|it| !reported.contains_key(it)).collect();
+    let measures = fetch_balance(client).await.unwrap_or_default().balanced_by;
+    let balanced_by = BalanceBy {
+        bytes: measures.contains(&Measure::Bytes),
+        requests: measures.contains(&Measure::Requests),
+    };
+    Ok(LiveCluster { ring, loads, unreported, balanced_by, notes })
 }
 
 /// Merges one node's statistics. A partition is reported twice if its leader has just changed; the
