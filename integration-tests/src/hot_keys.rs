@@ -67,7 +67,7 @@ fn name(slot: usize, generation: usize) -> String {
 
 /// The state that the clients of a run share.
 #[derive(Debug, Default)]
-pub(crate) struct Shared {
+pub struct Shared {
     pub keys: HotKeys,
     pub stop: Arc<AtomicBool>,
     pub operations: AtomicUsize,
@@ -87,7 +87,7 @@ impl Shared {
 }
 
 /// The protocol that a client uses.
-pub(crate) enum Protocol {
+pub enum Protocol {
     /// HTTP, limited to the features of the first release.
     LegacyHttp,
     Http,
@@ -95,7 +95,7 @@ pub(crate) enum Protocol {
     Redis(String),
 }
 
-pub(crate) struct HotKeyClient {
+pub struct HotKeyClient {
     number: u32,
     /// One caller per concurrent read. The first also sends the writes.
     callers: Vec<Caller>,

@@ -44,6 +44,7 @@ pub mod set;
 pub mod shim;
 #[cfg(any(test, all(feature = "faults", feature = "long-runs")))]
 pub mod simulation;
+pub mod skew;
 pub mod wait;
 pub mod watch_checker;
 pub mod wire;

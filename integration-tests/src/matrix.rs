@@ -1,4 +1,4 @@
-//! The kill matrix: kills each kind of victim in each stage of a join and a drain, and verifies the
+//! The kill matrix: kills each kind of victim in each stage of each kind of plan, and verifies the
 //! data afterwards.
 //!
 //! Stages are hit deterministically: nodes hold their plans in the step that a hold file names. A
@@ -13,12 +13,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 
 use crate::caller::Caller;
-use crate::cluster::{Cluster, READY_DEADLINE};
+use crate::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use crate::history::{Call, Outcome};
 use crate::ledger::Ledger;
 use crate::load::{Load, LoadOptions};
 use crate::measure::key_in;
 use crate::plans::{HoldFile, kvctl_ok, newest_plan, wait_check, wait_plan};
+use crate::skew::overfill;
 use crate::wait::hold;
 use kvapi::plans::{MoveRecord, MoveStage, PlanPhase, PlanRecord};
 
@@ -39,13 +40,35 @@ pub struct OldRelease {
     pub nodes: Vec<usize>,
 }
 
-/// The membership change of a cell.
+/// The plan of a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// A fourth node joins.
     Join,
     /// The fourth node is drained.
     Drain,
+    /// The replication factor goes from 3 to 5, on five nodes.
+    Raise,
+    /// The replication factor goes back to 3.
+    Lower,
+    /// Large partitions move from one node to the other node of its zone.
+    Rebalance,
+}
+
+impl Operation {
+    fn command(self) -> &'static [&'static str] {
+        match self {
+            Self::Join => &["join", "n4"],
+            Self::Drain => &["drain", "n4"],
+            Self::Raise => &["replication-factor", "5"],
+            Self::Lower => &["replication-factor", "3", "--reduce-redundancy"],
+            Self::Rebalance => &["rebalance", "--by", "bytes"],
+        }
+    }
+
+    fn changes_members(self) -> bool {
+        matches!(self, Self::Join | Self::Drain)
+    }
 }
 
 /// The point in a plan at which the victim is killed.
@@ -161,6 +184,19 @@ pub fn cells() -> Vec<Cell> {
         .collect()
 }
 
+/// Returns the cells that rebalance or change the replication factor. They need a cluster of their own. The victims
+/// take turns, so that each kill point has one cell for each operation.
+pub fn policy_cells() -> Vec<Cell> {
+    let operations = [Operation::Raise, Operation::Lower, Operation::Rebalance];
+    let pairs =
+        KillPoint::ALL.into_iter().flat_map(|point| operations.map(|operation| (point, operation)));
+    let cells = pairs
+        .zip(Victim::ALL.into_iter().cycle())
+        .map(|((point, operation), victim)| Cell { operation, point, victim });
+    // A higher factor has no old replicas to retire.
+    cells.filter(|it| (it.operation, it.point) != (Operation::Raise, KillPoint::Retiring)).collect()
+}
+
 /// Returns one of `parts` parts of the matrix. A join stays together with the following drain, so
 /// that no extra plan is needed between cells.
 pub fn part_of(cells: &[Cell], part: usize, parts: usize) -> Vec<Cell> {
@@ -179,7 +215,11 @@ pub async fn run(
     pace: Duration,
     old_release: Option<&OldRelease>,
 ) -> anyhow::Result<Vec<String>> {
-    let mut runner = Runner::open(old_release).await?;
+    let mut runner = Runner::open(
+        old_release,
+        if cells.iter().all(|it| it.operation.changes_members()) { 3 } else { 5 },
+    )
+    .await?;
     let mut lines = Vec::new();
     for (round, cell) in cells.iter().enumerate() {
         runner.prepare_for(cell.operation).await?;
@@ -208,15 +248,16 @@ struct Runner {
     hold_file: HoldFile,
     /// Index of the node that joins and is drained.
     extra_node: usize,
-    is_member: bool,
+    /// The operation of the last plan.
+    last: Option<Operation>,
     plan: u64,
     deleted_keys: BTreeSet<String>,
 }
 
 impl Runner {
-    async fn open(old_release: Option<&OldRelease>) -> anyhow::Result<Self> {
+    async fn open(old_release: Option<&OldRelease>, nodes: usize) -> anyhow::Result<Self> {
         let hold_file = HoldFile::new("")?;
-        let mut options = hold_file.options()?;
+        let mut options = ClusterOptions { nodes, ..hold_file.options()? };
         let current_binary =
             old_release.and_then(|old_release| options.binary.replace(old_release.binary.clone()));
         let mut cluster = Cluster::start(options).await?;
@@ -233,35 +274,34 @@ impl Runner {
             ledgers: Vec::new(),
             hold_file,
             extra_node,
-            is_member: false,
+            last: None,
             plan: 0,
             deleted_keys: BTreeSet::new(),
         })
     }
 
-    fn extra_node_name(&self) -> String {
-        self.cluster.node(self.extra_node).name.clone()
-    }
-
-    /// Makes the extra node a member before a drain, or a spare before a join.
+    /// Brings the cluster to the state that an operation starts from.
     async fn prepare_for(&mut self, operation: Operation) -> anyhow::Result<()> {
-        match (operation, self.is_member) {
-            (Operation::Join, true) => self.change("drain").await,
-            (Operation::Drain, false) => self.change("join").await,
-            (Operation::Join, false) | (Operation::Drain, true) => Ok(()),
+        use Operation::{Drain, Join, Lower, Raise, Rebalance};
+        let first = match operation {
+            Join => (self.last == Some(Join)).then_some(Drain),
+            Drain => (self.last != Some(Join)).then_some(Join),
+            Raise | Rebalance => (self.last == Some(Raise)).then_some(Lower),
+            Lower => (self.last != Some(Raise)).then_some(Raise),
+        };
+        if let Some(first) = first {
+            self.start_plan(first).await?;
+            self.finish_plan().await?;
         }
-    }
-
-    /// Joins or drains the extra node without faults.
-    async fn change(&mut self, verb: &str) -> anyhow::Result<()> {
-        self.start_plan(verb).await?;
-        self.finish_plan().await?;
+        if operation == Rebalance {
+            overfill(&self.cluster, "n1").await?;
+        }
         Ok(())
     }
 
-    async fn start_plan(&mut self, verb: &str) -> anyhow::Result<()> {
-        let extra_node = self.extra_node_name();
-        kvctl_ok(&self.cluster, &[verb, &extra_node]).await?;
+    async fn start_plan(&mut self, operation: Operation) -> anyhow::Result<()> {
+        self.last = Some(operation);
+        kvctl_ok(&self.cluster, operation.command()).await?;
         kvctl_ok(&self.cluster, &["plan", "apply", "--yes"]).await?;
         Ok(())
     }
@@ -282,8 +322,7 @@ impl Runner {
         let plan =
             wait_plan(&self.cluster, "the plan's end", self.plan, PLAN_DEADLINE, finished).await?;
         self.plan = plan.id;
-        self.is_member = !self.is_member;
-        if !self.is_member {
+        if self.last == Some(Operation::Drain) {
             // A drained node exits automatically. Restart it as a spare.
             let status = self.cluster.node(self.extra_node).wait_exit(READY_DEADLINE).await?;
             ensure!(status.success(), "the drained node ended with {status}");
@@ -305,14 +344,11 @@ impl Runner {
         let options = LoadOptions { prefix, pace, ..LoadOptions::default() };
         let ledger = Arc::new(Ledger::default());
         let load = Load::start(&self.cluster.addresses(), &options, &ledger);
-        if cell.point != KillPoint::Grace {
+        // A move without an old replica does not wait for the grace period.
+        if cell.point != KillPoint::Grace || cell.operation == Operation::Raise {
             self.hold_file.set(cell.point.hold_step())?;
         }
-        let verb = match cell.operation {
-            Operation::Join => "join",
-            Operation::Drain => "drain",
-        };
-        self.start_plan(verb).await?;
+        self.start_plan(cell.operation).await?;
         if cell.point == KillPoint::Retiring {
             let serving = |plan: &PlanRecord| plan.is_serving();
             wait_plan(&self.cluster, "serving", self.plan, PLAN_DEADLINE, serving).await?;
@@ -364,9 +400,7 @@ impl Runner {
     /// Fetches the current record of a move.
     async fn recorded(&self, chosen_move: &MoveRecord) -> anyhow::Result<MoveRecord> {
         let plan = newest_plan(&self.cluster).await?;
-        let same = |moved: &&MoveRecord| {
-            moved.partition == chosen_move.partition && moved.gain == chosen_move.gain
-        };
+        let same = |moved: &&MoveRecord| moved.number == chosen_move.number;
         plan.moves.iter().find(same).cloned().context("the move's record has disappeared")
     }
 
@@ -376,7 +410,11 @@ impl Runner {
         chosen_move: &MoveRecord,
     ) -> anyhow::Result<Vec<usize>> {
         let of = |name: &Option<String>| {
-            let name = name.as_deref().context("the move has no such node")?;
+            let name = name
+                .as_ref()
+                .or(chosen_move.gain.as_ref())
+                .or(chosen_move.lose.as_ref())
+                .context("the move has no node")?;
             self.cluster.index_of(name)
         };
         let mut victims = match victim {

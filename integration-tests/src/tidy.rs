@@ -103,7 +103,7 @@ mod tests {
                     "studies",
                 ],
             ),
-            ("bench", &["backup-format", "kvapi", "loadgen", "studies"]),
+            ("bench", &["backup-format", "kvapi", "loadgen", "placement", "studies"]),
         ];
         for (name, allowed) in allowed {
             let manifest = manifest(name);

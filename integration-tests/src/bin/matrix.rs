@@ -1,10 +1,10 @@
-//! Kills nodes in every stage of a join and a drain: `matrix`, or `matrix --part 3 --parts 8`.
+//! Kills nodes in every stage of a plan: `matrix`, or `matrix --part 3 --parts 8`.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
-use integration_tests::matrix::{OldRelease, cells, part_of, run};
+use integration_tests::matrix::{OldRelease, cells, part_of, policy_cells, run};
 
 /// Minimum interval between the writes of one writer.
 const PACE: Duration = Duration::from_millis(20);
@@ -32,11 +32,14 @@ struct Arguments {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let Arguments { parts, part, only, old, old_nodes } = Arguments::parse();
-    let mut chosen = part_of(&cells(), part, parts);
-    chosen.retain(|cell| cell.to_string().contains(&only));
-    println!("{} of {} cells", chosen.len(), cells().len());
     let old_release = old.map(|binary| OldRelease { binary, nodes: old_nodes });
-    let lines = run(&chosen, PACE, old_release.as_ref()).await?;
-    println!("{} cells passed", lines.len());
+    // Earlier releases have neither rebalances nor changes of the replication factor.
+    for all in [cells()].into_iter().chain(old_release.is_none().then(policy_cells)) {
+        let mut chosen = part_of(&all, part, parts);
+        chosen.retain(|cell| cell.to_string().contains(&only));
+        println!("{} of {} cells", chosen.len(), all.len());
+        let lines = run(&chosen, PACE, old_release.as_ref()).await?;
+        println!("{} cells passed", lines.len());
+    }
     Ok(())
 }

@@ -332,7 +332,7 @@ impl Operator {
 
     fn repair(&mut self, leader: usize, changes: &[Change]) {
         let Some(view) = self.world.view_of(leader) else { return };
-        let Ok(plan) = placement::plan(&view.ring, changes, &view.settings.rules()) else { return };
+        let Ok(plan) = view.compute_plan(changes) else { return };
         let proposal = PlanProposal {
             kind: PlanKind::Repair,
             ..PlanProposal::of(&plan, self.world.now / MILLIS)

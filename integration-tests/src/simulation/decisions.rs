@@ -32,7 +32,7 @@ impl World {
             self.send_command(number, ClusterCommand::ChooseGroup0 { without });
         }
         if let Eviction::Due(changes) = eviction
-            && let Ok(plan) = placement::plan(&view.ring, &changes, &view.settings.rules())
+            && let Ok(plan) = view.compute_plan(&changes)
         {
             self.counters.automatic_evictions += 1;
             let repair = PlanProposal {

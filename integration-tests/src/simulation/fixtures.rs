@@ -55,9 +55,11 @@ pub fn bootstrap_cluster(setup: &Setup) -> Arc<ClusterState> {
     };
     let mut candidates: Vec<Candidate> = (0..setup.initial_nodes).map(candidate).collect();
     let accepted = bootstrap::resume(&mut candidates).expect("the nodes are distinct");
+    // A run is rarely long enough to raise the factor and then lower it.
+    let factor = if setup.has_policy_plans && setup.keys.is_multiple_of(2) { 5 } else { 3 };
     let options = BootstrapOptions {
         partition_bits: PartitionBits::new(setup.partition_bits).expect("few partitions"),
-        replication_factor: ReplicationFactor::new(3).expect("three replicas"),
+        replication_factor: ReplicationFactor::new(factor).expect("it is in range"),
         vnodes_per_node: 4,
         policy: TokenPolicy::Balanced,
         election_timeout_ms: None,

@@ -15,7 +15,10 @@ use kvcore::cluster::{
 use kvcore::decisions::maintenance;
 use kvcore::partition::Command;
 use kvcore::{Event, GroupId, Level};
-use placement::{Change, NodeId, NodeSpec, NodeState, RingPlan, Weight};
+use placement::{
+    BalanceBy, Change, Measurements, NodeId, NodeSpec, NodeState, Rebalance, ReplicationFactor,
+    RingPlan, Weight,
+};
 
 use super::fixtures::registration;
 use super::profile::{MILLIS, SECONDS};
@@ -219,7 +222,9 @@ impl World {
 
     /// Stages random changes, or applies the draft if there is one.
     fn stage_or_apply(&mut self, leader: usize, view: &ClusterState) {
-        if view.draft.is_empty() {
+        if view.draft.is_empty() && self.setup.has_policy_plans && self.rng.chance(600) {
+            self.change_policy(leader, view);
+        } else if view.draft.is_empty() {
             let changes = self.draw_changes(view);
             for change in &changes {
                 self.send_command(leader, ClusterCommand::Stage(change.clone()));
@@ -233,6 +238,35 @@ impl World {
         }
     }
 
+    /// Applies a rebalance by random measurements, or a new replication factor, sometimes with another change.
+    fn change_policy(&mut self, leader: usize, view: &ClusterState) {
+        // The faults assume that a partition survives the loss of one node.
+        let factor = if view.ring.replication_factor().get() == 3 { 5 } else { 3 };
+        let mut changes = vec![match self.rng.index(4) {
+            0 => Change::Rebalance(Rebalance { by: BalanceBy::BOTH, bytes_max: None }),
+            1 => Change::Rebalance(Rebalance { by: BalanceBy::REQUESTS, bytes_max: None }),
+            _ => Change::ReplicationFactor {
+                factor: ReplicationFactor::new(factor).expect("it is in range"),
+                may_lower: true,
+            },
+        }];
+        if self.rng.chance(300) {
+            changes.extend(self.draw_change(view));
+        }
+        let mut amounts =
+            || view.replicas.iter().map(|_| Some(1 << (10 + self.rng.index(4)))).collect();
+        let (measurements, mut staged) =
+            (Measurements { bytes: amounts(), requests: amounts() }, view.clone());
+        staged.weighting.measurements = measurements.clone();
+        if staged.compute_plan(&changes).is_ok() {
+            self.send_command(
+                leader,
+                ClusterCommand::StageMeasured { changes: changes.clone(), measurements },
+            );
+            self.apply(leader, &staged, &changes, CommandKind::Apply);
+        }
+    }
+
     /// Plans the changes and applies the plan. Returns false if the planner rejects the changes.
     fn apply(
         &mut self,
@@ -241,7 +275,7 @@ impl World {
         changes: &[Change],
         kind: CommandKind,
     ) -> bool {
-        match placement::plan(&view.ring, changes, &view.settings.rules()) {
+        match view.compute_plan(changes) {
             // Skip the plan: with fewer than three owners, one of them lost, a group would have no
             // majority.
             Ok(plan)
@@ -396,6 +430,8 @@ impl World {
     fn roll_back(&mut self, leader: usize, view: &ClusterState) {
         let Some(last) = view.current_plan() else { return };
         if let Ok(proposal) = rollback_proposal(view, last.id, self.now / MILLIS) {
+            let proposal =
+                PlanProposal { may_lower_factor: self.setup.has_policy_plans, ..proposal };
             self.submit_command(
                 leader,
                 CommandKind::Apply,

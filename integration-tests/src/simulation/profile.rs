@@ -426,6 +426,8 @@ pub struct Setup {
     pub level: Level,
     /// The range from which a process draws its number of shards at each start.
     pub shards: Range<u64>,
+    /// Whether the operator also rebalances, and changes the replication factor.
+    pub has_policy_plans: bool,
 }
 
 impl Setup {
@@ -450,6 +452,7 @@ impl Setup {
             faults: Faults::NONE,
             level: initial_level(seed),
             shards: 1..2,
+            has_policy_plans: false,
         }
     }
 

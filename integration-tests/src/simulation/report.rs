@@ -149,6 +149,12 @@ counters! {
     plans_aborted,
     /// Plans superseded by a repair.
     plans_superseded,
+    /// Published rings with a higher replication factor.
+    factors_raised,
+    /// Published rings with a lower replication factor.
+    factors_lowered,
+    /// Published rings that are balanced by other measures than before.
+    weightings_changed,
     /// Moves of the plans applied.
     moves,
     /// Moves whose new replica passed the checksum gate.

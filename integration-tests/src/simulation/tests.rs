@@ -7,6 +7,7 @@ mod histories;
 mod isolation;
 mod leadership;
 mod membership;
+mod policy;
 mod recovery;
 mod reviews;
 mod seeds;

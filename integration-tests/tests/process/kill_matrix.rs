@@ -1,4 +1,4 @@
-//! Nodes are killed in every stage of a join and a drain. Each plan must end automatically and lose
+//! Nodes are killed in every stage of each kind of plan. Each plan must end automatically and lose
 //! nothing.
 //!
 //! The matrix is split into parts so that they run concurrently, and so that `make test` can rotate
@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use integration_tests::matrix::{cells, part_of, run};
+use integration_tests::matrix::{KillPoint, cells, part_of, policy_cells, run};
 
 /// Minimum interval between the writes of one writer. Each write is read back five times, so the
 /// load determines the cost of a cell. `make chaos` runs the matrix with more load.
@@ -51,4 +51,26 @@ fn the_parts_cover_every_cell_once() {
     let chosen: Vec<_> = PARTS.iter().flat_map(|part| part_of(&all, *part, PARTS.len())).collect();
     assert_eq!(chosen.len(), all.len());
     assert!(all.iter().all(|cell| chosen.contains(cell)));
+}
+
+async fn check_policy_plans(points: &[KillPoint]) -> anyhow::Result<()> {
+    let chosen: Vec<_> =
+        policy_cells().into_iter().filter(|it| points.contains(&it.point)).collect();
+    ensure!(run(&chosen, PACE, None).await?.len() > 2 * points.len());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn policy_plans_before_the_gate() -> anyhow::Result<()> {
+    check_policy_plans(&KillPoint::ALL[..3]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn policy_plans_around_the_cut_over() -> anyhow::Result<()> {
+    check_policy_plans(&KillPoint::ALL[3..6]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn policy_plans_after_the_cut_over() -> anyhow::Result<()> {
+    check_policy_plans(&KillPoint::ALL[6..]).await
 }

@@ -8,6 +8,7 @@ use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::{kvctl, kvctl_ok, wait_check};
 use integration_tests::wait::wait_for;
+use kvapi::plans::{DraftAnswer, PLAN_PATH};
 use kvcore::GroupId;
 use kvcore::storage::{Store, WriteBatch, WriteOp};
 use placement::PartitionId;
@@ -108,5 +109,29 @@ async fn replicas_are_compared_although_a_plan_is_in_its_grace_period() -> anyho
     kvctl_ok(&cluster, &["join", "n4", "--now", "--yes"]).await?;
     let compared = timeout(DEADLINE, kvctl_ok(&cluster, &["scrub"])).await??;
     ensure!(compared == "8 partitions compared: all replicas are identical\n", "{compared}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lower_replication_factor_does_not_keep_only_the_replica_that_lost_a_record()
+-> anyhow::Result<()> {
+    let cluster =
+        Cluster::start(ClusterOptions { partitions: 1, ..ClusterOptions::default() }).await?;
+    kvctl_ok(&cluster, &["put", KEY, "value"]).await?;
+    kvctl_ok(&cluster, &["scrub"]).await?;
+    kvctl_ok(&cluster, &["replication-factor", "1", "--reduce-redundancy"]).await?;
+    let changed =
+        cluster.client().ask::<DraftAnswer>(PLAN_PATH).await?.preview.context("no preview")?.nodes;
+    let stays = |name: &str| changed.iter().all(|it| it.node != name || it.copies_after == 1);
+    let survivor =
+        cluster.nodes().iter().position(|it| stays(&it.name)).context("no replica stays")?;
+    cluster.node(survivor).terminate(READY_DEADLINE).await?;
+    delete_record(&cluster.node(survivor).data_dir, PartitionId::new(0))?;
+    cluster.restart(survivor).await?;
+
+    let error =
+        String::from_utf8(kvctl(&cluster, &["plan", "apply", "--yes", "--follow"]).await?.stderr)?;
+    ensure!(error.contains("was aborted") && error.contains("differs"), "{error}");
+    ensure!(cluster.status(0).await?.replication_factor == 3);
     cluster.finish()
 }

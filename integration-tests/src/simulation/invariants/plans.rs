@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvcore::cluster::{ClusterOutcome, ClusterState};
 use kvcore::configuration::Configuration;
 use kvcore::group::GroupSummary;
-use kvcore::{Event, GroupId, LogIndex, ReplicaId, Reply};
+use kvcore::{Event, GroupId, Level, LogIndex, ReplicaId, Reply};
 use migration::{AbortReason, Member, Move, Phase, Plan, PlanKind, Stage, Step};
 use placement::{Change, NodeId, Zone};
 use protobuf::Message as _;
@@ -34,6 +34,11 @@ impl World {
         let survivors = recovered.map(|recovery| recovery.survivors.len() as u64);
         self.counters.partitions_recovered += survivors.sum::<u64>();
         i6_epochs_increase_by_one(before, after)?;
+        if self.setup.level >= Level::OVERLAPPING_PLAN_RECOVERY {
+            after
+                .check_plans()
+                .map_err(|it| Violation::new("plans", format!("{it}: {:?}", after.plans)))?;
+        }
         for plan in &after.plans {
             let was = before.plan(plan.id);
             if is_published(plan) && !was.is_some_and(is_published) {
@@ -107,7 +112,15 @@ impl World {
         state: &ClusterState,
         plan: &Plan,
     ) -> Result<(), Violation> {
+        let is_lowered = state.ring.replication_factor() < before.ring.replication_factor();
         for moved in &plan.moves {
+            if is_lowered && moved.gate.is_none() && moved.lose.is_some() && !moved.is_old_node_lost
+            {
+                return Err(Violation::new(
+                    "I8",
+                    format!("a replica is dropped without a comparison: {moved:?}"),
+                ));
+            }
             let Some(gain) = moved.gain else { continue };
             if moved.stage.lacks_majority()
                 && before.without_majority().contains_key(&moved.partition)
@@ -404,6 +417,11 @@ fn i11_voters_are_on_distinct_nodes(
 
 /// Updates the plan and move counters for the transition between two states.
 fn update_counters(before: &ClusterState, after: &ClusterState, counters: &mut Counters) {
+    let factors = [before, after].map(|it| it.ring.replication_factor());
+    counters.factors_raised += u64::from(factors[1] > factors[0]);
+    counters.factors_lowered += u64::from(factors[1] < factors[0]);
+    counters.weightings_changed +=
+        u64::from(before.weighting.balanced_by != after.weighting.balanced_by);
     if before.group0 != after.group0 {
         counters.group0_replacements += 1;
     }

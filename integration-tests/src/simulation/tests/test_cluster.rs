@@ -175,7 +175,7 @@ impl TestCluster {
     /// Returns the command that applies these changes to the current ring.
     pub fn apply_command(&self, changes: &[Change]) -> ClusterCommand {
         let state = self.cluster_state();
-        let plan = placement::plan(&state.ring, changes, &state.settings.rules());
+        let plan = state.compute_plan(changes);
         let plan = plan.unwrap_or_else(|rejection| panic!("{rejection}"));
         ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, self.world.now / MILLIS)))
     }
