@@ -171,6 +171,7 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Overload => resilience::overload::run(&mut run),
         Case::Cleanup => resilience::cleanup::run(&mut run, ""),
         Case::CleanupOneTag => resilience::cleanup::run(&mut run, "{hot}"),
+        Case::Rebalance => resilience::rebalance::run(&mut run),
         Case::RollingRestart => resilience::restart::run(&mut run),
     };
     // Record the error as a missed target. Otherwise a case that stopped early could appear to

@@ -128,6 +128,8 @@ pub enum Case {
     CleanupOneTag,
     /// A rolling restart under load, with 30 ms between zones.
     RollingRestart,
+    /// Gets on six nodes with equal CPU quotas, of which one leads all hot partitions, before and after a rebalance.
+    Rebalance,
 }
 
 impl Case {
@@ -157,7 +159,8 @@ impl Case {
             | Self::Overload
             | Self::Cleanup
             | Self::CleanupOneTag
-            | Self::RollingRestart => Part::Resilience,
+            | Self::RollingRestart
+            | Self::Rebalance => Part::Resilience,
             Self::SlowReads
             | Self::Gets
             | Self::Listing
@@ -204,6 +207,7 @@ impl Case {
             Self::Overload => "Several times the peak load",
             Self::Cleanup => "Clean-up beside writes at full speed",
             Self::CleanupOneTag => "Clean-up beside writes at full speed, on one tag",
+            Self::Rebalance => "A rebalance of hot partitions",
             Self::RollingRestart => "A rolling restart, 30 ms between zones",
             Self::Wide => "Transactions of 1,000 keys beside transfers",
         }

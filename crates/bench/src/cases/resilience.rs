@@ -1,7 +1,8 @@
-//! The part `resilience`: sick nodes, overload, clean-up and rolling restarts.
+//! The part `resilience`: sick nodes, overload, clean-up, skew and rolling restarts.
 
 pub mod cleanup;
 pub mod overload;
+pub mod rebalance;
 pub mod restart;
 pub mod sick;
 
@@ -43,12 +44,14 @@ fn beside<T>(mut step: impl FnMut() + Send, work: impl FnOnce() -> T) -> T {
 /// Lets processes run for a share of one period. This acts like a CPU quota, and needs no privileges.
 fn throttle(pids: &[u32], share: f64, period: Duration) {
     for (signal, share) in [(Signal::STOP, 1.0 - share), (Signal::CONT, share)] {
-        for pid in pids.iter().filter_map(|it| Pid::from_raw(i32::try_from(*it).ok()?)) {
-            // The load notices if a process has exited.
-            let _ = kill_process(pid, signal);
-        }
+        pids.iter().for_each(|pid| send(signal, *pid));
         thread::sleep(period.mul_f64(share));
     }
+}
+
+fn send(signal: Signal, pid: u32) {
+    // The load notices if a process has exited.
+    let _ = i32::try_from(pid).ok().and_then(Pid::from_raw).map(|it| kill_process(it, signal));
 }
 
 /// Routes the peer connections that the shim's processes open through proxies.
