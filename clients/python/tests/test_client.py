@@ -128,7 +128,8 @@ def test_a_watch_tells_what_follows_and_continues_from_its_token(client: Client)
     assert last == Event("put", b"w/b", version, b"2")
     # Another thread can end it.
     threading.Timer(0.1, again.close).start()
-    assert list(again) == []
+    # The events of another partition may be repeated, in any order with this one.
+    assert {event.key for event in again} <= {b"w/a"}
 
 
 def test_a_lock_excludes_others_and_notices_that_it_was_taken_away(client: Client) -> None:
