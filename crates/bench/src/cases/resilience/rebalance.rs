@@ -34,7 +34,8 @@ pub fn run(run: &mut Run) -> Result<()> {
         plan.write_key(*number, &mut key);
         ring.primary(ring.partition_of(&key)) == Some(ring.nodes()[0].id)
     });
-    let load = Load { key_sets: Some(hot.map(|it| vec![it]).collect()), ..all };
+    let hot: Vec<_> = hot.map(|it| vec![it]).collect();
+    let load = Load { keys: hot.len() as u64, key_sets: Some(hot.into()), ..all };
     run.session.preload(&cluster, &load)?;
     let mut rates = Vec::new();
     for _ in 0..run.rounds() {
