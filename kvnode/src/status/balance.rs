@@ -195,7 +195,7 @@ impl Analysis<'_> {
     }
 }
 
-/// Returns whether one partition exceeds the node's fair share by itself.
+/// Returns whether one partition alone exceeds the node's fair share.
 fn is_one_partition(skew: &Skew) -> bool {
     skew.largest_share * skew.max_over_mean > 1.0
 }

@@ -114,7 +114,7 @@ pub enum PlanRejection {
     },
     /// A plan that evicts a node has no grace period and must not wait, unlike a rebalance or a new replication factor.
     #[error(
-        "{subject} cannot share a plan with the removal of a dead node: apply the removal by itself first"
+        "{subject} cannot share a plan with the removal of a dead node: apply only the removal first"
     )]
     RepairFirst {
         /// What the other change is about.
