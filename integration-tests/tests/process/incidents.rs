@@ -49,6 +49,8 @@ async fn cause_five_incidents(cluster: &Cluster) -> anyhow::Result<()> {
         ensure!(code == 0, "{text}");
         Ok(())
     };
+    // A crash loses a node's last moments, and only the node that received a command knows who sent it.
+    wait_saved(cluster, 1, "(operator)").await?;
     cluster.node(1).kill()?;
     eventually(cluster, "events", 0, "n2: node is down").await?;
     as_night("migrate throttle --grace 60s").await?;
@@ -63,15 +65,27 @@ async fn cause_five_incidents(cluster: &Cluster) -> anyhow::Result<()> {
         eventually(cluster, "events", 0, event).await?;
     }
     as_night("read-only on").await?;
-    as_night("events").await?;
+    wait_saved(cluster, 0, "read-only-on").await?;
     expect(cluster, "read-only off", 0, "").await?;
 
     cluster.node(3).kill()?;
     eventually(cluster, "events", 0, "n4: node will be evicted").await?;
     expect(cluster, "settings --repair-after 1s", 0, "").await?;
     wait_check(cluster, PLAN_DEADLINE).await?;
+    eventually(cluster, "events", 0, "plan finished").await?;
     let backup = format!("backup create {}", cluster.directory().join("backups").display());
-    expect_all(cluster, &[(&backup, 0, ""), ("token revoke night", 0, "")]).await
+    expect_all(cluster, &[(&backup, 0, ""), ("token revoke night", 0, "")]).await?;
+    wait_saved(cluster, 1, "token night revoked").await
+}
+
+/// Waits until a node has this text on its disk.
+async fn wait_saved(cluster: &Cluster, node: usize, text: &str) -> anyhow::Result<()> {
+    wait_for(text, READY_DEADLINE, async || {
+        let saved = std::fs::read_to_string(cluster.node(node).data_dir.join("EVENTS"));
+        let saved = saved.unwrap_or_default();
+        saved.contains(text).then_some(()).ok_or(saved)
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -205,12 +219,7 @@ async fn an_outage_that_no_node_survives_has_a_start_and_an_end() -> anyhow::Res
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     cluster.node(1).kill()?;
     cluster.node(2).kill()?;
-    wait_for("the outage to be saved", READY_DEADLINE, async || {
-        let saved =
-            std::fs::read_to_string(cluster.node(0).data_dir.join("EVENTS")).unwrap_or_default();
-        saved.contains("leader-lost").then_some(()).ok_or(saved)
-    })
-    .await?;
+    wait_saved(&cluster, 0, "leader-lost").await?;
     cluster.node(0).kill()?;
     (0..3).try_for_each(|node| cluster.node(node).start())?;
     let history = eventually(&cluster, "events", 0, "have a leader again").await?;

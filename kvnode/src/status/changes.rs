@@ -119,6 +119,7 @@ impl Observer {
                 _ = &mut stopped => break,
             }
         }
+        self.log_view(&mut logged);
         let name = |node| self.view.name_of(node);
         let now = Arc::new(self.core.summaries().await);
         logged.replicas.poll(now, Instant::now(), name);
