@@ -43,6 +43,12 @@ impl From<backup::Error> for Failure {
     }
 }
 
+impl From<backup_format::encryption::KeyFileError> for Failure {
+    fn from(error: backup_format::encryption::KeyFileError) -> Self {
+        Self::usage(error.to_string())
+    }
+}
+
 impl From<studies::Error> for Failure {
     fn from(error: studies::Error) -> Self {
         Self::usage(error.to_string())

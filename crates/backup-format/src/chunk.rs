@@ -1,7 +1,7 @@
 //! Chunks: content-addressed files of items.
 //!
 //! A chunk is a zstd frame that contains `ringkv chunk 1\n` followed by items in position order.
-//! Its name is the SHA-256 of the file.
+//! Its name is the SHA-256 of the file, or an HMAC in an encrypted target.
 
 use std::fmt;
 use std::io::Read;
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::encryption::Naming;
 use crate::item::{Item, StreamElement};
 
 const MAGIC: &[u8] = b"ringkv chunk 1\n";
@@ -21,7 +22,7 @@ const COMPRESSION: i32 = 2;
 /// patches.
 const UNPACKED_BYTES_MAX: u64 = 128 << 20;
 
-/// The name of a chunk: the SHA-256 of its file.
+/// The name of a chunk: a hash of its file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ChunkId([u8; 32]);
@@ -50,23 +51,28 @@ pub enum ChunkError {
 impl ChunkFile {
     /// Encodes and compresses `items`, which must be sorted.
     #[must_use]
-    pub fn pack(items: &[Item]) -> Self {
+    pub fn pack(items: &[Item], naming: Naming) -> Self {
         let length = items.iter().map(|item| item.as_bytes().len()).sum::<usize>();
         let mut plain = Vec::with_capacity(MAGIC.len() + length);
         plain.extend_from_slice(MAGIC);
         items.iter().for_each(|item| plain.extend_from_slice(item.as_bytes()));
-        Self::compress(&plain)
+        Self::compress(&plain, naming)
     }
 
-    pub(crate) fn compress(plain: &[u8]) -> Self {
+    pub(crate) fn compress(plain: &[u8], naming: Naming) -> Self {
         let bytes = zstd::bulk::compress(plain, COMPRESSION);
         let bytes = Bytes::from(bytes.expect("the buffer fits the worst-case compressed size"));
-        Self { id: ChunkId::of(&bytes), bytes }
+        Self { id: ChunkId::of(&bytes, naming), bytes }
     }
 
     /// Verifies that `file` is the chunk `id`, and returns its contents after `magic`.
-    pub(crate) fn decompress(id: ChunkId, file: &[u8], magic: &[u8]) -> Result<Bytes, ChunkError> {
-        let found = ChunkId::of(file);
+    pub(crate) fn decompress(
+        id: ChunkId,
+        file: &[u8],
+        magic: &[u8],
+        naming: Naming,
+    ) -> Result<Bytes, ChunkError> {
+        let found = ChunkId::of(file, naming);
         if found != id {
             return Err(ChunkError::Checksum { found });
         }
@@ -82,8 +88,8 @@ impl ChunkFile {
     }
 
     /// Verifies that `file` is the chunk `id`, and decodes its items.
-    pub fn unpack(id: ChunkId, file: &[u8]) -> Result<Vec<Item>, ChunkError> {
-        let mut plain = Self::decompress(id, file, MAGIC)?;
+    pub fn unpack(id: ChunkId, file: &[u8], naming: Naming) -> Result<Vec<Item>, ChunkError> {
+        let mut plain = Self::decompress(id, file, MAGIC, naming)?;
         let mut items = Vec::new();
         while !plain.is_empty() {
             match StreamElement::take(&mut plain) {
@@ -98,9 +104,8 @@ impl ChunkFile {
 impl ChunkId {
     /// Computes the name of a file with these contents.
     #[must_use]
-    pub fn of(file: &[u8]) -> Self {
-        let digest = ring::digest::digest(&ring::digest::SHA256, file);
-        Self(digest.as_ref().try_into().expect("a SHA-256 digest has 32 bytes"))
+    pub fn of(file: &[u8], naming: Naming) -> Self {
+        Self(naming.hash(file))
     }
 
     /// Returns the first 64 bits.

@@ -1,12 +1,15 @@
 //! The paths of backup files, relative to the backup directory or prefix.
 
 use crate::chunk::ChunkId;
+use crate::encryption::Naming;
 use crate::manifest::{Manifest, NAME_DIGITS};
 
 /// The directory of manifests. A backup exists only once its manifest does.
 pub const MANIFESTS: &str = "backups";
 /// The directory of chunks.
 pub const CHUNKS: &str = "chunks";
+/// The directory of change files, with a subdirectory for each cluster.
+pub const CHANGES: &str = "changes";
 /// The number of characters of the cluster ID in a backup's name.
 const CLUSTER_CHARACTERS: usize = 8;
 
@@ -49,8 +52,8 @@ pub fn cluster_in(name: &str) -> Option<&str> {
 /// Returns the name of a backup and its encoded manifest. `began` is the start time in UTC, such as
 /// `2026-01-31T23:59:59Z`.
 #[must_use]
-pub fn name_and_bytes(manifest: &Manifest, began: &str) -> (String, Vec<u8>) {
-    let (checksum, bytes) = manifest.encode();
+pub fn name_and_bytes(manifest: &Manifest, began: &str, naming: Naming) -> (String, Vec<u8>) {
+    let (checksum, bytes) = manifest.encode(naming);
     let cluster: String = manifest.cluster.chars().take(CLUSTER_CHARACTERS).collect();
     (format!("{}-{cluster}-{checksum}", began.replace(['-', ':'], "")), bytes)
 }

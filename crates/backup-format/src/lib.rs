@@ -7,11 +7,12 @@
 //! [`Manifest`] lists the ranges, or their [`Page`]s; a backup exists only once its manifest does.
 //!
 //! This crate uses no clock and no network: callers supply the records and store the files. Only
-//! [`Sorter`] uses the disk, for data that does not fit in memory.
+//! key files and data that does not fit in memory are read from the disk.
 
 mod chunk;
 mod cut;
 mod digest;
+pub mod encryption;
 mod item;
 pub mod layers;
 pub mod layout;
@@ -24,6 +25,7 @@ mod sort;
 pub use chunk::{ChunkError, ChunkFile, ChunkId};
 pub use cut::{Cutter, RangeContent};
 pub use digest::{ContentDigest, Sum};
+pub use encryption::Naming;
 pub use item::{
     Content, END_BYTES, Item, MalformedItem, StreamElement, encode, encode_end, encode_keepalive,
 };

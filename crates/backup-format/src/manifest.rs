@@ -5,6 +5,7 @@ use thiserror::Error;
 
 use crate::chunk::{ChunkFile, ChunkId};
 use crate::digest::ContentDigest;
+use crate::encryption::Naming;
 use crate::layout::FileSizes;
 use crate::page::{Page, RangeEntry};
 use crate::position::Range;
@@ -140,23 +141,28 @@ impl Manifest {
 
     /// Adds the next range. Returns a page to store, if one is full.
     #[must_use]
-    pub fn push(&mut self, entry: RangeEntry, sizes: FileSizes) -> Option<ChunkFile> {
+    pub fn push(
+        &mut self,
+        entry: RangeEntry,
+        sizes: FileSizes,
+        naming: Naming,
+    ) -> Option<ChunkFile> {
         self.content.merge(&entry.content);
         self.ranges.push(entry);
-        self.page_if_over(sizes.page_ranges - 1)
+        self.page_if_over(sizes.page_ranges - 1, naming)
     }
 
     /// Returns the last page to store, unless few ranges are left.
     #[must_use]
-    pub fn finish(&mut self, sizes: FileSizes) -> Option<ChunkFile> {
-        self.page_if_over(sizes.page_ranges / INLINE_DIVISOR)
+    pub fn finish(&mut self, sizes: FileSizes, naming: Naming) -> Option<ChunkFile> {
+        self.page_if_over(sizes.page_ranges / INLINE_DIVISOR, naming)
     }
 
-    fn page_if_over(&mut self, ranges_max: usize) -> Option<ChunkFile> {
+    fn page_if_over(&mut self, ranges_max: usize, naming: Naming) -> Option<ChunkFile> {
         if self.ranges.len() <= ranges_max {
             return None;
         }
-        let (page, file) = Page::pack(&std::mem::take(&mut self.ranges))?;
+        let (page, file) = Page::pack(&std::mem::take(&mut self.ranges), naming)?;
         self.format = FORMAT;
         self.pages.push(page);
         Some(file)
@@ -165,9 +171,9 @@ impl Manifest {
     /// Adds the manifest of further partitions, which were read at the same cut and follow the
     /// partitions so far. May return a page to store.
     #[must_use]
-    pub fn append(&mut self, later: Self, sizes: FileSizes) -> Option<ChunkFile> {
-        let page =
-            self.page_if_over(if later.pages.is_empty() { sizes.page_ranges - 1 } else { 0 });
+    pub fn append(&mut self, later: Self, sizes: FileSizes, naming: Naming) -> Option<ChunkFile> {
+        let page = self
+            .page_if_over(if later.pages.is_empty() { sizes.page_ranges - 1 } else { 0 }, naming);
         self.format = self.format.max(later.format);
         if self.cluster.is_empty() {
             self.cluster = later.cluster;
@@ -197,18 +203,18 @@ impl Manifest {
 
     /// Returns the checksum that the file name must end with, and the file contents.
     #[must_use]
-    pub fn encode(&self) -> (String, Vec<u8>) {
+    pub fn encode(&self, naming: Naming) -> (String, Vec<u8>) {
         let bytes = serde_json::to_vec(self).expect("a manifest has only strings and numbers");
-        (checksum(&bytes), bytes)
+        (checksum(&bytes, naming), bytes)
     }
 
     /// Decodes a manifest, and verifies it against the checksum at the end of `name`.
-    pub fn decode(name: &str, bytes: &[u8]) -> Result<Self, ManifestError> {
+    pub fn decode(name: &str, bytes: &[u8], naming: Naming) -> Result<Self, ManifestError> {
         #[derive(Deserialize)]
         struct Head {
             format: u32,
         }
-        if !name.ends_with(&checksum(bytes)) {
+        if !name.ends_with(&checksum(bytes, naming)) {
             return Err(ManifestError::Checksum);
         }
         let malformed = |error: serde_json::Error| ManifestError::Malformed(error.to_string());
@@ -251,8 +257,8 @@ impl Manifest {
     }
 }
 
-fn checksum(bytes: &[u8]) -> String {
-    let mut digits = ChunkId::of(bytes).to_string();
+fn checksum(bytes: &[u8], naming: Naming) -> String {
+    let mut digits = ChunkId::of(bytes, naming).to_string();
     digits.truncate(NAME_DIGITS);
     digits
 }

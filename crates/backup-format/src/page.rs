@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::chunk::{ChunkError, ChunkFile, ChunkId};
 use crate::digest::ContentDigest;
+use crate::encryption::Naming;
 use crate::position::Range;
 
 const MAGIC: &[u8] = b"ringkv page 1\n";
@@ -40,16 +41,16 @@ pub struct Layer {
 
 impl Page {
     /// Encodes sorted entries. Returns `None` if there are none.
-    pub(crate) fn pack(entries: &[RangeEntry]) -> Option<(Self, ChunkFile)> {
+    pub(crate) fn pack(entries: &[RangeEntry], naming: Naming) -> Option<(Self, ChunkFile)> {
         let mut plain = MAGIC.to_vec();
         serde_json::to_writer(&mut plain, entries).expect("an entry has only strings and numbers");
-        let file = ChunkFile::compress(&plain);
+        let file = ChunkFile::compress(&plain, naming);
         Some((Self::of(entries, Layer::of(&file))?, file))
     }
 
     /// Verifies that `file` is this page, and decodes its entries.
-    pub fn unpack(&self, file: &[u8]) -> Result<Vec<RangeEntry>, ChunkError> {
-        let json = ChunkFile::decompress(self.chunk.id, file, MAGIC)?;
+    pub fn unpack(&self, file: &[u8], naming: Naming) -> Result<Vec<RangeEntry>, ChunkError> {
+        let json = ChunkFile::decompress(self.chunk.id, file, MAGIC, naming)?;
         let entries: Vec<RangeEntry> =
             serde_json::from_slice(&json).map_err(|_| ChunkError::Format)?;
         let is_valid = Self::of(&entries, self.chunk.clone()).as_ref() == Some(self)

@@ -105,8 +105,8 @@ proptest! {
     #[test]
     fn arbitrary_bytes_are_rejected_without_a_panic(bytes in vec(any::<u8>(), 0..200)) {
         let _ = StreamElement::take(&mut Bytes::from(bytes.clone()));
-        let _ = ChunkFile::unpack(ChunkId::of(&bytes), &bytes);
-        let _ = Manifest::decode("", &bytes);
+        let _ = ChunkFile::unpack(ChunkId::of(&bytes, Naming::PLAIN), &bytes, Naming::PLAIN);
+        let _ = Manifest::decode("", &bytes, Naming::PLAIN);
     }
 
     #[test]
@@ -247,15 +247,24 @@ fn a_hundred_small_changes_need_few_patches_and_little_writing() {
 #[test]
 fn a_chunk_is_named_by_its_contents_and_corruption_is_detected() {
     let items = numbered(100, 100);
-    let ChunkFile { id, bytes } = ChunkFile::pack(&items);
-    assert_eq!(ChunkFile::pack(&items).id, id);
+    let ChunkFile { id, bytes } = ChunkFile::pack(&items, Naming::PLAIN);
+    assert_eq!(ChunkFile::pack(&items, Naming::PLAIN).id, id);
     assert_eq!(id.to_string().parse(), Ok(id));
-    assert_eq!(ChunkFile::unpack(id, &bytes), Ok(items));
+    assert_eq!(ChunkFile::unpack(id, &bytes, Naming::PLAIN), Ok(items));
     let mut damaged = bytes.to_vec();
     damaged[bytes.len() / 2] ^= 1;
-    assert!(matches!(ChunkFile::unpack(id, &damaged), Err(ChunkError::Checksum { .. })));
-    assert!(matches!(ChunkFile::unpack(id, &bytes[1..]), Err(ChunkError::Checksum { .. })));
-    assert_eq!(ChunkFile::unpack(ChunkId::of(b"text"), b"text"), Err(ChunkError::Format));
+    assert!(matches!(
+        ChunkFile::unpack(id, &damaged, Naming::PLAIN),
+        Err(ChunkError::Checksum { .. })
+    ));
+    assert!(matches!(
+        ChunkFile::unpack(id, &bytes[1..], Naming::PLAIN),
+        Err(ChunkError::Checksum { .. })
+    ));
+    assert_eq!(
+        ChunkFile::unpack(ChunkId::of(b"text", Naming::PLAIN), b"text", Naming::PLAIN),
+        Err(ChunkError::Format)
+    );
 }
 
 #[test]
@@ -273,14 +282,14 @@ fn a_manifest_round_trips_and_a_modified_manifest_is_rejected() {
     for RangeContent { range, items } in cut(&numbered(1000, 1000), 50_000) {
         let mut content = ContentDigest::default();
         items.iter().for_each(|item| content.add(item.as_bytes()));
-        let ChunkFile { id, bytes } = ChunkFile::pack(&items);
+        let ChunkFile { id, bytes } = ChunkFile::pack(&items, Naming::PLAIN);
         let chunks = vec![Layer { id, bytes: bytes.len() as u64 }];
         manifest.content.merge(&content);
         manifest.ranges.push(RangeEntry { range, content, chunks });
     }
-    let (checksum, bytes) = manifest.encode();
+    let (checksum, bytes) = manifest.encode(Naming::PLAIN);
     let name = format!("20260101T000000Z-{checksum}");
-    assert_eq!(Manifest::decode(&name, &bytes).unwrap(), manifest);
+    assert_eq!(Manifest::decode(&name, &bytes, Naming::PLAIN).unwrap(), manifest);
     let range = manifest.ranges[3].range;
     let (lower, _) = range.halves().unwrap();
     assert_eq!(RangeEntry::covering(&manifest.ranges, lower), Some(&manifest.ranges[3]));
@@ -288,12 +297,12 @@ fn a_manifest_round_trips_and_a_modified_manifest_is_rejected() {
 
     let text = String::from_utf8(bytes).unwrap();
     assert!(matches!(
-        Manifest::decode(&name, text.replace('7', "8").as_bytes()),
+        Manifest::decode(&name, text.replace('7', "8").as_bytes(), Naming::PLAIN),
         Err(ManifestError::Checksum)
     ));
     let rejected = |text: String| {
-        let name = ChunkId::of(text.as_bytes()).to_string();
-        Manifest::decode(&name[..12], text.as_bytes()).unwrap_err().to_string()
+        let name = ChunkId::of(text.as_bytes(), Naming::PLAIN).to_string();
+        Manifest::decode(&name[..12], text.as_bytes(), Naming::PLAIN).unwrap_err().to_string()
     };
     assert!(rejected(text.replace("\"format\":1", "\"format\":3")).contains("format 3"));
     assert!(rejected(text.replacen("\"records\":", "\"records\":1", 2)).contains("do not add up"));
@@ -303,12 +312,12 @@ fn a_manifest_round_trips_and_a_modified_manifest_is_rejected() {
 #[test]
 fn a_cut_adds_only_an_optional_field_to_the_manifest() {
     let mut manifest = Manifest::new("c".to_owned(), 5);
-    let without = String::from_utf8(manifest.encode().1).unwrap();
+    let without = String::from_utf8(manifest.encode(Naming::PLAIN).1).unwrap();
     assert!(!without.contains("cut") && !without.contains("split"), "{without}");
     for cut in [crate::CutKind::Atomic, crate::CutKind::Instant] {
         manifest.cut = cut;
-        let (checksum, bytes) = manifest.encode();
-        assert_eq!(Manifest::decode(&checksum, &bytes).unwrap(), manifest);
+        let (checksum, bytes) = manifest.encode(Naming::PLAIN);
+        assert_eq!(Manifest::decode(&checksum, &bytes, Naming::PLAIN).unwrap(), manifest);
         let field = format!("\"cut\":\"{}\",", cut.as_str());
         assert_eq!(String::from_utf8(bytes).unwrap().replace(&field, ""), without);
     }
@@ -342,24 +351,27 @@ fn the_pages_of_merged_parts_have_every_range_in_order() {
     let entry = |index| RangeEntry {
         range: Range::part(index, 128),
         content: ContentDigest { records: 1, ..ContentDigest::default() },
-        chunks: vec![Layer::of(&ChunkFile::pack(&[]))],
+        chunks: vec![Layer::of(&ChunkFile::pack(&[], Naming::PLAIN))],
     };
     let (mut whole, mut files) = (Manifest::new("c".to_owned(), 5), Vec::new());
     for indexes in [0..1, 1..3, 3..68, 68..68, 68..126, 126..128] {
         let mut part = Manifest::new("c".to_owned(), 5);
-        files.extend(indexes.filter_map(|index| part.push(entry(index), sizes)));
-        files.extend(part.finish(sizes));
-        files.extend(whole.append(part, sizes));
+        files.extend(indexes.filter_map(|index| part.push(entry(index), sizes, Naming::PLAIN)));
+        files.extend(part.finish(sizes, Naming::PLAIN));
+        files.extend(whole.append(part, sizes, Naming::PLAIN));
     }
-    let (checksum, bytes) = whole.encode();
+    let (checksum, bytes) = whole.encode(Naming::PLAIN);
     assert!(bytes.starts_with(b"{\"format\":2,"));
-    let whole = Manifest::decode(&checksum, &bytes).unwrap();
+    let whole = Manifest::decode(&checksum, &bytes, Naming::PLAIN).unwrap();
     assert_eq!((whole.range_count(), whole.content.records, whole.ranges.len()), (128, 128, 2));
     for wanted in (0..126).map(entry) {
         let page = whole.page_for(wanted.range).unwrap();
         let file = &files.iter().find(|it| it.id == page.chunk.id).unwrap().bytes;
-        assert_eq!(RangeEntry::covering(&page.unpack(file).unwrap(), wanted.range), Some(&wanted));
-        assert!(crate::Page { count: 99, ..page.clone() }.unpack(file).is_err());
+        assert_eq!(
+            RangeEntry::covering(&page.unpack(file, Naming::PLAIN).unwrap(), wanted.range),
+            Some(&wanted)
+        );
+        assert!(crate::Page { count: 99, ..page.clone() }.unpack(file, Naming::PLAIN).is_err());
     }
 }
 

@@ -105,9 +105,10 @@ pub async fn load(
         target.try_read(&manifest_path(name)).await?.map_err(|it| it.message).transpose(),
         name.to_owned(),
     );
+    let naming = target.naming();
     run_blocking(move || {
         read.map(|bytes| {
-            Manifest::decode(&name, &bytes?).map(Arc::new).map_err(|it| it.to_string())
+            Manifest::decode(&name, &bytes?, naming).map(Arc::new).map_err(|it| it.to_string())
         })
     })
     .await
@@ -174,11 +175,14 @@ mod tests {
     #[tokio::test]
     async fn backups_within_one_second_are_ordered_by_start_time() {
         let directory = tempfile::tempdir().unwrap();
-        let target = Target::open(directory.path()).unwrap();
+        let target = Target::open(directory.path(), None).await.unwrap();
         for began_ms in 0..8 {
             let manifest = Manifest::new("c".to_owned(), began_ms);
-            let (name, bytes) =
-                backup_format::layout::name_and_bytes(&manifest, &kvapi::moment::utc(began_ms));
+            let (name, bytes) = backup_format::layout::name_and_bytes(
+                &manifest,
+                &kvapi::moment::utc(began_ms),
+                target.naming(),
+            );
             target.write(&manifest_path(&name), bytes.into()).await.unwrap();
             assert_eq!(resolve(&target, None, None).await.unwrap(), name);
         }

@@ -52,7 +52,7 @@ pub use prune::{PruneOptions, Pruned, prune};
 pub use restore::{RestoreOptions, Restored, restore};
 pub use select::{Keys, Selection};
 pub use source::{ReadOptions, Source};
-pub use target::Target;
+pub use target::{KeySlot, Target};
 pub use verify::{Verified, verify};
 
 /// Receives the messages and progress of an operation.

@@ -138,7 +138,7 @@ impl Lock {
             );
             if started.elapsed() >= timeout {
                 return Err(Error::conflict(format!("{conflict}; nothing was changed")).with_hint(format!(
-                    "wait longer with --lock-timeout; if that process was killed, its lock {path} expires after 15 minutes"
+                    "wait longer with --lock-timeout; if that process was killed, its lock {} expires after 15 minutes", self.target.path(&path)
                 )));
             }
             if backoff.failures() == 0 {

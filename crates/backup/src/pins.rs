@@ -94,7 +94,7 @@ impl Reader {
             && self.target.modified_ms(&manifest_path(name)).await?.is_some()
         {
             if backoff.failures() == 0 {
-                self.observer.note(&format!("waiting: a prune may delete {name}; if that prune was killed, delete its lock {path}"));
+                self.observer.note(&format!("waiting: a prune may delete {name}; if that prune was killed, delete its lock {}", self.target.path(&path)));
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }

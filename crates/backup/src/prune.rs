@@ -266,7 +266,7 @@ impl<'a> Prune<'a> {
 fn unknown_chunks(target: &Target, name: &str, reason: &str) -> Error {
     Error::other(format!("cannot read the manifest of backup {name}: {reason}")).with_hint(format!(
         "repair the file, or delete {target}/{} if you do not need this backup",
-        manifest_path(name)
+        target.path(&manifest_path(name))
     ))
 }
 

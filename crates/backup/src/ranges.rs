@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use backup_format::layout::chunk_path;
 use backup_format::{
-    ChunkError, ChunkFile, ChunkId, ContentDigest, Item, Layer, Manifest, Page, Range, RangeEntry,
-    layers,
+    ChunkError, ChunkFile, ChunkId, ContentDigest, Item, Layer, Manifest, Naming, Page, Range,
+    RangeEntry, layers,
 };
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 
@@ -77,7 +77,7 @@ pub async fn read_page(
     target: &Target,
     page: Page,
 ) -> Result<Result<Vec<RangeEntry>, Damage>, Error> {
-    read_chunk(target, page.chunk.id, move |file| page.unpack(file)).await
+    read_chunk(target, page.chunk.id, move |file, naming| page.unpack(file, naming)).await
 }
 
 /// Returns how many ranges to read at a time to keep the local cores busy.
@@ -133,7 +133,9 @@ pub async fn chunks(
 ) -> Result<Result<Vec<Vec<Item>>, Damage>, Error> {
     let mut unpacked = Vec::with_capacity(layers.len());
     for &Layer { id, bytes: _ } in layers {
-        match read_chunk(target, id, move |file| ChunkFile::unpack(id, file)).await? {
+        match read_chunk(target, id, move |file, naming| ChunkFile::unpack(id, file, naming))
+            .await?
+        {
             Ok(items) => unpacked.push(Ok(items)),
             Err(damage) => unpacked.push(Err(damage.marked(target).await)),
         }
@@ -144,12 +146,13 @@ pub async fn chunks(
 async fn read_chunk<T: Send + 'static>(
     target: &Target,
     chunk: ChunkId,
-    unpack: impl FnOnce(&[u8]) -> Result<T, ChunkError> + Send + 'static,
+    unpack: impl FnOnce(&[u8], Naming) -> Result<T, ChunkError> + Send + 'static,
 ) -> Result<Result<T, Damage>, Error> {
+    let naming = target.naming();
     let unpacked = match target.try_read(&chunk_path(chunk)).await? {
-        Ok(Some(file)) => {
-            run_blocking(move || unpack(&file)).await?.map_err(|error| Some(error.to_string()))
-        }
+        Ok(Some(file)) => run_blocking(move || unpack(&file, naming))
+            .await?
+            .map_err(|error| Some(error.to_string())),
         Ok(None) => Err(None),
         Err(error) => {
             let is_denied = error.target_fault == Some(TargetFault::Denied);

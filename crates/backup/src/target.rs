@@ -1,29 +1,31 @@
-//! The storage for backups: a directory or an S3 bucket. Writes are atomic and durable.
+//! The storage for backups: a directory or an S3 bucket. Writes are atomic and durable. Encryption is transparent: callers
+//! see the same paths, contents and sizes with and without it.
 
 #[cfg(feature = "s3")]
 mod bucket;
 mod directory;
+mod keys;
+mod store;
 
 use std::fmt;
 use std::path::Path;
 
+use backup_format::Naming;
+use backup_format::encryption::{Cipher, OVERHEAD_BYTES, OperatorKey, ROOT};
 use backup_format::layout::MANIFESTS;
 use bytes::Bytes;
 
 use crate::Error;
 use crate::error::TargetFault;
-#[cfg(feature = "s3")]
-use bucket::Bucket;
 use directory::Directory;
+pub use keys::KeySlot;
+use store::Store;
 
 /// A location that stores backups. Cheap to clone.
 #[derive(Clone, Debug)]
-pub enum Target {
-    /// A directory in the file system.
-    Directory(Directory),
-    /// A bucket in S3 or a compatible service.
-    #[cfg(feature = "s3")]
-    Bucket(Bucket),
+pub struct Target {
+    store: Store,
+    cipher: Option<Cipher>,
 }
 
 /// A file in a target.
@@ -43,39 +45,46 @@ pub struct Children {
     pub directories: Vec<String>,
 }
 
+/// What to do if a file system or service cannot check atomically that a new file does not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Atomicity {
+    /// Fail.
+    Required,
+    /// Write the file, so that two concurrent calls may both succeed.
+    BestEffort,
+}
+
 impl Target {
-    /// Opens an existing directory, or `s3://BUCKET/PREFIX`.
-    pub fn open(location: &Path) -> Result<Self, Error> {
-        Self::remote(location).unwrap_or_else(|| Directory::open(location).map(Self::Directory))
+    /// Opens an existing directory, or `s3://BUCKET/PREFIX`. A key is required if, and only if, the target is encrypted.
+    pub async fn open(location: &Path, key: Option<&OperatorKey>) -> Result<Self, Error> {
+        Self::unlock(Store::open(location)?, key).await
     }
 
     /// Like [`Target::open`], but creates a missing directory.
-    pub fn open_or_create(location: &Path) -> Result<Self, Error> {
-        Self::remote(location)
-            .unwrap_or_else(|| Directory::open_or_create(location).map(Self::Directory))
+    pub async fn open_or_create(location: &Path, key: Option<&OperatorKey>) -> Result<Self, Error> {
+        Self::unlock(Store::open_or_create(location)?, key).await
     }
 
-    /// Opens a URL, or returns `None` if the location is not a URL. An unsupported URL is an error:
-    /// treating it as a directory would silently leave the backups on this machine.
-    fn remote(location: &Path) -> Option<Result<Self, Error>> {
-        let (scheme, rest) =
-            location.to_str()?.split_once(":/").filter(|(scheme, _)| !scheme.contains('/'))?;
-        Some(match (scheme, rest.strip_prefix('/')) {
-            #[cfg(feature = "s3")]
-            ("s3", Some(rest)) => Bucket::open(rest).map(Self::Bucket),
-            #[cfg(not(feature = "s3"))]
-            ("s3", Some(_)) => Err(Error::invalid("this kvctl was built without the `s3` feature")),
-            _ => Err(Error::invalid(format!("unsupported backup location {}", location.display()))
-                .with_hint("specify a directory or s3://BUCKET/PREFIX")),
-        })
+    pub(crate) fn naming(&self) -> Naming {
+        self.cipher.as_ref().map_or(Naming::PLAIN, Cipher::naming)
+    }
+
+    /// Returns where a file is really stored.
+    pub(crate) fn path(&self, name: &str) -> String {
+        if self.cipher.is_some() { format!("{ROOT}/{name}") } else { name.to_owned() }
     }
 
     /// Reads a file. Returns `None` if it does not exist.
     pub(crate) async fn read(&self, name: &str) -> Result<Option<Bytes>, Error> {
-        match self {
-            Self::Directory(directory) => directory.read(name).await,
-            #[cfg(feature = "s3")]
-            Self::Bucket(bucket) => bucket.read(name).await,
+        let path = self.path(name);
+        match (self.store.read(&path).await?, &self.cipher) {
+            (Some(file), Some(cipher)) => {
+                cipher.decrypt(name, file.into()).map(Some).map_err(|error| Error {
+                    target_fault: Some(TargetFault::File),
+                    ..Error::other(format!("cannot decrypt {self}/{path}: {error}"))
+                })
+            }
+            (file, _) => Ok(file),
         }
     }
 
@@ -102,30 +111,31 @@ impl Target {
 
     /// Returns when a file was last written, or `None` if it does not exist.
     pub(crate) async fn modified_ms(&self, name: &str) -> Result<Option<u64>, Error> {
-        match self {
-            Self::Directory(directory) => directory.modified_ms(name).await,
-            #[cfg(feature = "s3")]
-            Self::Bucket(bucket) => bucket.modified_ms(name).await,
-        }
+        self.store.modified_ms(&self.path(name)).await
     }
 
     /// Writes a file. Once this returns, the file survives a power failure.
     pub(crate) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
-        match self {
-            Self::Directory(directory) => directory.write(name, bytes).await,
-            #[cfg(feature = "s3")]
-            Self::Bucket(bucket) => bucket.write(name, bytes).await,
-        }
+        self.store.write(&self.path(name), self.encrypt(name, bytes)).await
     }
 
-    /// Like [`Target::write`], but returns false if the file exists. Some file systems and services
-    /// cannot check that atomically, so two concurrent calls may both succeed.
-    pub(crate) async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
-        match self {
-            Self::Directory(directory) => directory.create(name, bytes).await,
-            #[cfg(feature = "s3")]
-            Self::Bucket(bucket) => bucket.create(name, bytes).await,
-        }
+    /// Like [`Target::write`], but returns false if the file exists.
+    pub(crate) async fn create(
+        &self,
+        name: &str,
+        bytes: Bytes,
+        atomicity: Atomicity,
+    ) -> Result<bool, Error> {
+        self.store.create(&self.path(name), self.encrypt(name, bytes), atomicity).await
+    }
+
+    /// Empty files are marks, which are never read and must fit on a full disk.
+    fn encrypt(&self, name: &str, bytes: Bytes) -> Bytes {
+        self.cipher
+            .as_ref()
+            .filter(|_| !bytes.is_empty())
+            .map(|it| it.encrypt(name, &bytes))
+            .unwrap_or(bytes)
     }
 
     /// Lists the files in a directory, without those in its subdirectories.
@@ -134,11 +144,14 @@ impl Target {
     }
 
     pub(crate) async fn children(&self, name: &str) -> Result<Children, Error> {
-        match self {
-            Self::Directory(directory) => directory.children(name).await,
-            #[cfg(feature = "s3")]
-            Self::Bucket(bucket) => bucket.children(name).await,
+        let mut children = self.store.children(&self.path(name)).await?;
+        if self.cipher.is_some() {
+            children
+                .files
+                .iter_mut()
+                .for_each(|it| it.bytes = it.bytes.saturating_sub(OVERHEAD_BYTES as u64));
         }
+        Ok(children)
     }
 
     /// Deletes a file, if it exists.
@@ -148,52 +161,17 @@ impl Target {
 
     /// Deletes the files that exist, durably.
     pub(crate) async fn delete_all(&self, names: Vec<String>) -> Result<(), Error> {
-        match self {
-            Self::Directory(directory) => directory.delete_all(names).await,
-            #[cfg(feature = "s3")]
-            Self::Bucket(bucket) => bucket.delete_all(&names).await,
-        }
+        self.store.delete_all(names.iter().map(|it| self.path(it)).collect()).await
     }
 
     /// Only a directory has modes, temporary files and a reserve.
     pub(crate) fn as_directory(&self) -> Option<&Directory> {
-        match self {
-            Self::Directory(directory) => Some(directory),
-            #[cfg(feature = "s3")]
-            Self::Bucket(_) => None,
-        }
+        self.store.as_directory()
     }
 }
 
 impl fmt::Display for Target {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Directory(directory) => directory.fmt(formatter),
-            #[cfg(feature = "s3")]
-            Self::Bucket(bucket) => bucket.fmt(formatter),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use kvapi::ErrorKind;
-
-    #[test]
-    fn a_url_is_never_treated_as_a_directory() {
-        for url in [
-            "gs://bucket/prefix",
-            "https://example.org",
-            "s3://",
-            "s3:/bucket",
-            "s3://bucket/a/../b",
-        ] {
-            assert_eq!(
-                Target::open_or_create(url.as_ref()).unwrap_err().kind,
-                ErrorKind::Invalid,
-                "{url}"
-            );
-        }
+        self.store.fmt(formatter)
     }
 }

@@ -20,9 +20,9 @@ impl Observer for Silent {
     }
 }
 
-fn target() -> (TempDir, Target, Arc<dyn Observer>) {
+async fn target() -> (TempDir, Target, Arc<dyn Observer>) {
     let directory = tempfile::tempdir().unwrap();
-    let target = Target::open(directory.path()).unwrap();
+    let target = Target::open(directory.path(), None).await.unwrap();
     (directory, target, Arc::new(Silent))
 }
 
@@ -41,7 +41,7 @@ async fn a_lock_blocks_a_prune_until_its_file_is_old_whatever_it_contains() {
         r#"{"work":"create","began_ms":0,"seen_ms":0}"#,
         r#"{"work":"prune","began_ms":0,"seen_ms":99999999999999}"#,
     ] {
-        let (directory, target, observer) = target();
+        let (directory, target, observer) = target().await;
         target.write("running/20260101T000000Z-0123abcd", contents.into()).await.unwrap();
         let lock = Lock::new(&target, LockKind::Prune, &observer);
         assert_eq!(lock.acquire(Duration::ZERO).await.unwrap_err().kind, ErrorKind::Conflict);
@@ -53,7 +53,7 @@ async fn a_lock_blocks_a_prune_until_its_file_is_old_whatever_it_contains() {
 #[tokio::test]
 async fn a_prune_deletes_nothing_after_its_lock_was_deleted_or_renewed_too_late() {
     for modified in [SystemTime::now() - HOUR, SystemTime::now() + HOUR] {
-        let (directory, target, observer) = target();
+        let (directory, target, observer) = target().await;
         let [prune, create] =
             [LockKind::Prune, LockKind::Create].map(|it| Lock::new(&target, it, &observer));
         prune.acquire(Duration::ZERO).await.unwrap();

@@ -3,6 +3,7 @@
 mod create;
 mod export;
 mod keep;
+mod keys;
 mod list;
 mod prune;
 mod summary;
@@ -10,7 +11,6 @@ mod verify;
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
-use std::path::Path;
 use std::time::Duration;
 
 use backup::{Keys, Part, ReadOptions, Reader, Source, Target};
@@ -24,6 +24,8 @@ use crate::interrupts::unless_interrupted;
 use crate::libraries::Stderr;
 use crate::listing::warn_of_missing;
 use crate::output::{self, Format, bytes, count, entry};
+
+pub use keys::KeyFile;
 
 /// Arguments of `backup`.
 #[derive(Debug, clap::Args)]
@@ -46,6 +48,11 @@ enum Action {
     Keep(keep::Args),
     /// Delete old backups; the retention flags apply to each cluster separately.
     Prune(prune::Args),
+    /// Encrypt a new backup location; a missing key file is created.
+    Init(keys::Encrypted),
+    /// Manage the keys of an encrypted backup location.
+    #[command(subcommand)]
+    Key(keys::Action),
 }
 
 /// Options that select keys from a backup.
@@ -147,16 +154,18 @@ pub async fn run(globals: &Globals, Args { action }: Args) -> Result<(), Failure
         Action::Export(args) => export::run(args).await,
         Action::Keep(args) => keep::run(globals, args).await,
         Action::Prune(args) => prune::run(globals, args).await,
+        Action::Init(args) => keys::init(globals, args).await,
+        Action::Key(action) => keys::run(globals, action).await,
     }
 }
 
 /// Runs `work` with a reader, and removes the reader's pin afterward, also after a signal.
 pub async fn with_reader<T>(
-    location: &Path,
+    target: &Target,
     interrupted: Failure,
     work: impl AsyncFnOnce(&Reader) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let reader = Reader::new(&Target::open(location)?, &Stderr::shared());
+    let reader = Reader::new(target, &Stderr::shared());
     let done = unless_interrupted(Box::pin(work(&reader)), || interrupted).await;
     reader.close().await;
     done

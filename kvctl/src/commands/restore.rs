@@ -7,7 +7,7 @@ use backup::{Backup, Part, RestoreOptions, Restored};
 use serde::Serialize;
 
 use crate::commands::backup::{
-    ReadArgs, WorkerArgs, fail_if_lost, print_part, warn_of_gaps, with_reader,
+    KeyFile, ReadArgs, WorkerArgs, fail_if_lost, print_part, warn_of_gaps, with_reader,
 };
 use crate::exit::Failure;
 use crate::globals::Globals;
@@ -23,6 +23,8 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(60);
 pub struct Args {
     /// Backup location: a directory or `s3://BUCKET/PREFIX`.
     target: PathBuf,
+    #[command(flatten)]
+    encryption: KeyFile,
     /// Name of the backup [default: the newest backup].
     name: Option<String>,
     /// Skip damaged chunks and restore the rest of the backup.
@@ -55,7 +57,8 @@ struct RestoreSummary<'a> {
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let interrupted = Failure::interrupted("the restore is incomplete")
         .with_hint("run the same command again to resume");
-    with_reader(&args.target, interrupted, async |it| {
+    let target = args.encryption.open(&args.target).await?;
+    with_reader(&target, interrupted, async |it| {
         restore(globals, &args, &it.open(args.name.as_deref(), None).await?).await
     })
     .await

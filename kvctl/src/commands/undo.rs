@@ -10,7 +10,7 @@ use backup::{Backup, Part, Selection};
 use kvapi::Client;
 use kvapi::history::History;
 
-use crate::commands::backup::{KeyArgs, fail_if_lost, warn_of_gaps, with_reader};
+use crate::commands::backup::{KeyArgs, KeyFile, fail_if_lost, warn_of_gaps, with_reader};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::input::parse_duration;
@@ -31,6 +31,8 @@ pub struct Args {
     /// Backup location: a directory or `s3://BUCKET/PREFIX`.
     #[arg(required_unless_present_any = ["apply", "revert"])]
     target: Option<PathBuf>,
+    #[command(flatten)]
+    encryption: KeyFile,
     /// Name of a backup from before the accident [default: the newest backup].
     name: Option<String>,
     #[command(flatten)]
@@ -145,6 +147,7 @@ async fn make_plan(
         return Ok((None, None));
     };
     let cluster = client.pinned().map(|it| History::new(it.cluster, None).to_string());
+    let target = &args.encryption.open(target).await?;
     with_reader(target, interrupted, async |reader| {
         let backup = &reader.open(args.name.as_deref(), cluster.as_deref()).await?;
         check_origin(backup, cluster.as_deref(), args)?;

@@ -14,8 +14,9 @@ use kvapi::claim::is_marker;
 use storage::{OpenError, StoppedStore, chain, with_original_paths};
 
 use super::choose::{Choice, History};
+use super::target::Target;
 use super::write::Writer;
-use super::{Error, intents, print_line, warn, write};
+use super::{Error, intents, print_line, warn};
 use crate::runtime::clock;
 
 /// Write a backup from the data directories of stopped nodes
@@ -31,6 +32,9 @@ pub(super) struct Args {
     /// New or empty directory for the backup
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
+    /// Encrypt the backup with the key in this file
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
     /// If the directories have different histories, use the history of this one
     #[arg(long, value_name = "DATA_DIR")]
     history_of: Option<PathBuf>,
@@ -41,7 +45,7 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<(), Error> {
     let write_error = |error| Error::Write(args.to.clone(), error);
-    write::check_target(&args.to, &args.directories)?;
+    let target = Target::check(&args.to, args.key_file.as_deref(), &args.directories)?;
     let stores = open(&args.directories)?;
     let history = History::choose(&stores, args.history_of.as_deref())?;
     let choices: Vec<_> =
@@ -77,7 +81,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
         choices.into_iter().filter_map(|(partition, it)| Some((partition, it?))).collect();
     let needs_cut = remaining.values().any(|it| it.replay.state.transactions.needs_cut);
 
-    let mut writer = Writer::create(&args.to).map_err(write_error)?;
+    let mut writer = Writer::create(target).map_err(write_error)?;
     while let Some((partition, choice)) = remaining.pop_first() {
         let Choice { mut replay, may_be_old, is_readable } = choice;
         // A transaction's home is its highest partition, so it is among those that remain.

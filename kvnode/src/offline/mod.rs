@@ -5,6 +5,7 @@ mod choose;
 mod intents;
 mod new_cluster_id;
 mod replay;
+mod target;
 mod unfence;
 mod write;
 

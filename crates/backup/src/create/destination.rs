@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use backup_format::layers::{self, Change};
 use backup_format::layout::{FileSizes, chunk_path, manifest_path, name_and_bytes};
-use backup_format::{ChunkFile, Item, Layer, Manifest, Range, RangeContent, RangeEntry};
+use backup_format::{ChunkFile, Item, Layer, Manifest, Naming, Range, RangeContent, RangeEntry};
 use kvapi::ErrorKind;
 use kvapi::moment::{RemoteClock, utc};
 
@@ -60,7 +60,8 @@ impl Destination {
             self.observer.note(&format!("{damage}; rewriting its range"));
             Vec::new()
         });
-        let (kept, file) = run_blocking(move || packed(range, &unpacked, &items)).await?;
+        let naming = self.target.naming();
+        let (kept, file) = run_blocking(move || packed(range, &unpacked, &items, naming)).await?;
         chunks.truncate(kept);
         chunks.extend(file.as_ref().map(Layer::of));
         self.store(file).await?;
@@ -94,8 +95,10 @@ impl Destination {
                 .with_hint("kvctl status"));
         }
         let (target, manifest) = (&self.target, Arc::new(manifest));
-        let ((name, bytes), marks) =
-            (name_and_bytes(&manifest, &utc(manifest.began_ms)), Marks::of(target).await?);
+        let ((name, bytes), marks) = (
+            name_and_bytes(&manifest, &utc(manifest.began_ms), target.naming()),
+            Marks::of(target).await?,
+        );
         let failed = Error::conflict(
             "the backup was not created, because chunks were pruned or found damaged meanwhile",
         )
@@ -134,10 +137,15 @@ impl Destination {
 }
 
 /// Returns how many of the old chunks to keep, and the new chunk to add after them, if any.
-fn packed(range: Range, unpacked: &[Vec<Item>], items: &[Item]) -> (usize, Option<ChunkFile>) {
+fn packed(
+    range: Range,
+    unpacked: &[Vec<Item>],
+    items: &[Item],
+    naming: Naming,
+) -> (usize, Option<ChunkFile>) {
     match layers::change(range, unpacked, items) {
         Change::Unchanged => (unpacked.len(), None),
-        Change::Patch { after, items } => (after, Some(ChunkFile::pack(&items))),
-        Change::Full => (0, Some(ChunkFile::pack(items))),
+        Change::Patch { after, items } => (after, Some(ChunkFile::pack(&items, naming))),
+        Change::Full => (0, Some(ChunkFile::pack(items, naming))),
     }
 }

@@ -248,7 +248,11 @@ impl Worker<'_> {
                     && Health::of(&destination.target, &part, &inventory).await?.is_intact()
                 {
                     destination
-                        .store(manifest.append(Arc::unwrap_or_clone(part), destination.sizes))
+                        .store(manifest.append(
+                            Arc::unwrap_or_clone(part),
+                            destination.sizes,
+                            destination.target.naming(),
+                        ))
                         .await?;
                     continue 'parts;
                 }
@@ -259,7 +263,7 @@ impl Worker<'_> {
         if !damaged.is_empty() {
             return Ok(Err(damaged));
         }
-        destination.store(manifest.finish(destination.sizes)).await?;
+        destination.store(manifest.finish(destination.sizes, destination.target.naming())).await?;
         let created = destination.publish(manifest).await?;
         files.write_done(attempt, &created.name).await?;
         files.delete_parts(listing).await?;

@@ -89,7 +89,13 @@ impl Writer {
                 .remove()
         };
         while let Some(entry) = next() {
-            self.destination.store(manifest.push(entry, self.destination.sizes)).await?;
+            self.destination
+                .store(manifest.push(
+                    entry,
+                    self.destination.sizes,
+                    self.destination.target.naming(),
+                ))
+                .await?;
         }
         Ok(())
     }
@@ -102,7 +108,9 @@ impl Writer {
         if !self.results().entries.is_empty() {
             return Err(Error::other("a range could not be written"));
         }
-        self.destination.store(manifest.finish(self.destination.sizes)).await
+        self.destination
+            .store(manifest.finish(self.destination.sizes, self.destination.target.naming()))
+            .await
     }
 
     /// Ends an abandoned pass, and returns the bases for the next pass.

@@ -16,9 +16,9 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 use retry::Backoff;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use super::{Children, TargetFile};
+use super::{Atomicity, Children, TargetFile};
 use crate::Error;
 use failure::{Failure, SETTINGS_HINT};
 
@@ -125,23 +125,31 @@ impl Bucket {
         tokio::select! {
             first = upload() => first,
             Ok(()) = second => Ok(()),
-            () = sleep(SILENCE_MAX + Duration::from_secs(bytes.len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN)) => Err(Failure::timeout()),
+            () = sleep(upload_timeout(bytes)) => Err(Failure::timeout()),
         }
     }
 
-    pub(super) async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
+    pub(super) async fn create(
+        &self,
+        name: &str,
+        bytes: Bytes,
+        atomicity: Atomicity,
+    ) -> Result<bool, Error> {
         let attempt = || async {
             if let Some(found) = self.get(name).await? {
                 // The response to an earlier attempt may have been lost.
                 return Ok(found == bytes);
             }
-            let created = self
-                .store
-                .put_opts(&name.into(), bytes.clone().into(), PutMode::Create.into())
-                .await;
+            let store = if bytes.len() <= SMALL_BYTES_MAX { &self.store } else { &self.uploads };
+            let path = Path::from(name);
+            let created = store.put_opts(&path, bytes.clone().into(), PutMode::Create.into());
+            let created =
+                timeout(upload_timeout(&bytes), created).await.map_err(|_| Failure::timeout())?;
             match created.map_err(Failure::from) {
                 Ok(_) => Ok(true),
-                Err(failure) if failure.is_transient() => Err(failure),
+                Err(failure) if failure.is_transient() || atomicity == Atomicity::Required => {
+                    Err(failure)
+                }
                 // The service may lack conditional writes. Any other cause fails this write too.
                 Err(_) => self.put(name, &bytes).await.map(|()| true),
             }
@@ -195,6 +203,10 @@ impl Bucket {
             sleep(backoff.next_delay()).await;
         }
     }
+}
+
+fn upload_timeout(bytes: &[u8]) -> Duration {
+    SILENCE_MAX + Duration::from_secs(bytes.len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN)
 }
 
 fn existing<T>(result: object_store::Result<T>) -> Result<Option<T>, Failure> {

@@ -12,9 +12,10 @@ use backup_format::layout::{MANIFESTS, is_hex};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvapi::ErrorKind;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::{Children, TargetFile};
+use super::{Atomicity, Children, TargetFile};
 use crate::Error;
 use crate::error::TargetFault;
 use crate::tasks::run_blocking;
@@ -85,13 +86,26 @@ impl Directory {
         self.run("write", name, write).await
     }
 
-    pub(super) async fn create(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
+    pub(super) async fn create(
+        &self,
+        name: &str,
+        bytes: Bytes,
+        atomicity: Atomicity,
+    ) -> Result<bool, Error> {
         let create = move |this: &Self, path: &Path| {
             this.store(path, &bytes, |from| match fs::hard_link(from, path) {
                 Ok(()) => Ok(true),
                 Err(_) if path.exists() => Ok(false),
                 // The file system has no hard links.
-                Err(_) => fs::rename(from, path).map(|()| true),
+                Err(_) => match renameat_with(CWD, from, CWD, path, RenameFlags::NOREPLACE) {
+                    Ok(()) => Ok(true),
+                    Err(Errno::EXIST) => Ok(false),
+                    Err(Errno::INVAL) if atomicity == Atomicity::Required => {
+                        Err(io::Error::other("the file system cannot create files atomically"))
+                    }
+                    Err(error) if atomicity == Atomicity::Required => Err(error.into()),
+                    Err(_) => fs::rename(from, path).map(|()| true),
+                },
             })
         };
         self.run("write", name, create).await
@@ -292,12 +306,18 @@ mod tests {
             Directory::open(&directory.path().join("no")).unwrap_err().kind,
             ErrorKind::NotFound
         );
-        let target = crate::Target::open_or_create(&directory.path().join("new/one")).unwrap();
+        let target =
+            crate::Target::open_or_create(&directory.path().join("new/one"), None).await.unwrap();
         assert_eq!(target.list("a").await.unwrap(), []);
         target.write("a/b/c", Bytes::from_static(b"old")).await.unwrap();
         target.write("a/b/c", Bytes::from_static(b"news")).await.unwrap();
-        assert!(!target.create("a/b/c", Bytes::from_static(b"late")).await.unwrap());
-        assert!(target.create("d", Bytes::new()).await.unwrap());
+        assert!(
+            !target
+                .create("a/b/c", Bytes::from_static(b"late"), Atomicity::Required)
+                .await
+                .unwrap()
+        );
+        assert!(target.create("d", Bytes::new(), Atomicity::Required).await.unwrap());
         assert_eq!(target.read("a/b/c").await.unwrap(), Some(Bytes::from_static(b"news")));
         let listed = target.list("a/b").await.unwrap();
         let listed: Vec<_> = listed.iter().map(|file| (file.name.as_str(), file.bytes)).collect();

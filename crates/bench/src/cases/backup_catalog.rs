@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use backup_format::layout::{FileSizes, chunk_path, manifest_path, name_and_bytes};
 use backup_format::{
-    ChunkId, ContentDigest, Layer, Manifest, PartitionPoint, Range, RangeEntry, Sum,
+    ChunkId, ContentDigest, Layer, Manifest, Naming, PartitionPoint, Range, RangeEntry, Sum,
 };
 
 use super::Run;
@@ -88,7 +88,7 @@ fn write_chunks(target: &Path, ranges: usize, salt: &str) -> Result<Manifest> {
     manifest.partitions = (0..4096).map(point).collect();
     let mut original = target.to_owned();
     for index in 0..ranges {
-        let id = ChunkId::of(format!("{salt}{index}").as_bytes());
+        let id = ChunkId::of(format!("{salt}{index}").as_bytes(), Naming::PLAIN);
         if index % LINKS_MAX == 0 {
             original = target.join(chunk_path(id));
             fs::write(&original, [0])?;
@@ -105,7 +105,7 @@ fn write_chunks(target: &Path, ranges: usize, salt: &str) -> Result<Manifest> {
             content,
             chunks: vec![Layer { id, bytes: 1 }],
         };
-        if let Some(page) = manifest.push(entry, FileSizes::DEFAULT) {
+        if let Some(page) = manifest.push(entry, FileSizes::DEFAULT, Naming::PLAIN) {
             fs::write(target.join(chunk_path(page.id)), page.bytes)?;
         }
     }
@@ -115,7 +115,8 @@ fn write_chunks(target: &Path, ranges: usize, salt: &str) -> Result<Manifest> {
 fn publish(target: &Path, manifest: &Manifest, day: u64) -> Result<String> {
     let mut manifest = manifest.clone();
     manifest.began_ms = day * 86_400_000;
-    let (name, bytes) = name_and_bytes(&manifest, &kvapi::moment::utc(manifest.began_ms));
+    let (name, bytes) =
+        name_and_bytes(&manifest, &kvapi::moment::utc(manifest.began_ms), Naming::PLAIN);
     fs::write(target.join(manifest_path(&name)), bytes)?;
     Ok(name)
 }

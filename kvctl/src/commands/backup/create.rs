@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use backup::{Consistency, CreateOptions, Created, Finished, Job, Part, Target};
+use backup::{Consistency, CreateOptions, Created, Finished, Job, Part};
 use backup_format::CutKind;
 use backup_format::layout::FileSizes;
 
 use super::summary::BackupSummary;
-use super::{ReadArgs, WorkerArgs, print_part, warn_of_gaps};
+use super::{KeyFile, ReadArgs, WorkerArgs, print_part, warn_of_gaps};
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::input::within;
@@ -20,6 +20,8 @@ use crate::output::{self, Format, bytes, entry, utc};
 pub struct Args {
     /// Backup location: a directory or `s3://BUCKET/PREFIX`. Several clusters can share a location.
     target: PathBuf,
+    #[command(flatten)]
+    encryption: KeyFile,
     /// Create a full backup instead of an incremental one, and rewrite damaged chunks.
     #[arg(long)]
     full: bool,
@@ -55,7 +57,7 @@ pub struct Args {
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
-    let target = Target::open_or_create(&args.target)?;
+    let target = args.encryption.open_or_create(&args.target).await?;
     let is_stale = args.stale || args.partial;
     let source = args.reading.source(globals, is_stale);
     let consistency = match (args.instant, args.per_partition || is_stale) {

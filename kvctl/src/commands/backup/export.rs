@@ -6,7 +6,7 @@ use backup::{Keys, Part, Selection};
 use backup_format::Item;
 use bytes::Bytes;
 
-use super::{KeyArgs, fail_if_lost, warn_of_gaps, with_reader};
+use super::{KeyArgs, KeyFile, fail_if_lost, warn_of_gaps, with_reader};
 use crate::commands::export::Line;
 use crate::exit::{Exit, Failure};
 use crate::libraries::Stderr;
@@ -16,6 +16,8 @@ use crate::output::{self, count};
 pub struct Args {
     /// Backup location: a directory or `s3://BUCKET/PREFIX`.
     target: PathBuf,
+    #[command(flatten)]
+    encryption: KeyFile,
     /// Name of the backup [default: the newest backup].
     name: Option<String>,
     #[command(flatten)]
@@ -28,7 +30,8 @@ pub struct Args {
 pub async fn run(args: Args) -> Result<(), Failure> {
     let keys = &args.selection.keys()?.unwrap_or(Keys::Prefix(Bytes::new()));
     let (part, skip_damaged) = (args.part.unwrap_or(Part::WHOLE), args.selection.skip_damaged);
-    with_reader(&args.target, Failure::interrupted("the export is incomplete"), async |reader| {
+    let target = args.encryption.open(&args.target).await?;
+    with_reader(&target, Failure::interrupted("the export is incomplete"), async |reader| {
         let (backup, mut exported) = (&reader.open(args.name.as_deref(), None).await?, 0);
         warn_of_gaps(&backup.name, &backup.manifest);
         let print = async |records: Vec<Item>| {

@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 
-use backup::Target;
 use serde_json::json;
 
-use super::{warn_of_gaps, with_reader};
+use super::{KeyFile, warn_of_gaps, with_reader};
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, entry};
@@ -14,6 +13,8 @@ use crate::output::{self, Format, entry};
 pub struct Args {
     /// Backup location: a directory or `s3://BUCKET/PREFIX`.
     target: PathBuf,
+    #[command(flatten)]
+    encryption: KeyFile,
     /// Name of the backup.
     name: String,
     /// End the protection, including that by an unfinished restore.
@@ -21,9 +22,13 @@ pub struct Args {
     remove: bool,
 }
 
-pub async fn run(globals: &Globals, Args { target, name, remove }: Args) -> Result<(), Failure> {
+pub async fn run(
+    globals: &Globals,
+    Args { target, encryption, name, remove }: Args,
+) -> Result<(), Failure> {
+    let target = encryption.open(&target).await?;
     // A damaged or deleted backup can be released too.
-    if !(remove && backup::unkeep(&Target::open(&target)?, std::slice::from_ref(&name)).await?) {
+    if !(remove && backup::unkeep(&target, std::slice::from_ref(&name)).await?) {
         with_reader(
             &target,
             Failure::interrupted("the backup may not be protected"),

@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
-use backup::{Entry, Health, LockInfo, State, Target, UnfinishedJob};
+use backup::{Entry, Health, LockInfo, State, UnfinishedJob};
 use comfy_table::Cell;
 use serde::Serialize;
 
+use super::KeyFile;
 use super::summary::{BackupSummary, Damaged, report_unfinished, report_unfinished_job};
 use crate::exit::Failure;
 use crate::globals::Globals;
@@ -15,6 +16,8 @@ use crate::output::{self, Format, bytes, count, utc};
 pub struct Args {
     /// Backup location: a directory or `s3://BUCKET/PREFIX`.
     target: PathBuf,
+    #[command(flatten)]
+    encryption: KeyFile,
     /// Show the result and date of each backup's last check, instead of listing all chunks.
     #[arg(long)]
     quick: bool,
@@ -44,8 +47,11 @@ struct ListedBackup {
     is_kept: bool,
 }
 
-pub async fn run(globals: &Globals, Args { target, quick }: Args) -> Result<(), Failure> {
-    let target = Target::open(&target)?;
+pub async fn run(
+    globals: &Globals,
+    Args { target, encryption, quick }: Args,
+) -> Result<(), Failure> {
+    let target = encryption.open(&target).await?;
     let (entries, unfinished, unfinished_jobs) = tokio::try_join!(
         backup::list(&target, quick),
         backup::unfinished(&target),

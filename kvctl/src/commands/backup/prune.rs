@@ -6,6 +6,7 @@ use std::time::Duration;
 use backup::{PruneOptions, Pruned, Target};
 use backup_format::retention::Retention;
 
+use super::KeyFile;
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::input::{parse_duration, whole};
@@ -17,6 +18,8 @@ use crate::output::{self, Format, bytes, count, entry};
 pub struct Args {
     /// Backup location: a directory or `s3://BUCKET/PREFIX`.
     target: PathBuf,
+    #[command(flatten)]
+    encryption: KeyFile,
     /// Number of most recent backups to keep.
     #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = whole::<usize>)]
     keep_last: usize,
@@ -41,7 +44,7 @@ pub struct Args {
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
-    let target = Target::open(&args.target)?;
+    let target = args.encryption.open(&args.target).await?;
     let Args { keep_last: last, keep_daily: daily, keep_weekly: weekly, lock_timeout, .. } = args;
     let within_ms =
         args.keep_within.map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX));

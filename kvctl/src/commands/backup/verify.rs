@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use backup::{State, Target, Verified};
+use backup::{State, Verified};
 use comfy_table::Cell;
 
 use super::summary::{Damaged, report_unfinished, report_unfinished_job};
-use super::{warn_of_gaps, with_reader};
+use super::{KeyFile, warn_of_gaps, with_reader};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format};
@@ -15,16 +15,18 @@ use crate::output::{self, Format};
 pub struct Args {
     /// Backup location: a directory or `s3://BUCKET/PREFIX`.
     target: PathBuf,
+    #[command(flatten)]
+    encryption: KeyFile,
     /// Name of the backup to verify [default: all backups].
     name: Option<String>,
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
-    let target = Target::open(&args.target)?;
+    let target = args.encryption.open(&args.target).await?;
     backup::unfinished(&target).await?.iter().for_each(report_unfinished);
     backup::unfinished_jobs(&target).await?.iter().for_each(report_unfinished_job);
     let interrupted = Failure::interrupted("verification is incomplete");
-    let results = with_reader(&args.target, interrupted, async |it| {
+    let results = with_reader(&target, interrupted, async |it| {
         Ok(backup::verify(it, args.name.as_deref(), warn_of_gaps).await?)
     })
     .await?;

@@ -17,7 +17,7 @@ use kvapi::history::History;
 use serde::{Deserialize, Serialize};
 
 use crate::part::COUNT_MAX;
-use crate::target::{Target, TargetFile};
+use crate::target::{Atomicity, Target, TargetFile};
 use crate::{Consistency, Error};
 
 const JOBS: &str = "jobs";
@@ -96,7 +96,7 @@ impl JobFiles {
 
     /// Creates an attempt. Returns false if another worker has created it first.
     pub(super) async fn claim(&self, attempt: &Attempt) -> Result<bool, Error> {
-        self.target.create(&self.attempt_path(attempt), json(attempt)).await
+        self.target.create(&self.attempt_path(attempt), json(attempt), Atomicity::BestEffort).await
     }
 
     pub(super) async fn update(&self, attempt: &Attempt) -> Result<(), Error> {
@@ -109,7 +109,7 @@ impl JobFiles {
         index: usize,
         manifest: &Manifest,
     ) -> Result<(), Error> {
-        let (checksum, bytes) = manifest.encode();
+        let (checksum, bytes) = manifest.encode(self.target.naming());
         let name = format!("{}{checksum}", attempt.current_part(index));
         self.target.write(&self.path(&name), bytes.into()).await
     }
@@ -120,7 +120,9 @@ impl JobFiles {
         file: &TargetFile,
     ) -> Result<Option<Arc<Manifest>>, Error> {
         let bytes = self.target.try_read(&self.path(&file.name)).await?.ok().flatten();
-        Ok(bytes.and_then(|bytes| Manifest::decode(&file.name, &bytes).ok()).map(Arc::new))
+        Ok(bytes
+            .and_then(|bytes| Manifest::decode(&file.name, &bytes, self.target.naming()).ok())
+            .map(Arc::new))
     }
 
     pub(super) async fn write_alive(&self, index: usize) -> Result<(), Error> {

@@ -53,9 +53,9 @@ async fn timeouts_and_conflicts_are_retried() {
         (0, 200, ""),
     ])
     .await;
-    assert!(bucket.create("file", "contents".into()).await.unwrap());
+    assert!(bucket.create("file", "contents".into(), Atomicity::BestEffort).await.unwrap());
     let bucket = scripted(&[(0, 404, ""), (0, 412, "PreconditionFailed"), (0, 200, "")]).await;
-    assert!(!bucket.create("file", "contents".into()).await.unwrap());
+    assert!(!bucket.create("file", "contents".into(), Atomicity::BestEffort).await.unwrap());
 }
 
 #[tokio::test]
@@ -99,10 +99,18 @@ fn unusable_settings_are_rejected() {
 #[tokio::test]
 async fn a_chunk_that_this_user_may_not_read_is_not_marked_as_damaged() {
     // The body of an error also passes for an empty listing.
-    let target = crate::Target::Bucket(
-        scripted(&[(0, 403, "AccessDenied"), (0, 200, ""), (0, 403, "AccessDenied"), (0, 200, "")])
+    let target = crate::Target {
+        cipher: None,
+        store: crate::target::Store::Bucket(
+            scripted(&[
+                (0, 403, "AccessDenied"),
+                (0, 200, ""),
+                (0, 403, "AccessDenied"),
+                (0, 200, ""),
+            ])
             .await,
-    );
-    let layer = backup_format::Layer::of(&backup_format::ChunkFile::pack(&[]));
+        ),
+    };
+    let layer = backup_format::Layer::of(&backup_format::ChunkFile::pack(&[], target.naming()));
     assert!(!crate::ranges::chunks(&target, &[layer]).await.unwrap().unwrap_err().needs_mark());
 }
