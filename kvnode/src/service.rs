@@ -34,7 +34,7 @@ use crate::observability::hot_keys::HottestKeys;
 use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
-use crate::router::contents::{Contents, ContentsRequest};
+use crate::router::contents::{Contents, ContentsRequest, WantedChanges};
 use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
@@ -285,6 +285,13 @@ pub trait AdminService: KeyService {
         request: ContentsRequest,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Contents, RequestError>>;
+
+    /// Streams the records that have changed in local replicas.
+    fn changes(
+        &self,
+        wanted: WantedChanges,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<tokio::sync::mpsc::Receiver<Bytes>, RequestError>>;
 
     /// Takes a cut for a backup. Returns `None` if the request is conditional and no cut is needed.
     /// Needs feature level 15.

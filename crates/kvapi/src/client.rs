@@ -30,6 +30,7 @@ mod choice;
 mod conflicts;
 mod contents;
 mod cuts;
+mod download;
 mod error;
 mod error_kind;
 mod exchange;
@@ -65,6 +66,7 @@ use crate::history::History;
 use crate::ttl::Ttl;
 
 pub use contents::Contents;
+pub use download::Download;
 pub use endpoint::{Endpoint, EndpointError, Scheme};
 pub use error::ClientError;
 pub use error_kind::ErrorKind;

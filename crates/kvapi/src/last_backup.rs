@@ -13,6 +13,9 @@ pub const LAST_BACKUP_PATH: &str = "/v1/admin/last-backup";
 pub struct BackupReport {
     /// When the backup began, in Unix milliseconds.
     pub began_ms: u64,
+    /// Whether it is a recovery point of `kvctl backup follow`.
+    #[serde(default)]
+    pub is_point: bool,
 }
 
 /// The newest complete backup that was reported. Both fields are `null` if there is none.
@@ -29,7 +32,7 @@ impl BackupReport {
     /// Describes a backup that began at this time.
     #[must_use]
     pub fn new(began_ms: u64) -> Self {
-        Self { began_ms }
+        Self { began_ms, is_point: false }
     }
 }
 

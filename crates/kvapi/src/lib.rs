@@ -15,6 +15,7 @@ pub mod balance;
 pub mod batch;
 mod bounded;
 pub mod bulk;
+pub mod changes;
 pub mod claim;
 pub mod client;
 pub mod compaction;

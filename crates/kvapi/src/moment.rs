@@ -56,6 +56,12 @@ pub fn utc(unix_ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 
+/// Like [`utc`], to the millisecond.
+#[must_use]
+pub fn utc_millis(unix_ms: u64) -> String {
+    utc(unix_ms).replace('Z', &format!(".{:03}Z", unix_ms % 1000))
+}
+
 /// The current time in Unix milliseconds.
 pub fn now_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(UNIX_EPOCH);

@@ -178,6 +178,8 @@ impl Level {
     pub const SETTINGS_REPORTS: Self = Self(16);
     /// Plans can balance the measured load, and change the replication factor.
     pub const POLICY_PLANS: Self = Self(16);
+    /// Nodes return the records that have changed since a cursor.
+    pub const CONTINUOUS_BACKUPS: Self = Self(16);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::WOUND_WAIT;

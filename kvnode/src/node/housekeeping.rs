@@ -191,9 +191,12 @@ pub(super) async fn run_housekeeping(
         gauge!("ringkv_log_retained_bytes").set(retained_log_bytes as f64);
         publish_memory(core.memory());
         gauge!("ringkv_backup_cuts_kept").set(core.cuts().count() as f64);
-        if let Some(began_ms) = router.view().and_then(|view| view.state.last_backup_ms) {
-            gauge!("ringkv_backup_age_seconds")
-                .set((router.clock_ms().saturating_sub(began_ms) / 1000) as f64);
+        let age = |began_ms| (router.clock_ms().saturating_sub(began_ms) / 1000) as f64;
+        if let Some(began_ms) = router.view().and_then(|view| view.state.backed_up_ms()) {
+            gauge!("ringkv_backup_age_seconds").set(age(began_ms));
+        }
+        if let Some(began_ms) = router.view().and_then(|view| view.state.last_point_ms) {
+            gauge!("ringkv_recovery_point_age_seconds").set(age(began_ms));
         }
         gauge!("ringkv_replicas_awake").set(awake as f64);
         if last_summary.0 != Some(busy_turns) || last_summary.1.elapsed() >= SUMMARIES_AGE_MAX {

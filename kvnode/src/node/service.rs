@@ -28,7 +28,7 @@ use crate::observability::hot_keys::HottestKeys;
 use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
-use crate::router::contents::{Contents, ContentsRequest, CutChoice};
+use crate::router::contents::{Contents, ContentsRequest, CutChoice, WantedChanges};
 use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
@@ -270,6 +270,14 @@ impl AdminService for NodeService {
             }
             Ok(contents)
         })
+    }
+
+    fn changes(
+        &self,
+        wanted: WantedChanges,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<tokio::sync::mpsc::Receiver<Bytes>, RequestError>> {
+        Box::pin(self.node.router.changes(wanted, deadline))
     }
 
     fn take_cut(

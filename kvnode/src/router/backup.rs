@@ -39,15 +39,15 @@ pub(super) const READERS_MAX: usize = 4;
 /// can request digests of the whole cluster at one instant.
 pub(super) const SNAPSHOTS_MAX: usize = 1024;
 /// Target size of a chunk.
-const CHUNK_BYTES: usize = 256 << 10;
+pub(super) const CHUNK_BYTES: usize = 256 << 10;
 /// A reader checks the clock after this many bytes, not after each small record.
 const STEP_BYTES: usize = 8 << 10;
 /// Maximum chunks queued for the client.
-const CHUNKS_MAX: usize = 4;
+pub(super) const CHUNKS_MAX: usize = 4;
 /// A reader stops if its client accepts no chunk for this long.
 const STALL_MAX: Duration = Duration::from_secs(60);
 /// The client receives a chunk or a keepalive at least this often.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for polling a lagging replica or a missing leader. Also the shortest sleep of a
 /// throttled reader.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -128,7 +128,7 @@ impl Router {
     }
 
     /// Returns the read point at which the local replica is at a cut.
-    async fn cut_point(
+    pub(super) async fn cut_point(
         &self,
         cut: CutId,
         partition: PartitionId,
@@ -150,7 +150,7 @@ impl Router {
 
     /// Checks that this node has a replica. If `is_linearizable`, waits until that has applied every
     /// committed write.
-    async fn catch_up(
+    pub(super) async fn catch_up(
         &self,
         partition: PartitionId,
         is_linearizable: bool,
@@ -246,7 +246,7 @@ impl Router {
 
 /// Forwards chunks until the client disconnects or stalls, or the lease is revoked. The reader then finds its channel
 /// closed.
-async fn forward(
+pub(super) async fn forward(
     mut chunks: mpsc::Receiver<Bytes>,
     client: mpsc::Sender<Bytes>,
     lease: Arc<SpaceLease>,
@@ -375,31 +375,35 @@ impl Reader {
                 backup_format::encode_keepalive(&mut chunk);
             }
             sent_at = Instant::now();
-            self.send_chunk(&mut chunk)
+            send_chunk(&self.store, &self.chunks, &mut chunk)
         })?;
         if is_complete {
             backup_format::encode_end(&mut chunk, &digest);
-            let _ = self.send_chunk(&mut chunk);
+            let _ = send_chunk(&self.store, &self.chunks, &mut chunk);
         }
         Ok(())
     }
-
-    /// Sends a chunk. A large record is sent in slices, so that the queue cannot hold several such
-    /// records.
-    fn send_chunk(&self, chunk: &mut BytesMut) -> ControlFlow<()> {
-        let mut rest = chunk.split().freeze();
-        let _memory = self.store.core.memory().pool(Purpose::Scans).charge(rest.len());
-        while !rest.is_empty() {
-            let slice = rest.split_to(rest.len().min(2 * CHUNK_BYTES));
-            if self.chunks.blocking_send(slice).is_err() {
-                return ControlFlow::Break(());
-            }
-        }
-        ControlFlow::Continue(())
-    }
 }
 
-fn content(record: &Record) -> backup_format::Content<'_> {
+/// Sends a chunk. A large record is sent in slices, so that the queue cannot hold several such
+/// records.
+pub(super) fn send_chunk(
+    store: &LocalStore,
+    chunks: &mpsc::Sender<Bytes>,
+    chunk: &mut BytesMut,
+) -> ControlFlow<()> {
+    let mut rest = chunk.split().freeze();
+    let _memory = store.core.memory().pool(Purpose::Scans).charge(rest.len());
+    while !rest.is_empty() {
+        let slice = rest.split_to(rest.len().min(2 * CHUNK_BYTES));
+        if chunks.blocking_send(slice).is_err() {
+            return ControlFlow::Break(());
+        }
+    }
+    ControlFlow::Continue(())
+}
+
+pub(super) fn content(record: &Record) -> backup_format::Content<'_> {
     backup_format::Content {
         value: &record.value,
         content_type: record.content_type.as_deref(),

@@ -1,6 +1,9 @@
-//! The request and response types for exporting a whole partition.
+//! The request and response types for exporting a whole partition, or its changes.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kvcore::partition::ChangeCursor;
 use kvcore::partition::transaction::CutId;
 use kvcore::{LogIndex, Version};
 use placement::PartitionId;
@@ -46,4 +49,11 @@ pub struct Contents {
     /// The records in the `backup` encoding. The stream ends with their digest, unless the read
     /// failed.
     pub chunks: Receiver<Bytes>,
+}
+
+/// The partitions whose changes are exported.
+#[derive(Clone, Debug)]
+pub struct WantedChanges {
+    pub cut: Option<CutId>,
+    pub cursors: BTreeMap<PartitionId, Option<ChangeCursor>>,
 }

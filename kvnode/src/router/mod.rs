@@ -8,6 +8,7 @@
 //! - The view decides which node to try. Raft decides whether that node may serve the request.
 
 mod backup;
+mod changes;
 mod coalesce;
 pub mod contents;
 mod coordinator;
@@ -116,6 +117,7 @@ pub struct Router {
     large_scans: Semaphore,
     /// Limits concurrent reads of whole partitions.
     readers: Arc<Semaphore>,
+    change_readers: Arc<Semaphore>,
     /// Limits the store snapshots held for partition digests, including those still waiting to be
     /// read.
     snapshots: Arc<Semaphore>,
@@ -149,6 +151,7 @@ impl Router {
             scans,
             large_scans: Semaphore::new(scan::LARGE_SCANS_MAX),
             readers,
+            change_readers: Arc::new(Semaphore::new(changes::READERS_MAX)),
             snapshots,
             reads,
             indexes,

@@ -136,10 +136,10 @@ fn tokens(state: &ClusterState, now_ms: u64) -> Vec<String> {
 }
 
 fn backups(state: &ClusterState, now_ms: u64) -> Option<String> {
-    let since_ms = state.last_backup_ms.or(state.history.first().map(|it| it.activated_at_ms))?;
+    let since_ms = state.backed_up_ms().or(state.history.first().map(|it| it.activated_at_ms))?;
     let is_overdue =
         state.level >= Level::BACKUP_REPORTS && now_ms.saturating_sub(since_ms) > BACKUP_AGE_MS_MAX;
-    is_overdue.then(|| match state.last_backup_ms {
+    is_overdue.then(|| match state.backed_up_ms() {
         Some(began_ms) => format!("the last backup is from {}", utc(began_ms)),
         None => "no backup is on record: schedule `kvctl backup create`".to_owned(),
     })

@@ -1,24 +1,17 @@
 //! Reading and storing whole partitions.
 
-use std::time::Duration;
-
 use bytes::{Buf, Bytes, BytesMut};
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
-use tokio::time::{Instant, timeout};
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderValue, Method, Request};
+use http_body_util::Full;
 
 use super::call::{Call, Effect, Target};
 use super::operations::uri;
-use super::pool::Sender;
-use super::{Client, ClientError};
+use super::{Client, ClientError, Download};
+use crate::changes::{CHANGES_PATH, ChangesRequest};
 use crate::contents::{CONTENTS_PATH, ContentsParams, PartitionHead};
 use crate::cuts::{CUT_NEEDED, KV_CUT, NO_CUT};
-use crate::headers::KV_TIMEOUT_MS;
-use crate::problem::Problem;
 
-/// A node that sends nothing for this long is considered hung.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Maximum length of the header line.
 const HEAD_BYTES_MAX: usize = 4 << 10;
 
@@ -29,11 +22,8 @@ pub struct Contents {
     pub head: PartitionHead,
     /// The response's `KV-Cut` header.
     cut: Option<HeaderValue>,
-    node: String,
     first: Option<Bytes>,
-    body: Incoming,
-    /// Keeps the connection open until this value is dropped.
-    _connection: Sender,
+    body: Download,
 }
 
 impl Client {
@@ -82,10 +72,6 @@ impl Client {
         params: &ContentsParams,
         cut: Option<HeaderValue>,
     ) -> Result<Contents, ClientError> {
-        let started = Instant::now();
-        let unreachable =
-            |last: String| ClientError::Unreachable { waited: started.elapsed(), last };
-        let pool = self.shared.pools.get(address)?;
         let mut request = Request::new(Full::new(Bytes::new()));
         let mut path = format!(
             "{CONTENTS_PATH}?partition={}&stale={}&digest={}&alive_at_ms={}",
@@ -95,40 +81,15 @@ impl Client {
             path.push_str(&format!("&bytes_per_second={rate}"));
         }
         *request.uri_mut() = uri(&path)?;
-        pool.add_headers(request.headers_mut());
-        self.add_pin(request.headers_mut());
         request.headers_mut().extend(cut.map(|cut| (KV_CUT, cut)));
-        // Give the node 90% of the deadline, so that its error response arrives in time.
-        let timeout_ms = u64::try_from(self.deadline.as_millis() * 9 / 10).unwrap_or(u64::MAX);
-        request.headers_mut().insert(KV_TIMEOUT_MS, HeaderValue::from(timeout_ms.max(1)));
-        let send = async {
-            let mut connection = pool.dial_unmonitored().await?;
-            let response = connection.send_request(request).await;
-            Ok::<_, String>((response.map_err(|error| error.to_string())?, connection))
-        };
-        let (response, connection) = match timeout(self.deadline, send).await {
-            Ok(result) => result.map_err(unreachable)?,
-            Err(_) => return Err(unreachable(format!("{address}: request timed out"))),
-        };
-        let cut = response.headers().get(KV_CUT).cloned();
-        let (status, mut body) = (response.status(), response.into_body());
-        let node = address.to_owned();
-        if status != StatusCode::OK {
-            let text =
-                timeout(SILENCE_MAX, Limited::new(body, HEAD_BYTES_MAX * 16).collect()).await;
-            let text = text.ok().and_then(Result::ok).map(|text| text.to_bytes());
-            let problem = text.and_then(|text| serde_json::from_slice::<Problem>(&text).ok());
-            return Err(match problem {
-                Some(problem) => ClientError::Problem(Box::new(problem)),
-                None => ClientError::Unexpected { node, reason: format!("status {status}") },
-            });
-        }
+        let (headers, mut body) = self.download(address, request).await?;
+        let (cut, node) = (headers.get(KV_CUT).cloned(), address.to_owned());
         let mut line = BytesMut::new();
         let end = loop {
             if let Some(end) = line.iter().position(|byte| *byte == b'\n') {
                 break end;
             }
-            match chunk(&mut body, &node).await? {
+            match body.next().await? {
                 Some(chunk) if line.len() <= HEAD_BYTES_MAX => line.extend_from_slice(&chunk),
                 Some(_) | None => {
                     let reason = "the response has no header line".to_owned();
@@ -143,7 +104,23 @@ impl Client {
         })?;
         line.advance(end + 1);
         let first = Some(line.freeze());
-        Ok(Contents { head, cut, node, first, body, _connection: connection })
+        Ok(Contents { head, cut, first, body })
+    }
+
+    /// Requests [changes](crate::changes) from the node at this address.
+    ///
+    /// # Errors
+    /// Fails if the node rejects the request or is unreachable.
+    pub async fn changes(
+        &self,
+        address: &str,
+        wanted: &ChangesRequest,
+    ) -> Result<Download, ClientError> {
+        let json = serde_json::to_vec(wanted).expect("a request has only strings and numbers");
+        let mut request = Request::new(Full::new(json.into()));
+        (*request.method_mut(), *request.uri_mut()) = (Method::POST, uri(CHANGES_PATH)?);
+        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        Ok(self.download(address, request).await?.1)
     }
 
     /// Stores encoded records with versions greater than `above`. Safe to retry.
@@ -210,28 +187,7 @@ impl Contents {
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         match self.first.take() {
             Some(first) if !first.is_empty() => Ok(Some(first)),
-            Some(_) | None => chunk(&mut self.body, &self.node).await,
-        }
-    }
-}
-
-async fn chunk(body: &mut Incoming, node: &str) -> Result<Option<Bytes>, ClientError> {
-    let started = Instant::now();
-    let broken = |last: String| ClientError::Unreachable {
-        waited: started.elapsed(),
-        last: format!("{node}: {last}"),
-    };
-    loop {
-        match timeout(SILENCE_MAX, body.frame()).await {
-            Ok(None) => return Ok(None),
-            Ok(Some(Ok(frame))) => match frame.into_data() {
-                Ok(data) => return Ok(Some(data)),
-                Err(_) => continue,
-            },
-            Ok(Some(Err(error))) => {
-                return Err(broken(format!("the response was interrupted: {error}")));
-            }
-            Err(_) => return Err(broken("the response stalled".to_owned())),
+            Some(_) | None => self.body.next().await,
         }
     }
 }

@@ -132,10 +132,12 @@ fn change_plans(
         ClusterCommand::SetUpAccess { id, token } => Ok(state.access_tokens.set_up(id, token)),
         ClusterCommand::CreateAccessToken { id, token } => state.access_tokens.create(id, token),
         ClusterCommand::RevokeAccessToken(id) => Ok(state.access_tokens.revoke(id)),
-        ClusterCommand::RecordBackup { began_ms, at_ms } => {
+        ClusterCommand::RecordBackup { began_ms, at_ms, is_point } => {
             // A time in the future would hide that backups have stopped.
-            state.last_backup_ms =
-                state.last_backup_ms.filter(|it| *it <= at_ms).max(Some(began_ms.min(at_ms)));
+            state.last_backup_ms.take_if(|it| *it > at_ms);
+            state.last_point_ms.take_if(|it| *it > at_ms);
+            let last = if is_point { &mut state.last_point_ms } else { &mut state.last_backup_ms };
+            *last = Some(began_ms.min(at_ms)).max(*last);
             Ok(ClusterOutcome::Done)
         }
         ClusterCommand::Scrub { at_ms } => {

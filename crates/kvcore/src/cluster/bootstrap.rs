@@ -143,6 +143,7 @@ pub fn bootstrap_state(bootstrap: &BootstrapSpec) -> Result<ClusterState, Bootst
         access_tokens: AccessTokens::default(),
         recent_outcomes: RecentOutcomes::default(),
         last_backup_ms: None,
+        last_point_ms: None,
         weighting: placement::Weighting::default(),
     })
 }

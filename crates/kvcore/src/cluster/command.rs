@@ -141,6 +141,8 @@ pub enum ClusterCommand {
     RecordBackup {
         began_ms: u64,
         at_ms: u64,
+        /// Whether it is a recovery point of a continuous backup.
+        is_point: bool,
     },
     /// Turns maintenance mode on, unless groups need the node while other nodes are in maintenance.
     BeginMaintenance {

@@ -133,6 +133,9 @@ pub struct ClusterState {
     /// What the ring is balanced by, and the measurements from when a change was last staged.
     #[serde(with = "Since::<16>")]
     pub weighting: Weighting,
+    /// Like `last_backup_ms`, for the recovery points of continuous backups.
+    #[serde(with = "Since::<16>")]
+    pub last_point_ms: Option<u64>,
 }
 
 /// The record of a node that left the cluster.
@@ -147,6 +150,12 @@ pub struct Departure {
 }
 
 impl ClusterState {
+    /// Returns the time up to which all acknowledged writes are backed up.
+    #[must_use]
+    pub fn backed_up_ms(&self) -> Option<u64> {
+        self.last_backup_ms.max(self.last_point_ms)
+    }
+
     /// Returns the current epoch.
     #[must_use]
     pub fn epoch(&self) -> Epoch {

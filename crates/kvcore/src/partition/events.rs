@@ -1,4 +1,4 @@
-//! A partition's change events, retained for watches.
+//! A partition's change events, retained for watches and continuous backups.
 //!
 //! While events are retained, every change writes a system row under its version. The rows are
 //! replicated state, so any replica can list the changes after a version, even after a move or a

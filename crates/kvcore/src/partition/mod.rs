@@ -5,6 +5,7 @@
 //! never see, and the metadata in `PartitionState`.
 
 mod apply;
+mod change_cursor;
 mod clock;
 mod command;
 mod digest;
@@ -24,6 +25,7 @@ pub mod transaction;
 mod write;
 
 pub use apply::apply;
+pub use change_cursor::{ChangeCursor, Continuity};
 pub use clock::{ClockOffset, EntryTime, JITTER_MS};
 pub use command::{Command, Condition, EntryPayload, Limits, RestoredRecord, SpaceNeed};
 pub use digest::{

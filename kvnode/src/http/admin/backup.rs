@@ -20,6 +20,8 @@ use kvapi::headers::CONTENT_TYPE_DEFAULT;
 use kvcore::partition::RestoredRecord;
 use kvcore::partition::transaction::CutId;
 use kvcore::{Level, Version};
+use placement::PartitionId;
+use tokio::sync::mpsc::Receiver;
 
 use crate::frontend::rejection::{
     ApiError, body_rejection, not_initialised, reject, request_rejection,
@@ -31,6 +33,7 @@ use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::watchdog::OpenRequest;
 use crate::observability::journal::{Kind, Line};
 use crate::router::contents::{ContentsRequest, CutChoice};
+use crate::view::View;
 
 /// Default read rate for one partition.
 const BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
@@ -60,10 +63,7 @@ pub async fn contents(
 ) -> Result<Response, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
     let partition = params.partition;
-    if partition.as_usize() >= view.ring.partition_bits().partitions().count() {
-        let detail = format!("partition {partition} does not exist");
-        return Err(reject(ProblemCode::NoSuchPartition, detail));
-    }
+    require_partition(&view, partition)?;
     let cut = parse_cut(&headers)?;
     let contents_request = ContentsRequest {
         partition,
@@ -94,9 +94,27 @@ pub async fn contents(
             contents.needs_cut.then(|| HeaderValue::from_static(CUT_NEEDED))
         }
     };
+    let mut response = streamed(Some(line.into()), contents.chunks, &extensions);
+    response.headers_mut().extend(cut_header.map(|value| (KV_CUT, value)));
+    Ok(response)
+}
+
+pub(super) fn require_partition(view: &View, partition: PartitionId) -> Result<(), ApiError> {
+    if partition.as_usize() >= view.ring.partition_bits().partitions().count() {
+        let detail = format!("partition {partition} does not exist");
+        return Err(reject(ProblemCode::NoSuchPartition, detail));
+    }
+    Ok(())
+}
+
+pub(super) fn streamed(
+    first: Option<Bytes>,
+    chunks: Receiver<Bytes>,
+    extensions: &http::Extensions,
+) -> Response {
     // The request counts as open until the response stream ends.
     let open_request = extensions.get::<Arc<OpenRequest>>().cloned();
-    let rest = (Some(Bytes::from(line)), contents.chunks, open_request);
+    let rest = (first, chunks, open_request);
     let pieces = stream::unfold(rest, async |(first, mut pieces, open_request)| {
         let piece = match first {
             Some(line) => line,
@@ -105,9 +123,7 @@ pub async fn contents(
         Some((Ok::<_, Infallible>(piece), (None, pieces, open_request)))
     });
     let kind = HeaderValue::from_static(CONTENT_TYPE_DEFAULT);
-    let mut response = ([(CONTENT_TYPE, kind)], Body::from_stream(pieces)).into_response();
-    response.headers_mut().extend(cut_header.map(|value| (KV_CUT, value)));
-    Ok(response)
+    ([(CONTENT_TYPE, kind)], Body::from_stream(pieces)).into_response()
 }
 
 fn parse_cut(headers: &HeaderMap) -> Result<CutChoice, ApiError> {

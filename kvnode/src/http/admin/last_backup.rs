@@ -14,7 +14,7 @@ use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 
 const FEATURE: &str = "the time of the last backup";
 
-/// Get the time and age of the last complete backup.
+/// Get the time and age of the last complete backup or recovery point.
 #[utoipa::path(
     get,
     path = LAST_BACKUP_PATH,
@@ -26,7 +26,7 @@ pub async fn last_backup(
 ) -> Result<Json<LastBackup>, ApiError> {
     let view = app.admin().newest_view().await.ok_or_else(not_initialised)?;
     app.require_level(Level::BACKUP_REPORTS, FEATURE)?;
-    Ok(Json(LastBackup::new(view.state.last_backup_ms, app.service().clock_ms())))
+    Ok(Json(LastBackup::new(view.state.backed_up_ms(), app.service().clock_ms())))
 }
 
 /// Report a complete backup, as `kvctl backup create` does.
@@ -45,7 +45,11 @@ pub async fn report_backup(
     Json(report): Json<BackupReport>,
 ) -> Result<Json<BackupReport>, ApiError> {
     app.require_level(Level::BACKUP_REPORTS, FEATURE)?;
-    let command = ClusterCommand::RecordBackup { began_ms: report.began_ms, at_ms: 0 };
+    let command = ClusterCommand::RecordBackup {
+        began_ms: report.began_ms,
+        at_ms: 0,
+        is_point: report.is_point,
+    };
     commands::submit(app.admin(), command, deadline).await.map_err(|error| app.rejection(error))?;
     Ok(Json(report))
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod balance;
+pub(crate) mod changes;
 pub(crate) mod cluster;
 pub(crate) mod compaction;
 pub(crate) mod cuts;

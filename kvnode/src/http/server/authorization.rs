@@ -11,6 +11,7 @@ use http::header::{AUTHORIZATION, HeaderValue};
 use http::request::Parts;
 use http::{HeaderMap, Method};
 use kvapi::ProblemCode;
+use kvapi::changes::CHANGES_PATH;
 use kvapi::contents::CONTENTS_PATH;
 use kvapi::cuts::{CUTS_PATH, RELEASE_CUT_PATH, RENEW_CUT_PATH};
 use kvapi::last_backup::LAST_BACKUP_PATH;
@@ -34,7 +35,7 @@ pub fn required_permission(method: &Method, path: &str) -> Option<Permission<'st
         // The contents include all keys and values, so the `view` scope is not enough.
         CONTENTS_PATH if is_read => Some(Permission::Read(b"")),
         // A backup needs no more than its reads do. The handler checks for an instant cut.
-        CUTS_PATH | RENEW_CUT_PATH | RELEASE_CUT_PATH => Some(Permission::Read(b"")),
+        CHANGES_PATH | CUTS_PATH | RENEW_CUT_PATH | RELEASE_CUT_PATH => Some(Permission::Read(b"")),
         LAST_BACKUP_PATH if !is_read => Some(Permission::Read(b"")),
         _ if path.starts_with("/v1/admin/") => {
             Some(if is_read { Permission::View } else { Permission::Admin })

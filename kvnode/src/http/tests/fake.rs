@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, watch};
 use crate::observability::hot_keys::{HotKeys, HottestKeys};
 use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
-use crate::router::contents::{Contents, ContentsRequest};
+use crate::router::contents::{Contents, ContentsRequest, WantedChanges};
 use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
@@ -473,6 +473,14 @@ impl AdminService for FakeNode {
             let needs_cut = store.state.transactions.needs_cut;
             Ok(Contents { index: LogIndex(7), version, clock_ms, needs_cut, chunks })
         })
+    }
+
+    fn changes(
+        &self,
+        _: WantedChanges,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<mpsc::Receiver<Bytes>, RequestError>> {
+        Box::pin(async { Ok(mpsc::channel(1).1) })
     }
 
     fn take_cut(

@@ -96,7 +96,11 @@ const GAUGES: &[(&str, &str)] = &[
     ),
     (
         "ringkv_backup_age_seconds",
-        "Time since the last complete backup began. Absent before the first backup.",
+        "Time since the last complete backup or recovery point began. Absent before the first.",
+    ),
+    (
+        "ringkv_recovery_point_age_seconds",
+        "Time since the last complete recovery point began. Absent before the first.",
     ),
     ("ringkv_backup_cuts_kept", "Cuts that this node keeps for backups in progress."),
     ("ringkv_backup_hold_seconds", "How long this node's last attempt at a cut held writes."),

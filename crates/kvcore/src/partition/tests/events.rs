@@ -7,11 +7,12 @@ use proptest::prelude::*;
 
 use super::writes::{any_write, put, write};
 use super::{delete, put as put_if};
-use crate::ids::Version;
+use crate::ids::{LogIndex, LogPosition, Term, Version};
+use crate::log_summary::AppliedLog;
 use crate::partition::system::Expiration;
 use crate::partition::{
-    Action, Change, Command, Condition, EVENTS_MAX, EventAvailability, KeyEvent, Lifetime,
-    PartitionState, Record, RecordMap, StoredResult, WriteOutcome, WriteResult,
+    Action, Change, ChangeCursor, Command, Condition, Continuity, EVENTS_MAX, EventAvailability,
+    KeyEvent, Lifetime, PartitionState, Record, RecordMap, StoredResult, WriteOutcome, WriteResult,
 };
 
 #[derive(Default)]
@@ -190,4 +191,37 @@ fn touches_emit_events_only_if_requested() {
         let touch = (Change::Touched, "k".to_owned());
         assert_eq!(touches, if with_touches { vec![touch.clone(), touch] } else { vec![] });
     }
+}
+
+#[test]
+fn a_change_cursor_notices_every_change_without_an_event() {
+    const KEEP: Command = Command::KeepEvents { millis: 1000, with_touches: true };
+    let log = |index| AppliedLog {
+        last: LogPosition { index: LogIndex(index), term: Term(1) },
+        term_ranges: Vec::new(),
+    };
+    let after = |index, change: &dyn Fn(&mut Partition)| {
+        let mut partition = Partition::default();
+        partition.apply(Command::Write(write("k", put("1", Lifetime::Millis(9000)))));
+        assert_eq!(ChangeCursor::at(&partition.state, &log(4)), None);
+        partition.apply(KEEP);
+        let text = ChangeCursor::at(&partition.state, &log(5)).unwrap().to_string();
+        assert_eq!(text, "2.0.5.1.0");
+        change(&mut partition);
+        ChangeCursor::parse(&text).unwrap().continuity(&partition.state, &log(index))
+    };
+    let touch = |it: &mut Partition| {
+        drop(it.apply(Command::Write(write("k", Action::Touch { lifetime: Lifetime::Unlimited }))))
+    };
+    let touch_in_a_lapse = |it: &mut Partition| {
+        it.state.advance_clock(2000);
+        it.apply(Command::TrimEvents);
+        touch(it);
+        it.apply(KEEP);
+    };
+    assert_eq!(after(6, &touch), Continuity::Complete);
+    assert_eq!(after(4, &touch), Continuity::Diverged);
+    assert_eq!(after(6, &touch_in_a_lapse), Continuity::Lost);
+    assert_eq!(after(6, &|it| it.state.offset.ahead_ms = 5000), Continuity::Lost);
+    assert_eq!(after(6, &|it| (0..=EVENTS_MAX).for_each(|_| touch(it))), Continuity::Lost);
 }

@@ -179,7 +179,10 @@ fn the_last_backup_is_the_newest_and_never_in_the_future() {
     for (began_ms, at_ms, recorded) in
         [(50, 60, 50), (40, 70, 50), (u64::MAX, 900, 900), (75, 80, 75)]
     {
-        assert_eq!(log.submit(ClusterCommand::RecordBackup { began_ms, at_ms }), done());
+        assert_eq!(
+            log.submit(ClusterCommand::RecordBackup { began_ms, at_ms, is_point: false }),
+            done()
+        );
         assert_eq!(log.state.last_backup_ms, Some(recorded));
     }
 }
