@@ -89,16 +89,19 @@ impl ChunkFile {
 
     /// Verifies that `file` is the chunk `id`, and decodes its items.
     pub fn unpack(id: ChunkId, file: &[u8], naming: Naming) -> Result<Vec<Item>, ChunkError> {
-        let mut plain = Self::decompress(id, file, MAGIC, naming)?;
-        let mut items = Vec::new();
-        while !plain.is_empty() {
-            match StreamElement::take(&mut plain) {
-                Ok(Some(StreamElement::Item(item))) => items.push(item),
-                Ok(Some(StreamElement::End(_)) | None) | Err(_) => return Err(ChunkError::Format),
-            }
-        }
-        Ok(items)
+        decode_items(Self::decompress(id, file, MAGIC, naming)?)
     }
+}
+
+pub(crate) fn decode_items(mut plain: Bytes) -> Result<Vec<Item>, ChunkError> {
+    let mut items = Vec::new();
+    while !plain.is_empty() {
+        match StreamElement::take(&mut plain) {
+            Ok(Some(StreamElement::Item(item))) => items.push(item),
+            Ok(Some(StreamElement::End(_)) | None) | Err(_) => return Err(ChunkError::Format),
+        }
+    }
+    Ok(items)
 }
 
 impl ChunkId {

@@ -5,10 +5,12 @@
 //! position and split into [`Range`]s, independently of their partitions ([`Cutter`]). A range is
 //! stored as a base chunk with all its records, plus patches with later changes ([`layers`]). A
 //! [`Manifest`] lists the ranges, or their [`Page`]s; a backup exists only once its manifest does.
+//! [`changes`] continue a backup to later points in time.
 //!
 //! This crate uses no clock and no network: callers supply the records and store the files. Only
 //! key files and data that does not fit in memory are read from the disk.
 
+pub mod changes;
 mod chunk;
 mod cut;
 mod digest;

@@ -25,6 +25,12 @@ impl Position {
         Self(u128::from(key_hash(key)) << 64 | u128::from(second))
     }
 
+    /// Returns the index of this position's partition. `count` is a power of two.
+    #[must_use]
+    pub fn partition(self, count: usize) -> usize {
+        self.0.unbounded_shr(u32::from(BITS_MAX) - count.ilog2()) as usize
+    }
+
     /// Returns the range of the positions that share this position's first bits, up to 128.
     #[must_use]
     pub fn prefix(self, bits: u8) -> Range {

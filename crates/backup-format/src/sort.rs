@@ -23,6 +23,7 @@ const READ_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub struct Sorter {
     order: Order,
+    is_stable: bool,
     memory_bytes_max: usize,
     directory: PathBuf,
     items: Vec<Item>,
@@ -37,6 +38,9 @@ struct Order(u8);
 
 impl Order {
     fn compare(self, left: &Item, right: &Item) -> std::cmp::Ordering {
+        if self.0 == BITS_MAX {
+            return left.order(right);
+        }
         let prefix = |item: &Item| item.position().prefix(self.0).start();
         prefix(left).cmp(&prefix(right)).then_with(|| left.key().cmp(right.key()))
     }
@@ -85,6 +89,7 @@ impl Sorter {
     pub fn new(memory_bytes_max: usize, directory: PathBuf) -> Self {
         Self {
             order: Order(BITS_MAX),
+            is_stable: false,
             memory_bytes_max,
             directory,
             items: Vec::new(),
@@ -99,6 +104,12 @@ impl Sorter {
     #[must_use]
     pub fn by_key(self, partitions: usize) -> Self {
         Self { order: Order(partitions.ilog2() as u8), ..self }
+    }
+
+    /// Keeps the records of one key in the order in which they were added.
+    #[must_use]
+    pub fn stable(self) -> Self {
+        Self { is_stable: true, ..self }
     }
 
     /// Adds a record, like [`Sorter::extend`].
@@ -143,7 +154,12 @@ impl Sorter {
     }
 
     fn sort(&mut self) {
-        self.items.sort_unstable_by(|left, right| self.order.compare(left, right));
+        let compare = |left: &Item, right: &Item| self.order.compare(left, right);
+        if self.is_stable {
+            self.items.sort_by(compare)
+        } else {
+            self.items.sort_unstable_by(compare)
+        }
     }
 
     fn write_run(&mut self) -> io::Result<()> {
