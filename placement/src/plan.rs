@@ -260,7 +260,11 @@ pub fn plan_weighted(
     let no_majority = no_majority.map(|partitions| PlanWarning::NoMajority { partitions });
     let mut warnings = warning::warnings(&target, &balance_after, &redundancy_after);
     if weighting.balanced_by.union(staged.rebalance.by).bytes {
+        // These warnings count replicas. Zones can trade replicas only if their number differs from the factor.
+        let can_zones_trade =
+            redundancy_after.zones_total as usize != target.owners_per_partition();
         warnings.retain(|it| !matches!(it, PlanWarning::Overloaded { .. }));
+        warnings.retain(|it| !(can_zones_trade && matches!(it, PlanWarning::UnevenZones { .. })));
     }
     Ok(RingPlan {
         base_epoch: base.epoch(),

@@ -346,3 +346,24 @@ fn any_history_of_changes_keeps_the_zone_rules() {
         }
     }
 }
+
+#[test]
+fn raising_and_lowering_the_factor_keeps_the_gain() {
+    for seed in 0..40 {
+        let mut random = Random(seed);
+        let mut cluster = Cluster::new(initial_ring(5, 3, &equal_nodes(6, 3)), 0, &mut random);
+        cluster.weighting.measurements.bytes = (0..32)
+            .map(|_| {
+                Some(if random.below(5) == 0 { (2 + random.next() % 6) << 20 } else { 1 << 17 })
+            })
+            .collect();
+        cluster.weighting.measurements.requests = (0..32).map(|_| Some(1)).collect();
+        cluster.weighting.balanced_by = BalanceBy::BYTES;
+        let _ = cluster.apply(rebalance(BalanceBy::BYTES, None));
+        let balanced = cluster.skews().0;
+        cluster.apply(factor(5, false)).unwrap();
+        assert_eq!(cluster.apply(factor(3, true)).unwrap().diff.copies_moved, 0);
+        let skew = cluster.skews().0;
+        assert!(skew < 1.1 * balanced, "seed {seed}: {balanced} -> {skew}");
+    }
+}

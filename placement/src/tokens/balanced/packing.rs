@@ -42,6 +42,8 @@ pub(super) struct Packing<'a> {
     pub(super) capacity: Vec<u64>,
     /// The total size of the units that are not where they were before.
     pub(super) moved: u64,
+    /// The nodes that have too many units even after a lower replication factor. They may keep more, to even out the load.
+    crowded: Vec<Node>,
 }
 
 impl<'a> Packing<'a> {
@@ -85,11 +87,16 @@ impl<'a> Packing<'a> {
             share,
             capacity,
             moved: 0,
+            crowded: Vec::new(),
         };
         for (partition, row) in before.iter().enumerate() {
             row.iter().for_each(|node| packing.add(partition, *node));
         }
         packing.complete();
+        if before.iter().any(|row| row.len() > layout.owners_per_partition) {
+            packing.crowded =
+                (0..nodes).filter(|it| packing.count(*it) >= packing.count_max(*it)).collect();
+        }
         packing
     }
 
@@ -211,8 +218,8 @@ impl<'a> Packing<'a> {
     /// Every replica has a fixed cost, and empty partitions will fill.
     pub(super) fn count_max(&self, node: Node) -> usize {
         match self.kind {
-            Kind::Replicas => (self.quota[node] * 3).div_ceil(2),
-            Kind::Primaries { .. } => usize::MAX,
+            Kind::Replicas if !self.crowded.contains(&node) => (self.quota[node] * 3).div_ceil(2),
+            Kind::Replicas | Kind::Primaries { .. } => usize::MAX,
         }
     }
 
