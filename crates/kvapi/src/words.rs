@@ -110,7 +110,7 @@ impl PlanPreview {
         let cancelled = self.cancels.map(|plan| {
             format!(
                 "Plan {plan} is running and will be cancelled. Its changes to the dead node are \
-                 dropped. Its other changes will be staged again. A rebalance is dropped."
+                 dropped. Its other changes will be staged again. A rebalance or rollback is dropped."
             )
         });
         let ended = self.ends_rollback_of.map(|plan| {

@@ -317,12 +317,18 @@ impl Outcome<'_> {
             return "a rebalance has nothing to do".to_owned();
         }
         let stored = self.movement.total.bytes.max(1) as f64 * before.owners_per_partition() as f64;
+        let requests = match self.movement.total.millirequests {
+            0 => "no requests".to_owned(),
+            _ => format!(
+                "requests {:.2} -> {:.2}",
+                spread(before, &self.before.primaries, Measure::Requests).max_over_mean,
+                spread(after, &self.after.primaries, Measure::Requests).max_over_mean
+            ),
+        };
         format!(
-            "max-to-mean per unit of weight: bytes {:.2} -> {:.2}, requests {:.2} -> {:.2}, for moving {:.1}% of the data",
+            "max-to-mean per unit of weight: bytes {:.2} -> {:.2}, {requests}, for moving {:.1}% of the data",
             spread(before, &self.before.replicas, Measure::Bytes).max_over_mean,
             spread(after, &self.after.replicas, Measure::Bytes).max_over_mean,
-            spread(before, &self.before.primaries, Measure::Requests).max_over_mean,
-            spread(after, &self.after.primaries, Measure::Requests).max_over_mean,
             100.0 * self.movement.replicas.bytes as f64 / stored,
         )
     }

@@ -99,11 +99,13 @@ async fn with_five_replicas_any_two_nodes_can_die() -> anyhow::Result<()> {
         &cluster,
         &[
             ("replication-factor 7", 5, "7 replicas need 7 nodes"),
+            ("replication-factor 4", 5, "use an odd replication factor"),
             ("replication-factor 5", 0, "staged"),
             ("replication-factor 5", 4, "already staged"),
             ("plan show", 0, ", 0% of two-node failures"),
             ("plan apply --yes --follow", 0, "kvctl settings --membership-voters 5"),
             ("status", 0, "kvctl migrate rollback --reduce-redundancy"),
+            ("status", 0, "kvctl settings --membership-voters 5"),
         ],
     )
     .await?;
@@ -116,5 +118,38 @@ async fn with_five_replicas_any_two_nodes_can_die() -> anyhow::Result<()> {
         }
         tokio::try_join!(cluster.restart(one), cluster.restart(other))?;
     }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_review_warns_if_a_rollback_would_be_rejected() -> anyhow::Result<()> {
+    let cluster = start(4).await?;
+    expect_all(
+        &cluster,
+        &[
+            ("replication-factor 3 --reduce-redundancy", 0, ""),
+            ("plan show", 0, "cannot be rolled back"),
+        ],
+    )
+    .await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_eviction_is_announced_for_the_only_replica() -> anyhow::Result<()> {
+    let cluster = start(1).await?;
+    cluster.node(5).kill()?;
+    eventually(&cluster, "check", 1, "no eviction is scheduled").await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_blocked_repair_of_five_replicas_names_its_cause() -> anyhow::Result<()> {
+    let cluster = start(5).await?;
+    expect(&cluster, "settings --membership-voters 5", 0, "").await?;
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    [3, 4].into_iter().try_for_each(|node| cluster.node(node).kill())?;
+    eventually(&cluster, "settings --repair-after 1s", 0, "").await?;
+    eventually(&cluster, "check", 1, "too few nodes would remain for 5 replicas").await?;
     cluster.finish()
 }

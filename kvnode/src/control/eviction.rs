@@ -133,14 +133,14 @@ impl Evictor {
             computed.map_err(|error| error.to_string())?.map_err(|rejection| match rejection {
                 // Automatic repair has no flag to override the rule.
                 DraftRejection::DiskSpace(shortage) => shortage.to_string(),
-                rejection => explain(rejection.rule(), rejection.to_string()),
+                rejection => explain(view, rejection.rule(), rejection.to_string()),
             })?;
         let proposal = prepared.proposal(view.state.level, clock::wall_ms());
         let proposal = PlanProposal { kind: PlanKind::Repair, ..proposal };
         let command = ClusterCommand::Apply(Box::new(proposal));
         match self.router.cluster(command, Instant::now() + RESPONSE_TIMEOUT).await {
             Ok(ClusterOutcome::Rejected(ClusterRejection::Unprotected { rule, reason })) => {
-                Err(explain(&rule, reason))
+                Err(explain(view, &rule, reason))
             }
             Ok(ClusterOutcome::Rejected(rejection)) => Err(rejection.to_string()),
             Ok(_) => Ok(()),
@@ -166,7 +166,13 @@ impl Evictor {
         let spare = nodes.iter().find_map(|node| spare_in_zone(view, *node, shortages));
         let spare = spare.map_or("SPARE".to_owned(), |spare| name_of(view, spare));
         let is_evicted = nodes.iter().any(|node| state.is_evicted(*node));
-        let lost = if is_evicted { "will not come back" } else { "has been down for too long" };
+        let lost = if is_evicted {
+            "will not come back"
+        } else if nodes.len() > 1 {
+            "have been down for too long"
+        } else {
+            "has been down for too long"
+        };
         let blocked = format!("Automatic repair is blocked: {reason}");
         let help = match nodes.iter().find(|node| is_replaced(node)) {
             Some(node) => match shortage_of(node) {
@@ -200,8 +206,12 @@ impl Evictor {
 }
 
 /// Explains why a rule rejects an eviction, in terms of what the cluster lacks.
-fn explain(rule: &str, reason: String) -> String {
+fn explain(view: &View, rule: &str, reason: String) -> String {
+    let replicas = view.ring.owners_per_partition();
     match rule {
+        "redundancy" if replicas > 3 => format!(
+            "too few nodes would remain for {replicas} replicas, and spares are not used automatically"
+        ),
         "redundancy" | "zone-cover" => {
             "the zone has no other active node, and spares are not used automatically".to_owned()
         }

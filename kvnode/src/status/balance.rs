@@ -119,7 +119,11 @@ pub(super) fn review(view: &View, plan: &RingPlan, mut weighting: Weighting) -> 
         Some(format!("{:.2} -> {:.2}", before[it]?.max_over_mean, after[it]?.max_over_mean))
     };
     let mut sentences = Vec::new();
-    if !is_repair(&plan.changes) && after.iter().flatten().any(|it| it.max_over_mean > SKEWED) {
+    let are_all_up = view.ring.nodes().iter().all(|it| !view.state.is_down(it.id));
+    if are_all_up
+        && !is_repair(&plan.changes)
+        && after.iter().flatten().any(|it| it.max_over_mean > SKEWED)
+    {
         let (gain, causes) = analysis.advice(&plan.target);
         let is_staged = plan.changes.iter().any(|it| it.rebalance().is_some());
         let remedy =
@@ -176,18 +180,24 @@ impl Analysis<'_> {
             }
             Ok(_) | Err(_) => (None, now),
         };
-        let (has, verdict) =
-            if gain.is_some() { ("would then have", "helps further") } else { ("has", "helps") };
+        let (has, verdict, rest) = if gain.is_some() {
+            ("would then have", "helps further", "remaining skew")
+        } else {
+            ("has", "helps", "skew")
+        };
         let cause = |(measure, skew): (&str, Option<Skew>)| {
             let skew = skew.filter(|it| it.max_over_mean > SKEWED)?;
             let (partition, node, percent) =
                 (skew.largest, name_of(self.view, skew.node), 100.0 * skew.largest_share);
             match is_one_partition(&skew) {
+                true if skew.largest_share * SKEWED < 1.0 => Some(format!(
+                    "partition {partition} alone {has} {percent:.0}% of the {measure} on {node}, and no plan can split it"
+                )),
                 true => Some(format!(
                     "partition {partition} alone {has} {percent:.0}% of the {measure} on {node}, so no plan {verdict}"
                 )),
                 false => is_available.then(|| {
-                    format!("the zones and the partitions allow little improvement in {measure}")
+                    format!("the zones and the partitions cause most of the {rest} in {measure}")
                 }),
             }
         };

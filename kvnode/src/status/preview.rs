@@ -5,7 +5,9 @@ use kvapi::plans::{Achieved, DraftAnswer, Flow, NodeChange, PlanPreview, Remark}
 use kvcore::cluster;
 use kvcore::decisions::survey::Tolerance;
 use migration::PlanId;
-use placement::{Balance, NodeId, NodeMovement, PlanWarning, RingPlan};
+use placement::{
+    Balance, Change, NodeId, NodeMovement, PlanWarning, Ring, RingPlan, check_protection,
+};
 
 use super::draft::{DISK_SPACE, Draft, Prepared};
 use super::duration::Durations;
@@ -65,7 +67,8 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
         warnings: new_zones
             .chain(plan.warnings.iter().map(warning))
             .chain(shortage)
-            .chain(few_voters(view, plan))
+            .chain(few_voters(view, &plan.target))
+            .chain(no_rollback(view, plan))
             .chain(skew)
             .collect(),
         risks: risks
@@ -80,9 +83,17 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
     }
 }
 
-fn few_voters(view: &View, plan: &RingPlan) -> Option<Remark> {
+/// A rollback must keep the protection too, so it cannot return to an even number of replicas that a zone could stop.
+fn no_rollback(view: &View, plan: &RingPlan) -> Option<Remark> {
+    plan.changes.iter().find(|it| matches!(it, Change::ReplicationFactor { .. }))?;
+    let rejection = check_protection(&plan.target, &view.ring, &Default::default()).err()?;
+    let detail = format!("this plan cannot be rolled back: {}", with_names(&rejection, view));
+    Some(Remark { code: "no-rollback".to_owned(), detail })
+}
+
+pub(super) fn few_voters(view: &View, ring: &Ring) -> Option<Remark> {
     let (voters, replicas) =
-        (view.state.settings.group0_voters() as usize, plan.target.owners_per_partition());
+        (view.state.settings.group0_voters() as usize, ring.owners_per_partition());
     let advice = if voters < 5 {
         ": run `kvctl settings --membership-voters 5`"
     } else {
@@ -91,7 +102,7 @@ fn few_voters(view: &View, plan: &RingPlan) -> Option<Remark> {
     (voters < replicas).then(|| Remark {
         code: "few-membership-voters".to_owned(),
         detail: format!(
-            "the membership service has {voters} voters, but the data will have {replicas} replicas, so failures that \
+            "the membership service has {voters} voters for data with {replicas} replicas, so failures that \
              clients survive can stop plans and repairs{advice}"
         ),
     })

@@ -26,10 +26,14 @@ const LISTED_MAX: usize = 5;
 
 #[must_use]
 pub fn find(view: &View, reports: &Reports, now_ms: u64) -> Vec<Warning> {
+    let voters = super::preview::few_voters(view, &view.ring).filter(|_| {
+        view.ring.owners_per_partition() >= 5 && view.state.settings.group0_voters() < 5
+    });
     let by_check = [
         ("nodes", nodes(view, reports, now_ms)),
         ("zones", zones::suspicious(view)),
         ("settings", settings(view, reports)),
+        ("settings", voters.map(|it| it.detail).into_iter().collect()),
         ("tokens", tokens(&view.state, now_ms)),
         ("backups", backups(&view.state, now_ms).into_iter().collect()),
     ];

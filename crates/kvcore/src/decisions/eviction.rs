@@ -115,6 +115,11 @@ pub enum RepairObstacle {
     /// absorb its data.
     #[error("all nodes of zone {0} are down, and a zone outage is not repaired automatically")]
     ZoneDown(Zone),
+    /// An eviction would rebuild nothing, and would cost the node its place if it returns.
+    #[error(
+        "with fewer than three replicas, a partition cannot be rebuilt without the node's data; if that is lost, run `kvctl recover`"
+    )]
+    TooFewReplicas,
 }
 
 /// Returns the members that are due for eviction, if any, and the obstacle that prevents it, if
@@ -169,6 +174,9 @@ pub fn repair_delay(state: &ClusterState, node: NodeId) -> Option<Duration> {
 
 fn obstacle(state: &ClusterState, node: NodeId) -> Option<RepairObstacle> {
     let zone = &state.ring.topology().get(node)?.zone;
+    if state.ring.replication_factor().get() < 3 {
+        return Some(RepairObstacle::TooFewReplicas);
+    }
     let in_zone: Vec<_> = state.ring.nodes().iter().filter(|other| other.zone == *zone).collect();
     // If the zone has only one node, the placement rules decide whether the other nodes can replace
     // it.

@@ -108,6 +108,10 @@ pub async fn stage_factor(
     deadline: Instant,
 ) -> Result<(), CommandError> {
     let view = current_view(service).await?;
+    let mut moving = view.state.plans.iter().filter(|it| it.is_moving());
+    if let Some(plan) = moving.find(|it| it.policy.is_some_and(|it| it.after.factor == factor)) {
+        return Err(ClusterRejection::PlanInProgress { plan: plan.id }.into());
+    }
     let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
     add_to_draft(
         service,

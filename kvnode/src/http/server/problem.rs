@@ -134,7 +134,13 @@ pub fn command_rejection(error: &CommandError, view: Option<&View>) -> ApiError 
                     | PlanRejection::DuplicateSubject { .. }
                     | PlanRejection::TooManyChanges { .. },
                 ) => problem.with_hint("kvctl plan show"),
-DraftRejection::Rule(PlanRejection::RepairFirst { .. }) => problem.with_hint("`kvctl plan show` lists the staged changes, and `kvctl plan clear` discards them"),
+                DraftRejection::Rule(PlanRejection::RepairFirst { .. }) => problem.with_hint(
+                    "`kvctl plan show` lists the staged changes, and `kvctl plan clear` discards them",
+                ),
+                DraftRejection::Rule(PlanRejection::ZoneLoss { .. }) => problem.with_hint(
+                    "no zone may hold half of a partition's replicas: use an odd replication \
+                     factor, and add nodes to the smallest zones",
+                ),
                 DraftRejection::StillAlive { .. } => problem.with_hint("kvctl status"),
                 DraftRejection::Displaced { node } => match view {
                     Some(view) if can_remove(view, *node) => problem.with_hint(format!(

@@ -25,6 +25,15 @@ const SETTLE: Duration = Duration::from_secs(8);
 const GAIN_MIN: f64 = 1.5;
 
 pub fn run(run: &mut Run) -> Result<()> {
+    let rates = (0..run.rounds()).map(|_| before_and_after(run)).collect::<Result<Vec<_>>>()?;
+    run.record("before", median(rates.iter().map(|it| it.0), 0, "gets/s").1);
+    let (gain, text) = median(rates.iter().map(|it| it.1 / it.0), 2, "times");
+    run.record_with_target("after", text, &format!(">= {GAIN_MIN} times"), gain >= GAIN_MIN);
+    Ok(())
+}
+
+/// Uses a new cluster, because a node that its quota has paused regains leaderships only slowly.
+fn before_and_after(run: &Run) -> Result<(f64, f64)> {
     let cluster = Cluster::ringkv(&run.session.config, &["--nodes", "6", "--partitions", "64"])?;
     let document: RingDocument = serde_json::from_value(cluster.admin_get("/v1/ring")?)?;
     let (ring, all) =
@@ -37,17 +46,9 @@ pub fn run(run: &mut Run) -> Result<()> {
     let hot: Vec<_> = hot.map(|it| vec![it]).collect();
     let load = Load { keys: hot.len() as u64, key_sets: Some(hot.into()), ..all };
     run.session.preload(&cluster, &load)?;
-    let mut rates = Vec::new();
-    for _ in 0..run.rounds() {
-        let before = gets_per_second(run, &cluster, &load)?;
-        cluster.kvctl(&["rebalance", "--by", "requests", "--now", "--yes", "--end-grace"])?;
-        rates.push((before, gets_per_second(run, &cluster, &load)?));
-        cluster.kvctl(&["migrate", "rollback", "--yes"])?;
-    }
-    run.record("before", median(rates.iter().map(|it| it.0), 0, "gets/s").1);
-    let (gain, text) = median(rates.iter().map(|it| it.1 / it.0), 2, "times");
-    run.record_with_target("after", text, &format!(">= {GAIN_MIN} times"), gain >= GAIN_MIN);
-    Ok(())
+    let before = gets_per_second(run, &cluster, &load)?;
+    cluster.kvctl(&["rebalance", "--by", "requests", "--now", "--yes"])?;
+    Ok((before, gets_per_second(run, &cluster, &load)?))
 }
 
 fn gets_per_second(run: &Run, cluster: &Cluster, load: &Load) -> Result<f64> {
