@@ -127,6 +127,16 @@ impl Item {
         Self { position: self.position, bytes: Bytes::copy_from_slice(&self.bytes) }
     }
 
+    /// Like [`Item::detached`], with one buffer for all items.
+    #[must_use]
+    pub fn compacted(items: &[Self]) -> Vec<Self> {
+        let mut all = Bytes::from(items.iter().map(Self::as_bytes).collect::<Vec<_>>().concat());
+        items
+            .iter()
+            .map(|it| Self { position: it.position, bytes: all.split_to(it.bytes.len()) })
+            .collect()
+    }
+
     /// Returns the encoded item.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {

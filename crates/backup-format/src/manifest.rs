@@ -100,6 +100,9 @@ pub struct PartitionPoint {
     /// Whether the data may be stale, because the node could not be confirmed to be up to date.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_be_old: bool,
+    /// Set if the partition was recording its changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
 }
 
 /// Why a manifest file is invalid.

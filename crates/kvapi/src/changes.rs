@@ -25,6 +25,9 @@ pub struct ChangesRequest {
     /// The partitions to read.
     #[schema(max_items = 256)]
     pub partitions: Vec<PartitionCursor>,
+    /// Return no records.
+    #[serde(default)]
+    pub status_only: bool,
 }
 
 /// Where the changes of a partition start.
@@ -83,6 +86,6 @@ impl ChangesRequest {
     ) -> Self {
         let partitions =
             cursors.into_iter().map(|(partition, cursor)| PartitionCursor { partition, cursor });
-        Self { cut: cut.map(str::to_owned), partitions: partitions.collect() }
+        Self { cut: cut.map(str::to_owned), partitions: partitions.collect(), status_only: false }
     }
 }

@@ -115,6 +115,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
             clock_ms,
             node,
             may_be_old,
+            cursor: None,
         });
     }
     manifest.may_split_transactions = needs_cut && !is_whole;

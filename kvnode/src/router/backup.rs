@@ -14,8 +14,11 @@ use backup_format::ContentDigest;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, TryStreamExt};
 use kvcore::group::LOCK_WAIT_MAX;
+use kvcore::log_summary::AppliedLog;
 use kvcore::partition::transaction::CutId;
-use kvcore::partition::{ClockOffset, Command, PartitionState, Record, RestoredRecord};
+use kvcore::partition::{
+    ChangeCursor, ClockOffset, Command, PartitionState, Record, RestoredRecord,
+};
 use kvcore::{Generation, GroupId, LogIndex, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
@@ -124,7 +127,9 @@ impl Router {
             false => reader.start(None).map_err(|error| unreadable(error.to_string()))?,
         }
         let (index, needs_cut) = (progress.applied.index, transactions.needs_cut);
-        Ok(Contents { index, version, clock_ms, needs_cut, chunks: receiver })
+        let log = AppliedLog { last: progress.applied, term_ranges: record.term_ranges };
+        let cursor = ChangeCursor::at(&progress.state, &log);
+        Ok(Contents { cursor, index, version, clock_ms, needs_cut, chunks: receiver })
     }
 
     /// Returns the read point at which the local replica is at a cut.

@@ -46,7 +46,7 @@ impl Router {
     /// Streams the response that [`kvapi::changes`] describes.
     pub async fn changes(
         &self,
-        WantedChanges { cut, cursors }: WantedChanges,
+        WantedChanges { cut, is_status_only, cursors }: WantedChanges,
         deadline: Instant,
     ) -> Result<mpsc::Receiver<Bytes>, RequestError> {
         let permit =
@@ -73,6 +73,7 @@ impl Router {
         tokio::spawn(forward(unsent, sender, lease));
         let mut reader = Reader {
             store: self.store.clone(),
+            is_status_only,
             chunks,
             chunk: BytesMut::new(),
             sent_at: Instant::now(),
@@ -130,6 +131,7 @@ impl Router {
 /// Its methods return `None` if the response must end, because the client has gone or the store is unreadable.
 struct Reader {
     store: LocalStore,
+    is_status_only: bool,
     chunks: mpsc::Sender<Bytes>,
     chunk: BytesMut,
     sent_at: Instant,
@@ -164,7 +166,7 @@ impl Reader {
         if let (ChangesStatus::Complete, Ok(replica), Some(cursor)) = (head.status, replica, cursor)
         {
             let mut after = cursor.version;
-            while after < replica.state.version {
+            while after < replica.state.version && !self.is_status_only {
                 let (keys, bytes) = self.checked(partition, replica.next_keys(&mut after))?;
                 let _memory = self.store.core.memory().pool(Purpose::Scans).charge(bytes);
                 keys.iter().try_for_each(|key| self.send_record(&replica, key, &mut digest))?;

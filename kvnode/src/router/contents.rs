@@ -46,6 +46,7 @@ pub struct Contents {
     pub clock_ms: u64,
     /// Whether transactions that span partitions have written to this partition.
     pub needs_cut: bool,
+    pub cursor: Option<ChangeCursor>,
     /// The records in the `backup` encoding. The stream ends with their digest, unless the read
     /// failed.
     pub chunks: Receiver<Bytes>,
@@ -55,5 +56,6 @@ pub struct Contents {
 #[derive(Clone, Debug)]
 pub struct WantedChanges {
     pub cut: Option<CutId>,
+    pub is_status_only: bool,
     pub cursors: BTreeMap<PartitionId, Option<ChangeCursor>>,
 }

@@ -20,6 +20,7 @@ const EXTENT_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub struct Overlay {
     memory_bytes: usize,
+    extent_bytes: usize,
     directory: PathBuf,
     file: Option<File>,
     file_bytes: u64,
@@ -57,6 +58,7 @@ impl Overlay {
     /// The buffers, the remembered keys and each merge take up to `memory_bytes`.
     pub fn new(
         base_versions: impl IntoIterator<Item = u64>,
+        partitions_used: usize,
         memory_bytes: usize,
         directory: PathBuf,
     ) -> Self {
@@ -67,6 +69,7 @@ impl Overlay {
         Self {
             memory_bytes,
             directory,
+            extent_bytes: (memory_bytes / partitions_used.max(1)).min(EXTENT_BYTES_MAX),
             file: None,
             file_bytes: 0,
             partitions,
@@ -89,11 +92,24 @@ impl Overlay {
         is_image: bool,
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> io::Result<()> {
-        let extent_bytes = (self.memory_bytes / self.partitions.len()).min(EXTENT_BYTES_MAX);
+        let extent_bytes = if is_image { EXTENT_BYTES_MAX } else { self.extent_bytes };
         let spool = match self.partitions.get_mut(run.partition as usize) {
             Some(Partition { image: Some(image), .. }) if is_image => image,
             Some(Partition { floor, changes, .. }) if !is_image && run.version > *floor => changes,
             Some(_) | None => return Ok(()),
+        };
+        let mut flush = |spool: &mut Spool| {
+            let (bytes, file) = (
+                std::mem::take(&mut spool.buffer),
+                match &mut self.file {
+                    Some(file) => file,
+                    none => none.insert(tempfile::tempfile_in(&self.directory)?),
+                },
+            );
+            file.write_all(&bytes)?;
+            spool.extents.push((self.file_bytes, bytes.len()));
+            self.file_bytes += bytes.len() as u64;
+            io::Result::Ok(())
         };
         for item in run.items().map_err(io::Error::other)? {
             let key = item.key();
@@ -107,19 +123,10 @@ impl Overlay {
             }
             spool.buffer.extend_from_slice(item.as_bytes());
             if spool.buffer.len() > extent_bytes {
-                let (bytes, file) = (
-                    std::mem::take(&mut spool.buffer),
-                    match &mut self.file {
-                        Some(file) => file,
-                        none => none.insert(tempfile::tempfile_in(&self.directory)?),
-                    },
-                );
-                file.write_all(&bytes)?;
-                spool.extents.push((self.file_bytes, bytes.len()));
-                self.file_bytes += bytes.len() as u64;
+                flush(spool)?;
             }
         }
-        Ok(())
+        if spool.buffer.len() > self.extent_bytes { flush(spool) } else { Ok(()) }
     }
 
     /// Sorts the changes of a partition.

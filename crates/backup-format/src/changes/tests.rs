@@ -55,7 +55,7 @@ proptest! {
         (since, delay) in ((0..8_usize).prop_map(|it| it * 10), 0..30_usize),
         memory_bytes in 1..3000_usize,
     ) {
-        let mut overlay = Overlay::new(base.iter().map(|it| *it as u64), memory_bytes, std::env::temp_dir());
+        let mut overlay = Overlay::new(base.iter().map(|it| *it as u64), PARTITIONS, memory_bytes, std::env::temp_dir());
         let image = Image { partition: 0, version: (since + delay) as u64, since: since as u64, parts: Vec::new() };
         for version in (1..=10).rev().map(|it| it * 10) {
             if version == since + 30 && overlay.begin_image(&image) {

@@ -20,6 +20,8 @@ const HEAD_BYTES_MAX: usize = 4 << 10;
 pub struct Contents {
     /// The point in time at which the partition was read.
     pub head: PartitionHead,
+    /// The cursor for the later [changes](crate::changes), if the partition records them.
+    pub cursor: Option<String>,
     /// The response's `KV-Cut` header.
     cut: Option<HeaderValue>,
     first: Option<Bytes>,
@@ -102,9 +104,11 @@ impl Client {
             node: node.clone(),
             reason: error.to_string(),
         })?;
+        let fields: serde_json::Value = serde_json::from_slice(&line[..end]).unwrap_or_default();
+        let cursor = fields["cursor"].as_str().map(str::to_owned);
         line.advance(end + 1);
         let first = Some(line.freeze());
-        Ok(Contents { head, cut, first, body })
+        Ok(Contents { head, cursor, cut, first, body })
     }
 
     /// Requests [changes](crate::changes) from the node at this address.

@@ -42,7 +42,8 @@ const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
 /// Read a consistent snapshot of a partition from this node's replica.
 ///
-/// The first line is a `PartitionHead`. The records follow in the backup format, then their count and digest. Requires
+/// The first line is a `PartitionHead`, with a `cursor` if the partition records its changes.
+/// The records follow in the backup format, then their count and digest. Requires
 /// read access to all keys.
 #[utoipa::path(
     get,
@@ -85,9 +86,11 @@ pub async fn contents(
         version: contents.version.get(),
         clock_ms: contents.clock_ms,
     };
-    let mut line =
-        serde_json::to_vec(&head).expect("a partition head has only strings and numbers");
-    line.push(b'\n');
+    let mut head = serde_json::json!(head);
+    if let Some(cursor) = contents.cursor {
+        head["cursor"] = cursor.to_string().into();
+    }
+    let line = format!("{head}\n");
     let cut_header = match cut {
         CutChoice::Cut(_) => headers.get(KV_CUT).cloned(),
         CutChoice::NoCut | CutChoice::Unspecified => {

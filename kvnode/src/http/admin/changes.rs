@@ -44,8 +44,11 @@ pub async fn read_changes(
         return Err(malformed(&format!("`partitions` must have at most {PARTITIONS_MAX} entries")));
     }
     let cut = request.cut.map(|it| CutId::parse(&it).ok_or("`cut` must be the ID of a cut"));
-    let mut wanted =
-        WantedChanges { cut: cut.transpose().map_err(malformed)?, cursors: BTreeMap::new() };
+    let mut wanted = WantedChanges {
+        cut: cut.transpose().map_err(malformed)?,
+        is_status_only: request.status_only,
+        cursors: BTreeMap::new(),
+    };
     for PartitionCursor { partition, cursor, .. } in request.partitions {
         let partition = PartitionId::new(partition);
         require_partition(&view, partition)?;

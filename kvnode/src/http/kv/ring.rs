@@ -133,8 +133,15 @@ pub async fn ring(
         true => ring_response(rendered.epoch, CONTENT_TYPE_DEFAULT, rendered.canonical.clone()),
         false => ring_response(rendered.epoch, "application/json", rendered.json.clone()),
     };
-    response.headers_mut().insert(KV_TIME_MS, decimal(service.clock_ms()));
+    response.headers_mut().insert(KV_TIME_MS, decimal(precise_time_ms(service.clock_ms())));
     Ok(response)
+}
+
+/// The cluster time is estimated from heartbeats, so delays blur it. If the local clock agrees with it, that is more precise.
+fn precise_time_ms(cluster_ms: u64) -> u64 {
+    const DIFFERENCE_MS_MAX: u64 = 250;
+    let local_ms = crate::runtime::clock::wall_ms();
+    if local_ms.abs_diff(cluster_ms) <= DIFFERENCE_MS_MAX { local_ms } else { cluster_ms }
 }
 
 /// Responds with the ring of `epoch`: the current ring, or a ring that a plan retains for rollback.

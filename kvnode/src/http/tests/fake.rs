@@ -471,7 +471,7 @@ impl AdminService for FakeNode {
             sender.try_send(piece.freeze()).unwrap();
             let PartitionState { version, clock_ms, .. } = store.state;
             let needs_cut = store.state.transactions.needs_cut;
-            Ok(Contents { index: LogIndex(7), version, clock_ms, needs_cut, chunks })
+            Ok(Contents { cursor: None, index: LogIndex(7), version, clock_ms, needs_cut, chunks })
         })
     }
 
