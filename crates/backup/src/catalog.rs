@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use backup_format::Manifest;
+use backup_format::changes::{Base, PartitionProgress, Point};
 use backup_format::layout::{MANIFESTS, cluster_in, manifest_path};
 use kvapi::ErrorKind;
-use kvapi::moment::utc;
+use kvapi::moment::{utc, utc_millis};
 
 use crate::Error;
+use crate::chain::Chain;
 use crate::health::State;
 use crate::target::{Target, TargetFile};
 use crate::tasks::run_blocking;
@@ -23,6 +25,17 @@ pub struct Backup {
     pub(crate) target: Target,
     pub name: String,
     pub manifest: Arc<Manifest>,
+    /// Set if the backup is continued to a later time.
+    pub changes: Option<Arc<RecoveryPoint>>,
+}
+
+/// The changes that continue a backup.
+#[derive(Debug)]
+pub struct RecoveryPoint {
+    pub point: Point,
+    pub(crate) chain: Chain,
+    pub(crate) base: Base,
+    pub(crate) progress: Vec<PartitionProgress>,
 }
 
 impl Backup {
@@ -35,8 +48,46 @@ impl Backup {
                 Error::other(message)
                     .with_hint("specify an older backup; `kvctl backup ls` lists them")
             })?;
-        Ok(Self { target: target.clone(), name, manifest })
+        Ok(Self { target: target.clone(), name, manifest, changes: None })
     }
+
+    /// Returns the name, followed by ` at TIME` for a recovery point.
+    pub fn label(&self) -> String {
+        let time = self.changes.as_ref().map(|it| format!(" at {}", utc_millis(it.point.ended_ms)));
+        self.name.clone() + &time.unwrap_or_default()
+    }
+
+    /// Returns two times. The data has every write that was acknowledged before the first, and none sent after the second.
+    pub fn times_ms(&self) -> (u64, u64) {
+        self.changes.as_ref().map_or((self.manifest.began_ms, ended_ms(&self.manifest)), |it| {
+            (it.point.began_ms, it.point.ended_ms)
+        })
+    }
+
+    /// Returns the partitions that may lack acknowledged writes.
+    pub fn stale_partitions(&self) -> Vec<u32> {
+        self.changes.as_ref().map_or_else(
+            || self.manifest.stale_partitions(),
+            |it| it.point.stale_partitions.clone(),
+        )
+    }
+
+    /// Returns the last version of each partition that is not missing.
+    pub(crate) fn versions(&self) -> Vec<u64> {
+        match &self.changes {
+            Some(changes) => changes.progress.iter().map(|it| it.version).collect(),
+            None => self.manifest.partitions.iter().map(|it| it.version).collect(),
+        }
+    }
+}
+
+/// Returns a time after which a backup has no writes. The clock of its `kvctl` may have been behind the partitions.
+pub fn ended_ms(manifest: &Manifest) -> u64 {
+    manifest.partitions.iter().map(|it| it.clock_ms).fold(manifest.ended_ms, u64::max)
+}
+
+pub async fn exists(target: &Target, name: &str) -> Result<bool, Error> {
+    Ok(target.modified_ms(&manifest_path(name)).await?.is_some())
 }
 
 /// Returns the manifest files, oldest first, with the names of their backups.
@@ -115,7 +166,7 @@ pub async fn load(
 }
 
 /// Returns whether a backup's name refers to the cluster with this ID.
-fn is_of_cluster(name: &str, cluster: &str) -> bool {
+pub fn is_of_cluster(name: &str, cluster: &str) -> bool {
     cluster_in(name).is_some_and(|it| cluster.starts_with(it))
 }
 
@@ -151,7 +202,7 @@ pub async fn best_backup(target: &Target, cluster: &str) -> Result<Option<Backup
     let mut fallback = None;
     for file in if own.is_empty() { others } else { own }.into_iter().rev() {
         let Some(Ok(manifest)) = load(target, &file.name).await? else { continue };
-        let backup = Backup { target: target.clone(), name: file.name, manifest };
+        let backup = Backup { target: target.clone(), name: file.name, manifest, changes: None };
         if State::if_intact(&backup.manifest) == State::Complete {
             return Ok(Some(backup));
         }

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Once, OnceLock};
 
-use backup_format::layout::manifest_path;
 use bytes::Bytes;
 use kvapi::moment::RemoteClock;
 use serde::Serialize;
@@ -27,6 +26,8 @@ const RESUME_WINDOW_MS: u64 = 7 * 24 * 3600 * 1000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Protection {
+    /// Retained recovery points build on it.
+    Base,
     UnfinishedRestore,
     /// An operator has run `backup keep`.
     Kept,
@@ -91,7 +92,7 @@ impl Reader {
         };
         while let Some((path, _)) =
             locks(&self.target).await?.into_iter().find(|(_, it)| is_deleting(it))
-            && self.target.modified_ms(&manifest_path(name)).await?.is_some()
+            && catalog::exists(&self.target, name).await?
         {
             if backoff.failures() == 0 {
                 self.observer.note(&format!("waiting: a prune may delete {name}; if that prune was killed, delete its lock {}", self.target.path(&path)));
@@ -104,6 +105,11 @@ impl Reader {
     /// Returns the target's time, unless the target is read-only.
     pub(crate) fn now_ms(&self) -> Option<u64> {
         self.clock.get().map(|it| it.now_ms())
+    }
+
+    /// Reads the target's clock, unless the target is read-only. Call this before a backup is opened.
+    pub async fn read_clock(&self) -> Option<RemoteClock> {
+        self.lock.write(None).await.ok()
     }
 
     pub async fn close(&self) {
@@ -119,6 +125,7 @@ impl Protection {
                 "its restore is unfinished; `kvctl backup keep --remove` releases it"
             }
             Self::Kept => "it is marked with `kvctl backup keep`",
+            Self::Base => "recovery points build on it",
             Self::InUse => "it is being read",
         }
     }

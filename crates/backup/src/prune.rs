@@ -1,4 +1,4 @@
-//! Deletes old backups, and the chunks that no remaining backup references.
+//! Deletes old backups and change files, and the chunks that no remaining backup references.
 //!
 //! Manifests are deleted first, so that no backup is left without its chunks. Only files with ringkv's names are deleted.
 
@@ -14,6 +14,8 @@ use futures_util::TryStreamExt;
 use serde::Serialize;
 
 use crate::catalog::{Backup, manifests};
+use crate::chain::Chain;
+use crate::changes::retention::ChainPrune;
 use crate::create::job::files::delete_old_jobs;
 use crate::damage::unmark;
 use crate::error::TargetFault;
@@ -60,6 +62,9 @@ pub struct Pruned {
     pub chunks: u64,
     /// Total size of those chunks.
     pub bytes: u64,
+    /// Number and total size of the change files that no retained recovery point needs.
+    pub change_files: u64,
+    pub change_bytes: u64,
 }
 
 /// A prune that has chosen the backups to keep.
@@ -69,6 +74,7 @@ struct Prune<'a> {
     now_ms: u64,
     inventory: Inventory,
     entries: Vec<Entry>,
+    chains: Vec<ChainPrune>,
     outcome: Pruned,
 }
 
@@ -142,6 +148,7 @@ async fn run_locked(
     delete_old_jobs(target, clock.now_ms()).await?;
     let mut prune = Prune::plan(target, options, Some(clock.now_ms())).await?;
     prune.delete_manifests(lock).await?;
+    prune.delete_change_files(lock).await?;
     prune.delete_chunks(lock, observer).await?;
     prune.record_verdicts().await?;
     Ok(prune.outcome)
@@ -169,8 +176,24 @@ impl<'a> Prune<'a> {
                 state_if_intact: State::if_intact(manifest),
             });
         }
-        let protected = protected(target, now_ms).await?;
-        let mut prune = Self { target, now_ms, inventory, entries, outcome: Pruned::default() };
+        let (mut protected, mut chains) = (protected(target, now_ms).await?, Vec::new());
+        for chain in Chain::all(target).await? {
+            let complete = by_cluster
+                .get(&chain.cluster)
+                .into_iter()
+                .flatten()
+                .filter(|it| it.state == State::Complete);
+            let newest_ms = complete.map(|it| it.times_ms[1]).max().unwrap_or(0);
+            let mut chain =
+                ChainPrune::plan(&chain, newest_ms, options.retention.within_ms).await?;
+            for name in chain.bases(true) {
+                protected.entry(name).or_insert(Protection::Base);
+            }
+            chain.keep_if(|it| protected.contains_key(it));
+            chains.push(chain);
+        }
+        let mut prune =
+            Self { target, now_ms, inventory, entries, chains, outcome: Pruned::default() };
         for backups in by_cluster.values() {
             let retained = retained(options.retention, backups);
             for Candidate { name, state, .. } in backups {
@@ -188,7 +211,32 @@ impl<'a> Prune<'a> {
             }
         }
         (prune.outcome.chunks, prune.outcome.bytes) = prune.inventory.unneeded();
+        if options.retention.within_ms == 0 {
+            prune
+                .chains
+                .iter_mut()
+                .for_each(|chain| chain.keep_if(|it| prune.outcome.kept.contains(it)));
+        }
+        prune.count_change_files();
         Ok(prune)
+    }
+
+    /// Counts the change files to delete, and returns their paths.
+    fn count_change_files(&mut self) -> Vec<String> {
+        let (paths, sizes): (Vec<_>, Vec<u64>) =
+            self.chains.iter().flat_map(ChainPrune::unneeded).unzip();
+        (self.outcome.change_files, self.outcome.change_bytes) =
+            (paths.len() as u64, sizes.iter().sum());
+        paths
+    }
+
+    async fn delete_change_files(&mut self, lock: &Lock) -> Result<(), Error> {
+        let marks: Vec<_> = self.chains.iter().flat_map(ChainPrune::unneeded_marks).collect();
+        for batch in self.count_change_files().chunks(DELETES_MAX).chain(marks.chunks(DELETES_MAX))
+        {
+            lock.delete_while_held(batch.to_vec()).await?;
+        }
+        Ok(())
     }
 
     async fn keep(&mut self, name: &str, protection: Option<&Protection>) -> Result<(), Error> {
@@ -207,8 +255,13 @@ impl<'a> Prune<'a> {
 
     /// See [`crate::pins`] for the race with readers.
     async fn delete_manifests(&mut self, lock: &Lock) -> Result<(), Error> {
-        lock.announce(self.outcome.deleted.clone()).await?;
+        let bases = self.chains.iter().flat_map(|it| it.bases(false));
+        lock.announce(self.outcome.deleted.iter().cloned().chain(bases).collect()).await?;
         let pins = protected(self.target, self.now_ms).await?;
+        for chain in &mut self.chains {
+            chain.keep_if(|it| pins.contains_key(it));
+            chain.mark().await?;
+        }
         let pinned: Vec<_> =
             self.outcome.deleted.extract_if(.., |it| pins.contains_key(it)).collect();
         lock.delete_while_held(self.outcome.deleted.iter().map(|it| manifest_path(it)).collect())

@@ -24,15 +24,15 @@ pub type Ranges<T> = BoxStream<'static, Result<Result<T, Loss>, Error>>;
 
 /// Returns all entries of a manifest.
 pub fn all_entries(target: &Target, manifest: &Arc<Manifest>) -> Ranges<RangeEntry> {
-    entries(target, manifest, 0..usize::MAX, Range::ALL)
+    entries(target, manifest, 0..usize::MAX, (Range::ALL, Range::ALL))
 }
 
-/// Returns the entries with these indexes that overlap `within`. Only their pages are read.
+/// Returns the entries with these indexes that overlap the positions from `first` to `last`. Only their pages are read.
 pub fn entries(
     target: &Target,
     manifest: &Arc<Manifest>,
     indexes: ops::Range<usize>,
-    within: Range,
+    (first, last): (Range, Range),
 ) -> Ranges<RangeEntry> {
     let mut offset = 0;
     let mut next_slice = |count: usize| {
@@ -42,8 +42,11 @@ pub fn entries(
         start..end
     };
     let pages = manifest.pages.iter().map(|page| (page.clone(), next_slice(page.count)));
-    let pages: Vec<_> =
-        pages.filter(|(page, slice)| !slice.is_empty() && page.may_overlap(within)).collect();
+    let pages: Vec<_> = pages
+        .filter(|(page, slice)| {
+            !slice.is_empty() && !page.last.precedes(first) && !last.precedes(page.first)
+        })
+        .collect();
     let (target, manifest) = (target.clone(), Arc::clone(manifest));
     let inline =
         next_slice(manifest.ranges.len()).map(move |index| Ok(Ok(manifest.ranges[index].clone())));
@@ -51,7 +54,7 @@ pub fn entries(
         .map(move |(page, slice)| spawned(page_slice(target.clone(), page, slice)));
     let paged =
         paged.buffered(PAGES_AHEAD).map_ok(|entries| stream::iter(entries).map(Ok)).try_flatten();
-    let is_outside = move |it: &RangeEntry| it.range.precedes(within) || within.precedes(it.range);
+    let is_outside = move |it: &RangeEntry| it.range.precedes(first) || last.precedes(it.range);
     paged
         .chain(stream::iter(inline))
         .try_filter(move |it| std::future::ready(!it.as_ref().is_ok_and(is_outside)))

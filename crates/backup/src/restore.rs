@@ -13,7 +13,7 @@ mod marker;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backup_format::{Content, ContentDigest, Item, Manifest};
+use backup_format::{Content, ContentDigest, Item};
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
 use kvapi::claim::{Claim, RESTORE_KEY as MARKER};
@@ -21,15 +21,16 @@ use kvapi::{Client, Precondition};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::catalog::Backup;
+use super::contents::Contents;
 use super::pins::restore_pin;
 use super::source::Source;
 use super::tasks::spawned;
-use crate::{Error, Observer, Part};
+use crate::{Error, Keys, Observer, Part, Selection};
 
 pub use checks::require_empty;
-use expected::Horizons;
-use lane::Loader;
+use expected::{Expected, Horizons};
 pub use lane::encode_records;
+use lane::{Advance, Loader};
 use marker::{Ownership, Progress, Stored};
 
 /// How many more versions a partition may issue while it is mirrored.
@@ -81,6 +82,11 @@ pub async fn reject_unfinished_restore(client: &Client) -> Result<(), Error> {
     Err(marker::unfinished(&stored.marker).with_hint(hint))
 }
 
+/// Returns the [label](Backup::label) of the backup whose restore into the cluster is unfinished.
+pub async fn unfinished_restore(client: &Client) -> Result<Option<String>, Error> {
+    Ok(marker::read(client).await?.map(|it| it.marker.backup))
+}
+
 /// Restores a backup into an empty cluster, or resumes an interrupted restore.
 pub async fn restore(
     source: &Source,
@@ -108,13 +114,17 @@ async fn restore_part(
                 .await;
         }
         Some(stored)
-            if stored.marker.backup == backup.name && stored.marker.progress.parts.is_empty() =>
+            if stored.marker.backup == backup.label()
+                && stored.marker.progress.parts.is_empty() =>
         {
             observer
                 .note("another version of kvctl has begun this restore, so all parts start over");
         }
         Some(_) => {}
     }
+    // Damaged change files must be found while the cluster is still empty.
+    let selection = Selection { backup, keys: &Keys::Prefix(Bytes::new()), part, skip_damaged };
+    let contents = Contents::open(selection, observer.as_ref()).await?;
     // Consecutive ranges belong to the same partition, and so to the same few nodes. If all nodes
     // have every partition, that order is best, because it needs the fewest compactions.
     let (nodes, clock) = (source.nodes(), client.clock().await?);
@@ -123,7 +133,7 @@ async fn restore_part(
         if nodes <= source.replicas() { 1 } else { part.concurrency(nodes).min(concurrency) };
     let fresh = Progress::new(clock.now_ms(), part.count, lanes);
     let (mut stored, ownership, is_resumed) =
-        marker::begin(client, &backup.name, part, &fresh).await?;
+        marker::begin(client, &backup.label(), part, &fresh).await?;
     // The caller has already warned of a read-only target.
     let pin = restore_pin(&backup.name, client.pinned().map_or(0, |it| it.cluster));
     let _ = backup.target.write(&pin, Bytes::new()).await;
@@ -136,8 +146,13 @@ async fn restore_part(
         clock,
         partitions,
         backup: backup.clone(),
+        contents,
         skip_damaged,
-        above: version_floor(&backup.manifest, clock.now_ms()),
+        above: version_floor(
+            backup.versions().into_iter().fold(backup.manifest.version, u64::max),
+            backup.times_ms().0,
+            clock.now_ms(),
+        ),
         horizons: Horizons::after(stored.marker.progress.began_ms),
         temp_bytes_max: temp_bytes / (2 * lanes as u64),
         concurrency: concurrency.div_ceil(lanes),
@@ -170,10 +185,7 @@ async fn store_part(
     loader: &Arc<Loader>,
 ) -> Result<Stored, Error> {
     loader.client.restore(loader.above, encode_records(&[])).await?;
-    let (own, lanes) = (
-        part.of(loader.backup.manifest.range_count()),
-        &stored.marker.progress.parts[part.index].lanes,
-    );
+    let (own, lanes) = (&loader.contents.units, &stored.marker.progress.parts[part.index].lanes);
     let (progress, mut done) =
         (loader.observer.start(own.len(), "ranges restored"), lanes.iter().sum());
     let (sender, mut advances) = mpsc::channel(lanes.len().max(1));
@@ -209,19 +221,23 @@ async fn store_part(
         let _ = ownership.checkpoint(client, &unsaved, false).await;
     }
     ended?;
+    unsaved.push(Advance {
+        expected: Expected::lost(loader.contents.records_lost),
+        ..Advance::default()
+    });
     ownership.checkpoint(client, &unsaved, true).await
 }
 
 /// Returns a version above all versions that the backed-up cluster and earlier restores of it have
 /// issued: the time in microseconds. No partition issues a million versions per second, so versions
 /// fall behind the clock.
-fn version_floor(manifest: &Manifest, now_ms: u64) -> u64 {
+fn version_floor(version: u64, began_ms: u64, now_ms: u64) -> u64 {
     match now_ms.saturating_mul(1000) {
-        now if now > manifest.version => now,
+        now if now > version => now,
         // The clock is wrong, or the backup is of a recently mirrored cluster.
         _ => {
-            let age = now_ms.saturating_sub(manifest.began_ms).saturating_mul(1000);
-            manifest.version.saturating_add(VERSION_HEADROOM).saturating_add(age)
+            let age = now_ms.saturating_sub(began_ms).saturating_mul(1000);
+            version.saturating_add(VERSION_HEADROOM).saturating_add(age)
         }
     }
 }
@@ -254,7 +270,10 @@ async fn compare(
     };
     let (expected, records) =
         (&marker.marker.progress.expected, loader.backup.manifest.content.records);
-    if expected.records_read != records && expected.records_lost == 0 {
+    if expected.records_read != records
+        && expected.records_lost == 0
+        && loader.backup.changes.is_none()
+    {
         let message = format!(
             "the restore has read only {} of the backup's {records} records",
             expected.records_read
@@ -290,10 +309,8 @@ mod tests {
     fn each_restore_starts_above_the_versions_of_the_previous_restore() {
         let began_ms = 1_800_000_000_000;
         for version in [7, began_ms * 1000 + VERSION_HEADROOM] {
-            let mut manifest = Manifest::new("c".to_owned(), began_ms);
-            manifest.version = version;
             let [first, second] =
-                [1000, 2000].map(|later| version_floor(&manifest, began_ms + later));
+                [1000, 2000].map(|later| version_floor(version, began_ms, began_ms + later));
             assert!(first > version + 999_999 && second > first + 999_999, "{first} {second}");
             assert!(second < 1 << 53, "JavaScript clients would round it");
         }

@@ -7,6 +7,7 @@ use kvapi::claim::is_marker;
 use kvapi::words;
 
 use crate::catalog::Backup;
+use crate::contents::{Contents, Piece};
 use crate::{Error, Observer, Part, ranges};
 
 #[derive(Clone, Debug)]
@@ -26,6 +27,14 @@ pub struct Selection<'a> {
 }
 
 impl Keys {
+    /// Returns a range that has all of the keys.
+    pub(crate) fn range(&self) -> Range {
+        match self {
+            Self::Prefix(prefix) => Range::of_prefix(prefix),
+            Self::One(key) => Range::of_key(key),
+        }
+    }
+
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         !is_marker(key)
             && match self {
@@ -43,14 +52,7 @@ impl Selection<'_> {
         observer: &dyn Observer,
         mut take: impl AsyncFnMut(Vec<Item>) -> Result<(), E>,
     ) -> Result<u64, E> {
-        let Backup { target, manifest, .. } = self.backup;
-        let (indexes, within) = (
-            self.part.of(manifest.range_count()),
-            match self.keys {
-                Keys::Prefix(prefix) => Range::of_prefix(prefix),
-                Keys::One(key) => Range::of_key(key),
-            },
-        );
+        let (manifest, within) = (&self.backup.manifest, self.keys.range());
         if within == Range::ALL
             && self.part == Part::WHOLE
             && matches!(self.keys, Keys::Prefix(it) if !it.is_empty())
@@ -60,19 +62,17 @@ impl Selection<'_> {
                 words::bytes(manifest.content.bytes)
             ));
         }
-        let progress = (within == Range::ALL).then(|| observer.start(indexes.len(), "ranges read"));
-        let mut ranges = ranges::with_records(
-            target,
-            ranges::entries(target, manifest, indexes, within),
-            ranges::local_concurrency(),
-        );
-        let (mut done, mut lost) = (0, 0);
+        let contents = Contents::open(self, observer).await?;
+        let progress =
+            (within == Range::ALL).then(|| observer.start(contents.units.len(), "ranges read"));
+        let mut ranges = contents.read(contents.units.clone(), ranges::local_concurrency());
+        let (mut done, mut lost) = (0, contents.records_lost);
         while let Some(range) = ranges.try_next().await? {
             match range {
-                Ok((_, mut records)) => {
+                Ok(Piece { mut records, ends_unit, .. }) => {
                     records.retain(|it| self.keys.contains(it.key()));
                     take(records).await?;
-                    done += 1;
+                    done += usize::from(ends_unit);
                 }
                 Err(loss) if self.skip_damaged => {
                     observer.note(&format!("skipped: {}", loss.damage));

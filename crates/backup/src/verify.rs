@@ -4,10 +4,13 @@ use std::collections::HashSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
+use backup_format::layout::CHANGES;
 use backup_format::{ChunkId, Manifest, RangeEntry};
 use futures_util::TryStreamExt;
 
 use crate::catalog::{load, manifests, not_found};
+use crate::chain::Chain;
+use crate::changes;
 use crate::damage::{Loss, Marks, mark, unmark};
 use crate::health::{Health, State, Verdict};
 use crate::pins::Reader;
@@ -42,7 +45,7 @@ struct Verifier<'a> {
     damaged: HashSet<ChunkId>,
 }
 
-/// Verifies the backup with this name, or all backups. `on_open` is called before each backup is read.
+/// Verifies the backup with this name, or all backups and change files. `on_open` is called before each backup is read.
 pub async fn verify(
     reader: &Reader,
     name: Option<&str>,
@@ -77,6 +80,18 @@ pub async fn verify(
         reader
             .observer
             .note(&format!("warning: other commands will not know these results: {error}"));
+    }
+    for chain in Chain::all(target).await?.iter().filter(|_| name.is_none()) {
+        let (name, findings) =
+            (format!("{CHANGES}/{}", chain.cluster), changes::verify::verify(reader, chain).await?);
+        let state = if findings.is_empty() { State::Complete } else { State::Damaged };
+        results.push(Verified {
+            name,
+            state,
+            findings,
+            is_denied: false,
+            health: Health::default(),
+        });
     }
     Ok(results)
 }

@@ -61,6 +61,10 @@ impl Expected {
         expected
     }
 
+    pub(super) fn lost(records_lost: u64) -> Self {
+        Self { records_lost, ..Self::default() }
+    }
+
     pub(super) fn merge(&mut self, other: &Self) {
         self.lasting.merge(&other.lasting);
         self.records_lost += other.records_lost;

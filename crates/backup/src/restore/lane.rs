@@ -2,7 +2,7 @@
 //!
 //! A backup is in hash order, which is random to RocksDB and makes compactions rewrite everything. So the ranges of one
 //! partition are first sorted by key, as a *batch*. The next batch is sorted while the previous one is sent. Progress is
-//! counted in ranges, so a resumed restore may use other batches.
+//! counted in [units](crate::contents), so a resumed restore may use other batches.
 
 use std::ops::Range;
 use std::path::Path;
@@ -17,6 +17,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::expected::{Expected, Horizons};
 use crate::catalog::Backup;
+use crate::contents::{Contents, Piece};
 use crate::source::{SORTED_BYTES_MAX, temp_read_error};
 use crate::tasks::{run_blocking, spawned};
 use crate::{Error, Observer, ranges};
@@ -34,6 +35,7 @@ pub(super) struct Loader {
     pub clock: RemoteClock,
     pub partitions: usize,
     pub backup: Backup,
+    pub contents: Contents,
     pub skip_damaged: bool,
     pub above: u64,
     pub horizons: Horizons,
@@ -57,6 +59,8 @@ pub(super) struct Advance {
 struct Batch {
     sorter: Sorter,
     advance: Advance,
+    /// The records of a unit that continues in the next piece. A resumed restore reads them again, so they do not count yet.
+    unfinished: Expected,
     bytes: u64,
     is_full: bool,
 }
@@ -105,29 +109,28 @@ impl Loader {
         indexes: Range<usize>,
         batches: mpsc::Sender<SortedBatch>,
     ) -> Result<(), Error> {
-        let Backup { target, manifest, .. } = &self.backup;
-        let entries = ranges::entries(target, manifest, indexes, backup_format::Range::ALL);
-        let mut ranges = ranges::with_records(target, entries, self.concurrency);
+        let (mut ranges, mut unfinished) =
+            (self.contents.read(indexes, self.concurrency), Expected::default());
         let mut next = ranges.try_next().await?;
         while next.is_some() {
             let Ok(slot) = batches.reserve().await else { break };
-            let (mut batch, mut partition) = (self.new_batch(lane), None);
+            let (mut batch, mut partition) = (self.new_batch(lane, unfinished), None);
             while let Some(range) = next.take_if(|range| match range {
-                Ok((entry, _)) => {
-                    let of_entry = entry.range.start().prefix(self.partitions.ilog2() as u8);
-                    !batch.is_full && *partition.get_or_insert(of_entry) == of_entry
+                Ok(piece) if piece.records.is_empty() => true,
+                Ok(piece) => {
+                    let of_piece = piece.start.partition(self.partitions);
+                    !batch.is_full && *partition.get_or_insert(of_piece) == of_piece
                 }
                 Err(_) => self.skip_damaged || batch.advance.ranges == 0,
             }) {
                 match range {
-                    Ok((_, records)) => {
+                    Ok(piece) => {
                         let this = Arc::clone(&self);
-                        batch = run_blocking(move || this.add(batch, records)).await?;
+                        batch = run_blocking(move || this.add(batch, piece)).await?;
                     }
                     Err(loss) if self.skip_damaged => {
                         self.observer.note(&format!("skipped: {}", loss.damage));
-                        batch.advance.ranges += loss.ranges;
-                        batch.advance.expected.records_lost += loss.records;
+                        batch.count(loss.ranges, &Expected::lost(loss.records));
                     }
                     Err(loss) => return Err(loss.into()),
                 }
@@ -136,31 +139,39 @@ impl Loader {
             let sorted =
                 run_blocking(move || batch.sorter.finish()).await?.map_err(temp_read_error)?;
             slot.send((sorted.peekable(), batch.advance));
+            unfinished = batch.unfinished;
         }
         Ok(())
     }
 
-    fn new_batch(&self, lane: usize) -> Batch {
+    fn new_batch(&self, lane: usize, unfinished: Expected) -> Batch {
         let memory_bytes =
             if self.temp_bytes_max < MEMORY_BYTES { usize::MAX } else { MEMORY_BYTES as usize };
         let sorter = Sorter::new(memory_bytes, std::env::temp_dir()).by_key(self.partitions);
-        Batch { sorter, advance: Advance { lane, ..Advance::default() }, bytes: 0, is_full: false }
+        Batch {
+            sorter,
+            advance: Advance { lane, ..Advance::default() },
+            unfinished,
+            bytes: 0,
+            is_full: false,
+        }
     }
 
-    /// Adds the unexpired records of a range. Without temporary space, batches are merely smaller.
-    fn add(&self, mut batch: Batch, mut records: Vec<Item>) -> Batch {
+    /// Adds the unexpired records of a piece. Without temporary space, batches are merely smaller.
+    fn add(&self, mut batch: Batch, Piece { mut records, ends_unit, .. }: Piece) -> Batch {
         let (count, now_ms) = (records.len(), self.clock.now_ms());
-        batch.advance.ranges += 1;
-        batch.advance.expected.merge(&Expected::of(&records, &self.horizons));
+        let mut expected = Expected::of(&records, &self.horizons);
         records.retain(|record| record.expires_at_ms().is_none_or(|at_ms| at_ms > now_ms));
-        batch.advance.expected.records_expired += (count - records.len()) as u64;
+        expected.records_expired = (count - records.len()) as u64;
+        batch.count(usize::from(ends_unit), &expected);
         if records.len() < count / 2 {
             records = records.iter().map(Item::detached).collect();
         }
         let bytes =
             records.iter().map(|it| (it.as_bytes().len() + size_of::<Item>()) as u64).sum::<u64>();
         batch.bytes += bytes;
-        batch.is_full = batch.sorter.extend(records).is_err()
+        batch.is_full = batch.is_full
+            || batch.sorter.extend(records).is_err()
             || batch.bytes + bytes > self.temp_bytes_max.max(MEMORY_BYTES);
         batch
     }
@@ -179,6 +190,16 @@ impl Loader {
                 ))
             }
             Err(error) => Err(error.into()),
+        }
+    }
+}
+
+impl Batch {
+    fn count(&mut self, finished_units: usize, expected: &Expected) {
+        self.unfinished.merge(expected);
+        if finished_units > 0 {
+            self.advance.ranges += finished_units;
+            self.advance.expected.merge(&std::mem::take(&mut self.unfinished));
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::{Error, Part};
 /// The value of the marker key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Marker {
-    /// Name of the backup.
+    /// The label of the backup.
     pub backup: String,
     /// Earlier releases require this count. It is 0 to make them start over, or absent to keep them out of a shared restore.
     #[serde(skip_serializing_if = "Option::is_none")]
