@@ -18,6 +18,9 @@ mod target;
 mod tasks;
 
 mod catalog;
+mod chain;
+mod changes;
+mod contents;
 mod damage;
 mod health;
 mod inventory;
@@ -27,6 +30,7 @@ mod pins;
 mod ranges;
 
 mod create;
+mod follow;
 mod list;
 mod mirror;
 mod prune;
@@ -38,10 +42,12 @@ mod verify;
 #[cfg(test)]
 mod tests;
 
-pub use catalog::Backup;
+pub use catalog::{Backup, RecoveryPoint};
+pub use changes::{Period, PeriodState, PointRequest, newest_point_ms, periods};
 pub use create::job::files::{UnfinishedJob, unfinished_jobs};
 pub use create::{Consistency, CreateOptions, Created, Finished, Job, create};
 pub use error::Error;
+pub use follow::{FollowOptions, Saved, follow};
 pub use health::{Health, State, Verdict};
 pub use list::{Entry, list};
 pub use lock::{LockInfo, LockKind, unfinished};
@@ -49,7 +55,7 @@ pub use mirror::{CutOver, Mirror, Side, Snapshots};
 pub use part::Part;
 pub use pins::{Protection, Reader, keep, unkeep};
 pub use prune::{PruneOptions, Pruned, prune};
-pub use restore::{RestoreOptions, Restored, restore};
+pub use restore::{RestoreOptions, Restored, restore, unfinished_restore};
 pub use select::{Keys, Selection};
 pub use source::{ReadOptions, Source};
 pub use target::{KeySlot, Target};

@@ -1,5 +1,6 @@
 //! Reads partitions from a cluster, each from any node that can serve it.
 
+mod changes;
 mod digests;
 mod failures;
 mod temp_space;
@@ -20,6 +21,7 @@ use tokio::time::sleep;
 
 use crate::{Error, Observer};
 
+pub(crate) use changes::{ChangeStream, Failures};
 pub(crate) use temp_space::{TempShare, TempSpace, temp_read_error, temp_write_error};
 
 use failures::{
@@ -46,6 +48,8 @@ pub struct Source {
     pub(crate) client: Client,
     pub(crate) options: ReadOptions,
     read_at: ReadAt,
+    /// Whether reads of changes only check their cursors.
+    is_status_only: bool,
     /// The partitions without a majority, set when the first read times out. Later reads of these
     /// partitions are stale reads without waiting.
     without_majority: Arc<OnceLock<Vec<PartitionId>>>,
@@ -110,6 +114,7 @@ impl Drop for ReadGuard<'_> {
 pub struct Fetched {
     /// The point in time at which the partition was read.
     pub head: PartitionHead,
+    pub cursor: Option<String>,
     /// Whether this was a stale read, which may lack acknowledged writes.
     pub may_be_old: bool,
     /// Whether the partition was read without a cut, although transactions have written to it.
@@ -123,6 +128,7 @@ pub struct Fetched {
 /// A complete response, whose records were collected in `taken`.
 struct Received<T> {
     head: PartitionHead,
+    cursor: Option<String>,
     digest: ContentDigest,
     taken: T,
     may_be_old: bool,
@@ -174,6 +180,7 @@ impl Source {
             client,
             options,
             read_at: ReadAt::Now,
+            is_status_only: false,
             without_majority: Arc::default(),
             unreachable: Arc::default(),
             reads: Arc::default(),
@@ -229,10 +236,10 @@ impl Source {
         };
         let params = self.params(partition);
         let sorter = || Sorter::new(SORTED_BYTES_MAX, temp_dir());
-        let Received { head, taken, may_be_old, needs_cut, digest } =
+        let Received { head, cursor, taken, may_be_old, needs_cut, digest } =
             self.read(params, sorter, take).await?;
         let records = taken.finish().map_err(temp_write_error)?;
-        Ok(Fetched { head, may_be_old, needs_cut, content: digest, records })
+        Ok(Fetched { head, cursor, may_be_old, needs_cut, content: digest, records })
     }
 
     async fn open(
@@ -398,9 +405,16 @@ impl Source {
                         take(&mut taken, item).map_err(temp_write_error)?;
                     }
                     Ok(Some(StreamElement::End(end))) if is_digest || end == digest => {
-                        let (needs_cut, head) = (contents.needs_cut(), contents.head);
-                        let received =
-                            Received { head, digest: end, taken, may_be_old: false, needs_cut };
+                        let (needs_cut, cursor, head) =
+                            (contents.needs_cut(), contents.cursor, contents.head);
+                        let received = Received {
+                            head,
+                            cursor,
+                            digest: end,
+                            taken,
+                            may_be_old: false,
+                            needs_cut,
+                        };
                         return Ok(Ok(received));
                     }
                     Ok(Some(StreamElement::End(_))) | Err(_) => {

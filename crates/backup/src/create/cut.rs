@@ -28,6 +28,7 @@ pub(crate) struct CutKeeper {
     consistency: Consistency,
     /// How long a failed cut is retried.
     timeout: Duration,
+    retries: bool,
     observer: Arc<dyn Observer>,
     /// Whether an earlier pass has shown that the backup needs a cut.
     is_required: bool,
@@ -52,9 +53,15 @@ impl CutKeeper {
             consistency,
             timeout: source.options.timeout,
             observer: Arc::clone(observer),
+            retries: true,
             is_required: false,
             current: None,
         }
+    }
+
+    /// Requests each cut only once.
+    pub(crate) fn without_retries(self) -> Self {
+        Self { retries: false, ..self }
     }
 
     /// Releases the current cut, and returns the state that the next pass reads. For an atomic
@@ -123,7 +130,10 @@ impl CutKeeper {
             let is_transient = code_of(&error) != Some(ProblemCode::DiskFull)
                 && (matches!(error, ClientError::Unexpected { .. })
                     || matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown));
-            if !is_transient || started.elapsed() + backoff.ceiling() >= self.timeout {
+            if !is_transient
+                || !self.retries
+                || started.elapsed() + backoff.ceiling() >= self.timeout
+            {
                 return Err(cut_error(error, request, is_transient));
             }
             sleep(backoff.next_delay()).await;

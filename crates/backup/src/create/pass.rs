@@ -148,7 +148,7 @@ impl Readers {
                 fetched => break (fetched?, space, permit),
             }
         };
-        let Fetched { head, may_be_old, needs_cut, content, records } = fetched;
+        let Fetched { head, cursor, may_be_old, needs_cut, content, records } = fetched;
         self.writer.choose_bases(&head.cluster).await?;
         let records = if content.bytes > self.writer.destination.sizes.range_bytes as u64
             && content.records > 1
@@ -164,6 +164,7 @@ impl Readers {
             clock_ms: head.clock_ms,
             node: head.node,
             may_be_old,
+            cursor,
         };
         Ok(Read { cluster: head.cluster, point, needs_cut, records })
     }

@@ -1,0 +1,151 @@
+//! Saves a cluster's changes as a recovery point in each interval.
+//!
+//! All state is in the newest change file. Creating the next file decides between several followers, and the others stand
+//! by. A follower holds no lock in the target, and the cluster keeps nothing for it but a bounded number of events.
+
+mod bases;
+mod draft;
+mod full_reads;
+mod schedule;
+mod session;
+mod standby;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use backup_format::changes::Point;
+use kvapi::ErrorKind;
+use retry::Backoff;
+use tokio::time::sleep;
+
+use crate::create::cut::CutKeeper;
+use crate::{Consistency, Error, Observer, Source, Target};
+use full_reads::FullReads;
+use session::{Session, Step};
+
+/// How many incomplete points a single run saves before it fails.
+const ONCE_ATTEMPTS_MAX: usize = 3;
+
+#[derive(Clone, Copy, Debug)]
+pub struct FollowOptions {
+    pub interval: Duration,
+    /// Take a new base backup when the current one is this old.
+    pub base_interval: Duration,
+    /// Make each point the cluster's state at one instant.
+    pub is_instant: bool,
+    /// Return after the first complete point.
+    pub is_once: bool,
+}
+
+/// A point that has been saved.
+#[derive(Debug)]
+pub struct Saved {
+    pub point: Point,
+    /// The number of records and tombstones that it adds.
+    pub records: u64,
+}
+
+/// What outlives a [`Session`], and must be released at the end.
+struct Follower<'a> {
+    source: Source,
+    target: &'a Target,
+    options: FollowOptions,
+    observer: &'a Arc<dyn Observer>,
+    cuts: CutKeeper,
+    full_reads: FullReads,
+    /// A new follower takes over immediately, because its predecessor has usually stopped.
+    was_displaced: bool,
+}
+
+/// Follows a cluster until `cancelled` completes, and then returns its output. Outages are reported and retried.
+pub async fn follow<T>(
+    source: Source,
+    (target, options): (&Target, FollowOptions),
+    observer: &Arc<dyn Observer>,
+    on_saved: impl Fn(&Saved),
+    cancelled: impl Future<Output = T>,
+) -> Result<Option<T>, Error> {
+    let consistency = if options.is_instant { Consistency::Instant } else { Consistency::Atomic };
+    let cuts = CutKeeper::new(&source, consistency, observer).without_retries();
+    let full_reads = FullReads::new(options.interval, observer);
+    let mut follower =
+        Follower { source, target, options, observer, cuts, full_reads, was_displaced: false };
+    let ended = tokio::select! {
+        biased;
+        output = cancelled => Ok(Some(output)),
+        ended = Box::pin(follower.run(on_saved)) => ended.map(|()| None),
+    };
+    tokio::join!(follower.cuts.release(), follower.full_reads.cancel());
+    ended
+}
+
+impl Follower<'_> {
+    async fn run(&mut self, on_saved: impl Fn(&Saved)) -> Result<(), Error> {
+        // At the start, the likely cause of a failure is a wrong endpoint.
+        self.source.client.refresh().await?;
+        let mut session = None;
+        let mut backoff =
+            Backoff::new(Duration::from_secs(1).min(self.options.interval), self.options.interval);
+        let (mut has_saved, mut incomplete) = (false, 0);
+        loop {
+            match self.step(&mut session).await {
+                Ok(None) => {}
+                Ok(Some(saved)) => {
+                    on_saved(&saved);
+                    backoff.reset();
+                    has_saved = true;
+                    incomplete += usize::from(!self.full_reads.is_running());
+                    if self.options.is_once && saved.point.is_complete() {
+                        return Ok(());
+                    } else if self.options.is_once && incomplete == ONCE_ATTEMPTS_MAX {
+                        return Err(Error::new(
+                            ErrorKind::Unavailable,
+                            "the recovery point is incomplete",
+                        )
+                        .with_hint("kvctl status"));
+                    }
+                }
+                Err(error) if self.options.is_once || is_fatal(&error, has_saved) => {
+                    return Err(error);
+                }
+                Err(error) => {
+                    self.observer
+                        .note(&format!("warning: cannot save a recovery point, retrying: {error}"));
+                    self.cuts.release().await;
+                    session.iter_mut().for_each(Session::discard_draft);
+                    sleep(backoff.next_delay()).await;
+                }
+            }
+        }
+    }
+
+    async fn step(&mut self, current: &mut Option<Session>) -> Result<Option<Saved>, Error> {
+        let session = match current {
+            Some(session) => session,
+            None => current.insert(Session::open(self).await?),
+        };
+        match session.step(self).await? {
+            Step::Saved(saved) => return Ok(Some(*saved)),
+            Step::Continue => {}
+            Step::Displaced => {
+                (*current, self.was_displaced) = (None, true);
+                self.full_reads.cancel_images().await;
+            }
+            Step::OtherHistory => {
+                *current = None;
+                self.full_reads.cancel().await;
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns whether the error shows a wrong setting rather than an outage.
+fn is_fatal(error: &Error, has_saved: bool) -> bool {
+    matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid)
+        || (!has_saved && error.kind == ErrorKind::Other && error.cause.is_none())
+}
+
+async fn sleep_until(time: Instant) {
+    tokio::time::sleep_until(time.into()).await;
+}
