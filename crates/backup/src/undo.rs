@@ -7,10 +7,13 @@
 mod apply;
 mod change;
 mod compare;
+mod later_writes;
+mod period;
 mod plan;
 mod preview;
 
 pub use apply::{Applied, apply};
 pub use compare::{UndoOptions, compare, reverse};
+pub use period::{Accident, compare_period};
 pub use plan::{Plan, PlanWriter};
 pub use preview::{Preview, Tally};

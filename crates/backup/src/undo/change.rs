@@ -140,7 +140,7 @@ impl PartialEq for Record {
 }
 
 /// Bytes as a JSON string, or as `{"b64": ...}` if they are not UTF-8.
-mod text_or_base64 {
+pub(super) mod text_or_base64 {
     use bytes::Bytes;
     use kvapi::batch::decode_base64;
     use kvapi::paths::encode_key64;

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::future::ready;
 
-use backup_format::{Item, Sorter};
+use backup_format::{Item, Sorted, Sorter};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use kvapi::{Client, ClientError, ErrorKind, ScanOptions};
@@ -12,10 +12,9 @@ use super::change::{Change, Live, Record};
 use super::plan::{Plan, PlanWriter, Status};
 use super::preview::Preview;
 use crate::create::reject_incomplete;
-use crate::health::State;
 use crate::select::{Keys, Selection};
 use crate::source::{SORTED_BYTES_MAX, temp_read_error, temp_write_error};
-use crate::{Error, Observer};
+use crate::{Backup, Error, Observer};
 
 /// Number of live keys that are read at a time.
 pub(super) const READS_MAX: usize = 16;
@@ -39,25 +38,16 @@ pub async fn compare(
     plan: &mut PlanWriter,
     observer: &dyn Observer,
 ) -> Result<Preview, Error> {
-    let state = State::if_intact(&selection.backup.manifest);
-    if options.delete_new && (state != State::Complete || selection.skip_damaged) {
+    if options.delete_new && (!is_complete(selection.backup) || selection.skip_damaged) {
         let message = "--delete-new needs a complete backup, because it deletes every key that the backup lacks";
         return Err(
             Error::invalid(message).with_hint("`kvctl backup ls` shows which backups are complete")
         );
     }
-    match reject_incomplete(client).await {
-        // The token may be limited to the selected keys, and their partitions may be the only ones that work.
-        Err(error) if matches!(error.kind, ErrorKind::Denied | ErrorKind::Unavailable) => {}
-        checked => checked?,
-    }
-    let mut sorter = Sorter::new(SORTED_BYTES_MAX, std::env::temp_dir()).by_key(1);
-    let take = async |records: Vec<Item>| {
-        sorter.extend(records.iter().map(Item::detached)).map_err(temp_write_error)
-    };
-    let mut preview =
-        Preview { records_lost: selection.read(observer, take).await?, ..Preview::default() };
-    let (mut records, clock) = (sorter.finish().map_err(temp_read_error)?, client.clock().await?);
+    reject_unfinished(client).await?;
+    let (mut records, records_lost) = sorted_by_key(selection, observer).await?;
+    let (mut preview, clock) =
+        (Preview { records_lost, ..Preview::default() }, client.clock().await?);
     let (mut next_record, mut live_keys) =
         (|| records.next().transpose().map_err(temp_read_error), live_keys(client, selection.keys));
     let (mut record, mut live) = (next_record()?, live_keys.try_next().await?);
@@ -82,6 +72,31 @@ pub async fn compare(
         }
         options.select(change, clock.now_ms(), &mut preview).map_or(Ok(()), |it| plan.add(it))?;
     }
+}
+
+pub(super) fn is_complete(backup: &Backup) -> bool {
+    backup.manifest.missing_partitions.is_empty() && backup.stale_partitions().is_empty()
+}
+
+pub(super) async fn reject_unfinished(client: &Client) -> Result<(), Error> {
+    match reject_incomplete(client).await {
+        // The token may be limited to the selected keys, and their partitions may be the only ones that work.
+        Err(error) if matches!(error.kind, ErrorKind::Denied | ErrorKind::Unavailable) => Ok(()),
+        checked => checked,
+    }
+}
+
+/// Returns the selected records, and the number of records in damaged files.
+pub(super) async fn sorted_by_key(
+    selection: Selection<'_>,
+    observer: &dyn Observer,
+) -> Result<(Sorted, u64), Error> {
+    let mut sorter = Sorter::new(SORTED_BYTES_MAX, std::env::temp_dir()).by_key(1);
+    let take = async |records: Vec<Item>| {
+        sorter.extend(Item::compacted(&records)).map_err(temp_write_error)
+    };
+    let lost = selection.read(observer, take).await?;
+    Ok((sorter.finish().map_err(temp_read_error)?, lost))
 }
 
 /// Adds the opposite of an undo's changes to `plan`, except for the keys that were written since.
@@ -118,7 +133,12 @@ pub async fn reverse(
 
 impl UndoOptions {
     /// Counts a change, and returns it if it is to be made.
-    fn select(self, mut change: Change, now_ms: u64, preview: &mut Preview) -> Option<Change> {
+    pub(super) fn select(
+        self,
+        mut change: Change,
+        now_ms: u64,
+        preview: &mut Preview,
+    ) -> Option<Change> {
         if change.is_reached(change.before.as_ref()) {
             preview.unchanged += 1;
             return None;
@@ -138,7 +158,7 @@ impl UndoOptions {
 }
 
 /// Lists the live keys in key order.
-fn live_keys<'a>(
+pub(super) fn live_keys<'a>(
     client: &'a Client,
     keys: &'a Keys,
 ) -> BoxStream<'a, Result<(Bytes, Live), ClientError>> {

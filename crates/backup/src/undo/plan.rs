@@ -8,11 +8,12 @@ use std::io::{self, BufRead, BufReader, BufWriter, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use kvapi::Client;
 use kvapi::batch::{ATOMIC_BYTES_MAX, BATCH_OPS_MAX};
 use serde::{Deserialize, Serialize};
 
-use super::change::Change;
+use super::change::{Change, text_or_base64};
 use super::preview::Preview;
 use crate::Error;
 
@@ -30,6 +31,8 @@ enum Line {
         cluster: Option<String>,
     },
     Change(Change),
+    /// A key that is left alone because it has a newer write.
+    Conflict(#[serde(with = "text_or_base64")] Bytes),
     End,
     Journal(Vec<(usize, Status)>),
 }
@@ -100,6 +103,10 @@ impl PlanWriter {
         self.write(&Line::Change(Change { id: self.count - 1, ..change }))
     }
 
+    pub(super) fn add_conflict(&mut self, key: Bytes) -> Result<(), Error> {
+        self.write(&Line::Conflict(key))
+    }
+
     pub fn finish(mut self) -> Result<(), Error> {
         self.write(&Line::End)?;
         self.file
@@ -164,7 +171,7 @@ impl Plan {
                     plan.statuses.push((id, Status::Planned));
                 }
                 Line::Journal(statuses) if lines.has_ended => plan.update(&statuses),
-                Line::End => {}
+                Line::Conflict(_) | Line::End => {}
                 Line::Undo { .. } | Line::Change(_) | Line::Journal(_) => {
                     return Err(invalid(&format!("line {} is out of place", lines.number)));
                 }
@@ -213,11 +220,14 @@ impl Plan {
     pub(super) fn changes(
         &self,
     ) -> Result<impl Iterator<Item = Result<Change, Error>> + use<>, Error> {
-        Ok(Lines::open(&self.path)?.skip(1).map_while(|line| match line {
-            Ok(Line::Change(change)) => Some(Ok(change)),
-            Ok(Line::Undo { .. } | Line::End | Line::Journal(_)) => None,
-            Err(error) => Some(Err(error)),
-        }))
+        Ok(Lines::open(&self.path)?
+            .skip(1)
+            .filter(|it| !matches!(it, Ok(Line::Conflict(_))))
+            .map_while(|line| match line {
+                Ok(Line::Change(change)) => Some(Ok(change)),
+                Ok(Line::Undo { .. } | Line::Conflict(_) | Line::End | Line::Journal(_)) => None,
+                Err(error) => Some(Err(error)),
+            }))
     }
 
     pub(super) fn status(&self, change: &Change) -> Status {

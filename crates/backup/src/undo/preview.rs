@@ -26,7 +26,7 @@ pub struct Preview {
     pub new: Tally,
     /// Keys whose wanted state has expired.
     pub expired: Tally,
-    /// In the reverse of an undo: keys that were written after that undo.
+    /// Keys that were written after the period or the undo that is reverted.
     pub rewritten: Tally,
     pub unchanged: u64,
     /// Number of records in the damaged ranges that were skipped, whatever their keys.
