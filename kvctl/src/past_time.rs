@@ -27,6 +27,9 @@ impl FromStr for PastTime {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let text = text.trim();
+        if matches!(text, "now" | "latest") {
+            return Ok(Self::AgeMs(0));
+        }
         if let Ok(time) = DateTime::parse_from_rfc3339(text) {
             return Ok(Self::UnixMs(time.timestamp_millis().try_into().unwrap_or(0)));
         }

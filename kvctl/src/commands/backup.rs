@@ -2,9 +2,11 @@
 
 mod create;
 mod export;
+mod follow;
 mod keep;
 mod keys;
 mod list;
+mod point;
 mod prune;
 mod summary;
 mod verify;
@@ -26,6 +28,7 @@ use crate::listing::warn_of_missing;
 use crate::output::{self, Format, bytes, count, entry};
 
 pub use keys::KeyFile;
+pub use point::{EARLIER_MS_MAX, PointArgs, UsedTime};
 
 /// Arguments of `backup`.
 #[derive(Debug, clap::Args)]
@@ -38,7 +41,9 @@ pub struct Args {
 enum Action {
     /// Back up the whole cluster, writing only the changes since the last backup.
     Create(create::Args),
-    /// List the backups in a directory or bucket.
+    /// Save changes continuously, so that you can restore to a point in time.
+    Follow(follow::Args),
+    /// List the backups and recovery points in a directory or bucket.
     Ls(list::Args),
     /// Read backups in full and verify their checksums.
     Verify(verify::Args),
@@ -149,6 +154,7 @@ impl ReadArgs {
 pub async fn run(globals: &Globals, Args { action }: Args) -> Result<(), Failure> {
     match action {
         Action::Create(args) => create::run(globals, args).await,
+        Action::Follow(args) => follow::run(globals, args).await,
         Action::Ls(args) => list::run(globals, args).await,
         Action::Verify(args) => verify::run(globals, args).await,
         Action::Export(args) => export::run(args).await,
@@ -191,7 +197,7 @@ pub fn fail_if_lost(records: u64, what: &str) -> Result<(), Failure> {
         return Ok(());
     }
     let message =
-        format!("up to {records} records were not {what} because their chunks are damaged");
+        format!("up to {records} records were not {what} because their files are damaged");
     Err(Failure::new(Exit::CheckFailed, message)
         .with_hint("an older backup may contain them: use `kvctl undo` or `kvctl backup export`"))
 }

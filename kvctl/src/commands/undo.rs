@@ -1,28 +1,35 @@
 //! `kvctl undo`: repairs an accident in a live cluster, from a backup.
 
+mod planning;
 mod print;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use backup::undo::{self, Plan, PlanWriter, Preview, UndoOptions};
-use backup::{Backup, Part, Selection};
-use kvapi::Client;
-use kvapi::history::History;
+use backup::undo::{self, Plan, Preview};
 
-use crate::commands::backup::{KeyArgs, KeyFile, fail_if_lost, warn_of_gaps, with_reader};
+use crate::commands::backup::{KeyArgs, KeyFile, PointArgs, fail_if_lost};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::input::parse_duration;
-use crate::interrupts::{Interrupts, unless_interrupted};
+use crate::interrupts::Interrupts;
 use crate::libraries::Stderr;
 use crate::output::{self, Format, count, utc};
-
-use print::Document;
+use crate::past_time::PastTime;
 
 /// The arguments that apply only to a comparison with a backup.
-const COMPARISON: [&str; 8] =
-    ["target", "prefix", "key", "skip_damaged", "overwrite", "delete_new", "ttl", "other_cluster"];
+const COMPARISON: [&str; 10] = [
+    "target",
+    "at",
+    "until",
+    "prefix",
+    "key",
+    "skip_damaged",
+    "overwrite",
+    "delete_new",
+    "ttl",
+    "other_cluster",
+];
 const NOTHING_CHANGED: &str = "no key was changed";
 
 /// Arguments of `undo`.
@@ -36,6 +43,11 @@ pub struct Args {
     /// Name of a backup from before the accident [default: the newest backup].
     name: Option<String>,
     #[command(flatten)]
+    point: PointArgs,
+    /// With --at: revert the keys that changed between the two times and not since, whoever changed them.
+    #[arg(long, value_name = "TIME", requires = "at", conflicts_with_all = ["skip_damaged", "allow_incomplete"])]
+    until: Option<PastTime>,
+    #[command(flatten)]
     selection: KeyArgs,
     /// Also revert the keys that have changed since the backup, whoever changed them.
     #[arg(long)]
@@ -46,7 +58,7 @@ pub struct Args {
     /// Also revive the keys that have expired since the backup, with this time to live.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
-    /// Allow --overwrite and --delete-new with a backup of another cluster.
+    /// Allow --overwrite, --delete-new and --until with a backup of another cluster.
     #[arg(long)]
     other_cluster: bool,
     /// New file for the changes and the values that they replace [default: undo-TIME-ID.jsonl].
@@ -79,16 +91,19 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         directory.join(format!("undo-{time}-{}.jsonl", std::process::id()))
     });
     let mut interrupts = Interrupts::listen()?;
-    let (backup, preview) = make_plan(&client, &args, &path).await?;
+    let mut document = Box::pin(planning::make_plan(&client, &args, &path)).await?;
     let mut plan = Plan::open(&path, &client)?;
-    let preview = preview.map_or_else(|| plan.preview(), Ok)?;
-    let mut document =
-        Document { backup, preview, changes: plan.pending(), plan: None, applied: None };
+    document.changes = plan.pending();
+    if args.apply.is_some() {
+        document.preview = plan.preview()?;
+    }
     if globals.output == Format::Table {
-        output::text(&print::preview(&document.preview, &args))?;
+        output::text(&print::preview(&document, &args))?;
     }
     let confirmed = confirm(&plan, &document.preview, &args, &mut interrupts).await;
-    if given.is_some() || confirmed == Ok(true) {
+    let lists_conflicts =
+        args.until.is_some() && !args.dry_run && document.preview.rewritten.count > 0;
+    if given.is_some() || confirmed.as_ref().is_ok_and(|it| *it || lists_conflicts) {
         document.plan = Some(path.display().to_string());
     } else {
         let _ = std::fs::remove_file(&path);
@@ -124,68 +139,6 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             format!("the undo has skipped {} with newer writes", count(conflicts, "key")),
         )),
     }
-}
-
-/// Writes the plan, unless it is given. Returns the backup's name and the result of the comparison.
-async fn make_plan(
-    client: &Client,
-    args: &Args,
-    path: &Path,
-) -> Result<(Option<String>, Option<Preview>), Failure> {
-    let interrupted = Failure::interrupted(NOTHING_CHANGED);
-    if let Some(undone) = &args.revert {
-        let (undone, mut plan) = (Plan::open(undone, client)?, PlanWriter::create(path, client)?);
-        let preview = unless_interrupted(
-            async { Ok(undo::reverse(client, &undone, &mut plan).await?) },
-            || interrupted,
-        )
-        .await?;
-        plan.finish()?;
-        return Ok((None, Some(preview)));
-    }
-    let (Some(target), Some(keys)) = (&args.target, &args.selection.keys()?) else {
-        return Ok((None, None));
-    };
-    let cluster = client.pinned().map(|it| History::new(it.cluster, None).to_string());
-    let target = &args.encryption.open(target).await?;
-    with_reader(target, interrupted, async |reader| {
-        let backup = &reader.open(args.name.as_deref(), cluster.as_deref()).await?;
-        check_origin(backup, cluster.as_deref(), args)?;
-        output::note(&format!(
-            "comparing with {}, from {}",
-            backup.name,
-            utc(backup.manifest.began_ms)
-        ));
-        warn_of_gaps(&backup.name, &backup.manifest);
-        let selection = Selection {
-            backup,
-            keys,
-            part: Part::WHOLE,
-            skip_damaged: args.selection.skip_damaged,
-        };
-        let ttl_ms = args.ttl.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX));
-        let options =
-            UndoOptions { overwrite: args.overwrite, delete_new: args.delete_new, ttl_ms };
-        let mut plan = PlanWriter::create(path, client)?;
-        let preview = undo::compare(client, selection, options, &mut plan, &Stderr).await?;
-        plan.finish()?;
-        Ok((Some(backup.name.clone()), Some(preview)))
-    })
-    .await
-}
-
-/// A restored cluster has a new ID, but so has a cluster at the wrong endpoints.
-fn check_origin(backup: &Backup, cluster: Option<&str>, args: &Args) -> Result<(), Failure> {
-    let message = format!("{} is a backup of another cluster", backup.name);
-    if args.other_cluster || cluster.is_none_or(|it| it == backup.manifest.cluster) {
-        return Ok(());
-    }
-    if args.overwrite || args.delete_new {
-        return Err(Failure::new(Exit::Conflict, message)
-            .with_hint("check --endpoints, or pass --other-cluster"));
-    }
-    output::note(&format!("warning: {message}"));
-    Ok(())
 }
 
 /// Returns whether to apply the plan.

@@ -6,7 +6,7 @@ use backup::{Keys, Part, Selection};
 use backup_format::Item;
 use bytes::Bytes;
 
-use super::{KeyArgs, KeyFile, fail_if_lost, warn_of_gaps, with_reader};
+use super::{KeyArgs, KeyFile, PointArgs, fail_if_lost, with_reader};
 use crate::commands::export::Line;
 use crate::exit::{Exit, Failure};
 use crate::libraries::Stderr;
@@ -21,6 +21,8 @@ pub struct Args {
     /// Name of the backup [default: the newest backup].
     name: Option<String>,
     #[command(flatten)]
+    point: PointArgs,
+    #[command(flatten)]
     selection: KeyArgs,
     /// Read only this part of the backup, such as 3/16.
     #[arg(long, value_name = "NUMBER/COUNT", conflicts_with = "key")]
@@ -30,10 +32,11 @@ pub struct Args {
 pub async fn run(args: Args) -> Result<(), Failure> {
     let keys = &args.selection.keys()?.unwrap_or(Keys::Prefix(Bytes::new()));
     let (part, skip_damaged) = (args.part.unwrap_or(Part::WHOLE), args.selection.skip_damaged);
+    args.part.map_or(Ok(()), |_| args.point.require_absolute())?;
     let target = args.encryption.open(&args.target).await?;
     with_reader(&target, Failure::interrupted("the export is incomplete"), async |reader| {
-        let (backup, mut exported) = (&reader.open(args.name.as_deref(), None).await?, 0);
-        warn_of_gaps(&backup.name, &backup.manifest);
+        let (backup, mut exported) =
+            (&args.point.open(reader, args.name.as_deref(), None, None).await?, 0);
         let print = async |records: Vec<Item>| {
             exported += records.len() as u64;
             // A full pipe must not block the handling of signals.
@@ -42,7 +45,7 @@ pub async fn run(args: Args) -> Result<(), Failure> {
                 .expect("printing does not panic")
         };
         let lost = Selection { backup, keys, part, skip_damaged }.read(&Stderr, print).await?;
-        output::note(&format!("{} exported from {}", count(exported, "key"), backup.name));
+        output::note(&format!("{} exported from {}", count(exported, "key"), backup.label()));
         fail_if_lost(lost, "exported")?;
         match keys {
             Keys::One(_) if exported == 0 => {

@@ -84,7 +84,7 @@ pub async fn run(globals: &Globals, action: Action) -> Result<(), Failure> {
         }
         Action::Ls(_) => {
             let rows = target.keys().await?.into_iter().map(|it| {
-                [&it.id, &utc(it.added_ms), if it.id == own.id() { "yes" } else { "" }]
+                [it.id.as_str(), &utc(it.added_ms), if it.id == own.id() { "yes" } else { "" }]
                     .map(Cell::new)
                     .to_vec()
             });

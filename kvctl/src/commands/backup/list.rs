@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
-use backup::{Entry, Health, LockInfo, State, UnfinishedJob};
+use backup::{Entry, Health, LockInfo, Period, PeriodState, State, UnfinishedJob};
 use comfy_table::Cell;
+use kvapi::moment::utc_millis;
 use serde::Serialize;
 
 use super::KeyFile;
@@ -30,6 +31,8 @@ struct Listed {
     unfinished: Vec<LockInfo>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unfinished_jobs: Vec<UnfinishedJob>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    recovery_points: Vec<Period>,
 }
 
 #[derive(Debug, Serialize)]
@@ -57,13 +60,20 @@ pub async fn run(
         backup::unfinished(&target),
         backup::unfinished_jobs(&target)
     )?;
+    let recovery_points = backup::periods(&target, &entries).await?;
     if globals.output == Format::Json {
         let backups = entries.iter().filter_map(|entry| listed(entry, quick)).collect();
         let damaged = entries
             .iter()
             .filter_map(|it| Some(Damaged { name: it.name.clone(), reason: damage(it)? }))
             .collect();
-        return output::json(&Listed { backups, damaged, unfinished, unfinished_jobs });
+        return output::json(&Listed {
+            backups,
+            damaged,
+            unfinished,
+            unfinished_jobs,
+            recovery_points,
+        });
     }
     let columns: &[&str] = if quick {
         &["backup", "state", "checked"]
@@ -76,12 +86,28 @@ pub async fn run(
             &globals.table(columns, entries.iter().map(|it| row(it, quick)).collect()),
         )?,
     }
+    for periods in recovery_points.chunk_by(|one, next| one.cluster == next.cluster) {
+        let table = output::whole_table(
+            &["from", "to", "state", "points"],
+            periods.iter().map(period_row).collect(),
+        );
+        output::text(&format!("\nRecovery points of cluster {}:\n{table}", periods[0].cluster))?;
+    }
     for Entry { name, .. } in entries.iter().filter(|it| it.is_kept) {
         output::note(&format!("kept: {name} is never pruned"));
     }
     unfinished.iter().for_each(report_unfinished);
     unfinished_jobs.iter().for_each(report_unfinished_job);
     Ok(())
+}
+
+fn period_row(Period { from_ms, to_ms, state, points, .. }: &Period) -> Vec<Cell> {
+    let state = if *state == PeriodState::Complete {
+        Cell::new(state.describe())
+    } else {
+        output::alarming(state.describe())
+    };
+    vec![Cell::new(utc_millis(*from_ms)), Cell::new(utc_millis(*to_ms)), state, Cell::new(points)]
 }
 
 fn listed(entry: &Entry, is_quick: bool) -> Option<ListedBackup> {

@@ -29,7 +29,7 @@ pub struct Args {
     /// Number of weekly backups to keep: the newest of each week.
     #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = whole::<usize>)]
     keep_weekly: usize,
-    /// Keep the backups of this period before the newest backup, such as 2d.
+    /// Keep the backups and recovery points of this period before the newest one, such as 2d.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     keep_within: Option<Duration>,
     /// How long to wait for a backup or another prune to finish.
@@ -57,11 +57,12 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let mut interrupts = Interrupts::listen()?;
     let options = PruneOptions { retention, is_dry_run: true, confirmed: None, lock_timeout };
     let mut pruned = prune(&target, options, &mut interrupts).await?;
-    if !args.dry_run && (!pruned.deleted.is_empty() || pruned.chunks > 0) {
+    if !args.dry_run && (!pruned.deleted.is_empty() || pruned.chunks + pruned.change_files > 0) {
         let consequence = format!(
-            "This deletes {} and {} of unreferenced chunks, and keeps {}.",
+            "This deletes {} and {} of unreferenced chunks{}, and keeps {}.",
             count(pruned.deleted.len() as u64, "backup"),
             bytes(pruned.bytes),
+            change_files(&pruned),
             count(pruned.kept.len() as u64, "backup")
         );
         output::confirm_or_interrupt(&consequence, args.yes, &mut interrupts).await?;
@@ -100,12 +101,22 @@ async fn prune(
     backup::prune(target, options, &Stderr::shared(), cancelled).await
 }
 
+fn change_files(pruned: &Pruned) -> String {
+    match pruned.change_files {
+        0 => String::new(),
+        files => {
+            format!(", plus {} in {}", bytes(pruned.change_bytes), count(files, "change file"))
+        }
+    }
+}
+
 fn description(pruned: &Pruned) -> String {
     let list = |names: &[String]| match names.is_empty() {
         true => "none".to_owned(),
         false => names.join(" "),
     };
-    let freed = format!("{} in {}", bytes(pruned.bytes), count(pruned.chunks, "chunk"));
+    let freed = format!("{} in {}", bytes(pruned.bytes), count(pruned.chunks, "chunk"))
+        + &change_files(pruned);
     [
         entry("deleted", &list(&pruned.deleted)),
         entry("kept", &list(&pruned.kept)),

@@ -6,11 +6,16 @@ use backup::undo::{Applied, Preview, Tally};
 use serde::Serialize;
 
 use super::Args;
+use crate::commands::backup::UsedTime;
 use crate::output::{count, entry, unwrapped_entry};
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct Document {
     pub backup: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub at: Option<UsedTime>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until: Option<UsedTime>,
     #[serde(flatten)]
     pub preview: Preview,
     /// Number of planned writes.
@@ -20,10 +25,34 @@ pub struct Document {
     pub applied: Option<Applied>,
 }
 
-pub fn preview(preview: &Preview, args: &Args) -> String {
-    let choose =
-        |flag: bool, with, without| if flag || args.target.is_none() { with } else { without };
+pub fn preview(Document { preview, at, until, .. }: &Document, args: &Args) -> String {
+    let choose = |flag: bool, with, without| {
+        if flag || until.is_some() || args.target.is_none() { with } else { without }
+    };
+    let (time, rewritten) = match (at, until) {
+        (Some(at), Some(until)) => (
+            entry("period", &format!("{} to {}", at.time, until.time))
+                + &entry(
+                    "reverts",
+                    "the keys that changed in this period and not since, whoever changed them",
+                ),
+            lines(
+                "conflicts",
+                &preview.rewritten,
+                "written again since; left alone, and listed in the plan",
+            ),
+        ),
+        _ => (
+            at.as_ref().map(|it| entry("time", &it.time)).unwrap_or_default(),
+            lines(
+                "rewritten",
+                &preview.rewritten,
+                "written or expired after the undo, and left alone",
+            ),
+        ),
+    };
     [
+        time,
         lines("missing", &preview.missing, "to recreate"),
         lines(
             "changed",
@@ -36,7 +65,7 @@ pub fn preview(preview: &Preview, args: &Args) -> String {
             choose(args.delete_new, "to delete", "left alone without --delete-new"),
         ),
         lines("expired", &preview.expired, "left alone without --ttl"),
-        lines("rewritten", &preview.rewritten, "written or expired after the undo, and left alone"),
+        rewritten,
         if args.apply.is_some() {
             String::new()
         } else {
@@ -50,9 +79,15 @@ pub fn why_nothing_to_do(preview: &Preview, args: &Args) -> &'static str {
     if args.apply.is_some() {
         "The plan has already been applied, or is empty. Each change is made only once."
     } else if args.revert.is_some()
-        || preview.changed.count + preview.new.count + preview.expired.count > 0
+        || preview.changed.count
+            + preview.new.count
+            + preview.expired.count
+            + preview.rewritten.count
+            > 0
     {
         "There is nothing to do."
+    } else if args.point.at.is_some() {
+        "There is nothing to do. Check the prefix or key, and the times above."
     } else if preview.unchanged == 0 {
         "No key matches. Check the prefix or key, and that the backup is older than the accident."
     } else {
