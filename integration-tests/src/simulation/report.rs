@@ -271,6 +271,8 @@ counters! {
     backup_cuts_instant,
     /// Cuts that failed.
     backup_cuts_failed,
+    /// Changes that have led from a continuous backup to a cut.
+    backup_changes,
     /// Partitions that a cut had to drain.
     backup_drains,
 }

@@ -366,6 +366,19 @@ async fn backups_are_kept_in_object_storage() -> anyhow::Result<()> {
     run(&cluster, "backup verify s3://backups/shop2", 0).await?;
     run(&other, "restore s3://backups/shop", 0).await?;
     ensure!(run(&other, "get key/01999", 0).await?.starts_with("new"));
+    let encrypted =
+        format!("s3://backups/secret --key-file {}", cluster.directory().join("key").display());
+    run(&cluster, &format!("backup init {encrypted}"), 0).await?;
+    for state in ["first", "second"] {
+        put(&cluster, "key/", 2000, state).await?;
+        run(&cluster, &format!("backup follow {encrypted} --once"), 0).await?;
+    }
+    run(&cluster, &format!("backup verify {encrypted}"), 0).await?;
+    ensure!(
+        run(&cluster, &format!("backup export {encrypted} --at now --key key/01999"), 0)
+            .await?
+            .contains("second")
+    );
     ensure!(run(&other, "backup ls s3://missing", 1).await?.contains("NoSuchBucket"));
     other.finish()?;
     cluster.finish()

@@ -1,6 +1,6 @@
 //! Backups, offline backups and a mirror's cutover keep transactions whole.
 
-mod bank;
+pub mod bank;
 
 use std::fs;
 use std::path::Path;

@@ -18,6 +18,7 @@ mod backup;
 mod backup_cuts;
 mod backup_faults;
 mod backup_parts;
+mod backup_points;
 mod bootstrap;
 mod bulk_delete;
 mod busy_drain;

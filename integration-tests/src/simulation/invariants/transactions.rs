@@ -9,6 +9,7 @@
 //! A simulated recovery keeps every committed entry, so it waives nothing. Runs with copied disks
 //! have no single history, and check only that each replica's locks match its intents.
 
+mod backup;
 mod outcomes;
 mod rows;
 mod time;
@@ -57,6 +58,9 @@ pub struct TransactionOracle {
     /// The last command that has written a key in each partition, of any workload.
     last_writes: BTreeMap<PartitionId, u64>,
     cuts: BTreeMap<(CutId, PartitionId), Cut>,
+    backups: BTreeMap<PartitionId, backup::ContinuousBackup>,
+    /// The number of changes that have led from a backup to a cut.
+    pub changes_backed_up: u64,
 }
 
 /// A partition after a command was applied to it.
@@ -165,7 +169,7 @@ impl TransactionOracle {
     /// Returns whether [`Self::note_command`] must see a command.
     #[must_use]
     pub fn tracks(&self, command: &Command) -> bool {
-        matches!(command, Command::Transaction(_))
+        matches!(command, Command::Transaction(_) | Command::KeepEvents { .. })
             || command.key().is_some_and(|key| self.keys.contains_key(key))
             || (matches!(command, Command::Expire { .. }) && !self.requests.is_empty())
     }
@@ -185,6 +189,14 @@ impl TransactionOracle {
         applied: Applied<'_>,
     ) -> CheckResult {
         let Applied { partition, state, rows, now } = applied;
+        if let Command::KeepEvents { .. } = command {
+            return self
+                .backups
+                .entry(partition)
+                .or_default()
+                .i21_changes_lead_to(applied)
+                .map(drop);
+        }
         self.sequence += 1;
         if let Command::Transaction(step) = command
             && let Some(id) = step.replaces()
@@ -273,6 +285,8 @@ impl TransactionOracle {
                 let last_write = self.last_writes.get(&partition).copied().unwrap_or(0);
                 let cut = Cut { sequence: self.sequence, last_write, rows: rows.clone() };
                 self.cuts.insert((*id, partition), cut);
+                self.changes_backed_up +=
+                    self.backups.entry(partition).or_default().i21_changes_lead_to(applied)?;
             }
             _ => {}
         }

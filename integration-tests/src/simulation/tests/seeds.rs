@@ -157,6 +157,7 @@ fn every_invariant_holds_in_every_profile() {
         ("passes that differed", counters.two_pass_reads_repeated),
         ("cuts for backups", counters.backup_cuts),
         ("instant cuts for backups", counters.backup_cuts_instant),
+        ("changes before a cut", counters.backup_changes),
         ("partitions drained for a cut", counters.backup_drains),
     ] {
         assert!(hits >= HITS_MIN / 5, "the seeds covered only {hits} {what}");

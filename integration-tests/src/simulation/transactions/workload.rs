@@ -129,6 +129,7 @@ impl World {
                     (true, true) => &mut world.counters.backup_cuts_instant,
                     (false, _) => &mut world.counters.backup_cuts_failed,
                 } += 1;
+                world.counters.backup_changes = world.oracle.transactions.changes_backed_up;
                 if !is_taken || world.histories.is_some() {
                     return Ok(());
                 }

@@ -43,6 +43,7 @@ mod from_f6fbd81 {
             .await?,
         )?;
         site.invoke(&old, "backup create T").skewed("+1d").exits(0, "").await?;
+        site.kvctl("backup follow T").exits(2, "feature level 16").await?;
         site.age("T/backups", 1)?;
         site.fill("k/", 200, "v").await?;
         let created = site.kvctl("backup create T").skewed("-1d").exits(0, "").await?;
@@ -74,6 +75,22 @@ mod from_f6fbd81 {
         let other = site.other().await?;
         other.run("restore T --part 1/2").await?;
         other.invoke(&old, "restore T --part 2/2").exits(4, "restore marker").await?;
+        site.cluster.finish()
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_old_kvctl_writes_no_plaintext_and_prunes_no_changes() -> anyhow::Result<()> {
+        let (site, old) = (Site::start().await?, released_binary("kvctl", "f6fbd81")?);
+        site.run("backup init E --key-file K").await?;
+        site.invoke(&old, "backup create E").exits(4, "nothing was changed").await?;
+        site.back_up("1").await?;
+        std::fs::remove_dir_all(site.path("T/backups"))?;
+        for value in ["2", "3"] {
+            site.fill("k/", 200, value).await?;
+            site.run("backup follow T --once").await?;
+        }
+        site.invoke(&old, PRUNE).exits(0, "").await?;
+        ensure!(site.exported("backup export T --at now").await? == site.contents().await?);
         site.cluster.finish()
     }
 }

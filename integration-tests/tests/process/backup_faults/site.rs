@@ -275,9 +275,32 @@ impl Running {
         Ok(())
     }
 
+    /// Consumes the JSON lines on stdout up to a matching one.
+    pub async fn wait_json(&mut self, matches: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
+        let mut lines =
+            BufReader::with_capacity(1, self.child.stdout.as_mut().context("no stdout")?).lines();
+        let find = async {
+            loop {
+                let line =
+                    serde_json::from_str(&lines.next_line().await?.context("kvctl has ended")?)?;
+                if matches(&line) {
+                    return Ok(line);
+                }
+            }
+        };
+        tokio::time::timeout(integration_tests::plans::PLAN_DEADLINE, find)
+            .await
+            .context("no matching line")?
+    }
+
+    /// Ends the fault.
+    pub fn release(&self) -> anyhow::Result<()> {
+        self.shim.disarm(&self.id).map(drop)
+    }
+
     /// Ends the fault, and waits for the exit.
     pub async fn resume(self) -> anyhow::Result<Ended> {
-        self.shim.disarm(&self.id)?;
+        self.release()?;
         self.wait().await
     }
 
