@@ -8,6 +8,7 @@
 mod background;
 mod backup;
 mod backup_catalog;
+mod backup_follow;
 mod bulk;
 mod cpu;
 mod etcd;
@@ -147,6 +148,9 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Baseline => cpu::baseline(&mut run, options.baseline.as_deref()),
         Case::Backup => backup::cost(&mut run, options.baseline.as_deref()),
         Case::BackupCatalog => backup_catalog::run(&mut run),
+        Case::Follow => backup_follow::beside_puts(&mut run),
+        Case::FollowCost => backup_follow::cost(&mut run),
+        Case::FollowRestore => backup_follow::restore(&mut run),
         Case::BackupNodes => backup::many_nodes(&mut run),
         Case::Multiplexing => multiplexing::run(&mut run),
         Case::Etcd => etcd::run(&mut run),

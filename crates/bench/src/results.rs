@@ -78,6 +78,12 @@ pub enum Case {
     BackupNodes,
     /// Listing, pruning and planning with synthetic manifests for 24 TiB; creates 8 million hard links.
     BackupCatalog,
+    /// Puts beside a continuous backup.
+    Follow,
+    /// The CPU time of a recovery point and of encryption, compared with a full backup.
+    FollowCost,
+    /// A restore from a day's change files.
+    FollowRestore,
     /// Small values, compared with the binaries in --baseline and with etcd.
     Baseline,
     /// Eight shards compared with one.
@@ -140,7 +146,10 @@ impl Case {
             | Self::ManyPartitions
             | Self::Backup
             | Self::BackupNodes
-            | Self::BackupCatalog => Part::Scale,
+            | Self::BackupCatalog
+            | Self::Follow
+            | Self::FollowCost
+            | Self::FollowRestore => Part::Scale,
             Self::Baseline | Self::Shards | Self::Multiplexing | Self::Etcd => Part::Cpu,
             Self::Plain
             | Self::Uniform
@@ -188,6 +197,9 @@ impl Case {
             Self::Backup => "Backup and restore",
             Self::BackupNodes => "Backups of twelve nodes",
             Self::BackupCatalog => "A backup target for 24 TiB",
+            Self::Follow => "Puts beside a continuous backup",
+            Self::FollowCost => "The cost of a recovery point and of encryption",
+            Self::FollowRestore => "A restore to a point in time",
             Self::Plain => "Puts and gets without transactions",
             Self::Uniform => "Transactions on uniform keys",
             Self::BesideTransactions => "Puts and gets beside transactions on other keys",

@@ -182,6 +182,6 @@ fn least_busy_share(target: &TempDir) -> Result<f64> {
     Ok((1..=NODES).map(served).min().unwrap_or(0) as f64 * NODES as f64 / points.len() as f64)
 }
 
-fn text(directory: &TempDir) -> Result<&str> {
+pub fn text(directory: &TempDir) -> Result<&str> {
     directory.path().to_str().context("the path is not UTF-8")
 }

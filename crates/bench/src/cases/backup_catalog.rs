@@ -84,6 +84,7 @@ fn write_chunks(target: &Path, ranges: usize, salt: &str) -> Result<Manifest> {
         clock_ms: 1 << 41,
         node: "node-100".to_owned(),
         may_be_old: false,
+        cursor: None,
     };
     manifest.partitions = (0..4096).map(point).collect();
     let mut original = target.to_owned();
@@ -122,7 +123,7 @@ fn publish(target: &Path, manifest: &Manifest, day: u64) -> Result<String> {
 }
 
 /// Returns a command's duration in seconds, and its peak resident memory in MiB.
-fn cost(command: &mut Command) -> Result<(f64, u64)> {
+pub fn cost(command: &mut Command) -> Result<(f64, u64)> {
     let (started, mut child, mut peak_kib) =
         (Instant::now(), command.stdout(Stdio::null()).spawn()?, 0);
     while child.try_wait()?.is_none() {
