@@ -272,6 +272,15 @@ groups:
           summary: The last complete backup began more than 30 hours ago.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvbackupold
 
+      # Fires before the nodes stop recording changes. Adapt it if your interval is longer than a few minutes.
+      - alert: RingkvRecoveryPointOld
+        expr: min by (cluster, job) (ringkv_recovery_point_age_seconds) > 300 < 7 * 86400
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: No complete recovery point has been saved for more than five minutes.
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvrecoverypointold
+
       - alert: RingkvNoBackup
         expr: max by (cluster, job) (ringkv_ring_epoch) unless max by (cluster, job) (ringkv_backup_age_seconds)
         for: 30h

@@ -118,6 +118,7 @@ tests:
       - { series: 'ringkv_ring_epoch{job="ringkv", instance="n1"}', values: '1 2x43' }
       - { series: 'ringkv_ring_epoch{job="ringkv", instance="n2"}', values: '1x3 2x40' }
       - { series: 'ringkv_backup_age_seconds{job="ringkv"}', values: '_ 200000x2 0x40' }
+      - { series: 'ringkv_recovery_point_age_seconds{job="ringkv"}', values: '0 400x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="locks-stuck"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="not-repaired"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="history-differs"}', values: '0 1x2 0x40' }
@@ -136,7 +137,7 @@ tests:
       - expr: count by (alertstate) (max_over_time(ALERTS[10m]))
         eval_time: 10m
         exp_samples:
-          - { labels: '{alertstate="pending"}', value: 22 }
+          - { labels: '{alertstate="pending"}', value: 23 }
       - expr: max_over_time(ALERTS[9m])
         eval_time: 10m
         exp_samples: []

@@ -314,6 +314,18 @@ tests:
         exp_samples:
           - { labels: '{cluster="new"}', value: 1 }
 
+  - name: only a follower that has stopped recently has an old recovery point
+    interval: 1m
+    input_series:
+      - { series: 'ringkv_recovery_point_age_seconds{job="ringkv", cluster="running"}', values: '30x20' }
+      - { series: 'ringkv_recovery_point_age_seconds{job="ringkv", cluster="stopped"}', values: '30+60x20' }
+      - { series: 'ringkv_recovery_point_age_seconds{job="ringkv", cluster="retired"}', values: '700000+60x20' }
+    promql_expr_test:
+      - expr: count by (cluster) (ALERTS{alertstate="firing", alertname="RingkvRecoveryPointOld"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{cluster="stopped"}', value: 1 }
+
   - name: read-only mode fires after 30 minutes, across a change of leader
     interval: 1m
     input_series:

@@ -79,6 +79,23 @@ back_up_with_job() {
   kvctl backup verify shared
 }
 
+# Runs backup.yml with a directory instead of S3.
+follow_with_deployment() {
+  kvctl backup init points --key-file backup.key
+  chown -R 10001 points
+  kubectl delete secret ringkv-backup
+  kubectl create secret generic ringkv-backup --from-literal TARGET=/points \
+    --from-literal "KVCTL_TOKEN=$(kvctl token create follower --read '')"
+  kubectl create secret generic ringkv-backup-files --from-file creds/ca.crt --from-file backup.key
+  sed -e "s|ringkv:latest|$image|; s|=30s|=1s|; s|500m|50m|" \
+    -e "/emptyDir:/{p; s|{.*|{name: points, hostPath: {path: $PWD/points}}|}" \
+    -e '/mountPath: .tmp/{p; s|{.*|{name: points, mountPath: /points}|}' backup.yml |
+    kubectl create --filename -
+  retry kvctl backup export points --key-file backup.key --at now --key first
+  kvctl put followed value
+  retry kvctl backup export points --key-file backup.key --at now --key followed
+}
+
 evict() {
   echo "{\"apiVersion\": \"policy/v1\", \"kind\": \"Eviction\", \"metadata\": {\"name\": \"$1\"}}" |
     kubectl create --raw "/api/v1/namespaces/ringkv/pods/$1/eviction" --filename -
@@ -139,6 +156,7 @@ follow_readme() {
   kvctl backup create backups
   kvctl backup verify backups
   back_up_with_job "$1/docs/backup-large.md"
+  follow_with_deployment
   kvctl check
   step "passed"
 }
