@@ -248,7 +248,7 @@ fn write_requests() -> io::Result<()> {
         },
         PeerRequest::TransactionStatus { partition, with_locks: true },
         PeerRequest::RetainCut { cut: CutId(7), retention: CutRetention::Release },
-        PeerRequest::KeepEvents { partition },
+        PeerRequest::KeepEvents { partition, is_for_backup: false },
         PeerRequest::Events { cursors: vec![cursor] },
         PeerRequest::RateShares { demand: Default::default() },
     ];

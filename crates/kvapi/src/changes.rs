@@ -11,8 +11,6 @@ use utoipa::ToSchema;
 pub const CHANGES_PATH: &str = "/v1/admin/changes";
 /// The most partitions in one request.
 pub const PARTITIONS_MAX: usize = 256;
-/// A cursor that is this many versions behind its partition is lost.
-pub const VERSIONS_MAX: u64 = 1 << 16;
 
 /// A request for changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -54,6 +52,8 @@ pub struct ChangesHead {
     pub cursor: Option<String>,
     /// The last version that the partition had assigned.
     pub version: u64,
+    /// After about this many further versions, the cursor is lost.
+    pub versions_max: u64,
     /// Whether transactions that span partitions have written to the partition.
     pub needs_cut: bool,
     /// Why the partition was not read.

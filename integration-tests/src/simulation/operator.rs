@@ -107,7 +107,11 @@ impl World {
         let partition = self.keys[index].partition;
         if let Some(leader) = self.leader(GroupId::of_partition(partition)) {
             let millis = self.rng.within(&(0..5000));
-            self.write(leader, partition, Command::KeepEvents { millis, with_touches: false });
+            self.write(
+                leader,
+                partition,
+                Command::KeepEvents { millis, with_touches: false, bytes_max: 0 },
+            );
         }
     }
 

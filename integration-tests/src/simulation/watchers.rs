@@ -79,7 +79,8 @@ impl World {
         let level = process.and_then(|process| process.core.view()).map(|view| view.level);
         if let Some(level) = level.filter(|level| *level >= Level::WATCHES_AND_TOKENS) {
             let with_touches = level >= Level::TOUCH_EVENTS;
-            let command = Command::KeepEvents { millis: RETENTION / MILLIS, with_touches };
+            let command =
+                Command::KeepEvents { millis: RETENTION / MILLIS, with_touches, bytes_max: 0 };
             let requester = Requester::Watcher(watcher);
             self.submit(leader, group, requester, |reply| Event::write(partition, command, reply));
         }

@@ -18,6 +18,10 @@ use super::space_lease::{DiskSample, SpaceLease};
 const CUTS_MAX: usize = 8;
 /// How many released cuts are remembered, because a follower may apply a cut after its release.
 const RELEASED_MAX: usize = 64;
+/// The events for continuous backups may use the spare disk space divided by this.
+const EVENTS_DIVISOR: u64 = 8;
+/// Even on a full disk, a partition keeps the events of a large batch.
+const EVENT_BYTES_MIN: u64 = 128 << 10;
 
 /// The cuts that this node keeps. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +34,8 @@ struct State {
     released: VecDeque<(CutId, bool)>,
     /// The leases of cuts and of readers. A reader may outlive its cut.
     leases: Vec<Arc<SpaceLease>>,
+    /// The free disk space above the reserve.
+    spare_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -43,7 +49,7 @@ impl KeptCuts {
     /// Keeps a read point at which the partition's replica is at the cut.
     pub(crate) fn keep(&self, cut: CutId, partition: PartitionId, point: Arc<ReadPoint>) {
         let mut state = self.lock();
-        let State { cuts, released, leases } = &mut *state;
+        let State { cuts, released, leases, .. } = &mut *state;
         if released.iter().any(|(it, _)| *it == cut) {
             return;
         }
@@ -70,6 +76,15 @@ impl KeptCuts {
     /// Returns a lease for a read without a cut.
     pub(crate) fn new_lease(&self) -> Arc<SpaceLease> {
         add_lease(&mut self.lock().leases)
+    }
+
+    pub(crate) fn set_spare_bytes(&self, bytes: u64) {
+        self.lock().spare_bytes = bytes;
+    }
+
+    /// Returns the disk space for the events of one of this node's replicas.
+    pub(crate) fn event_budget(&self, replicas: usize) -> u64 {
+        (self.lock().spare_bytes / EVENTS_DIVISOR / replicas.max(1) as u64).max(EVENT_BYTES_MIN)
     }
 
     pub(crate) fn has_leases(&self) -> bool {

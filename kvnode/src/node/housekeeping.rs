@@ -58,6 +58,7 @@ pub(super) async fn watch_disk(
         let check = move || {
             let unflushed = database.unflushed_bytes();
             let (free_space, headroom) = (disk.check(unflushed)?, disk.headroom(unflushed)?);
+            cuts.set_spare_bytes(headroom.spare_bytes);
             if cuts.has_leases() {
                 let (free_bytes, written_bytes) =
                     (disk.space()?.available, database.written_bytes());

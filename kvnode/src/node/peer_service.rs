@@ -169,9 +169,12 @@ impl PeerService for PeerHandler {
                     )
                 })
             }
-            PeerRequest::KeepEvents { partition } => {
+            PeerRequest::KeepEvents { partition, is_for_backup } => {
                 self.respond_async(responder, async move |store| {
-                    to_response(store.keep_events(partition, deadline).await, PeerResponse::from)
+                    to_response(
+                        store.keep_events(partition, is_for_backup, deadline).await,
+                        PeerResponse::from,
+                    )
                 })
             }
             PeerRequest::Events { cursors } => self.respond_async(responder, async move |store| {

@@ -98,13 +98,18 @@ impl LocalStore {
     pub async fn keep_events(
         &self,
         partition: PartitionId,
+        is_for_backup: bool,
         deadline: Instant,
     ) -> Result<Retention, Rejection> {
         let (reply, receiver) = ReplyTo::task(None);
         let millis =
             u64::try_from(RETENTION_PERIOD.as_millis()).expect("the retention period fits in u64");
         let with_touches = self.has_level(Level::TOUCH_EVENTS);
-        self.core.write(partition, Command::KeepEvents { millis, with_touches }, reply);
+        let bytes_max = match is_for_backup && self.has_level(Level::CONTINUOUS_BACKUPS) {
+            true => self.core.cuts().event_budget(self.groups.load().local().count()),
+            false => 0,
+        };
+        self.core.write(partition, Command::KeepEvents { millis, with_touches, bytes_max }, reply);
         let retention = match self.wait_for_reply(receiver, deadline).await? {
             (kvcore::Reply::Written(outcome), _) => {
                 Retention::of(outcome).ok_or(Rejection::OutcomeUnknown)?

@@ -10,19 +10,20 @@ use std::time::Instant;
 use backup_format::ContentDigest;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::join_all;
-use kvapi::changes::{ChangesHead, ChangesStatus, VERSIONS_MAX};
+use kvapi::changes::{ChangesHead, ChangesStatus};
 use kvcore::log_summary::AppliedLog;
 use kvcore::partition::transaction::CutId;
-use kvcore::partition::{ChangeCursor, Continuity, EVENTS_MAX, PartitionState, Record};
+use kvcore::partition::{ChangeCursor, Continuity, PartitionState, Record};
 use kvcore::{Generation, GroupId, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
 use tokio::sync::mpsc;
 use tokio::time::timeout_at;
 
-use super::Router;
 use super::backup::{CHUNK_BYTES, CHUNKS_MAX, KEEPALIVE_INTERVAL, content, forward, send_chunk};
 use super::contents::WantedChanges;
+use super::events::KeepEvents;
+use super::{RequestOptions, Router};
 use crate::core_handle::space_lease::SpaceLease;
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
@@ -37,7 +38,6 @@ const EVENTS_PER_STEP: usize = 256;
 /// The memory for sorting keys and removing duplicates.
 const KEY_BYTES_MAX: usize = 4 << 20;
 const KEY_OVERHEAD_BYTES: usize = 64;
-const _: () = assert!(VERSIONS_MAX == EVENTS_MAX);
 
 /// The read point of a cut, or `None` once the replica is up to date.
 type Prepared = Result<Option<(Arc<ReadPoint>, Arc<SpaceLease>)>, RequestError>;
@@ -119,7 +119,11 @@ impl Router {
         deadline: Instant,
     ) -> Prepared {
         if must_renew {
-            self.keep_events(partition, deadline).await?;
+            let (request, options) = (
+                KeepEvents { partition, is_for_backup: true },
+                RequestOptions { direct: false, deadline },
+            );
+            self.route(GroupId::of_partition(partition), request, options).await?;
         }
         match cut {
             Some(cut) => self.cut_point(cut, partition, deadline).await.map(Some),
@@ -197,6 +201,7 @@ impl Reader {
                 .to_string(),
         );
         (head.version, head.needs_cut) = (state.version.get(), state.transactions.needs_cut);
+        head.versions_max = state.event_capacity();
         head.status = match cursor.map_or(Continuity::Lost, |it| it.continuity(&state, &log)) {
             Continuity::Complete => ChangesStatus::Complete,
             Continuity::Lost => ChangesStatus::Lost,

@@ -22,8 +22,9 @@ const QUERIED_PEERS: usize = 4;
 
 /// A request to retain a partition's events.
 #[derive(Clone, Copy, Debug)]
-struct KeepEvents {
-    partition: PartitionId,
+pub(super) struct KeepEvents {
+    pub partition: PartitionId,
+    pub is_for_backup: bool,
 }
 
 impl Request for KeepEvents {
@@ -32,11 +33,11 @@ impl Request for KeepEvents {
     const IS_READ: bool = true;
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Retention, Rejection> {
-        store.keep_events(self.partition, deadline).await
+        store.keep_events(self.partition, self.is_for_backup, deadline).await
     }
 
     fn to_peer(self) -> PeerRequest {
-        PeerRequest::KeepEvents { partition: self.partition }
+        PeerRequest::KeepEvents { partition: self.partition, is_for_backup: self.is_for_backup }
     }
 
     fn from_peer(response: PeerResponse) -> Result<Retention, Rejection> {
@@ -58,7 +59,12 @@ impl Router {
         deadline: Instant,
     ) -> Result<(Retention, NodeId), RequestError> {
         let options = RequestOptions { direct: false, deadline };
-        self.route(GroupId::of_partition(partition), KeepEvents { partition }, options).await
+        self.route(
+            GroupId::of_partition(partition),
+            KeepEvents { partition, is_for_backup: false },
+            options,
+        )
+        .await
     }
 
     /// Requests events from a node, which waits for new events until `wait_until`. If a peer has

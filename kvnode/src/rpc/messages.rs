@@ -96,7 +96,11 @@ pub enum PeerRequest {
     Scan { partitions: Vec<PartitionId>, range: ForwardRange },
     /// Start or renew the retention of a partition's events. The receiver must lead the partition.
     /// Since feature level 4.
-    KeepEvents { partition: PartitionId },
+    KeepEvents {
+        partition: PartitionId,
+        #[serde(with = "kvcore::codec::Since::<16>")]
+        is_for_backup: bool,
+    },
     /// Return the events after these cursors, or wait for new events. Since feature level 4.
     Events { cursors: Vec<EventCursor> },
     /// Return the receiver's most frequently read and written keys. Since feature level 4.

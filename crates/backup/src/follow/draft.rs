@@ -1,7 +1,7 @@
 //! Collects the changes for the next point. After an error, a draft may lack changes that its cursors have passed.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use backup_format::changes::{Image, PartRef, PartitionProgress, RunBuffer};
 use kvapi::changes::{ChangesHead, ChangesStatus};
@@ -25,6 +25,8 @@ pub(super) struct Draft {
     pub images: Vec<Image>,
     /// The partitions whose changes were lost.
     pub lost: BTreeSet<u32>,
+    /// How far each partition that was read may advance until the next read.
+    pub versions_max: BTreeMap<u32, u32>,
     pub needs_cut: bool,
     /// Whether the cluster has lost writes that were read earlier.
     pub has_diverged: bool,
@@ -90,6 +92,7 @@ impl Collector<'_> {
             let draft = &mut **self.draft.borrow_mut();
             draft.parts.extend(parts);
             draft.runs.push(partition, version, &items);
+            draft.versions_max.insert(partition, head.versions_max.try_into().unwrap_or(u32::MAX));
             draft.needs_cut |= needs_cut;
             draft.has_diverged |= status == ChangesStatus::Diverged;
             let progress = &mut draft.progress[partition as usize];

@@ -2,10 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use kvapi::changes::VERSIONS_MAX;
-
 /// The write rate may triple between two reads.
-const VERSIONS_PER_READ: f64 = VERSIONS_MAX as f64 / 3.0;
+const HEADROOM: f64 = 3.0;
 const PERIOD_MIN: Duration = Duration::from_millis(100);
 /// The first period, before the rate is known.
 const PERIOD_FIRST: Duration = Duration::from_secs(1);
@@ -22,12 +20,12 @@ pub(super) struct LastRead {
 
 impl LastRead {
     /// The period grows only gradually, because a hot partition's writers may merely have paused.
-    pub fn after(previous: Option<Self>, at: Instant, version: u64) -> Self {
+    pub fn after(previous: Option<Self>, at: Instant, version: u64, versions_max: u32) -> Self {
         let period = previous.map_or(PERIOD_FIRST, |previous| {
             let (elapsed, versions) =
                 (at - previous.at, version.saturating_sub(previous.version).max(1));
             elapsed
-                .mul_f64(VERSIONS_PER_READ / versions as f64)
+                .mul_f64(f64::from(versions_max) / HEADROOM / versions as f64)
                 .min(previous.period + elapsed)
                 .clamp(PERIOD_MIN, PERIOD_MAX)
         });
@@ -51,11 +49,11 @@ mod tests {
     #[test]
     fn a_steady_writer_never_outruns_the_reads_and_an_idle_partition_is_rarely_read() {
         for rate in [0.0, 3000.0, 60_000.0] {
-            let mut last = LastRead::after(None, Instant::now(), 0);
+            let mut last = LastRead::after(None, Instant::now(), 0, 65_536);
             for _ in 0..20 {
                 let versions = (rate * last.period.as_secs_f64()) as u64;
-                assert!(versions < VERSIONS_MAX, "{rate}");
-                last = LastRead::after(Some(last), last.due(), last.version + versions);
+                assert!(versions < 65_536, "{rate}");
+                last = LastRead::after(Some(last), last.due(), last.version + versions, 65_536);
             }
             assert_eq!(last.period == PERIOD_MAX, rate == 0.0);
         }

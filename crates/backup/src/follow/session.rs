@@ -204,7 +204,8 @@ impl Session {
         for partition in partitions {
             let (last, progress) =
                 (&mut self.reads[*partition as usize], &self.draft.progress[*partition as usize]);
-            *last = Some(LastRead::after(*last, began, progress.version));
+            let versions_max = self.draft.versions_max.get(partition).copied().unwrap_or(u32::MAX);
+            *last = Some(LastRead::after(*last, began, progress.version, versions_max));
         }
         Ok(failures)
     }

@@ -98,8 +98,8 @@ pub fn apply<R: Records>(
             Ok(WriteOutcome::Expired)
         }
         Command::Tick => Ok(WriteOutcome::Ticked),
-        Command::KeepEvents { millis, with_touches } => {
-            let after = events::keep(state, millis, with_touches);
+        Command::KeepEvents { millis, with_touches, bytes_max } => {
+            let after = events::keep(state, millis, with_touches, bytes_max);
             Ok(WriteOutcome::EventsKept { after, version: state.next_version() })
         }
         Command::TrimEvents => {

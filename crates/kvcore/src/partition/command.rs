@@ -129,6 +129,9 @@ pub enum Command {
         /// Whether a touch also emits an event.
         #[serde(with = "Since::<5>")]
         with_touches: bool,
+        /// The disk space for events while no watch needs them, or 0 for a watch.
+        #[serde(with = "Since::<16>")]
+        bytes_max: u64,
     },
     /// Removes a bounded number of events that no watch needs. Since feature level 4.
     TrimEvents,
@@ -443,6 +446,7 @@ impl Command {
             Self::Write(_) | Self::Batch(_) | Self::Expire { .. } | Self::Tick => {
                 Level::TTL_AND_BATCHES
             }
+            Self::KeepEvents { bytes_max: 1.., .. } => Level::CONTINUOUS_BACKUPS,
             Self::KeepEvents { with_touches: true, .. } => Level::TOUCH_EVENTS,
             Self::SetReadOnly { .. } | Self::Restore { .. } => Level::BACKUPS_AND_MIRRORS,
             Self::KeepEvents { .. } | Self::TrimEvents => Level::WATCHES_AND_TOKENS,

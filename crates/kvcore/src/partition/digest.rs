@@ -80,6 +80,9 @@ fn feed_state(hasher: &mut Xxh3, state: &PartitionState) {
         hasher.update(&state.read_only_until_ms.to_le_bytes());
         hasher.update(&[u8::from(state.events.have_touches())]);
     }
+    if let Some(budget) = &state.events.budget {
+        hasher.update(&codec::encode(budget));
+    }
     if state.offset.ahead_ms > 0 {
         hasher.update(&state.offset.ahead_ms.to_le_bytes());
         hasher.update(&state.offset.since_ms.to_le_bytes());

@@ -8,6 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::PartitionState;
+use super::event_budget::EventBudget;
 use super::rows::Records;
 use super::system::EVENT;
 use crate::codec::Since;
@@ -36,6 +37,8 @@ pub struct Events {
     /// Whether a touch also emits an event.
     #[serde(with = "Since::<5>")]
     with_touches: bool,
+    #[serde(with = "Since::<16>")]
+    pub(super) budget: Option<EventBudget>,
 }
 
 /// The kind of change that an event reports.
@@ -73,6 +76,12 @@ pub enum EventAvailability {
 }
 
 impl PartitionState {
+    /// Estimates how many versions a reader of events may fall behind.
+    #[must_use]
+    pub fn event_capacity(&self) -> u64 {
+        self.events.budget.map_or(EVENTS_MAX, |it| it.versions(self.version).min(EVENTS_MAX))
+    }
+
     /// Returns whether this replica can list the events after version `after`. The caller knows
     /// that events were being retained at version `kept_since`.
     #[must_use]
@@ -191,7 +200,12 @@ pub(super) fn emit<R: Records>(
     value.put_slice(key);
     records.put_system(event_row(state.version), value.freeze());
     let oldest = state.version.get().saturating_sub(EVENTS_MAX);
-    state.events.after = state.events.after.max(Version(oldest));
+    let dropped = state
+        .events
+        .budget
+        .as_mut()
+        .and_then(|it| it.add(state.version, key.len(), state.clock_ms));
+    state.events.after = state.events.after.max(Version(oldest)).max(dropped.unwrap_or_default());
     state.events.remove(records, REMOVED_PER_EVENT);
 }
 
@@ -200,9 +214,20 @@ pub(super) fn emit<R: Records>(
 ///
 /// The caller issues a version for this command, which distinguishes replicas that retain events
 /// from those that have not applied the command yet.
-pub(super) fn keep(state: &mut PartitionState, millis: u64, with_touches: bool) -> Version {
+pub(super) fn keep(
+    state: &mut PartitionState,
+    millis: u64,
+    with_touches: bool,
+    bytes_max: u64,
+) -> Version {
     let PartitionState { version, clock_ms, events, .. } = state;
     events.with_touches |= with_touches;
+    if bytes_max > 0 {
+        events.budget.get_or_insert(EventBudget::new(*version, events.until_ms)).bytes_max =
+            bytes_max;
+    } else if let Some(budget) = &mut events.budget {
+        budget.watched_until_ms = budget.watched_until_ms.max(clock_ms.saturating_add(millis));
+    }
     if !events.are_kept() {
         if events.removed >= events.after {
             events.removed = *version;
@@ -220,6 +245,7 @@ pub(super) fn trim<R: Records>(state: &mut PartitionState, records: &mut R) {
         events.until_ms = 0;
         events.after = *version;
         events.with_touches = false;
+        events.budget = None;
     }
     events.remove(records, REMOVED_PER_COMMAND);
 }

@@ -9,6 +9,7 @@ mod change_cursor;
 mod clock;
 mod command;
 mod digest;
+mod event_budget;
 mod events;
 mod execute;
 mod idempotency;

@@ -228,7 +228,10 @@ impl Matrix {
 
     /// Makes the partition retain its events, and returns the version from which they are retained.
     fn open_watch(&mut self, partition: PartitionId) -> Result<Version, String> {
-        match self.write(partition, Command::KeepEvents { millis: 600_000, with_touches: true })? {
+        match self.write(
+            partition,
+            Command::KeepEvents { millis: 600_000, with_touches: true, bytes_max: 0 },
+        )? {
             WriteOutcome::EventsKept { after: _, version } => Ok(version),
             other => Err(format!("the outcome is {other:?}")),
         }

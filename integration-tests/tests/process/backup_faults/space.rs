@@ -7,6 +7,7 @@ use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::wait::hold;
 use kvapi::PutOptions;
+use kvapi::batch::BatchOp;
 use rand::RngCore;
 
 use super::site::{PRUNE, Site};
@@ -35,25 +36,7 @@ async fn a_full_target_can_be_pruned_again_and_again() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_backup_stops_before_overwrites_fill_the_disk() -> anyhow::Result<()> {
     const DATA_MIB: usize = 128;
-    let arguments =
-        ["--disk-reserve-bytes=128MiB", "--wal-bytes-max=64MiB"].map(str::to_owned).to_vec();
-    let options = ClusterOptions {
-        nodes: 1,
-        partitions: 2,
-        arguments,
-        is_secure: false,
-        ..ClusterOptions::default()
-    };
-    let site = Site::of(Cluster::start(options).await?)?;
-    let (node, saved) = (site.cluster.node(0), site.path("saved"));
-    let copy = |from: &std::path::Path, to| {
-        std::process::Command::new("cp").arg("-aT").arg(from).arg(to).status()
-    };
-    node.kill()?;
-    ensure!(copy(&node.data_dir, &saved)?.success());
-    let _disk = SmallDisk::mount(&node.data_dir, DATA_MIB * 3 / 2 + 128 + 64)?;
-    ensure!(copy(&saved, &node.data_dir)?.success());
-    site.cluster.restart(0).await?;
+    let (site, _disk) = sized_for(DATA_MIB).await?;
     let overwrite = async |count: usize, pause| {
         for number in (0..DATA_MIB * 16).cycle().take(count) {
             let mut value = vec![0; 64 << 10];
@@ -77,5 +60,45 @@ async fn a_slow_backup_stops_before_overwrites_fill_the_disk() -> anyhow::Result
         }
     }
     site.run("backup create T --instant").await?;
-    node.kill()
+    site.cluster.node(0).kill()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_events_for_a_stalled_follower_do_not_fill_the_disk() -> anyhow::Result<()> {
+    let (site, _disk) = sized_for(64).await?;
+    site.run("backup follow T --once").await?;
+    let random_put =
+        |_| BatchOp::put((0..4000).map(|_| rand::random::<u8>() | 0x80).collect::<Vec<_>>(), "");
+    let puts: Vec<_> = (0..200).map(random_put).collect();
+    // Without a budget, the events would take 240 MB.
+    for _ in 0..300 {
+        kvapi::bulk::execute_with_retries(site.cluster.client(), puts.clone()).await?;
+    }
+    site.kvctl("backup follow T --once").exits(0, "is read again").await?;
+    ensure!(site.exported("backup export T --at now").await?.len() == puts.len());
+    site.cluster.node(0).kill()
+}
+
+/// Starts a node on a disk of the recommended size.
+async fn sized_for(data_mib: usize) -> anyhow::Result<(Site, SmallDisk)> {
+    let arguments =
+        ["--disk-reserve-bytes=128MiB", "--wal-bytes-max=64MiB"].map(str::to_owned).to_vec();
+    let options = ClusterOptions {
+        nodes: 1,
+        partitions: 2,
+        arguments,
+        is_secure: false,
+        ..ClusterOptions::default()
+    };
+    let site = Site::of(Cluster::start(options).await?)?;
+    let (node, saved) = (site.cluster.node(0), site.path("saved"));
+    let copy = |from: &std::path::Path, to| {
+        std::process::Command::new("cp").arg("-aT").arg(from).arg(to).status()
+    };
+    node.kill()?;
+    ensure!(copy(&node.data_dir, &saved)?.success());
+    let disk = SmallDisk::mount(&node.data_dir, data_mib * 3 / 2 + 128 + 64)?;
+    ensure!(copy(&saved, &node.data_dir)?.success());
+    site.cluster.restart(0).await?;
+    Ok((site, disk))
 }

@@ -7,8 +7,8 @@ use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::shim::Calls;
 use integration_tests::wait::hold;
 use kvapi::PutOptions;
-use kvapi::changes::VERSIONS_MAX;
 use kvapi::moment::now_ms;
+use kvcore::partition::EVENTS_MAX;
 use rustix::process::Signal;
 
 use super::{FOLLOW, ONCE, check_newest, next_point, periods, save, time_of};
@@ -23,7 +23,7 @@ async fn a_partition_that_outruns_its_events_is_read_again() -> anyhow::Result<(
     site.fill("k/", 100, "1").await?;
     let (first, before) = (save(&site).await?, site.contents().await?);
     site.run("del --prefix {hot}gone/ --yes").await?;
-    for round in 0..=VERSIONS_MAX / 1000 {
+    for round in 0..=EVENTS_MAX / 1000 {
         site.fill("{hot}", 1000, round.to_string()).await?;
     }
     site.kvctl(ONCE).exits(0, "is read again").await?;

@@ -27,7 +27,7 @@ impl Partition {
     }
 
     fn keep(&mut self, millis: u64) -> Version {
-        match self.apply(Command::KeepEvents { millis, with_touches: false }) {
+        match self.apply(Command::KeepEvents { millis, with_touches: false, bytes_max: 0 }) {
             WriteOutcome::EventsKept { after, version } if version == self.state.version => after,
             other => panic!("{other:?}"),
         }
@@ -171,7 +171,7 @@ fn touches_emit_events_only_if_requested() {
     for with_touches in [false, true] {
         let mut partition = Partition::default();
         partition.apply(put_if("k", Condition::Always));
-        partition.apply(Command::KeepEvents { millis: 1000, with_touches });
+        partition.apply(Command::KeepEvents { millis: 1000, with_touches, bytes_max: 0 });
         // A second watcher that does not want touches does not disable them.
         let after = partition.keep(1000);
         for lifetime in [Lifetime::Millis(10), Lifetime::Until(7)] {
@@ -195,7 +195,7 @@ fn touches_emit_events_only_if_requested() {
 
 #[test]
 fn a_change_cursor_notices_every_change_without_an_event() {
-    const KEEP: Command = Command::KeepEvents { millis: 1000, with_touches: true };
+    const KEEP: Command = Command::KeepEvents { millis: 1000, with_touches: true, bytes_max: 0 };
     let log = |index| AppliedLog {
         last: LogPosition { index: LogIndex(index), term: Term(1) },
         term_ranges: Vec::new(),
@@ -224,4 +224,30 @@ fn a_change_cursor_notices_every_change_without_an_event() {
     assert_eq!(after(6, &touch_in_a_lapse), Continuity::Lost);
     assert_eq!(after(6, &|it| it.state.offset.ahead_ms = 5000), Continuity::Lost);
     assert_eq!(after(6, &|it| (0..=EVENTS_MAX).for_each(|_| touch(it))), Continuity::Lost);
+}
+
+#[test]
+fn the_events_of_a_backup_keep_to_their_budget_unless_a_watch_needs_them() {
+    let (mut partition, key) = (Partition::default(), "k".repeat(968));
+    let put = || Command::Put {
+        key: key.clone().into(),
+        value: Bytes::new(),
+        content_type: None,
+        condition: Condition::Always,
+    };
+    let rows_after = |partition: &mut Partition, puts| {
+        (0..puts).for_each(|_| drop(partition.apply(put())));
+        partition.rows.system.len()
+    };
+    partition.apply(Command::KeepEvents { millis: 9000, with_touches: true, bytes_max: 20_000 });
+    assert_eq!(rows_after(&mut partition, 20), 20);
+    for _ in 0..50 {
+        assert!(rows_after(&mut partition, 1) <= 20);
+        let available = partition.events(partition.state.events.kept_after().unwrap()).len();
+        assert!(available > 10 && partition.state.event_capacity() == 10, "{available}");
+    }
+    partition.keep(1000);
+    assert!(rows_after(&mut partition, 100) > 100);
+    partition.state.advance_clock(2000);
+    assert!(rows_after(&mut partition, 200) <= 20);
 }

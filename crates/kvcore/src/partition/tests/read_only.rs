@@ -14,7 +14,8 @@ use crate::partition::{
 fn a_read_only_partition_rejects_writes_until_the_deadline() {
     let mut state = PartitionState { clock_ms: 1000, ..PartitionState::default() };
     let mut rows = RecordMap::default();
-    let _ = rows.apply(&mut state, Command::KeepEvents { millis: 9000, with_touches: true });
+    let _ = rows
+        .apply(&mut state, Command::KeepEvents { millis: 9000, with_touches: true, bytes_max: 0 });
     let _ = rows.apply(&mut state, put("k", Condition::Always));
     let set = rows.apply(&mut state, Command::SetReadOnly { millis: 500 });
     assert_eq!(set, WriteOutcome::ReadOnlySet(state.version));

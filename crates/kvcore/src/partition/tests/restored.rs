@@ -52,7 +52,8 @@ fn restored_records_are_unchanged_except_for_higher_versions() {
 fn raising_versions_reports_earlier_events_as_lost() {
     let mut state = PartitionState::default();
     let mut rows = RecordMap::default();
-    let _ = rows.apply(&mut state, Command::KeepEvents { millis: 1000, with_touches: false });
+    let _ = rows
+        .apply(&mut state, Command::KeepEvents { millis: 1000, with_touches: false, bytes_max: 0 });
     for _ in 0..5 {
         let _ = rows.apply(&mut state, put("k", Condition::Always));
     }

@@ -111,7 +111,7 @@ proptest! {
         let mut now_ms = START_MS;
         if let Some(with_touches) = with_touches {
             for partition in &mut cluster.partitions {
-                partition.apply(Command::KeepEvents { millis: 9000, with_touches });
+                partition.apply(Command::KeepEvents { millis: 9000, with_touches, bytes_max: 0 });
             }
         }
         for (millis, writes) in transactions {

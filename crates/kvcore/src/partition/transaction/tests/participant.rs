@@ -218,7 +218,7 @@ fn ttls_count_from_the_time_and_the_offset_of_the_prepare() {
 fn events_appear_at_the_resolve_and_never_for_an_abort() {
     let mut partition = Partition::new();
     partition.write(put("old", "v"));
-    partition.apply(Command::KeepEvents { millis: 9000, with_touches: false });
+    partition.apply(Command::KeepEvents { millis: 9000, with_touches: false, bytes_max: 0 });
     let ticket = partition.lock(1, vec![put("new", "v"), on("old", Action::Delete)]);
     partition.lock(2, vec![put("aborted", "v")]);
     assert!(events(&partition).is_empty());
@@ -236,7 +236,7 @@ fn events_appear_at_the_resolve_and_never_for_an_abort() {
 #[test]
 fn read_only_mode_is_pending_until_the_writing_intents_are_resolved() {
     let mut partition = Partition::new();
-    partition.apply(Command::KeepEvents { millis: 9000, with_touches: false });
+    partition.apply(Command::KeepEvents { millis: 9000, with_touches: false, bytes_max: 0 });
     let ticket = partition.lock(1, vec![put("k", "v")]);
     partition.lock(2, vec![get("read")]);
     let set = Command::SetReadOnly { millis: 500 };
