@@ -25,6 +25,8 @@ use session::{Session, Step};
 
 /// How many incomplete points a single run saves before it fails.
 const ONCE_ATTEMPTS_MAX: usize = 3;
+/// A point that is this late is reported, even if no request has failed yet.
+const STALL: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug)]
 pub struct FollowOptions {
@@ -66,7 +68,7 @@ pub async fn follow<T>(
     cancelled: impl Future<Output = T>,
 ) -> Result<Option<T>, Error> {
     let consistency = if options.is_instant { Consistency::Instant } else { Consistency::Atomic };
-    let cuts = CutKeeper::new(&source, consistency, observer).without_retries();
+    let cuts = CutKeeper::new(&source, consistency, observer);
     let full_reads = FullReads::new(options.interval, observer);
     let mut follower =
         Follower { source, target, options, observer, cuts, full_reads, was_displaced: false };
@@ -124,7 +126,12 @@ impl Follower<'_> {
             Some(session) => session,
             None => current.insert(Session::open(self).await?),
         };
-        match session.step(self).await? {
+        let (observer, limit) = (self.observer, self.options.interval + STALL);
+        let step = tokio::select! {
+            step = session.step(self) => step?,
+            never = report_stall(observer.as_ref(), limit) => match never {},
+        };
+        match step {
             Step::Saved(saved) => return Ok(Some(*saved)),
             Step::Continue => {}
             Step::Displaced => {
@@ -144,6 +151,14 @@ impl Follower<'_> {
 fn is_fatal(error: &Error, has_saved: bool) -> bool {
     matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid)
         || (!has_saved && error.kind == ErrorKind::Other && error.cause.is_none())
+}
+
+async fn report_stall(observer: &dyn Observer, limit: Duration) -> std::convert::Infallible {
+    loop {
+        sleep(limit).await;
+        observer
+            .note("warning: the next recovery point is late: the cluster or the target is slow");
+    }
 }
 
 async fn sleep_until(time: Instant) {

@@ -26,6 +26,7 @@ use store::Store;
 pub struct Target {
     store: Store,
     cipher: Option<Cipher>,
+    key: Option<OperatorKey>,
 }
 
 /// A file in a target.

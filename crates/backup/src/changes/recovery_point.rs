@@ -56,9 +56,8 @@ impl Reader {
             (None, Some((listing, file))) => self.open_point(listing, file, request.base).await,
             (None, None) => {
                 let message = format!(
-                    "{} has no backup or recovery point from {} or earlier",
-                    self.target,
-                    utc_millis(request.at_ms)
+                    "{} has no backup or recovery point from that time or earlier",
+                    self.target
                 );
                 Err(Error::new(ErrorKind::NotFound, message)
                     .with_hint("`kvctl backup ls` shows the times that can be restored"))

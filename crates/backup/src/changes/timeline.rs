@@ -51,10 +51,12 @@ pub async fn periods(target: &Target, backups: &[Entry]) -> Result<Vec<Period>, 
             if let Some(last) =
                 periods.last().filter(|_| span.span.follows_gap || span.span.number != next)
             {
+                let is_damaged = listing.files.range(next..span.span.number).next().is_some()
+                    && listing.pruned.range(next..span.span.number).next().is_none();
                 periods.push(Period {
                     from_ms: last.to_ms,
                     to_ms: span.span.ended_ms,
-                    state: PeriodState::Gap,
+                    state: if is_damaged { PeriodState::Damaged } else { PeriodState::Gap },
                     points: 0,
                     ..last.clone()
                 });

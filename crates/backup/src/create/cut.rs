@@ -28,7 +28,8 @@ pub(crate) struct CutKeeper {
     consistency: Consistency,
     /// How long a failed cut is retried.
     timeout: Duration,
-    retries: bool,
+    /// How long the last cut has held writes.
+    pub hold: Duration,
     observer: Arc<dyn Observer>,
     /// Whether an earlier pass has shown that the backup needs a cut.
     is_required: bool,
@@ -53,15 +54,15 @@ impl CutKeeper {
             consistency,
             timeout: source.options.timeout,
             observer: Arc::clone(observer),
-            retries: true,
+            hold: Duration::ZERO,
             is_required: false,
             current: None,
         }
     }
 
-    /// Requests each cut only once.
-    pub(crate) fn without_retries(self) -> Self {
-        Self { retries: false, ..self }
+    /// Sets how long a cut is requested.
+    pub(crate) fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
     }
 
     /// Releases the current cut, and returns the state that the next pass reads. For an atomic
@@ -116,13 +117,16 @@ impl CutKeeper {
     }
 
     /// Requests a cut until the timeout. Returns its ID, or `None` if no cut was taken.
-    async fn request(&self, request: CutRequest) -> Result<Option<String>, Error> {
+    async fn request(&mut self, request: CutRequest) -> Result<Option<String>, Error> {
         let (started, mut backoff) = (Instant::now(), Backoff::JOB);
         loop {
             let left = self.timeout.saturating_sub(started.elapsed());
             let timeout = left.min(REQUEST_TIMEOUT_MAX).max(self.client.deadline());
             let error = match self.client.with_deadline(timeout).take_cut(request).await {
-                Ok(cut) => return Ok(cut.id),
+                Ok(cut) => {
+                    self.hold = Duration::from_millis(cut.hold_ms);
+                    return Ok(cut.id);
+                }
                 // This is safe whatever the cause, because each read reports if it needs a cut.
                 Err(error) if request.if_needed && may_be_older_node(&error) => return Ok(None),
                 Err(error) => error,
@@ -130,10 +134,7 @@ impl CutKeeper {
             let is_transient = code_of(&error) != Some(ProblemCode::DiskFull)
                 && (matches!(error, ClientError::Unexpected { .. })
                     || matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown));
-            if !is_transient
-                || !self.retries
-                || started.elapsed() + backoff.ceiling() >= self.timeout
-            {
+            if !is_transient || started.elapsed() + backoff.ceiling() >= self.timeout {
                 return Err(cut_error(error, request, is_transient));
             }
             sleep(backoff.next_delay()).await;

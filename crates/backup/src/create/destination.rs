@@ -106,6 +106,7 @@ impl Destination {
         if !self.still_has_chunks(&manifest, !marks.0.is_empty()).await? {
             return Err(failed);
         }
+        target.check_encryption().await?;
         target.write(&manifest_path(&name), bytes.into()).await?;
         // A prune lists the locks before the manifests. If the lock still exists after the manifest was written, any prune
         // sees at least one of the two.

@@ -6,7 +6,6 @@ use backup_format::changes::{History, PartitionProgress, Point, SpanStart};
 use backup_format::{ChunkId, CutKind};
 use kvapi::ErrorKind;
 use kvapi::last_backup::{BackupReport, LAST_BACKUP_PATH};
-use tokio::time::sleep;
 
 use super::bases::Bases;
 use super::draft::Draft;
@@ -21,8 +20,9 @@ use crate::{Error, Source};
 
 /// Enough for a read that shows that a cut is needed, a cut that is lost, and a read that shows that its partition is back.
 const ATTEMPTS_MAX: usize = 4;
-/// The interval is at least this many times as long as a cut takes.
+/// The interval is at least this many times as long as a cut holds writes.
 const CUT_FACTOR: u32 = 20;
+const CUT_TIMEOUT_PER_PARTITION: Duration = Duration::from_millis(4);
 /// The change files are listed after this many points, to notice damage.
 const LISTING_POINTS: u64 = 20;
 /// A delay of a point by less than this is not a gap.
@@ -53,8 +53,10 @@ pub(super) struct Session {
     reads: Vec<Option<LastRead>>,
     unavailable: Failures,
     needs_cut: bool,
-    /// How long the last cuts took. A single slow cut does not stretch the interval.
-    cut_times: [Duration; 3],
+    /// How long the last cuts have held writes. A single slow cut does not stretch the interval.
+    holds: [Duration; 3],
+    /// How long the last point took. A single stall must not make a standby wait longer.
+    last_work: Duration,
     due: Instant,
 }
 
@@ -86,7 +88,8 @@ impl Session {
             reads: vec![None; partitions],
             unavailable: Failures::new(),
             needs_cut: follower.options.is_instant,
-            cut_times: Default::default(),
+            holds: Default::default(),
+            last_work: Duration::ZERO,
             due: Instant::now(),
             source,
             chain,
@@ -161,6 +164,7 @@ impl Session {
             follower.observer.note("warning: the cluster has been replaced or recovered");
             return Ok(Step::OtherHistory);
         }
+        follower.target.check_encryption().await?;
         if !self.is_current(follower).await? {
             return Ok(Step::Displaced);
         }
@@ -217,10 +221,11 @@ impl Session {
         let (all, mut point) = (Vec::from_iter(0..self.reads.len() as u32), Point::default());
         let mut may_cut =
             self.unavailable.is_empty() && self.draft.progress.iter().all(|it| it.cursor.is_some());
-        for attempt in 1..=ATTEMPTS_MAX {
+        let mut cut_errors = Vec::new();
+        for _ in 0..ATTEMPTS_MAX {
             point.began_ms = self.now_ms().await?;
             let cut = if self.needs_cut && may_cut {
-                self.take_cut(follower, attempt == ATTEMPTS_MAX).await?
+                self.take_cut(follower).await?.map_err(|it| cut_errors.push(it)).ok()
             } else {
                 None
             };
@@ -238,6 +243,10 @@ impl Session {
                 self.set_unavailable(failures, follower)?;
             }
             if !point.may_split_transactions || !self.unavailable.is_empty() {
+                break;
+            }
+            if let [_, error] = &cut_errors[..] {
+                follower.observer.note(&format!("warning: {error}"));
                 break;
             }
         }
@@ -263,9 +272,11 @@ impl Session {
         if let Some((partition, reason)) =
             failures.iter().find(|it| !self.unavailable.contains_key(it.0))
         {
-            follower
-                .observer
-                .note(&format!("warning: partition {partition} cannot be read: {reason}"));
+            follower.observer.note(&format!(
+                "warning: {} of {} partitions cannot be read; partition {partition}: {reason}",
+                failures.len(),
+                self.reads.len()
+            ));
         }
         failures.keys().for_each(|it| self.reads[*it as usize] = None);
         self.unavailable = failures;
@@ -275,19 +286,19 @@ impl Session {
     async fn take_cut(
         &mut self,
         follower: &mut Follower<'_>,
-        is_last_attempt: bool,
-    ) -> Result<Option<(ReadAt, CutKind)>, Error> {
-        let began = Instant::now();
+    ) -> Result<Result<(ReadAt, CutKind), Error>, Error> {
         follower.cuts.require();
-        let taken = follower.cuts.take().await;
-        self.cut_times = [self.cut_times[1], self.cut_times[2], began.elapsed()];
-        match taken {
-            Err(error) if error.kind == ErrorKind::Denied => return Err(error),
-            Err(error) if is_last_attempt => follower.observer.note(&format!("warning: {error}")),
-            Err(_) => sleep(began.elapsed().min(DELAY_MAX)).await,
-            Ok(cut) => return Ok(Some(cut)),
+        // The other partitions must not wait long for one that has no leader.
+        follower.cuts.set_timeout(
+            self.source.client.deadline() + CUT_TIMEOUT_PER_PARTITION * self.reads.len() as u32,
+        );
+        match follower.cuts.take().await {
+            Err(error) if error.kind == ErrorKind::Denied => Err(error),
+            taken => {
+                Ok(taken
+                    .inspect(|_| self.holds = [self.holds[1], self.holds[2], follower.cuts.hold]))
+            }
         }
-        Ok(None)
     }
 
     /// Completes the point, and writes its change file. Returns `None` if another follower has written that file.
@@ -322,12 +333,13 @@ impl Session {
                 "the cluster has not kept all changes of {which}, so that data is read again"
             ));
         }
-        let for_cuts = self.cut_times.into_iter().min().unwrap_or_default() * CUT_FACTOR;
+        let for_cuts = self.holds.into_iter().min().unwrap_or_default() * CUT_FACTOR;
         let (last, records) = (
             self.last.as_ref(),
             runs.records() + point.all_parts().map(|it| it.records).sum::<u64>(),
         );
-        point.interval_ms_min = for_cuts.max(began.elapsed()).as_millis() as u64;
+        let work = std::mem::replace(&mut self.last_work, began.elapsed()).min(self.last_work);
+        point.interval_ms_min = for_cuts.max(work).as_millis() as u64;
         point.records_total = last.map_or(0, |it| it.point.records_total) + records;
         point.previous = last.map(|it| it.checksum);
         point.span = span_start(last.map(|it| &it.point), &point, follower.options.interval);

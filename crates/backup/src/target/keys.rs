@@ -62,7 +62,23 @@ impl Target {
                     .with_hint("pass --key-file"));
             }
         };
-        Ok(Self { store, cipher })
+        Ok(Self { store, cipher, key: key.cloned() })
+    }
+
+    /// Fails if the key could not read new files, as after the target was emptied and initialized again.
+    pub(crate) async fn check_encryption(&self) -> Result<(), Error> {
+        match Self::unlock(self.store.clone(), self.key.as_ref()).await {
+            Ok(now) if now.cipher == self.cipher => Ok(()),
+            Ok(_) => {
+                Err(Error::new(ErrorKind::Denied, format!("{self} has been initialized again"))
+                    .with_hint("run the command again"))
+            }
+            // A directory may return.
+            Err(error) if error.kind == ErrorKind::Invalid => Err(Error::other(format!(
+                "{self} has lost its key slots: it is empty or not mounted"
+            ))),
+            Err(error) => Err(error),
+        }
     }
 
     /// Lists the keys, oldest first.

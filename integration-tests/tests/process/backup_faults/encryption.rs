@@ -113,3 +113,18 @@ async fn a_wrong_or_removed_key_is_no_damage_but_a_swapped_file_is() -> anyhow::
     site.kvctl("backup init T --key-file K").exits(1, "are missing").await?;
     site.cluster.finish()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_stops_if_its_target_gets_another_master_key() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    for (flags, message) in [("", "is encrypted"), ("--key-file K", "initialized again")] {
+        let mut follower =
+            site.kvctl(&format!("backup follow T --interval 500ms -o json {flags}")).spawn()?;
+        follower.wait_json(|_| true).await?;
+        site.run("backup init new --key-file K").await?;
+        fs::rename(site.path("T"), site.path(message))?;
+        fs::rename(site.path("new"), site.path("T"))?;
+        tokio::time::timeout(READY_DEADLINE, follower.wait()).await??.check(6, message)?;
+    }
+    site.cluster.finish()
+}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use integration_tests::cluster::{Cluster, ClusterOptions};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::shim::Calls;
 use integration_tests::wait::hold;
 use kvapi::PutOptions;
@@ -12,6 +12,7 @@ use kvcore::partition::EVENTS_MAX;
 use rustix::process::Signal;
 
 use super::{FOLLOW, ONCE, check_newest, next_point, periods, save, time_of};
+use crate::backup_cuts::bank::open_accounts;
 use crate::backup_faults::site::Site;
 use crate::histories::{recover_on, start};
 use crate::mistakes::operator::get_text;
@@ -106,11 +107,13 @@ async fn an_unavailable_partition_marks_the_points_and_the_others_are_saved() ->
     site.run("init --partitions 8 --replication-factor 1").await?;
     site.cluster.wait_ready().await?;
     site.fill("k/", 100, "old").await?;
+    open_accounts(&site.cluster).await?;
     let mut follower = site.kvctl(FOLLOW).spawn()?;
     next_point(&mut follower).await?;
     let victim = (site.cluster.leader_of(0, b"k/0").await? + 1) % 3;
     site.cluster.node(victim).kill()?;
-    follower.wait_json(|it| it["is_complete"] == false).await?;
+    tokio::time::timeout(READY_DEADLINE, follower.wait_json(|it| it["is_complete"] == false))
+        .await??;
     site.run("put k/0 new").await?;
     let written_ms = now_ms();
     let time =

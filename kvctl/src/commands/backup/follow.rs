@@ -19,6 +19,7 @@ const INTERVALS: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(24 * 3600);
 
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("read_timeout", |it| it.help("How long a base backup waits for an unavailable partition")))]
 pub struct Args {
     /// Backup location: a directory or `s3://BUCKET/PREFIX`.
     target: PathBuf,

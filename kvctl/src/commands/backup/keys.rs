@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use backup::Target;
 use backup_format::encryption::OperatorKey;
 use comfy_table::Cell;
+use kvapi::ErrorKind;
 use serde_json::json;
 
 use crate::exit::Failure;
@@ -65,8 +66,16 @@ pub async fn init(
     globals: &Globals,
     Encrypted { target, key_file }: Encrypted,
 ) -> Result<(), Failure> {
-    let key = read_or_create(&key_file, &target)?;
-    output::note(match Target::init(&target, &key).await? {
+    let (is_new, key) = (!key_file.exists(), read_or_create(&key_file, &target)?);
+    // After any other error, the key may be in use.
+    let initialized = Target::init(&target, &key).await.inspect_err(|error| {
+        if is_new
+            && matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid | ErrorKind::Conflict)
+        {
+            output::note(&format!("The new key in {} is not in use.", key_file.display()));
+        }
+    });
+    output::note(match initialized? {
         true => "Keep a copy of the key elsewhere: without it, no backup can be restored.",
         false => "The location was already encrypted with this key.",
     });

@@ -125,6 +125,9 @@ fn describe(backup: &Backup, requested_ms: u64) {
         }
     }
     if let earlier_ms @ EARLIER_MS_MAX.. = requested_ms.saturating_sub(began_ms) {
-        output::note(&format!("warning: that is {} earlier than requested", span(earlier_ms)));
+        output::note(&format!(
+            "warning: that is up to {} earlier than requested",
+            span(earlier_ms)
+        ));
     }
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use backup::{State, Verified};
+use backup_format::layout::CHANGES;
 use comfy_table::Cell;
 
 use super::summary::{Damaged, report_unfinished, report_unfinished_job};
@@ -52,6 +53,16 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if is_denied {
         return Err(Failure::new(Exit::CheckFailed, "access to some chunks was denied")
             .with_hint("check this user's permissions"));
+    }
+    if first.name.starts_with(&format!("{CHANGES}/")) {
+        return Err(Failure::new(
+            Exit::CheckFailed,
+            "some recovery points cannot be fully restored",
+        )
+        .with_hint(
+            "`kvctl backup ls` shows them; the follower takes a new base, and they are reported \
+             until they are pruned",
+        ));
     }
     Err(Failure::new(Exit::CheckFailed, message).with_hint(
         "create a new backup with `kvctl backup create --full`, or restore the intact part with \

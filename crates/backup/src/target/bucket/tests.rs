@@ -101,6 +101,7 @@ async fn a_chunk_that_this_user_may_not_read_is_not_marked_as_damaged() {
     // The body of an error also passes for an empty listing.
     let target = crate::Target {
         cipher: None,
+        key: None,
         store: crate::target::Store::Bucket(
             scripted(&[
                 (0, 403, "AccessDenied"),
