@@ -105,7 +105,10 @@ impl Router {
         };
         let find = move || {
             let point = database.read_point();
-            partitions.retain(|it| matches!(point.replica(GroupId::of_partition(*it)), Ok(Some((_, progress))) if is_due(progress.state)));
+            partitions.retain(|it| {
+                let replica = point.replica(GroupId::of_partition(*it)).ok().flatten();
+                replica.is_some_and(|(_, progress)| is_due(progress.state))
+            });
             partitions
         };
         tokio::task::spawn_blocking(find).await.map_err(|_| RequestError::ShuttingDown)

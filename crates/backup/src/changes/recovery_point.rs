@@ -11,6 +11,9 @@ use crate::catalog::{self, Backup, RecoveryPoint};
 use crate::chain::{Chain, Listing};
 use crate::{Error, Reader, State};
 
+const BASE_HINT: &str =
+    "the recovery point builds on that backup: name an older backup, or choose another time";
+
 #[derive(Clone, Copy, Debug)]
 pub struct PointRequest<'a> {
     pub at_ms: u64,
@@ -127,7 +130,7 @@ impl Reader {
         let (progress, point) = (listing.chain.progress(&file)?, file.point);
         let mut base = point.base.clone().expect("only points with a base are found");
         let backup = self.open(Some(name.unwrap_or(&base.name)), None).await;
-        let backup = backup.map_err(|it| it.with_hint("the recovery point builds on that backup: name an older backup, or choose another time"))?;
+        let backup = backup.map_err(|it| it.with_hint(BASE_HINT))?;
         if backup.name != base.name {
             let is_continued = (point.history.began_ms..=point.ended_ms)
                 .contains(&backup.manifest.began_ms)

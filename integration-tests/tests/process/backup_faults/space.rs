@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions};
+use integration_tests::plain_http;
 use integration_tests::wait::hold;
 use kvapi::PutOptions;
 use kvapi::batch::BatchOp;
@@ -70,9 +71,15 @@ async fn the_events_for_a_stalled_follower_do_not_fill_the_disk() -> anyhow::Res
     let random_put =
         |_| BatchOp::put((0..4000).map(|_| rand::random::<u8>() | 0x80).collect::<Vec<_>>(), "");
     let puts: Vec<_> = (0..200).map(random_put).collect();
+    // The client library would add idempotency records, which have the keys too.
+    let url = format!("http://{}/v1/batch", site.cluster.node(0).client_address());
+    let (http, body) =
+        (plain_http::client().build()?, serde_json::json!({ "ops": puts }).to_string());
     // Without a budget, the events would take 240 MB.
     for _ in 0..300 {
-        kvapi::bulk::execute_with_retries(site.cluster.client(), puts.clone()).await?;
+        let request = http.post(&url).header("content-type", "application/json").body(body.clone());
+        let response = request.send().await?.text().await?;
+        ensure!(!response.contains("disk-full"), "{response:.300}");
     }
     site.kvctl("backup follow T --once").exits(0, "is read again").await?;
     ensure!(site.exported("backup export T --at now").await?.len() == puts.len());
