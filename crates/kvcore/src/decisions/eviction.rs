@@ -174,7 +174,10 @@ pub fn repair_delay(state: &ClusterState, node: NodeId) -> Option<Duration> {
 
 fn obstacle(state: &ClusterState, node: NodeId) -> Option<RepairObstacle> {
     let zone = &state.ring.topology().get(node)?.zone;
-    if state.ring.replication_factor().get() < 3 {
+    // A plan that lowers the factor still has the old voters, and needs the eviction to finish.
+    let is_settled = state.plans.iter().flat_map(|plan| &plan.moves).all(|mv| mv.stage.is_ended());
+    let has_partitions = state.ring.tokens().any(|token| token.node == node);
+    if state.ring.replication_factor().get() < 3 && is_settled && has_partitions {
         return Some(RepairObstacle::TooFewReplicas);
     }
     let in_zone: Vec<_> = state.ring.nodes().iter().filter(|other| other.zone == *zone).collect();
