@@ -146,9 +146,13 @@ async fn no_eviction_is_announced_for_the_only_replica() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_blocked_repair_of_five_replicas_names_its_cause() -> anyhow::Result<()> {
     let cluster = start(5).await?;
-    expect(&cluster, "settings --membership-voters 5", 0, "").await?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
-    [3, 4].into_iter().try_for_each(|node| cluster.node(node).kill())?;
+    // Each zone has one voter of the membership service, which must keep its majority.
+    let voters = cluster.status(0).await?.group0.voters;
+    for [one, other] in [["n2", "n5"], ["n3", "n6"]] {
+        let victim = if voters.iter().any(|voter| voter.as_str() == one) { other } else { one };
+        cluster.node(cluster.index_of(victim)?).kill()?;
+    }
     eventually(&cluster, "settings --repair-after 1s", 0, "").await?;
     eventually(&cluster, "check", 1, "too few nodes would remain for 5 replicas").await?;
     cluster.finish()
