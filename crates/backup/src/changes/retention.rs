@@ -88,7 +88,7 @@ impl ChainPrune {
         marks.filter(|it| !needed.iter().any(|range| range.contains(it.0))).map(|it| it.1).collect()
     }
 
-    /// Unreadable files may return from cold storage, so only those before or between pruned spans are given up.
+    /// Unreadable files may return from cold storage, so only those before or between pruned spans are deleted.
     fn needed(&self) -> Vec<Range<u64>> {
         let newest =
             self.spans.last().map(|it| it.0.number).max(self.listing.pruned.keys().last().copied());
