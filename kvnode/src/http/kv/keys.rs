@@ -43,7 +43,7 @@ use crate::frontend::rejection::{
 };
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
-use crate::http::server::body::{BufferedBody, RequestBody, read};
+use crate::http::server::body::{BufferedBody, RequestBody, read, skip};
 use crate::http::server::extract::{NoParams, parameters};
 use crate::http::server::problem::{key_rejection, method_not_allowed};
 use crate::http::server::responses::charge_read;
@@ -90,7 +90,7 @@ pub async fn handle(
         // Boxed to keep the future of a get small.
         Method::PUT => Box::pin(put(app, head, body, key.clone(), &mut received_at)).await,
         Method::POST => Box::pin(change(app, head, body, key.clone(), &mut received_at)).await,
-        Method::DELETE => Box::pin(delete(app, head, key.clone())).await,
+        Method::DELETE => Box::pin(delete(app, head, body, key.clone())).await,
         _ => unreachable!("other methods were rejected above"),
     };
     (
@@ -232,10 +232,17 @@ async fn put(
     ),
     responses((status = 204, description = "The key was deleted or did not exist"))
 )]
-async fn delete(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> {
+async fn delete(
+    app: &App,
+    head: &Parts,
+    body: &mut RequestBody,
+    key: Bytes,
+) -> Result<Response, ApiError> {
     parameters::<NoParams>(&head.uri)?;
     let idempotency_key = parse_idempotency_key(app, &head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_delete)?;
+    skip(body, app.limits()).await.map_err(body_rejection)?;
+
     let condition = conditions.first;
     let command = match idempotency_key {
         None => Command::Delete { key, condition },

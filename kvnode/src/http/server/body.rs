@@ -5,7 +5,7 @@
 //! over HTTP/2, and never see the error.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -40,6 +40,7 @@ pub struct RequestBody {
     buffered: Bytes,
     /// The client sent `Expect` and has not received `100 Continue`, so there is nothing to drain.
     awaits_continue: bool,
+    is_http2: bool,
 }
 
 impl RequestBody {
@@ -49,32 +50,40 @@ impl RequestBody {
             awaits_continue: !incoming.is_end_stream() && head.headers.contains_key(header::EXPECT),
             incoming: Some(incoming),
             buffered: Bytes::new(),
+            is_http2: head.version == Version::HTTP_2,
         }
     }
 
     /// Creates a body that has already been received.
     #[must_use]
     pub fn buffered(bytes: Bytes) -> Self {
-        Self { incoming: None, buffered: bytes, awaits_continue: false }
+        Self { incoming: None, buffered: bytes, awaits_continue: false, is_http2: false }
     }
 }
 
 impl Body for RequestBody {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = BodyError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        self.awaits_continue = false;
-        match &mut self.incoming {
-            Some(incoming) => Pin::new(incoming).poll_frame(context),
-            None => {
-                let bytes = std::mem::take(&mut self.buffered);
-                Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(bytes))))
-            }
-        }
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let Self { incoming, buffered, awaits_continue, is_http2 } = &mut *self;
+        *awaits_continue = false;
+
+        let Some(incoming) = incoming else {
+            let bytes = std::mem::take(buffered);
+            return Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(bytes))));
+        };
+
+        Poll::Ready(match ready!(Pin::new(&mut *incoming).poll_frame(context)) {
+            Some(frame) => Some(frame.map_err(|_| BodyError::Malformed)),
+            // hyper also reports `RST_STREAM` and `GOAWAY` with `NO_ERROR` as the body's end, but
+            // only `END_STREAM` completes a request.
+            None if *is_http2 && !incoming.is_end_stream() => Some(Err(BodyError::Malformed)),
+            None => None,
+        })
     }
 
     fn is_end_stream(&self) -> bool {
@@ -124,7 +133,7 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
     let mut bytes = Vec::with_capacity(reserved);
     let mut timer = ChunkTimer::new(limits);
     while !body.is_end_stream() {
-        let Some(chunk) = next_chunk(&mut timer, body, &share).await? else { break };
+        let Some(chunk) = next_chunk(&mut timer, body, Some(&share)).await? else { break };
         let length = bytes.len() + chunk.len();
         if length > bytes_max {
             return Err(too_large);
@@ -155,6 +164,21 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
     Ok(BufferedBody { bytes: Bytes::from(bytes.into_boxed_slice()), share })
 }
 
+/// Waits for the end of a request whose body has no meaning. Until then, the client can still
+/// abandon the request.
+pub async fn skip<B: Body<Data = Bytes> + Unpin>(
+    body: &mut B,
+    limits: &ClientLimits,
+) -> Result<(), BodyError> {
+    if body.is_end_stream() {
+        return Ok(());
+    }
+
+    let mut timer = ChunkTimer::new(limits);
+    while next_chunk(&mut timer, body, None).await?.is_some() {}
+    Ok(())
+}
+
 async fn wait_for_memory(
     quota: &Pool,
     bytes: usize,
@@ -167,10 +191,10 @@ async fn wait_for_memory(
 async fn next_chunk<B: Body<Data = Bytes> + Unpin>(
     timer: &mut ChunkTimer,
     body: &mut B,
-    share: &Permit,
+    share: Option<&Permit>,
 ) -> Result<Option<Bytes>, BodyError> {
     loop {
-        match timer.next_chunk(body.frame(), Some(share)).await {
+        match timer.next_chunk(body.frame(), share).await {
             None => return Err(BodyError::TooSlow),
             Some(None) => return Ok(None),
             Some(Some(Err(_))) => return Err(BodyError::Malformed),

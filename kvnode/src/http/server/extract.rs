@@ -19,7 +19,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::app::App;
-use super::body::read;
+use super::body::{read, skip};
 use crate::frontend::limits::{ClientLimits, JSON_BYTES_MAX};
 use crate::frontend::rejection::{ApiError, body_rejection, reject, shorten};
 use crate::runtime::clock::parse_duration;
@@ -128,6 +128,7 @@ impl FromRequest<Arc<App>> for EmptyJson {
 
     async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, ApiError> {
         if is_json(request.headers()) && request.body().size_hint().exact() == Some(0) {
+            skip(&mut request.into_body(), app.limits()).await.map_err(body_rejection)?;
             return Ok(Self);
         }
         json(request, app, JSON_BYTES_MAX).await.map(|ClearRequest {}| Self)
