@@ -18,8 +18,8 @@ pub mod server;
 
 pub use server::app::{App, HttpSecurity};
 pub use server::audit::AuditLog;
-pub use server::connections::serve;
 pub use server::dispatch::HttpServer;
+pub use server::listener::serve;
 
 #[cfg(test)]
 pub(crate) mod tests;

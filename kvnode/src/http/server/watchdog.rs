@@ -8,14 +8,16 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use kvapi::stream::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
+use tokio::time::{Sleep, sleep};
 
 use super::first_line::FirstLine;
+use super::http2::TURN_BYTES;
 use super::read_buffer::ReadLimiter;
 use crate::frontend::limits::ClientLimits;
 use crate::frontend::slots::Slot;
@@ -25,11 +27,17 @@ use crate::runtime::memory::Pool;
 /// Copying a response of up to this size for `send` costs less than the kernel's longer path for
 /// `writev`.
 const JOINED_BYTES_MAX: usize = 2048;
+/// A connection that writes this much within the idle timeout is not idle.
+const PROGRESS_BYTES: u64 = 16 << 10;
+/// How long a closed HTTP/2 connection waits for the client to close its side.
+const LINGER_MAX: Duration = Duration::from_secs(2);
 
 /// The activity counters of a connection.
 #[derive(Debug, Default)]
 pub struct Activity {
     bytes_read: AtomicU64,
+    /// `bytes_read` at the start of the current [turn](super::http2).
+    bytes_before_turn: AtomicU64,
     bytes_written: AtomicU64,
     is_write_blocked: AtomicBool,
     requests_begun: AtomicU64,
@@ -69,6 +77,22 @@ impl Activity {
         OpenRequest { activity: Arc::clone(self) }
     }
 
+    /// Returns whether the connection has received an HTTP/2 request.
+    pub fn is_multiplexed(&self) -> bool {
+        self.is_multiplexed.load(Ordering::Relaxed)
+    }
+
+    /// Allows the connection to read another [`TURN_BYTES`].
+    pub fn begin_turn(&self) {
+        self.bytes_before_turn.store(self.bytes_read.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+
+    fn is_turn_over(&self) -> bool {
+        let may_be_http2 = self.is_multiplexed() || !self.has_had_request();
+        let turn_end = self.bytes_before_turn.load(Ordering::Relaxed) + TURN_BYTES;
+        may_be_http2 && self.bytes_read.load(Ordering::Relaxed) >= turn_end
+    }
+
     /// Returns whether nothing has been read yet.
     pub fn is_silent(&self) -> bool {
         self.bytes_read.load(Ordering::Relaxed) == 0
@@ -102,7 +126,7 @@ impl Activity {
             return;
         }
         let before = self.bytes_read.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        if !self.is_multiplexed.load(Ordering::Relaxed) {
+        if !self.is_multiplexed() {
             let is_new = self.requests_open.load(Ordering::Relaxed) == 0
                 && before == self.bytes_at_end.load(Ordering::Relaxed);
             self.first_line.inspect(bytes, is_new);
@@ -131,6 +155,8 @@ pub struct MonitoredStream {
     stream: Stream,
     activity: Arc<Activity>,
     reads: ReadLimiter,
+    /// Set once this side of the connection is closed.
+    linger: Option<Pin<Box<Sleep>>>,
 }
 
 impl MonitoredStream {
@@ -138,7 +164,23 @@ impl MonitoredStream {
     /// against `read_buffers`.
     #[must_use]
     pub fn new(stream: Stream, activity: Arc<Activity>, read_buffers: Pool) -> Self {
-        Self { stream, activity, reads: ReadLimiter::new(read_buffers) }
+        Self { stream, activity, reads: ReadLimiter::new(read_buffers), linger: None }
+    }
+
+    /// Discards input until the client closes. An HTTP/2 client sends window updates while it reads,
+    /// and a closed socket would answer them with a TCP reset, which destroys the last responses.
+    fn poll_linger(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let timer = self.linger.get_or_insert_with(|| Box::pin(sleep(LINGER_MAX)));
+        let mut discarded = [0; 1024];
+
+        while timer.as_mut().poll(context).is_pending() {
+            let mut buffer = ReadBuf::new(&mut discarded);
+            let read = ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer));
+            if read.is_err() || buffer.filled().is_empty() {
+                break;
+            }
+        }
+        Poll::Ready(Ok(()))
     }
 
     /// Flushes before writing. TLS would otherwise buffer up to 64 KiB for each client that reads
@@ -148,7 +190,7 @@ impl MonitoredStream {
         context: &mut Context<'_>,
         write: impl FnOnce(Pin<&mut Stream>, &mut Context<'_>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
-        std::task::ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
         write(Pin::new(&mut self.stream), context)
     }
 
@@ -170,8 +212,13 @@ impl AsyncRead for MonitoredStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let Self { stream, activity, reads, .. } = &mut *self;
+        if activity.is_turn_over() {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+
         let before = buffer.filled().len();
-        let Self { stream, activity, reads } = &mut *self;
         let read = reads.poll_read(stream, context, buffer);
         activity.record_read(&buffer.filled()[before..]);
         read
@@ -194,7 +241,11 @@ impl AsyncWrite for MonitoredStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        if self.linger.is_none() {
+            ready!(Pin::new(&mut self.stream).poll_shutdown(context))?;
+        }
+
+        if self.activity.is_multiplexed() { self.poll_linger(context) } else { Poll::Ready(Ok(())) }
     }
 
     fn poll_write_vectored(
@@ -247,8 +298,9 @@ enum ConnectionState {
     WriteBlocked { bytes_written: u64 },
     /// Part of a request has arrived, or a new connection has not sent its first request.
     HeadExpected { requests_begun: u64 },
-    /// No request is in progress.
-    Idle { requests_begun: u64 },
+    /// No request is in progress. A response that HTTP/2's flow control slows down restarts the
+    /// timeout, but pings are too small for that.
+    Idle { requests_begun: u64, chunks_written: u64 },
 }
 
 impl Watchdog {
@@ -297,7 +349,7 @@ impl Watchdog {
             ConnectionState::HeadExpected { requests_begun: _ } => {
                 (self.head_timeout, Closed::SlowHead)
             }
-            ConnectionState::Idle { requests_begun: _ } => (self.idle_timeout, Closed::Idle),
+            ConnectionState::Idle { .. } => (self.idle_timeout, Closed::Idle),
         };
         if now.duration_since(self.since) >= limit { Verdict::Close(reason) } else { Verdict::Keep }
     }
@@ -315,11 +367,14 @@ impl Watchdog {
         }
         let has_more = activity.bytes_read.load(Ordering::Relaxed)
             > activity.bytes_at_end.load(Ordering::Relaxed);
-        let expects_head = has_more && !activity.is_multiplexed.load(Ordering::Relaxed);
+        let expects_head = has_more && !activity.is_multiplexed();
         if requests_begun == 0 || expects_head {
             ConnectionState::HeadExpected { requests_begun }
         } else {
-            ConnectionState::Idle { requests_begun }
+            ConnectionState::Idle {
+                requests_begun,
+                chunks_written: activity.bytes_written() / PROGRESS_BYTES,
+            }
         }
     }
 }

@@ -170,10 +170,13 @@ pub enum Closed {
     Stalled,
     /// There were too many connections.
     Rejected,
+    /// An HTTP/2 client sent a flood of requests and reset them.
+    Resets,
 }
 
 impl Closed {
-    const ALL: [Self; 4] = [Self::SlowHead, Self::Idle, Self::Stalled, Self::Rejected];
+    const ALL: [Self; 5] =
+        [Self::SlowHead, Self::Idle, Self::Stalled, Self::Rejected, Self::Resets];
 
     fn label(self) -> &'static str {
         match self {
@@ -181,6 +184,7 @@ impl Closed {
             Self::Idle => "idle",
             Self::Stalled => "stalled",
             Self::Rejected => "refused",
+            Self::Resets => "resets",
         }
     }
 }

@@ -1,0 +1,263 @@
+//! One client connection, from its handshake until it closes.
+//!
+//! HTTP/1.1 and HTTP/2 share a port. This module limits what hyper does not: idle time, slow request
+//! headers, and clients that do not read their responses.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use axum::response::Response;
+use futures_util::future::{Either, FutureExt, OptionFuture};
+use http::header::{CONNECTION, HeaderValue};
+use http::{Request, StatusCode, Version};
+use hyper::body::{Body as _, Incoming};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto::Builder;
+use kvapi::multiplex::MULTIPLEX_PATH;
+use kvapi::stream::Stream;
+use kvapi::watch::WATCH_PATH;
+use kvapi::{Problem, ProblemCode};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+
+use super::app::App;
+use super::dispatch::{ConnectionInfo, HttpServer};
+use super::http2::{self, StreamExecutor, Streams};
+use super::watchdog::{Activity, MonitoredStream, OpenRequest, Verdict, Watchdog};
+use super::{framing, slow_readers};
+use crate::frontend::accept::{handshake, signaled};
+use crate::frontend::limits::{HEAD_BYTES_MAX, LARGE_RESPONSE_BYTES, SHUTDOWN_GRACE};
+use crate::frontend::quotas::ConnectionQuotas;
+use crate::frontend::rejection::ApiError;
+use crate::http::kv::multiplex::UpgradedStream;
+use crate::observability::metrics::Closed;
+
+/// Maximum time spent on sending an error to a connection over the limit.
+const REJECTION_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The shutdown signals that a connection receives, and the activity that it reports.
+pub struct Signals {
+    /// True once the node starts to shut down.
+    pub stop: watch::Receiver<bool>,
+    /// True once the listener is closed.
+    pub closing: watch::Receiver<bool>,
+    pub activity: Arc<Activity>,
+}
+
+/// What the requests of one connection share.
+struct Connection {
+    server: Arc<HttpServer>,
+    info: ConnectionInfo,
+    signals: Signals,
+    /// Set by a response with status 101.
+    upgrade: OnceLock<Option<Box<UpgradedStream>>>,
+}
+
+/// Serves a connection. Returns when it is closed and all its requests have finished.
+pub async fn serve(stream: TcpStream, server: &Arc<HttpServer>, signals: Signals) {
+    // Fails only if the connection is already closed.
+    let _ = stream.set_nodelay(true);
+    let address = stream.peer_addr().ok();
+
+    let secured = tokio::select! {
+        biased;
+        secured = handshake(stream, &server.app) => secured,
+        () = signals.activity.slot.close.notified() => None,
+    };
+    let Some((stream, entrance)) = secured else { return };
+
+    let connection = Arc::new(Connection {
+        server: Arc::clone(server),
+        info: ConnectionInfo { entrance, address, quotas: ConnectionQuotas::default() },
+        signals,
+        upgrade: OnceLock::new(),
+    });
+    let mut streams = Streams::default();
+    if let Err(reason) = connection.run(stream, &mut streams).await {
+        server.app.metrics().http.note_closed(reason);
+        tracing::debug!(?reason, "closed a connection");
+    }
+
+    streams.finish().await;
+}
+
+impl Connection {
+    /// Drives the socket until it closes. An error is the reason for closing it abruptly.
+    async fn run(self: &Arc<Self>, stream: Stream, streams: &mut Streams) -> Result<(), Closed> {
+        let app = &*self.server.app;
+        let activity = &self.signals.activity;
+
+        let executor = streams.executor();
+        let builder = builder(executor.clone());
+        let service = service_fn(|request| self.begin(request, &executor).never_error());
+        let socket = MonitoredStream::new(stream, Arc::clone(activity), app.read_buffers().clone());
+        let mut http = pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), service));
+
+        let mut watchdog = Watchdog::new(Arc::clone(activity), app.limits(), Instant::now());
+        let mut ticks = interval(watchdog.interval());
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut stalled = pin!(slow_readers::stalled(app, activity, &self.info.quotas));
+        let mut shutdown = pin!(self.shutdown());
+
+        let mut is_closing = false;
+        let mut upgraded = None;
+        loop {
+            let served = poll_fn(|context| {
+                activity.begin_turn();
+                http.as_mut().poll(context)
+            });
+
+            tokio::select! {
+                biased;
+                ended = served, if upgraded.is_none() => {
+                    if let Err(error) = ended {
+                        tracing::debug!(%error, "a connection ended early");
+                    }
+                    let Some(stream) = self.upgrade.get().cloned().flatten() else { return Ok(()) };
+                    // The stream handles shutdown and idleness itself.
+                    is_closing = true;
+                    upgraded = Some(Box::pin(stream.serve()));
+                }
+                () = streams.run_until_flooded(activity) => return Err(Closed::Resets),
+                Some(()) = OptionFuture::from(upgraded.as_mut()) => return Ok(()),
+                _ = ticks.tick() => match watchdog.check(Instant::now()) {
+                    Verdict::Keep => {}
+                    Verdict::Close(Closed::Idle) if !is_closing => {
+                        app.metrics().http.note_closed(Closed::Idle);
+                        is_closing = true;
+                        http.as_mut().graceful_shutdown();
+                    }
+                    Verdict::Close(reason) => return Err(reason),
+                },
+                () = &mut stalled => return Err(Closed::Stalled),
+                () = activity.slot.close.notified(), if !is_closing => {
+                    if !activity.has_had_request() {
+                        return Ok(());
+                    }
+                    app.metrics().http.note_closed(Closed::Idle);
+                    is_closing = true;
+                    watchdog.shorten_idle_timeout(SHUTDOWN_GRACE);
+                    http.as_mut().graceful_shutdown();
+                }
+                () = &mut shutdown, if !is_closing => {
+                    is_closing = true;
+                    http.as_mut().graceful_shutdown();
+                }
+            }
+        }
+    }
+
+    /// Returns when a stopping node should accept no further request on this connection.
+    async fn shutdown(&self) {
+        signaled(self.signals.closing.clone()).await;
+        if self.signals.activity.is_silent() {
+            // The connection's first request may have arrived but not been read yet.
+            sleep(SHUTDOWN_GRACE).await;
+        }
+    }
+
+    /// Counts a request that hyper has just parsed as in progress, and returns its handler.
+    fn begin(
+        self: &Arc<Self>,
+        mut request: Request<Incoming>,
+        executor: &StreamExecutor,
+    ) -> impl Future<Output = Response> + use<> {
+        let activity = &self.signals.activity;
+        let is_http2 = request.version() == Version::HTTP_2;
+
+        let open_request = activity.begin(is_http2);
+        if matches!(request.uri().path(), WATCH_PATH | MULTIPLEX_PATH) {
+            // These responses outlive their handlers, so the stream gets its own guard.
+            request.extensions_mut().insert(Arc::new(activity.begin(is_http2)));
+        }
+
+        let connection = Arc::clone(self);
+        if is_http2 {
+            let method = request.method().clone();
+            // Boxed, so that a response that waits for its client does not keep this memory.
+            let handler = Box::pin(async move { connection.respond(request, open_request).await });
+            return Either::Left(executor.clone().handle(method, handler));
+        }
+
+        let framing = framing::check(&request, activity.first_line());
+        Either::Right(Box::pin(async move {
+            if let Err(rejection) = framing {
+                return closing_response(&connection.server.app, rejection);
+            }
+
+            let mut response = connection.respond(request, open_request).await;
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                let _ = connection.upgrade.set(response.extensions_mut().remove().map(Box::new));
+            } else if *connection.signals.stop.borrow() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            response
+        }))
+    }
+
+    async fn respond(&self, request: Request<Incoming>, open_request: OpenRequest) -> Response {
+        let response = self.server.handle(request, &self.info).await;
+
+        if response.body().size_hint().lower() >= LARGE_RESPONSE_BYTES as u64
+            || self.info.quotas.response_bytes() >= LARGE_RESPONSE_BYTES
+        {
+            open_request.record_large_response();
+        }
+        response
+    }
+}
+
+/// Responds with `overloaded` to any request on a connection over the limit.
+pub async fn reject(stream: TcpStream, server: &HttpServer) {
+    let service = service_fn(|_: Request<Incoming>| {
+        let problem = Problem::new(ProblemCode::Overloaded, "too many connections are open");
+        let response = closing_response(&server.app, problem.into());
+        async move { Ok::<_, Infallible>(response) }
+    });
+
+    let rejected = async {
+        let Some((stream, _)) = handshake(stream, &server.app).await else { return };
+        let mut builder = builder(TokioExecutor::new());
+        // This connection takes no turns, so it needs hyper's low limit.
+        builder.http2().max_pending_accept_reset_streams(None);
+        let mut http = pin!(builder.serve_connection(TokioIo::new(stream), service));
+
+        // HTTP/2 has no `Connection: close`, so tell the client to stop before the time is up.
+        if timeout(REJECTION_TIME_MAX * 3 / 4, &mut http).await.is_err() {
+            http.as_mut().graceful_shutdown();
+            let _ = http.await;
+        }
+    };
+    // Best effort: an error here concerns only this client.
+    let _ = timeout(REJECTION_TIME_MAX, rejected).await;
+}
+
+fn builder<E>(executor: E) -> Builder<E> {
+    let mut builder = Builder::new(executor);
+    builder
+        .http1()
+        // A client may close its write side after sending a request, and still wait for the
+        // response.
+        .half_close(true)
+        // Buffering the responses to pipelined requests would lose the last response before
+        // malformed input.
+        .pipeline_flush(false)
+        .max_buf_size(HEAD_BYTES_MAX)
+        // The watchdog enforces the header timeout, which is cheaper than a timer per request.
+        .header_read_timeout(None);
+    http2::configure(&mut builder);
+    builder
+}
+
+/// Returns an error response that bypasses dispatch and closes the connection.
+fn closing_response(app: &App, rejection: ApiError) -> Response {
+    let mut response = Response::default();
+    app.write_problem(rejection, &mut response);
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    response
+}

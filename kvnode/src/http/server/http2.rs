@@ -1,0 +1,155 @@
+//! Runs the streams of an HTTP/2 connection in that connection's task.
+//!
+//! The task takes turns: it reads about [`TURN_BYTES`], and then runs every stream that is ready. So
+//! a request is admitted, rejected or discarded before more requests are read, and no request
+//! outlives its connection's task.
+//!
+//! What a client's reset does depends on the request:
+//!
+//! - A request that has not started is discarded.
+//! - A read is cancelled.
+//! - A write finishes, as over HTTP/1.1, and keeps its memory until then. Cancelling it would leave
+//!   half of a batch applied, or a transaction's keys locked.
+
+use std::future::poll_fn;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::response::Response;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use http::Method;
+use hyper::rt::Executor;
+use hyper_util::rt::TokioTimer;
+use hyper_util::server::conn::auto::Builder;
+use tokio::sync::oneshot;
+use tokio::task::unconstrained;
+
+use super::watchdog::Activity;
+use crate::frontend::limits::{HEAD_BYTES_MAX, STREAMS_PER_CONNECTION_MAX};
+
+/// A connection starts no further read in a turn once it has read this much.
+pub const TURN_BYTES: u64 = 32 << 10;
+/// hyper closes a connection with more resets in one turn. A request and its reset take more than
+/// 20 bytes, so no client reaches this limit.
+const RESETS_PER_TURN_MAX: usize = 8192;
+/// A connection is closed if its discarded requests outnumber its started requests by this much.
+/// Clients with deadlines queue thousands of resets while a node is paused.
+const EXCESS_RESETS_MAX: u32 = 32 * STREAMS_PER_CONNECTION_MAX;
+/// Interval of keepalive pings on a silent connection, and the timeout for their acknowledgments.
+const PING_INTERVAL: Duration = Duration::from_secs(20);
+
+/// The streams of one connection. Empty for HTTP/1.
+#[derive(Default)]
+pub struct Streams {
+    executor: StreamExecutor,
+    running: FuturesUnordered<BoxFuture<'static, ()>>,
+}
+
+/// Adds futures to [`Streams`]. It wakes nothing, so only the connection's task may use it.
+#[derive(Clone, Default)]
+pub struct StreamExecutor(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    added: Mutex<Vec<BoxFuture<'static, ()>>>,
+    excess_resets: AtomicU32,
+}
+
+/// Sets the limits of HTTP/2 connections.
+pub fn configure<E>(builder: &mut Builder<E>) {
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
+        .max_pending_accept_reset_streams(RESETS_PER_TURN_MAX)
+        .max_header_list_size(u32::try_from(HEAD_BYTES_MAX).expect("a small constant"))
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_INTERVAL);
+}
+
+impl Streams {
+    pub fn executor(&self) -> StreamExecutor {
+        self.executor.clone()
+    }
+
+    /// Runs the streams, and returns only if the client floods the connection with resets. Poll this
+    /// future after each poll of hyper's connection.
+    pub fn run_until_flooded(&mut self, activity: &Activity) -> impl Future<Output = ()> {
+        // With tokio's budget exhausted, every ready stream would be polled without making progress.
+        unconstrained(poll_fn(|context| {
+            if activity.is_multiplexed() {
+                self.run_ready(context);
+            }
+
+            let is_flooded = self.executor.0.excess_resets.load(Relaxed) > EXCESS_RESETS_MAX;
+            if is_flooded { Poll::Ready(()) } else { Poll::Pending }
+        }))
+    }
+
+    /// Waits for the writes that are still running after the connection has closed.
+    pub async fn finish(mut self) {
+        let finished = poll_fn(|context| {
+            self.run_ready(context);
+            if self.running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        });
+        finished.await;
+    }
+
+    fn run_ready(&mut self, context: &mut Context<'_>) {
+        loop {
+            while let Poll::Ready(Some(())) = self.running.poll_next_unpin(context) {}
+
+            let mut added = self.executor.added();
+            if added.is_empty() {
+                return;
+            }
+            self.running.extend(added.drain(..));
+        }
+    }
+}
+
+impl Drop for Streams {
+    fn drop(&mut self) {
+        // These futures hold the executor, which would keep them alive.
+        self.executor.added().clear();
+    }
+}
+
+impl StreamExecutor {
+    /// Runs a request's handler apart from the returned future, which hyper drops on a reset.
+    pub async fn handle(self, method: Method, handler: BoxFuture<'static, Response>) -> Response {
+        let (mut sender, receiver) = oneshot::channel();
+        let shared = Arc::clone(&self.0);
+
+        self.execute(async move {
+            let excess_resets = shared.excess_resets.load(Relaxed);
+            if sender.is_closed() {
+                shared.excess_resets.store(excess_resets + 1, Relaxed);
+                return;
+            }
+            shared.excess_resets.store(excess_resets.saturating_sub(1), Relaxed);
+
+            tokio::select! {
+                biased;
+                response = handler => drop(sender.send(response)),
+                () = sender.closed(), if method.is_safe() => {}
+            }
+        });
+
+        receiver.await.expect("a handler is dropped only with or after its stream")
+    }
+
+    fn added(&self) -> MutexGuard<'_, Vec<BoxFuture<'static, ()>>> {
+        self.0.added.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
+    fn execute(&self, future: F) {
+        self.added().push(Box::pin(future));
+    }
+}
