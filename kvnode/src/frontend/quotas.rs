@@ -12,10 +12,21 @@ use kvcore::cluster::AccessTokenId;
 use super::limits::ClientLimits;
 use crate::runtime::memory::Pool;
 
-/// A token gets the node's quota divided by this, so that a single client cannot starve the others.
-const TOKEN_DIVISOR: usize = 2;
-/// A connection gets the node's quota divided by this.
-const CONNECTION_DIVISOR: usize = 8;
+/// The divisors of the node's quotas for one kind of client.
+#[derive(Clone, Copy, Debug)]
+pub struct Divisors {
+    /// For request bodies, long polls and watches.
+    requests: usize,
+    responses: usize,
+}
+
+impl Divisors {
+    /// A single client must not starve the others.
+    const TOKEN: Self = Self { requests: 2, responses: 2 };
+    pub const CONNECTION: Self = Self { requests: 8, responses: 8 };
+    /// One HTTP/2 connection replaces a client's whole pool. Only its responses can all wait for memory.
+    pub const HTTP2_CONNECTION: Self = Self { requests: 2, responses: 8 };
+}
 
 /// The quotas of a node, a token or a connection.
 #[derive(Debug)]
@@ -40,14 +51,16 @@ impl Quotas {
         })
     }
 
-    /// Creates child quotas of `1 / divisor` of the node's limits. They always fit at least the
-    /// largest request.
-    fn child(&self, limits: &ClientLimits, divisor: usize) -> Arc<Self> {
-        let bytes = |max: usize| (max / divisor).max(BATCH_BYTES_MAX);
-        let slots = |max: usize| (max / divisor).max(1);
+    /// Creates child quotas with a part of the node's limits. They always fit at least the largest
+    /// request.
+    fn child(&self, limits: &ClientLimits, divisors: Divisors) -> Arc<Self> {
+        let request_bytes = limits.request_buffer_bytes / divisors.requests;
+        let response_bytes = limits.response_buffer_bytes / divisors.responses;
+        let slots = |max: usize| (max / divisors.requests).max(1);
+
         Arc::new(Self {
-            bodies: self.bodies.child(bytes(limits.request_buffer_bytes)),
-            responses: self.responses.child(bytes(limits.response_buffer_bytes)),
+            bodies: self.bodies.child(request_bytes.max(BATCH_BYTES_MAX)),
+            responses: self.responses.child(response_bytes.max(BATCH_BYTES_MAX)),
             long_polls: self.long_polls.child(slots(limits.long_polls_max)),
             watchers: self.watchers.child(slots(limits.watchers_max)),
         })
@@ -108,9 +121,10 @@ impl ClientQuotas {
     pub fn of_request(
         &self,
         connection: &ConnectionQuotas,
+        divisors: Divisors,
         token: Option<AccessTokenId>,
     ) -> Arc<Quotas> {
-        let first = || (token, self.of_token(token).child(&self.limits, CONNECTION_DIVISOR));
+        let first = || (token, self.of_token(token).child(&self.limits, divisors));
         let (owner, child) = connection.0.get_or_init(first);
         if *owner == token { Arc::clone(child) } else { self.of_token(token) }
     }
@@ -124,7 +138,7 @@ impl ClientQuotas {
             return Arc::clone(existing);
         }
         by_token.retain(|_, quotas| quotas.are_in_use());
-        let new = self.node_wide.child(&self.limits, TOKEN_DIVISOR);
+        let new = self.node_wide.child(&self.limits, Divisors::TOKEN);
         by_token.insert(token, Arc::clone(&new));
         new
     }

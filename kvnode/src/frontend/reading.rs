@@ -27,6 +27,9 @@ pub enum BodyError {
     /// The connection closed before the end of the body, or the framing is invalid.
     #[error("the request body is truncated or malformed")]
     Malformed,
+    /// An HTTP/2 client has sent nothing, because it waits for `100 Continue`.
+    #[error("`Expect: 100-continue` is not supported over HTTP/2: send the request without it")]
+    AwaitsContinue,
 }
 
 /// Detects a transfer that has almost stopped. Such a transfer loses its memory if other requests
@@ -62,6 +65,8 @@ pub struct ChunkTimer {
     started: Instant,
     pause_max: Duration,
     deadline: Instant,
+    /// An earlier deadline, which applies until the first chunk arrives.
+    first_chunk_due_at: Option<Instant>,
     bytes: u64,
     progress: Progress,
     check_at: Instant,
@@ -75,17 +80,29 @@ impl ChunkTimer {
             started,
             pause_max: limits.body_pause_max,
             deadline: started + limits.body_timeout,
+            first_chunk_due_at: None,
             bytes: 0,
             progress: Progress::starting_at(0),
             check_at: started + Progress::CHECK_INTERVAL,
         }
     }
 
+    /// Shortens the wait for the first chunk.
+    pub fn limit_first_chunk(&mut self, wait: Duration) {
+        self.first_chunk_due_at = Some(self.started + wait);
+    }
+
+    /// Returns whether [`ChunkTimer::limit_first_chunk`] still applies.
+    pub fn limits_first_chunk(&self) -> bool {
+        self.first_chunk_due_at.is_some()
+    }
+
     /// Returns the deadline for the next chunk. It grows with the bytes received, so that a body
     /// that only trickles in times out.
     fn due_at(&self) -> Instant {
         let allowance = Duration::from_millis(self.bytes * 1000 / BYTES_PER_SECOND_MIN);
-        self.deadline.min(self.started + self.pause_max + allowance)
+        let deadline = self.first_chunk_due_at.unwrap_or(self.deadline);
+        deadline.min(self.started + self.pause_max + allowance)
     }
 
     /// Waits for the next chunk. Returns `None` if the chunk is late, or if the transfer has
@@ -111,6 +128,7 @@ impl ChunkTimer {
 
     /// Records the arrival of a chunk.
     pub fn record_chunk(&mut self, bytes: usize) {
+        self.first_chunk_due_at = None;
         self.bytes += bytes as u64;
     }
 }

@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 
+use http::StatusCode;
 use kvapi::problem::{Outcome, Retry};
 use kvapi::{Problem, ProblemCode};
 
@@ -44,6 +45,13 @@ impl Deref for ApiError {
 #[must_use]
 pub fn reject(code: ProblemCode, detail: impl Into<String>) -> ApiError {
     Problem::new(code, detail).into()
+}
+
+/// Returns `malformed-request` with a more specific status than 400. Released clients match
+/// exhaustively on the codes, so such a status cannot have a code of its own.
+#[must_use]
+pub fn invalid_request(status: StatusCode, detail: String) -> Problem {
+    Problem { status: status.as_u16(), ..Problem::new(ProblemCode::MalformedRequest, detail) }
 }
 
 /// Replaces the middle of a text that exceeds `bytes_max` with `...`. A message says what is wrong
@@ -138,6 +146,9 @@ pub fn body_rejection(error: BodyError) -> ApiError {
         BodyError::Overloaded => ProblemCode::Overloaded,
         BodyError::TooSlow => ProblemCode::RequestTimeout,
         BodyError::Malformed => ProblemCode::MalformedRequest,
+        BodyError::AwaitsContinue => {
+            return invalid_request(StatusCode::EXPECTATION_FAILED, error.to_string()).into();
+        }
     };
     reject(code, error.to_string())
 }

@@ -9,7 +9,7 @@ use kvcore::cluster::AccessTokenId;
 use tokio::sync::{Mutex, watch};
 
 use super::limits::ClientLimits;
-use super::quotas::{ClientQuotas, ConnectionQuotas, Quotas};
+use super::quotas::{ClientQuotas, ConnectionQuotas, Divisors, Quotas};
 use super::rejection::ApiError;
 use crate::observability::metrics::Metrics;
 use crate::runtime::memory::{Memory, Pool, Purpose, ReadAhead};
@@ -106,9 +106,10 @@ impl Frontend {
     pub fn quotas_of_client(
         &self,
         connection: &ConnectionQuotas,
+        divisors: Divisors,
         token: Option<AccessTokenId>,
     ) -> Arc<Quotas> {
-        self.quotas.of_request(connection, token)
+        self.quotas.of_request(connection, divisors, token)
     }
 
     /// Returns an empty reservation for the pipelined requests of a client with this token.

@@ -26,7 +26,7 @@ use super::transactions::Transactions;
 use super::unexecuted::{Cause, Unexecuted};
 use crate::frontend::accept::signaled;
 use crate::frontend::auth::Caller;
-use crate::frontend::quotas::{ConnectionQuotas, Quotas};
+use crate::frontend::quotas::{ConnectionQuotas, Divisors, Quotas};
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::body_rejection;
 use crate::frontend::slots::Slot;
@@ -227,7 +227,11 @@ impl Connection {
     }
 
     fn quotas(&self) -> Arc<Quotas> {
-        self.server.frontend.quotas_of_client(&self.quotas, self.caller().token_id())
+        self.server.frontend.quotas_of_client(
+            &self.quotas,
+            Divisors::CONNECTION,
+            self.caller().token_id(),
+        )
     }
 
     /// Executes a request, along with any following requests that can join its `Run`.

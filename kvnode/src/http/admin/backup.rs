@@ -163,10 +163,7 @@ pub async fn restore(
         return Err(reject(ProblemCode::MalformedRequest, detail));
     }
     let (head, mut body) = request.into_parts();
-    let quota = &app.quotas_of(&head.extensions).bodies;
-    let buffered = read(&mut body, head.version, RESTORE_BYTES_MAX, quota, app.limits())
-        .await
-        .map_err(body_rejection)?;
+    let buffered = read(&app, &head, &mut body, RESTORE_BYTES_MAX).await.map_err(body_rejection)?;
     let records = parse_records(buffered.bytes.clone()).ok_or_else(|| {
         reject(
             ProblemCode::MalformedRequest,

@@ -241,7 +241,7 @@ async fn delete(
     parameters::<NoParams>(&head.uri)?;
     let idempotency_key = parse_idempotency_key(app, &head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_delete)?;
-    skip(body, app.limits()).await.map_err(body_rejection)?;
+    skip(app, head, body).await.map_err(body_rejection)?;
 
     let condition = conditions.first;
     let command = match idempotency_key {
@@ -346,9 +346,7 @@ async fn read_value(
     head: &Parts,
     body: &mut RequestBody,
 ) -> Result<BufferedBody, ApiError> {
-    let limits = app.limits();
-    let quota = &app.quotas_of(&head.extensions).bodies;
-    read(body, head.version, limits.value_bytes_max, quota, limits).await.map_err(body_rejection)
+    read(app, head, body, app.limits().value_bytes_max).await.map_err(body_rejection)
 }
 
 fn parse_lifetime(ttl: Option<&str>, keyword: TtlKeyword) -> Result<Lifetime, ApiError> {

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use futures_util::stream;
 use http::Extensions;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
-use http::request::Parts;
 use kvapi::schemas::Base64;
 use kvapi::watch::{
     CONTENT_TYPE_EVENTS, EventKind, Freshness, KV_PARTIAL_RESUME, KV_PROGRESS_INTERVAL_MS,
@@ -145,25 +144,22 @@ pub async fn watch_from(
     Params(params): Params<WatchParams>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let (Parts { version, headers, extensions, .. }, mut body) = request.into_parts();
+    let (head, mut body) = request.into_parts();
     if params.from.is_some() {
         let detail = "`POST` takes the resume token in the body: omit `from`, or use `GET`";
         return Err(reject(ProblemCode::MalformedRequest, detail));
     }
-    let mut interest = parse_interest(&params, &headers, &caller)?;
-    let quota = &app.quotas_of(&extensions).bodies;
-    let buffered = read(&mut body, version, TOKEN_BYTES_MAX, quota, app.limits())
-        .await
-        .map_err(body_rejection)?;
+    let mut interest = parse_interest(&params, &head.headers, &caller)?;
+    let buffered = read(&app, &head, &mut body, TOKEN_BYTES_MAX).await.map_err(body_rejection)?;
     let token = std::str::from_utf8(&buffered.bytes).map_err(|_| invalid_token())?;
     let token = Some(token.trim().to_owned()).filter(|token| !token.is_empty());
     // Clients of version 0.2.0 use such a request to check for a rollback, and treat 200 as proof
     // that there was none.
     let may_be_check = token.is_some() && !params.values && !params.all;
     interest.needs_full_resume =
-        !accepts_partial_resume(&headers)? && (may_be_check || has_anchor(token.as_deref()));
+        !accepts_partial_resume(&head.headers)? && (may_be_check || has_anchor(token.as_deref()));
     let watch_request = WatchRequest { interest, token, values: params.values };
-    start_watch(app, deadline, caller, watch_request, &extensions).await
+    start_watch(app, deadline, caller, watch_request, &head.extensions).await
 }
 
 /// Parses what to watch, and checks that the caller may read the prefix.

@@ -18,8 +18,9 @@ use kvapi::last_backup::LAST_BACKUP_PATH;
 use kvapi::token::Token;
 
 use super::app::App;
+use super::request_memory;
 use crate::frontend::auth::{Caller, Permission, unauthenticated};
-use crate::frontend::rejection::{ApiError, reject};
+use crate::frontend::rejection::{ApiError, body_rejection, reject};
 use crate::http::admin::ui;
 use crate::tls::ConnectionSecurity;
 
@@ -69,10 +70,22 @@ impl Caller {
                     let token = token.ok_or_else(|| {
                         unauthenticated("invalid token: expected `rk_<id>_<secret>`")
                     })?;
-                    Self::of_token(app, &token).await
+                    match Self::lookup_local(app, &token)? {
+                        Some(caller) => Ok(caller),
+                        // Boxed to keep the future small.
+                        None => Box::pin(Self::of_unknown_token(app, head, &token)).await,
+                    }
                 }
             },
         }
+    }
+
+    /// Waits for the newest view. The request has no quota yet, so the node's quota covers it.
+    async fn of_unknown_token(app: &App, head: &Parts, token: &Token) -> Result<Self, ApiError> {
+        let memory = request_memory::admit(app, head, request_memory::stream_bytes(head)).await;
+        let _memory = memory.map_err(body_rejection)?;
+
+        Self::of_token(app, token).await
     }
 }
 

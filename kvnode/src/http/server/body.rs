@@ -6,7 +6,7 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
@@ -15,13 +15,18 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::timeout;
 
-use crate::frontend::limits::{ClientLimits, DRAIN_BYTES_MAX, DRAIN_TIME_MAX};
+use super::app::App;
+use super::request_memory;
+use crate::frontend::limits::{DRAIN_BYTES_MAX, DRAIN_TIME_MAX};
 use crate::frontend::reading::{BodyError, ChunkTimer};
-use crate::runtime::memory::{Permit, Pool};
+use crate::runtime::memory::Permit;
 
 /// Initial memory for a body, regardless of its declared length. The body gets more as its bytes
 /// arrive.
 const INITIAL_BYTES: usize = 16 << 10;
+/// hyper cannot send `100 Continue` over HTTP/2. curl and Go send their bodies after a second
+/// anyway, and a client that still waits after this time gets a 417.
+const CONTINUE_WAIT: Duration = Duration::from_secs(2);
 
 /// A fully received body, and its share of the request buffer.
 #[derive(Debug)]
@@ -38,7 +43,7 @@ pub struct RequestBody {
     incoming: Option<Incoming>,
     /// The unread body of a multiplexed request, which has no `incoming`.
     buffered: Bytes,
-    /// The client sent `Expect` and has not received `100 Continue`, so there is nothing to drain.
+    /// An HTTP/1.1 client waits for `100 Continue`, so there is nothing to drain.
     awaits_continue: bool,
     is_http2: bool,
 }
@@ -47,7 +52,9 @@ impl RequestBody {
     #[must_use]
     pub fn new(head: &Parts, incoming: Incoming) -> Self {
         Self {
-            awaits_continue: !incoming.is_end_stream() && head.headers.contains_key(header::EXPECT),
+            awaits_continue: head.version == Version::HTTP_11
+                && !incoming.is_end_stream()
+                && expects_continue(head),
             incoming: Some(incoming),
             buffered: Bytes::new(),
             is_http2: head.version == Version::HTTP_2,
@@ -107,59 +114,46 @@ impl Drop for RequestBody {
     }
 }
 
-/// Reads a whole body into memory. Over HTTP/1, a large body waits for memory for up to the request
-/// timeout.
+/// Reads a whole body into memory, within the client's quota.
 pub async fn read<B: Body<Data = Bytes> + Unpin>(
+    app: &App,
+    head: &Parts,
     body: &mut B,
-    version: Version,
     bytes_max: usize,
-    quota: &Pool,
-    limits: &ClientLimits,
 ) -> Result<BufferedBody, BodyError> {
     let too_large = BodyError::TooLarge { bytes_max };
-    let declared = match body.size_hint().exact() {
-        None => None,
-        Some(length) => match usize::try_from(length) {
-            Ok(length) if length <= bytes_max => Some(length),
-            Ok(_) | Err(_) => return Err(too_large),
-        },
+    let length_max = match body.size_hint().exact().map(usize::try_from) {
+        None => bytes_max,
+        Some(Ok(declared)) if declared <= bytes_max => declared,
+        Some(Ok(_) | Err(_)) => return Err(too_large),
     };
-    let length_max = declared.unwrap_or(bytes_max);
-    let reserved = INITIAL_BYTES.min(length_max);
-    let mut share = quota.empty_permit();
-    if !share.try_resize(reserved) {
-        share = wait_for_memory(quota, reserved, limits).await?;
-    }
-    let mut bytes = Vec::with_capacity(reserved);
-    let mut timer = ChunkTimer::new(limits);
+
+    let mut share = request_memory::admit(app, head, INITIAL_BYTES.min(length_max)).await?;
+    let mut bytes = Vec::with_capacity(share.bytes());
+    let mut timer = start_timer(app, head);
+
     while !body.is_end_stream() {
         let Some(chunk) = next_chunk(&mut timer, body, Some(&share)).await? else { break };
         let length = bytes.len() + chunk.len();
         if length > bytes_max {
             return Err(too_large);
         }
+
         if length > bytes.capacity() {
             // Once an eighth has arrived, the rest is likely to follow, so allocate all of it.
             let growth = if length >= length_max / 8 { length_max } else { bytes.capacity() * 2 };
             let capacity = length.max(growth).min(length_max);
-            if capacity > share.bytes() && !share.try_resize(capacity) {
-                // The unread data of a waiting HTTP/2 stream would fill the connection's flow
-                // control window, and stall the streams whose memory it waits for.
-                if version != Version::HTTP_2 {
-                    // Release the memory first: bodies that hold some memory while waiting for more
-                    // could deadlock.
-                    share.shrink_to(0);
-                    share = wait_for_memory(quota, length_max, limits).await?;
-                } else if !share.grow(capacity - share.bytes()) {
-                    // A body as large as the whole quota is admitted only if it holds nothing.
-                    share.shrink_to(0);
-                    share = quota.try_admit(length_max).ok_or(BodyError::Overloaded)?;
-                }
+            if !try_grow(&mut share, capacity, head.version) {
+                // Release the memory first: bodies that hold some memory while waiting for more
+                // could deadlock.
+                share.shrink_to(0);
+                share = request_memory::admit(app, head, length_max).await?;
             }
             bytes.reserve_exact(capacity - bytes.len());
         }
         bytes.extend_from_slice(&chunk);
     }
+
     share.shrink_to(bytes.len());
     Ok(BufferedBody { bytes: Bytes::from(bytes.into_boxed_slice()), share })
 }
@@ -167,25 +161,38 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
 /// Waits for the end of a request whose body has no meaning. Until then, the client can still
 /// abandon the request.
 pub async fn skip<B: Body<Data = Bytes> + Unpin>(
+    app: &App,
+    head: &Parts,
     body: &mut B,
-    limits: &ClientLimits,
 ) -> Result<(), BodyError> {
     if body.is_end_stream() {
         return Ok(());
     }
 
-    let mut timer = ChunkTimer::new(limits);
+    let mut timer = start_timer(app, head);
     while next_chunk(&mut timer, body, None).await?.is_some() {}
     Ok(())
 }
 
-async fn wait_for_memory(
-    quota: &Pool,
-    bytes: usize,
-    limits: &ClientLimits,
-) -> Result<Permit, BodyError> {
-    let deadline = Instant::now() + limits.request_timeout;
-    quota.admit(bytes, deadline).await.ok_or(BodyError::Overloaded)
+/// Grows a share to at least `bytes`, if that needs no waiting. Few HTTP/2 requests can queue, so
+/// they may pass the queue.
+fn try_grow(share: &mut Permit, bytes: usize, version: Version) -> bool {
+    bytes <= share.bytes()
+        || share.try_resize(bytes)
+        || (version == Version::HTTP_2 && share.grow(bytes - share.bytes()))
+}
+
+fn start_timer(app: &App, head: &Parts) -> ChunkTimer {
+    let mut timer = ChunkTimer::new(app.limits());
+    if head.version == Version::HTTP_2 && expects_continue(head) {
+        timer.limit_first_chunk(CONTINUE_WAIT);
+    }
+    timer
+}
+
+fn expects_continue(head: &Parts) -> bool {
+    let expectation = head.headers.get(header::EXPECT);
+    expectation.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
 }
 
 async fn next_chunk<B: Body<Data = Bytes> + Unpin>(
@@ -195,6 +202,7 @@ async fn next_chunk<B: Body<Data = Bytes> + Unpin>(
 ) -> Result<Option<Bytes>, BodyError> {
     loop {
         match timer.next_chunk(body.frame(), share).await {
+            None if timer.limits_first_chunk() => return Err(BodyError::AwaitsContinue),
             None => return Err(BodyError::TooSlow),
             Some(None) => return Ok(None),
             Some(Some(Err(_))) => return Err(BodyError::Malformed),
@@ -215,37 +223,5 @@ async fn drain(mut incoming: Incoming) {
         && let Some(Ok(frame)) = incoming.frame().await
     {
         drained += frame.data_ref().map_or(0, |chunk| chunk.len() as u64);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt;
-    use http_body_util::{Full, StreamBody};
-
-    use super::*;
-
-    #[tokio::test]
-    async fn an_http2_body_does_not_wait_for_memory() {
-        const MIB: usize = 1 << 20;
-        let (quota, limits) = (Pool::new(MIB), ClientLimits::default());
-        let _full = quota.take(MIB).unwrap();
-        let result = |version| {
-            let mut body = Full::new(Bytes::from(vec![0_u8; MIB]));
-            read(&mut body, version, MIB, &quota, &limits).now_or_never()
-        };
-        assert!(result(Version::HTTP_11).is_none());
-        assert!(matches!(result(Version::HTTP_2), Some(Err(BodyError::Overloaded))));
-    }
-
-    #[tokio::test]
-    async fn an_http2_body_as_large_as_the_quota_fits_beside_its_own_headers() {
-        const MIB: usize = 1 << 20;
-        let (quota, limits) = (Pool::new(MIB), ClientLimits::default());
-        let _headers = quota.take(100).unwrap();
-        let frame = |_| Ok::<_, ()>(Frame::data(Bytes::from(vec![0_u8; MIB / 64])));
-        let mut body = StreamBody::new(futures_util::stream::iter((0..64).map(frame)));
-        let body = read(&mut body, Version::HTTP_2, MIB, &quota, &limits).await.unwrap();
-        assert_eq!((body.bytes.len(), body.share.bytes()), (MIB, MIB));
     }
 }

@@ -73,7 +73,12 @@ pub async fn serve(stream: TcpStream, server: &Arc<HttpServer>, signals: Signals
 
     let connection = Arc::new(Connection {
         server: Arc::clone(server),
-        info: ConnectionInfo { entrance, address, quotas: ConnectionQuotas::default() },
+        info: ConnectionInfo {
+            entrance,
+            address,
+            quotas: ConnectionQuotas::default(),
+            waiters: server.waiters.of_connection(),
+        },
         signals,
         upgrade: OnceLock::new(),
     });

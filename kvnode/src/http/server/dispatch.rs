@@ -7,7 +7,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
@@ -27,12 +27,12 @@ use super::authorization::required_permission;
 use super::body::RequestBody;
 use super::extract::Deadline;
 use super::overload::{OverloadControl, Overloaded};
+use super::request_memory::{self, STREAM_BYTES, Waiters};
 use super::values::decimal;
 use super::{cors, cross_site, history, routes};
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::limits::HEADERS_MAX;
-use crate::frontend::quotas::ConnectionQuotas;
-use crate::frontend::reading::BodyError;
+use crate::frontend::quotas::{ConnectionQuotas, Divisors};
 use crate::frontend::rejection::{ApiError, body_rejection, reject};
 use crate::http::admin::ui;
 use crate::http::kv::multiplex::StreamOrigin;
@@ -50,6 +50,7 @@ pub struct ConnectionInfo {
     /// The client's address.
     pub address: Option<SocketAddr>,
     pub quotas: ConnectionQuotas,
+    pub(super) waiters: Waiters,
 }
 
 /// The handler of all HTTP requests.
@@ -58,6 +59,7 @@ pub struct HttpServer {
     pub app: Arc<App>,
     router: axum::Router,
     pub(super) overload: OverloadControl,
+    pub(super) waiters: Waiters,
 }
 
 impl HttpServer {
@@ -65,6 +67,7 @@ impl HttpServer {
     pub fn new(app: Arc<App>) -> Arc<Self> {
         Arc::new(Self {
             router: routes::router(Arc::clone(&app)),
+            waiters: Waiters::of_node(app.limits()),
             app,
             overload: OverloadControl::default(),
         })
@@ -85,17 +88,37 @@ impl HttpServer {
         if !response.status().is_server_error() {
             self.overload.note_served();
         } else if response.extensions().get::<Overloaded>().is_some() {
-            let timeout = timeout.map(|it| Deadline::timeout(Some(it), self.app.limits()));
-            if Box::pin(self.overload.delay_rejection(started, timeout)).await
-                && version != Version::HTTP_2
-            {
-                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            }
+            Box::pin(self.delay_rejection(&mut response, version, started, timeout)).await;
         }
+
         if let Some(origin) = origin {
             cors::add_headers(&mut response, origin);
         }
         response
+    }
+
+    /// Slows down a client whose request was rejected as overloaded.
+    async fn delay_rejection(
+        &self,
+        response: &mut Response,
+        version: Version,
+        started: Instant,
+        client_timeout: Option<Duration>,
+    ) {
+        let limits = self.app.limits();
+        let timeout = client_timeout.map(|timeout| Deadline::timeout(Some(timeout), limits));
+        let delay = self.overload.delay_rejection(started, timeout);
+
+        if version == Version::HTTP_2 {
+            // The limit on connections does not bound these rejections, so they wait only in spare memory.
+            let responses = &self.app.quotas().responses;
+            if !responses.is_half_full() {
+                let _memory = responses.charge(STREAM_BYTES / 2);
+                delay.await;
+            }
+        } else if delay.await {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
     }
 
     async fn dispatch(
@@ -115,12 +138,19 @@ impl HttpServer {
             Err(rejection) => Err(rejection),
         };
         let token = caller.as_ref().ok().and_then(Caller::token_id);
+
+        let is_http2 = head.version == Version::HTTP_2;
+        let divisors = if is_http2 { Divisors::HTTP2_CONNECTION } else { Divisors::CONNECTION };
         // An HTTP/1 connection has one request at a time, so without a token it needs only the
         // node's quotas.
-        if token.is_some() || head.version == Version::HTTP_2 {
-            head.extensions.insert(app.quotas_of_client(&connection.quotas, token));
+        if token.is_some() || is_http2 {
+            head.extensions.insert(app.quotas_of_client(&connection.quotas, divisors, token));
         }
-        let _header_memory = match reserve_header_memory(app, &head) {
+        if is_http2 {
+            head.extensions.insert(connection.waiters.clone());
+        }
+
+        let _header_memory = match reserve_header_memory(app, &head).await {
             Ok(share) => share,
             Err(rejection) => {
                 let operation = operation_of(&head);
@@ -132,7 +162,7 @@ impl HttpServer {
             let (method, operation) = (head.method.clone(), operation_of(&head));
             let page = ui::is_ui_path(head.uri.path()).then(|| head.uri.path().to_owned());
             if head.uri.path() == MULTIPLEX_PATH {
-                let quotas = app.quotas_of_client(&connection.quotas, token);
+                let quotas = app.quotas_of_client(&connection.quotas, divisors, token);
                 head.extensions.insert(StreamOrigin { security: connection.entrance, quotas });
             }
             // Boxed to keep the future of key requests small.
@@ -302,18 +332,20 @@ pub(crate) fn finish(
 }
 
 /// Limits the number of headers. Over HTTP/2, where one client can have hundreds of requests in
-/// flight, also charges the headers to the request buffer.
-fn reserve_header_memory(app: &App, head: &Parts) -> Result<Option<Permit>, ApiError> {
+/// flight, also charges the request to the request buffer.
+async fn reserve_header_memory(app: &App, head: &Parts) -> Result<Option<Permit>, ApiError> {
     if head.headers.len() > HEADERS_MAX {
         let detail = format!("too many headers: the limit is {HEADERS_MAX}");
         return Err(reject(ProblemCode::HeadersTooLarge, detail));
     }
-    if head.version != Version::HTTP_2 {
+
+    // Probes never wait, and must succeed while the buffer is full.
+    if head.version != Version::HTTP_2 || matches!(head.uri.path(), "/livez" | "/readyz") {
         return Ok(None);
     }
-    let bytes = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-    let share = app.quotas_of(&head.extensions).bodies.try_admit(bytes);
-    share.map(Some).ok_or_else(|| body_rejection(BodyError::Overloaded))
+
+    let share = request_memory::admit(app, head, request_memory::stream_bytes(head)).await;
+    share.map(Some).map_err(body_rejection)
 }
 
 /// Turns a response into a `HEAD` response: drops the body, and keeps its length.

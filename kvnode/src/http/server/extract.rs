@@ -128,7 +128,8 @@ impl FromRequest<Arc<App>> for EmptyJson {
 
     async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, ApiError> {
         if is_json(request.headers()) && request.body().size_hint().exact() == Some(0) {
-            skip(&mut request.into_body(), app.limits()).await.map_err(body_rejection)?;
+            let (head, mut body) = request.into_parts();
+            skip(app, &head, &mut body).await.map_err(body_rejection)?;
             return Ok(Self);
         }
         json(request, app, JSON_BYTES_MAX).await.map(|ClearRequest {}| Self)
@@ -157,10 +158,7 @@ pub async fn json_with_share<T: DeserializeOwned + Send + 'static>(
         return Err(reject(ProblemCode::UnsupportedMediaType, detail));
     }
     let (head, mut body) = request.into_parts();
-    let quota = &app.quotas_of(&head.extensions).bodies;
-    let buffered = read(&mut body, head.version, bytes_max, quota, app.limits())
-        .await
-        .map_err(body_rejection)?;
+    let buffered = read(app, &head, &mut body, bytes_max).await.map_err(body_rejection)?;
     let bytes = buffered.bytes;
     let document = app.offload.run(bytes.len(), move || parse_json(&bytes)).await?;
     Ok((document, buffered.share))

@@ -31,6 +31,8 @@ use tokio::task::unconstrained;
 use super::watchdog::Activity;
 use crate::frontend::limits::{HEAD_BYTES_MAX, STREAMS_PER_CONNECTION_MAX};
 
+/// The most unread data of one request.
+pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// A connection starts no further read in a turn once it has read this much.
 pub const TURN_BYTES: u64 = 32 << 10;
 /// hyper closes a connection with more resets in one turn. A request and its reset take more than
@@ -66,6 +68,9 @@ pub fn configure<E>(builder: &mut Builder<E>) {
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .max_pending_accept_reset_streams(RESETS_PER_TURN_MAX)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        // One request may wait for memory with its window full.
+        .initial_connection_window_size(2 * STREAM_WINDOW_BYTES)
         .max_header_list_size(u32::try_from(HEAD_BYTES_MAX).expect("a small constant"))
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_INTERVAL);

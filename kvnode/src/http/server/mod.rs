@@ -19,6 +19,7 @@ mod offload;
 pub(super) mod overload;
 pub mod problem;
 mod read_buffer;
+mod request_memory;
 pub(crate) mod responses;
 mod routes;
 mod slow;
