@@ -10,17 +10,12 @@
 use std::time::Instant;
 
 use axum::body::Body;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use bytes::Bytes;
-use http::header::{
-    ALLOW, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderValue, X_CONTENT_TYPE_OPTIONS,
-};
+use http::header::{ALLOW, CONTENT_TYPE, ETAG, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
-use kvapi::headers::{
-    CONTENT_TYPE_DEFAULT, KV_CONSISTENCY, KV_EXPIRES_AT, KV_IDEMPOTENT_REPLAY, KV_PARTITION,
-    KV_RING_EPOCH, KV_SERVED_BY, KV_STALENESS_MS,
-};
+use kvapi::headers::{KV_CONSISTENCY, KV_IDEMPOTENT_REPLAY, KV_STALENESS_MS};
 use kvapi::schemas::VersionTags;
 use kvapi::{Consistency, KeyPath, Outcome, Precondition, Problem, ProblemCode, Retry};
 use kvcore::Version;
@@ -32,6 +27,10 @@ use super::conditions::{ReadConditions, WriteConditions};
 use super::key_params::{
     Binary, ChangeOp, ChangeParams, KeyHeaders, ReadParams, TimeoutHeader, WriteHeaders,
     WriteParams, parse_content_type, reject_encoded_values, request_options,
+};
+use super::key_responses::{
+    add_origin_headers, empty_response, metadata_response, problem_response, rejection_response,
+    split_origin, value_response,
 };
 use super::writes::{
     TtlKeyword, idempotency_problem, parse_idempotency_key, parse_ttl, problem_of,
@@ -46,14 +45,9 @@ use crate::http::server::app::App;
 use crate::http::server::body::{BufferedBody, RequestBody, read, skip};
 use crate::http::server::extract::{NoParams, parameters};
 use crate::http::server::problem::{key_rejection, method_not_allowed};
-use crate::http::server::responses::charge_read;
 use crate::http::server::values::{decimal, etag};
 use crate::router::Served;
 use crate::rpc::error::RequestError;
-
-/// The most headers that a key response has. Reserved up front, so that the header map is allocated
-/// once.
-const RESPONSE_HEADERS_MAX: usize = 11;
 
 /// Handles a single-key request. Returns the response and, for a request with a body, the time when
 /// the body was fully received.
@@ -113,9 +107,12 @@ pub async fn handle(
             pattern = r#"^(\*|(W/)?"[ -+\--~]*")( *, *(\*|(W/)?"[ -+\--~]*"))*$"#),
         KeyHeaders,
         TimeoutHeader,
+        ("Range" = Option<String>, Header, description = "For `GET`: one byte range, such as `bytes=0-99`. A range outside the value returns 416"),
+        ("If-Range" = Option<String>, Header, description = "Ignore `Range` unless the key has this version (`\"V\"`)"),
     ),
     responses(
         (status = 200, description = "The value, with its stored content type", body = Binary, content_type = "*/*"),
+        (status = 206, description = "The part of the value that `Range` selects", body = Binary, content_type = "*/*"),
         (status = 304, description = "The version matches `If-None-Match`"),
     )
 )]
@@ -149,11 +146,9 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> 
             problem_response(failure.expect("a failed condition is a problem"), &origin)
         }
         Some(record) if if_none_match.contains(record.version.get()) => {
-            let mut response = empty_response(StatusCode::NOT_MODIFIED);
-            response.headers_mut().insert(ETAG, etag(record.version.get()));
-            response
+            metadata_response(StatusCode::NOT_MODIFIED, &record)
         }
-        Some(record) => value_response(app, head, record, memory)?,
+        Some(record) => value_response(app, head, record, &origin, memory)?,
     };
     let headers = response.headers_mut();
     if consistency == Consistency::Stale {
@@ -453,50 +448,6 @@ fn conflicting_version(outcome: &WriteOutcome) -> Option<Version> {
     }
 }
 
-fn problem_response(problem: Problem, origin: &Served<()>) -> Response {
-    ApiError::from(problem.with_partition(origin.partition).with_epoch(origin.epoch))
-        .into_response()
-}
-
-/// Builds the response to a read that found a value.
-fn value_response(
-    app: &App,
-    head: &Parts,
-    record: Record,
-    memory: ResponseMemory<'_>,
-) -> Result<Response, ApiError> {
-    let content_type = match record.content_type.map(HeaderValue::try_from) {
-        Some(Ok(content_type)) => content_type,
-        // A stored type was a valid header value when it was written, so the `Err` case is only a
-        // fallback.
-        None | Some(Err(_)) => HeaderValue::from_static(CONTENT_TYPE_DEFAULT),
-    };
-    let value = match head.method {
-        // Only the length is sent, so the value needs no response memory.
-        Method::HEAD => record.value,
-        _ => charge_read(app, &head.extensions, record.value, memory)?,
-    };
-    let mut response = Response::new(Body::from(value));
-    let headers = response.headers_mut();
-    headers.reserve(RESPONSE_HEADERS_MAX);
-    headers.insert(CONTENT_TYPE, content_type);
-    headers.insert(ETAG, etag(record.version.get()));
-    if let Some(at_ms) = record.expires_at_ms {
-        headers.insert(KV_EXPIRES_AT, decimal(at_ms));
-    }
-    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    // A stored HTML page must not run with the privileges of the user who views it.
-    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
-    Ok(response)
-}
-
-fn empty_response(status: StatusCode) -> Response {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = status;
-    response.headers_mut().reserve(RESPONSE_HEADERS_MAX);
-    response
-}
-
 fn unexpected_outcome(outcome: &WriteOutcome) -> ApiError {
     tracing::error!(
         ?outcome,
@@ -507,46 +458,4 @@ fn unexpected_outcome(outcome: &WriteOutcome) -> ApiError {
 
 fn to_api_error(app: &App, error: RequestError) -> ApiError {
     request_rejection(error, app.service().view().as_deref())
-}
-
-/// Converts a rejection to a response, and adds the key's partition if it is known.
-fn rejection_response(app: &App, rejection: ApiError, key: Option<&Bytes>) -> Response {
-    let mut problem = rejection.into_problem();
-    if problem.partition.is_none()
-        && let Some(key) = key
-        && let Some(view) = app.service().view()
-    {
-        problem.partition = Some(view.ring.partition_of(key));
-    }
-    let partition = problem.partition;
-    let mut response = ApiError::from(problem).into_response();
-    let headers = response.headers_mut();
-    headers.insert(KV_SERVED_BY, app.node_name_header().clone());
-    if let Some(partition) = partition {
-        headers.insert(KV_PARTITION, decimal(u64::from(partition.get())));
-    }
-    response
-}
-
-/// Splits a result into its value and its origin: the partition, node and epoch that served it.
-fn split_origin<T>(served: Served<T>) -> (T, Served<()>) {
-    let Served { value, partition, served_by, epoch, staleness_ms, timings } = served;
-    (value, Served { value: (), partition, served_by, epoch, staleness_ms, timings })
-}
-
-fn add_origin_headers(app: &App, response: &mut Response, origin: &Served<()>) {
-    if let Some(timings) = origin.timings {
-        // For the slow request log. Extensions are not sent to the client.
-        response.extensions_mut().insert(timings);
-    }
-    let headers = response.headers_mut();
-    let served_by = if origin.served_by == *app.service().node_name() {
-        app.node_name_header().clone()
-    } else {
-        HeaderValue::from_str(origin.served_by.as_str())
-            .expect("node names are valid header values")
-    };
-    headers.insert(KV_RING_EPOCH, decimal(origin.epoch.get()));
-    headers.insert(KV_PARTITION, decimal(u64::from(origin.partition.get())));
-    headers.insert(KV_SERVED_BY, served_by);
 }

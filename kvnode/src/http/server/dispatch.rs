@@ -29,7 +29,7 @@ use super::extract::Deadline;
 use super::overload::{OverloadControl, Overloaded};
 use super::request_memory::{self, STREAM_BYTES, Waiters};
 use super::values::decimal;
-use super::{cors, cross_site, history, routes};
+use super::{caching, cors, cross_site, history, routes};
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::limits::HEADERS_MAX;
 use crate::frontend::quotas::{ConnectionQuotas, Divisors};
@@ -82,8 +82,11 @@ impl HttpServer {
         let origins = &self.app.security.allowed_origins;
         let origin = (!origins.is_empty())
             .then(|| cors::allowed_origin(origins, request.headers()).cloned());
-        let (started, version) = (Instant::now(), request.version());
+        let started = Instant::now();
+        let version = request.version();
+        let is_read = request.method().is_safe();
         let timeout = kvapi::headers::timeout(request.headers()).ok().flatten();
+
         let mut response = self.dispatch(request, connection, started).await;
         if !response.status().is_server_error() {
             self.overload.note_served();
@@ -91,6 +94,9 @@ impl HttpServer {
             Box::pin(self.delay_rejection(&mut response, version, started, timeout)).await;
         }
 
+        if is_read {
+            caching::forbid_by_default(&mut response);
+        }
         if let Some(origin) = origin {
             cors::add_headers(&mut response, origin);
         }
@@ -175,7 +181,14 @@ impl HttpServer {
             };
             return finish(app, response, &method, operation, started);
         };
-        KeyResponse::execute(app, &head, &mut body, key, caller, started).await.finish(app, &head)
+
+        let reads_value = key.call == KeyCall::Kv && head.method.is_safe();
+        let executed = KeyResponse::execute(app, &head, &mut body, key, caller, started).await;
+        let mut response = executed.finish(app, &head);
+        if reads_value {
+            caching::describe_value(&mut response);
+        }
+        response
     }
 
     /// Handles any request except a single-key request: authorizes it, audits it and passes it to

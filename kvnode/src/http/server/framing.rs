@@ -1,6 +1,6 @@
 //! Rejects HTTP/1 requests that hyper would deliver with another key or value than the client meant.
 
-use http::header::CONTENT_LENGTH;
+use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::{Method, Request, Version};
 use hyper::body::Incoming;
 use kvapi::ProblemCode;
@@ -19,6 +19,13 @@ pub fn check(request: &Request<Incoming>, first_line: &FirstLine) -> Result<(), 
     if lacks_length(request) {
         let detail = "an HTTP/1.0 request with a body requires `Content-Length`";
         return Err(reject(ProblemCode::MalformedRequest, detail));
+    }
+
+    // hyper removes only the last coding, so `gzip, chunked` would store the compressed bytes.
+    let mut codings = request.headers().get_all(TRANSFER_ENCODING).iter();
+    if codings.any(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"chunked")) {
+        let detail = "`Transfer-Encoding` supports only `chunked`";
+        return Err(reject(ProblemCode::NotImplemented, detail));
     }
 
     Ok(())

@@ -5,6 +5,7 @@ pub mod app;
 pub mod audit;
 mod authorization;
 pub(crate) mod body;
+mod caching;
 mod connection;
 mod cors;
 mod cross_site;

@@ -220,6 +220,11 @@ fn describe_headers(path: &str, method: &str, operation: &mut Value) {
             (is_on_key, "ETag", header("string", "The key's version, in double quotes")),
             (is_on_key, "KV-Partition", header("integer", "The key's partition")),
             (is_on_key, "KV-Served-By", header("string", "The node that executed the request")),
+            (
+                is_read,
+                "Content-Range",
+                header("string", "With 206 and 416: the part, and the value's length"),
+            ),
             (is_read, "KV-Expires-At", header("integer", "Expiry time, in Unix milliseconds")),
             (is_read, "KV-Consistency", header("string", "`stale` for a stale read")),
             (is_read, "KV-Staleness-Ms", header("integer", "Maximum age of a stale read")),

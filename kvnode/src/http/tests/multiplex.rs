@@ -149,7 +149,13 @@ async fn a_multiplexed_request_gets_the_response_of_a_single_request() {
             (actual.status().as_u16(), &actual.body()[..]),
             (expected.status, &expected.body[..])
         );
-        let omitted = ["date", "content-security-policy", "x-content-type-options"];
+        let omitted = [
+            "date",
+            "content-security-policy",
+            "x-content-type-options",
+            "cache-control",
+            "accept-ranges",
+        ];
         for (name, value) in expected.headers.iter().filter(|it| !omitted.contains(&&*it.0)) {
             if name != "content-length" || method == "HEAD" {
                 assert_eq!(actual.headers()[name], value, "{name} of {method} {uri}");

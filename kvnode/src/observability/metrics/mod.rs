@@ -50,9 +50,9 @@ const LOOKUP_BUCKETS: [f64; 10] =
     [50e-9, 100e-9, 250e-9, 500e-9, 1e-6, 2.5e-6, 5e-6, 10e-6, 100e-6, 1e-3];
 
 /// The statuses that are counted individually. The last slot counts all others.
-const STATUSES: [u16; 25] = [
-    200, 204, 304, 400, 401, 403, 404, 405, 408, 409, 412, 413, 414, 415, 421, 422, 429, 431, 500,
-    501, 503, 504, 507, 410, 0,
+const STATUSES: [u16; 28] = [
+    200, 204, 206, 304, 400, 401, 403, 404, 405, 408, 409, 410, 412, 413, 414, 415, 416, 417, 421,
+    422, 429, 431, 500, 501, 503, 504, 507, 0,
 ];
 
 /// The kind of an HTTP request. Requests are counted per kind because their latencies differ.

@@ -16,7 +16,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use http::request::Parts;
-use http::{Method, StatusCode, Version};
+use http::{Method, Version};
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use kvapi::multiplex::{CALLS_MAX, Frame, Kind, PART_BYTES_MAX, encode_control, encode_response};
@@ -194,7 +194,7 @@ impl Context {
         let response = &handled.response;
         let size = response.body().size_hint().lower();
         if head.method == Method::GET
-            && response.status() == StatusCode::OK
+            && response.status().is_success()
             && size > PART_BYTES_MAX as u64
         {
             // The client repeats the read, which must count only once.
