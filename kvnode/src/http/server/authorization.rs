@@ -5,8 +5,6 @@
 use std::convert::Infallible;
 
 use axum::extract::FromRequestParts;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::request::Parts;
 use http::{HeaderMap, Method};
@@ -18,7 +16,7 @@ use kvapi::last_backup::LAST_BACKUP_PATH;
 use kvapi::token::Token;
 
 use super::app::App;
-use super::request_memory;
+use super::{basic_auth, request_memory};
 use crate::frontend::auth::{Caller, Permission, unauthenticated};
 use crate::frontend::rejection::{ApiError, body_rejection, reject};
 use crate::http::admin::ui;
@@ -66,10 +64,7 @@ impl Caller {
             ConnectionSecurity::Encrypted => match authorization_header(&head.headers)? {
                 None => Ok(Self::Anonymous),
                 Some(value) => {
-                    let token = parse_token(value, head);
-                    let token = token.ok_or_else(|| {
-                        unauthenticated("invalid token: expected `rk_<id>_<secret>`")
-                    })?;
+                    let token = parse_token(value, head)?;
                     match Self::lookup_local(app, &token)? {
                         Some(caller) => Ok(caller),
                         // Boxed to keep the future small.
@@ -110,20 +105,17 @@ fn authorization_header(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Api
     }
 }
 
-/// Parses the token in an `Authorization` header. The web UI also accepts Basic credentials from
-/// the browser's login prompt.
-fn parse_token(value: &HeaderValue, head: &Parts) -> Option<Token> {
-    let (scheme, credentials) = value.to_str().ok()?.split_once(' ')?;
+/// Parses the token in an `Authorization` header.
+fn parse_token(value: &HeaderValue, head: &Parts) -> Result<Token, ApiError> {
+    let text = value.to_str().unwrap_or_default();
+    let (scheme, credentials) = text.split_once(' ').unwrap_or((text, ""));
+
     if scheme.eq_ignore_ascii_case("bearer") {
-        return Token::parse(credentials.trim());
+        let token = Token::parse(credentials.trim());
+        token.ok_or_else(|| unauthenticated("invalid token: expected `rk_<id>_<secret>`"))
+    } else if scheme.eq_ignore_ascii_case("basic") {
+        basic_auth::parse(credentials.trim(), head)
+    } else {
+        Err(unauthenticated("unknown authentication scheme: send `Authorization: Bearer rk_...`"))
     }
-    // Browsers attach Basic credentials to requests that any site triggers, so accept them only for
-    // reads of the web UI.
-    let is_read = matches!(head.method, Method::GET | Method::HEAD);
-    if !scheme.eq_ignore_ascii_case("basic") || !is_read || !ui::is_ui_path(head.uri.path()) {
-        return None;
-    }
-    let login = String::from_utf8(STANDARD.decode(credentials.trim()).ok()?).ok()?;
-    let (name, password) = login.split_once(':')?;
-    Token::parse_login(name, password)
 }

@@ -29,7 +29,7 @@ use super::extract::Deadline;
 use super::overload::{OverloadControl, Overloaded};
 use super::request_memory::{self, STREAM_BYTES, Waiters};
 use super::values::decimal;
-use super::{caching, cors, cross_site, history, routes};
+use super::{basic_auth, caching, cors, cross_site, history, routes};
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::limits::HEADERS_MAX;
 use crate::frontend::quotas::{ConnectionQuotas, Divisors};
@@ -185,6 +185,7 @@ impl HttpServer {
         let reads_value = key.call == KeyCall::Kv && head.method.is_safe();
         let executed = KeyResponse::execute(app, &head, &mut body, key, caller, started).await;
         let mut response = executed.finish(app, &head);
+        basic_auth::add_challenge(&mut response, &head);
         if reads_value {
             caching::describe_value(&mut response);
         }

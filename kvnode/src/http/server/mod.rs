@@ -4,6 +4,7 @@
 pub mod app;
 pub mod audit;
 mod authorization;
+mod basic_auth;
 pub(crate) mod body;
 mod caching;
 mod connection;

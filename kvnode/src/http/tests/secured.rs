@@ -108,7 +108,13 @@ impl Secured {
         let (id, secret) = text.trim_start_matches("rk_").split_once('_').unwrap();
         let login = STANDARD.encode(format!("{id}:{secret}"));
         let stream = self.connect().await;
-        exchange(stream, request, &format!("Authorization: Basic {login}\r\n"), "").await
+        exchange(
+            stream,
+            request,
+            &format!("Authorization: Basic {login}\r\nUser-Agent: Mozilla/5.0\r\n"),
+            "",
+        )
+        .await
     }
 }
 
@@ -221,7 +227,45 @@ async fn a_token_that_reads_all_keys_may_take_a_cut_but_not_an_instant_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn basic_auth_only_allows_reading_the_web_ui() {
+async fn programs_but_not_browsers_use_basic_auth_for_keys() {
+    const CHALLENGE: &str = "www-authenticate: Basic realm=\"ringkv keys\"";
+    let secured = Secured::start().await;
+    let send = async |request, headers: &str| {
+        exchange(secured.connect().await, request, headers, "").await
+    };
+    let basic = |login: &[u8]| format!("Authorization: Basic {}\r\n", STANDARD.encode(login));
+    let token = secured.tokens[0].1.reveal();
+    let login = basic(&[b"Ren\xe9:", token.as_bytes(), b"\n"].concat());
+    let node_fetch = format!("{login}Sec-Fetch-Mode: cors\r\nAccept-Language: *\r\n");
+
+    for (request, headers, expected, text) in [
+        ("GET /v1/kv/a/w/1", "", 401, CHALLENGE),
+        ("GET /v1/kv/a/w/1", "", 401, "www-authenticate: Bearer realm=\"ringkv\""),
+        ("PUT /v1/kv/a/w/1", login.as_str(), 204, "etag"),
+        ("GET /v1/kv64/YS93LzE", &node_fetch, 200, "etag"),
+        ("PUT /v1/kv/a/1", &login, 403, "lacks write access"),
+        ("GET /v1/kv/a/w/1", &basic(b"ci:secret"), 401, "the password must be a token"),
+        ("GET /v1/admin/status", &login, 401, "only for single keys"),
+        ("GET /v1/kv/a/w/1", &format!("Authorization: {token}\r\n"), 401, "scheme"),
+    ] {
+        let (status, response) = send(request, headers).await;
+        assert!(status == expected && response.contains(text), "{request}: {response}");
+    }
+
+    for header in [
+        "Sec-Fetch-Site: same-origin",
+        "Sec-Fetch-Dest: document",
+        "Origin: https://127.0.0.1",
+        "User-Agent: Mozilla/5.0 (X11; Linux x86_64)",
+        "Accept-Language: en-US,en;q=0.9",
+    ] {
+        let (status, response) = send("GET /v1/kv/a/w/1", &format!("{login}{header}\r\n")).await;
+        assert!(status == 401 && !response.contains(CHALLENGE), "{header}: {response}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_login_of_a_browser_only_allows_reading_the_web_ui() {
     let secured = Secured::start().await;
     for path in ["/ui/", "/ui/live"] {
         let (status, response) = secured.request(None, &format!("GET {path}"), "").await;
