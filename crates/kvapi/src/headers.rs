@@ -31,6 +31,8 @@ pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key
 pub const KV_IDEMPOTENCY_WINDOW: HeaderName = HeaderName::from_static("kv-idempotency-window");
 /// `true` if the response is replayed from an earlier request with the same `Idempotency-Key`.
 pub const KV_IDEMPOTENT_REPLAY: HeaderName = HeaderName::from_static("kv-idempotent-replay");
+/// The `ttl` parameter of a write, as a header. Reads and deletes ignore it.
+pub const KV_TTL: HeaderName = HeaderName::from_static("kv-ttl");
 /// When the value expires, in Unix milliseconds.
 pub const KV_EXPIRES_AT: HeaderName = HeaderName::from_static("kv-expires-at");
 /// In the response to `GET /v1/ring`: the cluster time, in Unix milliseconds.

@@ -24,7 +24,8 @@ use tokio::time::timeout;
 use super::atomic::{Atomic, Kind, batch_key};
 use super::key_params::{TimeoutHeader, WriteHeaders};
 use super::operations::{
-    Operations, failure, op_result, parse_all, read_result, request_problem, unexpected_outcome,
+    Operations, check_ttl_header_is_unused, failure, op_result, parse_all, read_result,
+    request_problem, unexpected_outcome,
 };
 use super::read_permits::ReadPermits;
 use super::writes::{idempotency_problem, require_extended_writes};
@@ -61,13 +62,16 @@ pub async fn batch(
     caller: Caller,
     headers: HeaderMap,
     extensions: Extensions,
-    Operations { request, idempotency_key, mut body }: Operations<BatchRequest>,
+    Operations { request, idempotency_key, has_ttl_header, mut body }: Operations<BatchRequest>,
 ) -> Result<Response, ApiError> {
     // The request timeout starts here, after the body has been received.
     let Deadline(deadline) = Deadline::of(&headers, app.limits())?;
     super::claims::require(&app, &headers, deadline).await?;
     let options = RequestOptions { direct: false, deadline };
     let writes = parse_all(&app, &caller, request.ops, idempotency_key.as_ref(), request.atomic)?;
+    if has_ttl_header {
+        check_ttl_header_is_unused(&writes)?;
+    }
     let response_quota = &app.quotas_of(&extensions).responses;
     body.shrink_to(writes.iter().map(Write::size).sum());
     if request.atomic {

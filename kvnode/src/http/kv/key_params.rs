@@ -44,6 +44,16 @@ pub struct TimeoutHeader {
     timeout: Option<u64>,
 }
 
+/// The TTL header of single-key writes. Used only for the OpenAPI description.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "the handlers read the header map")]
+pub struct TtlHeader {
+    /// The `ttl` parameter as a header. Reads and deletes ignore it.
+    #[param(rename = "KV-TTL", value_type = Option<TimeToLive>, inline)]
+    ttl: Option<String>,
+}
+
 /// Arbitrary bytes.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]

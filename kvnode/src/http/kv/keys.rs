@@ -15,7 +15,7 @@ use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE, ETAG, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode};
-use kvapi::headers::{KV_CONSISTENCY, KV_IDEMPOTENT_REPLAY, KV_STALENESS_MS};
+use kvapi::headers::{KV_CONSISTENCY, KV_IDEMPOTENT_REPLAY, KV_STALENESS_MS, KV_TTL};
 use kvapi::schemas::VersionTags;
 use kvapi::{Consistency, KeyPath, Outcome, Precondition, Problem, ProblemCode, Retry};
 use kvcore::Version;
@@ -25,7 +25,7 @@ use kvcore::partition::{
 
 use super::conditions::{ReadConditions, WriteConditions};
 use super::key_params::{
-    Binary, ChangeOp, ChangeParams, KeyHeaders, ReadParams, TimeoutHeader, WriteHeaders,
+    Binary, ChangeOp, ChangeParams, KeyHeaders, ReadParams, TimeoutHeader, TtlHeader, WriteHeaders,
     WriteParams, parse_content_type, reject_encoded_values, request_options,
 };
 use super::key_responses::{
@@ -33,7 +33,7 @@ use super::key_responses::{
     split_origin, value_response,
 };
 use super::writes::{
-    TtlKeyword, idempotency_problem, parse_idempotency_key, parse_ttl, problem_of,
+    TtlKeyword, idempotency_problem, parse_idempotency_key, problem_of, requested_lifetime,
     require_extended_writes,
 };
 use crate::frontend::auth::{Caller, Permission};
@@ -171,6 +171,7 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> 
         WriteHeaders,
         KeyHeaders,
         TimeoutHeader,
+        TtlHeader,
     ),
     request_body(content = Option<Binary>, content_type = "application/octet-stream"),
     responses((status = 204, description = "The value is stored; `ETag` contains its version"))
@@ -182,12 +183,13 @@ async fn put(
     key: Bytes,
     received_at: &mut Option<Instant>,
 ) -> Result<Response, ApiError> {
-    let lifetime = match head.uri.query() {
-        None => Lifetime::Unlimited,
-        Some(_) => {
-            parse_lifetime(parameters::<WriteParams>(&head.uri)?.ttl.as_deref(), TtlKeyword::Keep)?
-        }
+    let ttl = match head.uri.query() {
+        None => None,
+        Some(_) => parameters::<WriteParams>(&head.uri)?.ttl,
     };
+    let lifetime = requested_lifetime(ttl.as_deref(), &head.headers, TtlKeyword::Keep)?;
+    let lifetime = lifetime.unwrap_or(Lifetime::Unlimited);
+
     let idempotency_key = parse_idempotency_key(app, &head.headers)?;
     if lifetime != Lifetime::Unlimited {
         require_extended_writes(app, "the parameter `ttl`")?;
@@ -263,6 +265,7 @@ async fn delete(
         WriteHeaders,
         KeyHeaders,
         TimeoutHeader,
+        TtlHeader,
     ),
     request_body(description = "The bytes to append; empty for other operations", content = Option<Binary>, content_type = "application/octet-stream"),
     responses(
@@ -292,9 +295,15 @@ async fn change(
     if ttl.is_some() && op == ChangeOp::Append {
         return not_applicable("ttl");
     }
+    if head.headers.contains_key(KV_TTL) && op == ChangeOp::Append {
+        let detail = "`append` keeps the key's expiry: omit the `KV-TTL` header";
+        return Err(reject(ProblemCode::MalformedRequest, detail));
+    }
+
+    let lifetime = |keyword| requested_lifetime(ttl.as_deref(), &head.headers, keyword);
     let action = match op {
         ChangeOp::Incr => {
-            let lifetime = parse_lifetime(ttl.as_deref(), TtlKeyword::Disallowed)?;
+            let lifetime = lifetime(TtlKeyword::Disallowed)?.unwrap_or(Lifetime::Unlimited);
             Action::Increment { by: by.unwrap_or(1), lifetime }
         }
         ChangeOp::Append => {
@@ -303,8 +312,8 @@ async fn change(
             let content_type = parse_content_type(&head.headers)?;
             Action::Append { value: Bytes::new(), content_type, value_bytes_max }
         }
-        ChangeOp::Touch => match ttl {
-            Some(ttl) => Action::Touch { lifetime: parse_lifetime(Some(&ttl), TtlKeyword::None)? },
+        ChangeOp::Touch => match lifetime(TtlKeyword::None)? {
+            Some(lifetime) => Action::Touch { lifetime },
             None => {
                 let detail = "`touch` requires the `ttl` parameter";
                 return Err(reject(ProblemCode::MalformedRequest, detail));
@@ -342,11 +351,6 @@ async fn read_value(
     body: &mut RequestBody,
 ) -> Result<BufferedBody, ApiError> {
     read(app, head, body, app.limits().value_bytes_max).await.map_err(body_rejection)
-}
-
-fn parse_lifetime(ttl: Option<&str>, keyword: TtlKeyword) -> Result<Lifetime, ApiError> {
-    let rejected = |detail| reject(ProblemCode::MalformedRequest, detail);
-    ttl.map_or(Ok(Lifetime::Unlimited), |text| parse_ttl(text, keyword).map_err(rejected))
 }
 
 /// Executes a write and maps its outcome to a response.

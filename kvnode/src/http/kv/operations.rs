@@ -7,6 +7,7 @@ use http::StatusCode;
 use http::header::{CONTENT_ENCODING, IF_MATCH, IF_NONE_MATCH};
 use kvapi::batch::{BATCH_BYTES_MAX, BatchOp, OpKind, OpResult, TtlField, VersionField};
 use kvapi::headers::CONTENT_TYPE_DEFAULT;
+use kvapi::headers::KV_TTL;
 use kvapi::{Outcome, Problem, ProblemCode, Retry};
 use kvcore::Version;
 use kvcore::partition::{
@@ -28,6 +29,7 @@ use crate::runtime::memory::Permit;
 pub struct Operations<T> {
     pub(super) request: T,
     pub(super) idempotency_key: Option<IdempotencyKey>,
+    pub(super) has_ttl_header: bool,
     /// The body's share of the request buffer.
     pub(super) body: Permit,
 }
@@ -47,8 +49,9 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<Arc<App>> for Operations<
             return Err(reject(ProblemCode::MalformedCondition, detail));
         }
         let idempotency_key = parse_idempotency_key(app, headers)?;
+        let has_ttl_header = headers.contains_key(KV_TTL);
         let (request, body) = json_with_share(request, app, BATCH_BYTES_MAX).await?;
-        Ok(Self { request, idempotency_key, body })
+        Ok(Self { request, idempotency_key, has_ttl_header, body })
     }
 }
 
@@ -83,6 +86,17 @@ pub(super) fn parse_all(
         writes.push(write);
     }
     Ok(writes)
+}
+
+/// Checks that operations can ignore a `KV-TTL` header. Writes that ignored it would never expire.
+pub(super) fn check_ttl_header_is_unused(writes: &[Write]) -> Result<(), ApiError> {
+    let stores = |write: &Write| write.action.changes_key() && write.action != Action::Delete;
+    if writes.iter().any(stores) {
+        let detail =
+            "`KV-TTL` applies only to single keys: omit it, and set `ttl` on each operation";
+        return Err(reject(ProblemCode::MalformedRequest, detail));
+    }
+    Ok(())
 }
 
 /// Names the operation that has caused a rejection.

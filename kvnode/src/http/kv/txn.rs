@@ -14,7 +14,7 @@ use kvcore::transaction::driver::Allowance;
 
 use super::atomic::{Atomic, Kind, batch_key};
 use super::key_params::{TimeoutHeader, WriteHeaders};
-use super::operations::{Operations, in_operation, parse_all};
+use super::operations::{Operations, check_ttl_header_is_unused, in_operation, parse_all};
 use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{ApiError, request_rejection};
 use crate::frontend::response_reservation::ResponseReservation;
@@ -42,13 +42,16 @@ pub async fn txn(
     caller: Caller,
     headers: HeaderMap,
     extensions: Extensions,
-    Operations { request, idempotency_key, mut body }: Operations<TxnRequest>,
+    Operations { request, idempotency_key, has_ttl_header, mut body }: Operations<TxnRequest>,
 ) -> Result<Response, ApiError> {
     // The request timeout starts here, after the body has been received.
     let Deadline(deadline) = Deadline::of(&headers, app.limits())?;
     app.require_level(Level::TRANSACTIONS, "a transaction")?;
     super::claims::require(&app, &headers, deadline).await?;
     let writes = parse_all(&app, &caller, request.ops, None, true)?;
+    if has_ttl_header {
+        check_ttl_header_is_unused(&writes)?;
+    }
     for (index, write) in (0..).zip(&writes) {
         check_write(write, app.limits().value_bytes_max)
             .map_err(|error| in_operation(index, request_rejection(error, None)))?;

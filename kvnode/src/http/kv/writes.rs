@@ -4,7 +4,7 @@
 use std::str::FromStr;
 
 use http::header::{HeaderMap, HeaderName};
-use kvapi::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW};
+use kvapi::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW, KV_TTL};
 use kvapi::problem::{Outcome, Problem, Retry};
 use kvapi::{ProblemCode, Ttl};
 use kvcore::Level;
@@ -98,6 +98,28 @@ pub enum TtlKeyword {
     None,
     /// No keyword is accepted.
     Disallowed,
+}
+
+/// Parses the TTL of a single-key write, from its `ttl` parameter or its `KV-TTL` header.
+pub fn requested_lifetime(
+    parameter: Option<&str>,
+    headers: &HeaderMap,
+    keyword: TtlKeyword,
+) -> Result<Option<Lifetime>, ApiError> {
+    let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
+
+    let from_parameter = parameter.map(|text| parse_ttl(text, keyword));
+    let from_parameter = from_parameter.transpose().map_err(malformed)?;
+    let Some(header) = single_header(headers, &KV_TTL)? else { return Ok(from_parameter) };
+
+    let from_header = parse_ttl(header, keyword)
+        .map_err(|reason| malformed(format!("invalid `KV-TTL` header: {reason}")))?;
+    if from_parameter.is_some_and(|lifetime| lifetime != from_header) {
+        let detail = "the `ttl` parameter and the `KV-TTL` header differ: send only one";
+        return Err(reject(ProblemCode::MalformedRequest, detail));
+    }
+
+    Ok(Some(from_header))
 }
 
 /// Parses a TTL. The error is a message for the client.
