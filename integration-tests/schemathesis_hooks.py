@@ -36,6 +36,9 @@ REFUSALS = [
     ("/v1/admin/recovery", "^stale-plan:|is not restarted empty"),
     ("/v1/admin/contents", "^not-leader:"),
     ("/v1/admin/scrub/repair", "no divergent replica is known"),
+    ("GET /v1/kv", "`Range` selects no byte"),
+    # The header must agree with the parameters.
+    ("/v1/kv", "`KV-TTL` header"),
     # Tokens have a checksum.
     ("GET /v1/watch", "invalid resume token"),
     # Limits count bytes, after decoding; a schema counts characters.

@@ -58,6 +58,9 @@ impl Browser {
             "--disable-dev-shm-usage",
             // Makes the browser exit when the other end of the pipe is closed.
             "--remote-debugging-pipe",
+            // Unlike loopback addresses, this name is not a secure context.
+            "--host-resolver-rules=MAP proxy.test 127.0.0.1",
+            "--no-proxy-server",
             "--window-size=1280,1000",
         ];
         let params = json!({

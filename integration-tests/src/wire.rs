@@ -1,5 +1,8 @@
-//! A minimal HTTP/1.1 client over one connection. The test controls when a request is sent and when
-//! its response is read, and nothing is retried implicitly.
+//! A minimal HTTP client over one connection. The test controls when a request is sent and when its
+//! response is read, and nothing is retried implicitly.
+
+pub mod frames;
+mod http2;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,6 +18,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
+use self::http2::Http2Connection;
+
 /// Maximum size of a response body.
 const REPLY_BYTES_MAX: usize = 64 << 20;
 
@@ -29,6 +34,11 @@ pub fn set_security(address: String, security: Security) {
 
 fn security_of(address: &str) -> Option<Security> {
     SECURE.lock().unwrap_or_else(PoisonError::into_inner).get(address).cloned()
+}
+
+/// Returns whether `RINGKV_HTTP2` is set, which makes every [`Wire`] speak HTTP/2.
+pub fn uses_http2() -> bool {
+    std::env::var_os("RINGKV_HTTP2").is_some()
 }
 
 /// An HTTP request that is not bound to a node.
@@ -69,20 +79,28 @@ impl Request {
         self
     }
 
-    /// Encodes the request for `host`.
-    pub fn bytes(&self, host: &str) -> Vec<u8> {
-        let mut text = format!("{} {} HTTP/1.1\r\nhost: {host}\r\n", self.method, self.path);
-        let has_authorization = self.headers.iter().any(|(name, _)| *name == "authorization");
+    /// Returns the extra headers, with the token for `host` and the body's length.
+    pub fn headers_for(&self, host: &str) -> Vec<(&'static str, String)> {
+        let mut headers = self.headers.clone();
+
+        let has_authorization = headers.iter().any(|(name, _)| *name == "authorization");
         if let Some(security) = security_of(host).filter(|_| !has_authorization)
             && let Some(token) = security.authorization().and_then(|token| token.to_str().ok())
         {
-            text.push_str(&format!("authorization: {token}\r\n"));
+            headers.push(("authorization", token.to_owned()));
         }
-        for (name, value) in &self.headers {
-            text.push_str(&format!("{name}: {value}\r\n"));
-        }
+
         if !self.body.is_empty() || matches!(self.method, "PUT" | "POST") {
-            text.push_str(&format!("content-length: {}\r\n", self.body.len()));
+            headers.push(("content-length", self.body.len().to_string()));
+        }
+        headers
+    }
+
+    /// Encodes the request for `host`, as HTTP/1.1.
+    pub fn bytes(&self, host: &str) -> Vec<u8> {
+        let mut text = format!("{} {} HTTP/1.1\r\nhost: {host}\r\n", self.method, self.path);
+        for (name, value) in self.headers_for(host) {
+            text.push_str(&format!("{name}: {value}\r\n"));
         }
         text.push_str("\r\n");
         let mut bytes = text.into_bytes();
@@ -128,7 +146,7 @@ impl fmt::Display for Reply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Exchange {
     Responded(Reply),
-    /// No byte was sent.
+    /// No byte was sent, or the node has announced that it ignores the request.
     NotSent(String),
     /// The request may have been sent, but no complete response arrived.
     Lost(String),
@@ -156,6 +174,20 @@ impl Connection {
     pub async fn send(&mut self, bytes: &[u8]) -> std::io::Result<()> {
         self.stream.write_all(bytes).await?;
         self.stream.flush().await
+    }
+
+    /// Closes the write half, with `close_notify` if the connection is encrypted.
+    pub async fn finish_sending(&mut self) -> std::io::Result<()> {
+        self.stream.shutdown().await
+    }
+
+    /// Closes the connection with a TCP reset.
+    pub fn abort(self) -> std::io::Result<()> {
+        let socket = match &self.stream {
+            Stream::Plain(socket) => socket,
+            Stream::Encrypted(stream) => stream.get_ref().0,
+        };
+        Ok(rustix::net::sockopt::set_socket_linger(socket, Some(Duration::ZERO))?)
     }
 
     /// Reads one response. The response to a `HEAD` has no body, regardless of its
@@ -214,7 +246,41 @@ impl Connection {
 #[derive(Debug)]
 pub struct Wire {
     address: String,
-    connection: Option<Connection>,
+    connection: Option<AnyConnection>,
+}
+
+#[derive(Debug)]
+enum AnyConnection {
+    Http1(Connection),
+    Http2(Http2Connection),
+}
+
+impl AnyConnection {
+    async fn open(address: &str) -> anyhow::Result<Self> {
+        let connection = Connection::open(address).await?;
+        if !uses_http2() {
+            return Ok(Self::Http1(connection));
+        }
+
+        Ok(Self::Http2(Box::pin(Http2Connection::handshake(connection.stream)).await?))
+    }
+
+    fn is_idle(&mut self) -> bool {
+        match self {
+            Self::Http1(connection) => connection.is_idle(),
+            Self::Http2(connection) => connection.is_open(),
+        }
+    }
+
+    async fn exchange(&mut self, request: &Request, host: &str) -> anyhow::Result<Reply> {
+        match self {
+            Self::Http1(connection) => {
+                connection.send(&request.bytes(host)).await.context("while sending")?;
+                connection.receive(request.method == "HEAD").await
+            }
+            Self::Http2(connection) => connection.exchange(request, host).await,
+        }
+    }
 }
 
 impl Wire {
@@ -233,18 +299,14 @@ impl Wire {
     /// Sends a request and reads its response. Drops the connection if the response is incomplete.
     pub async fn exchange(&mut self, request: &Request, timeout: Duration) -> Exchange {
         let until = Instant::now() + timeout;
-        let bytes = request.bytes(&self.address);
         let mut connection = match self.connection(until).await {
             Ok(connection) => connection,
             Err(reason) => return Exchange::NotSent(reason),
         };
-        let is_head = request.method == "HEAD";
-        let response = timeout_at(until, async {
-            connection.send(&bytes).await.context("while sending")?;
-            connection.receive(is_head).await
-        });
-        match response.await {
+
+        match timeout_at(until, connection.exchange(request, &self.address)).await {
             Err(_) => Exchange::Lost(format!("no response within {timeout:?}")),
+            Ok(Err(error)) if http2::was_ignored(&error) => Exchange::NotSent(error.to_string()),
             Ok(Err(error)) => Exchange::Lost(format!("{error:#}")),
             Ok(Ok(reply)) => {
                 if reply.header("connection") != Some("close") {
@@ -256,13 +318,13 @@ impl Wire {
     }
 
     /// Takes the idle connection, or opens a new one. The caller stores it again if it is reusable.
-    async fn connection(&mut self, until: Instant) -> Result<Connection, String> {
+    async fn connection(&mut self, until: Instant) -> Result<AnyConnection, String> {
         if let Some(mut connection) = self.connection.take()
             && connection.is_idle()
         {
             return Ok(connection);
         }
-        match timeout_at(until, Connection::open(&self.address)).await {
+        match timeout_at(until, AnyConnection::open(&self.address)).await {
             Ok(Ok(connection)) => Ok(connection),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err("the connection was not accepted in time".to_owned()),

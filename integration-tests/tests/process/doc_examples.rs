@@ -17,6 +17,7 @@ const PAGE: &str = concat!(
     include_str!("../../../docs/api.md"),
     include_str!("../../../docs/api-advanced.md"),
     include_str!("../../../docs/transactions.md"),
+    include_str!("../../../docs/http.md"),
 );
 
 /// Separates the output of two commands.
@@ -54,6 +55,9 @@ async fn the_api_examples_print_the_documented_output() -> anyhow::Result<()> {
     let examples = examples();
     ensure!(examples.len() > 20, "{} examples", examples.len());
     let mut script = String::new();
+    if integration_tests::wire::uses_http2() {
+        script.push_str("curl() { command curl --http2-prior-knowledge \"$@\"; }\n");
+    }
     for (command, _) in &examples {
         write!(script, "{command}\necho '{SEPARATOR}'\n")?;
     }

@@ -41,7 +41,7 @@ fn with_addresses(text: &str, cluster: &Cluster, proxy: &str) -> String {
     nodes.fold(text, |text, (number, node)| text.replace(&format!("10.0.0.{number}:7400"), &node))
 }
 
-fn nginx(http: &str, directory: &Path) -> anyhow::Result<Child> {
+pub fn nginx(http: &str, directory: &Path) -> anyhow::Result<Child> {
     let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|kind| format!("{kind}_temp_path {kind};"))
         .concat();

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions};
-use integration_tests::wire::{Connection, Reply};
+use integration_tests::wire::{Connection, Exchange, Reply, Request, Wire};
 use kvapi::paths::{encode_key64, percent_encode};
 use tokio::time::timeout;
 
@@ -42,6 +42,8 @@ fn rows() -> Vec<Row> {
         row("GET /v1/kv/{k}", "", b"", 200, ""),
         row("HEAD /v1/kv/{k}", "", b"", 200, ""),
         row("GET /v1/kv/{k}", "If-None-Match: *\r\n", b"", 304, ""),
+        row("GET /v1/kv/{k}", "Range: bytes=1-2\r\n", b"", 206, ""),
+        row("GET /v1/kv/{k}", "Range: bytes=5-\r\n", b"", 416, "malformed-request"),
         row("GET /v1/kv/{k}?consistency=linearizable", "", b"", 200, ""),
         row("GET /v1/kv/{k}?consistency=eventual", "", b"", 400, "malformed-request"),
         row("GET /v1/kv/{k}?color=red", "", b"", 400, "malformed-request"),
@@ -106,7 +108,7 @@ fn rows() -> Vec<Row> {
 async fn every_node_responds_according_to_the_api_contract() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::default() }).await?;
     for node in cluster.nodes() {
-        let mut connection = Connection::open(&node.client_address()).await?;
+        let mut connection = Wire::new(node.client_address());
         let key = format!("row-{}", node.name);
         for row in rows() {
             let line = row.line.replace("{k}", &key);
@@ -114,9 +116,6 @@ async fn every_node_responds_according_to_the_api_contract() -> anyhow::Result<(
             let what = || format!("{} {:.80} {:?}", node.name, line, row.headers);
             let reply = reply.with_context(what)?;
             check(&row, &reply).with_context(what)?;
-            if reply.header("connection") == Some("close") {
-                connection = Connection::open(&node.client_address()).await?;
-            }
         }
     }
     cluster.finish()
@@ -159,7 +158,7 @@ async fn any_bytes_make_a_key_and_every_node_finds_it() -> anyhow::Result<()> {
     keys.push(vec![0xff; 4096]);
     let mut connections = Vec::new();
     for node in cluster.nodes() {
-        connections.push(Connection::open(&node.client_address()).await?);
+        connections.push(Wire::new(node.client_address()));
     }
     let count = connections.len();
     for (number, key) in keys.iter().enumerate() {
@@ -221,18 +220,23 @@ async fn pipelined_responses_are_in_order_and_header_size_is_limited() -> anyhow
 
 /// Sends a request and reads the response.
 async fn send_request(
-    connection: &mut Connection,
+    wire: &mut Wire,
     line: &str,
-    headers: &str,
+    headers: &'static str,
     body: &[u8],
 ) -> anyhow::Result<Reply> {
-    let length = match body.len() {
-        0 if !line.starts_with("PUT") => String::new(),
-        length => format!("Content-Length: {length}\r\n"),
-    };
-    let head = format!("{line} HTTP/1.1\r\nHost: localhost\r\n{headers}{length}\r\n");
-    connection.send(&[head.as_bytes(), body].concat()).await?;
-    timeout(RESPONSE_TIMEOUT, connection.receive(line.starts_with("HEAD")))
-        .await
-        .context("no response")?
+    const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "DELETE", "PATCH"];
+
+    let (method, path) = line.split_once(' ').context("no path")?;
+    let method = METHODS.into_iter().find(|known| *known == method).context("unknown method")?;
+    let mut request = Request { body: body.to_vec().into(), ..Request::new(method, path) };
+    for header in headers.lines() {
+        let (name, value) = header.split_once(": ").context("no value")?;
+        request = request.header(name, value);
+    }
+
+    match wire.exchange(&request, RESPONSE_TIMEOUT).await {
+        Exchange::Responded(reply) => Ok(reply),
+        Exchange::NotSent(reason) | Exchange::Lost(reason) => bail!(reason),
+    }
 }

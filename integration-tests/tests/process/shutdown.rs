@@ -12,7 +12,7 @@ use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::measure::Times;
 use integration_tests::wait::hold;
-use integration_tests::wire::Connection;
+use integration_tests::wire::{Connection, Exchange, Request, Wire};
 use kvapi::{Client, ClientError, PutOptions};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -142,5 +142,35 @@ async fn a_node_shuts_down_in_time_although_clients_keep_connections_open() -> a
     cluster.wait_ready().await?;
     ledger.check_through(&cluster.addresses(), 0).await?;
     println!("writes: {:?}", ledger.totals());
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_node_responds_to_every_request_of_its_busy_clients() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    let node = cluster.node(0);
+
+    let mut clients = JoinSet::new();
+    for number in 0..CLIENTS {
+        let mut wire = Wire::new(node.client_address());
+        let put = Request::put(format!("/v1/kv/busy-{number}"), "v");
+        ensure!(matches!(wire.exchange(&put, SHUTDOWN_DEADLINE).await, Exchange::Responded(_)));
+
+        clients.spawn(async move {
+            loop {
+                match wire.exchange(&put, SHUTDOWN_DEADLINE).await {
+                    Exchange::Responded(_) => {}
+                    Exchange::NotSent(_) => return Ok(()),
+                    Exchange::Lost(reason) => anyhow::bail!("a request was lost: {reason}"),
+                }
+            }
+        });
+    }
+
+    let (_, status) = node.terminate(SHUTDOWN_DEADLINE).await?;
+    ensure!(status.success(), "{} exited with {}", node.name, describe(status));
+    while let Some(client) = clients.join_next().await {
+        client??;
+    }
     cluster.finish()
 }

@@ -2,8 +2,9 @@
 
 use anyhow::{Context, ensure};
 use integration_tests::browser::Browser;
-use integration_tests::cluster::{Cluster, ClusterOptions};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, ports};
 use integration_tests::plans::{HoldFile, kvctl_ok};
+use integration_tests::wait::wait_for;
 
 const KEY: &str = "{user7}/cart";
 
@@ -74,6 +75,57 @@ async fn a_secure_cluster_is_shown_after_login() -> anyhow::Result<()> {
     // The page's script must also authenticate to fetch updates.
     cluster.node(2).kill()?;
     browser.wait_for_text(".verdict", "n3 (z3) is down").await?;
+    browser.close().await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_remembered_login_gives_no_access_to_keys() -> anyhow::Result<()> {
+    let arguments = vec!["--host-names=proxy.test".to_owned()];
+    let options = ClusterOptions { nodes: 1, is_secure: true, arguments, ..Default::default() };
+    let cluster = Cluster::start(options).await?;
+    let address = cluster.node(0).client_address();
+    kvctl_ok(&cluster, &["put", "secret", "value"]).await?;
+    let token = kvctl_ok(&cluster, &["token", "create", "operator", "--admin"]).await?;
+
+    let port = ports::reserve()?;
+    let server = format!(
+        "server {{ listen {}; location / {{ proxy_pass https://{address}; \
+         proxy_set_header Host $http_host; }} }}",
+        port.address()
+    );
+    let _proxy = crate::proxies::nginx(&server, cluster.directory())?;
+    wait_for("the proxy", READY_DEADLINE, async || {
+        tokio::net::TcpStream::connect(port.address()).await.map_err(|error| error.to_string())
+    })
+    .await?;
+
+    let browser = Browser::start().await?;
+    let proxy = format!("proxy.test:{}", port.port());
+    // The proxy gets no `Sec-Fetch-*` headers.
+    for (scheme, host, evidence) in
+        [("https", &address, "Sec-Fetch-Site"), ("http", &proxy, "User-Agent")]
+    {
+        // After a login at `/ui`, without its slash, the browser sends the password to all paths
+        // until it is rejected.
+        let log_in = async || {
+            browser.open(&format!("{scheme}://me:{}@{host}/ui", token.trim())).await?;
+            browser.wait_for_text("h1", "all 16 partitions").await
+        };
+
+        let url = format!("{scheme}://{host}/v1/kv/secret");
+        for method in ["GET", "PUT"] {
+            log_in().await?;
+            let fetch = format!("fetch('{url}', {{method: '{method}'}})");
+            let body = browser.run(&format!("return {fetch}.then(reply => reply.text())")).await?;
+            ensure!(body.to_string().contains("a browser's"), "{method} {url} returned {body}");
+        }
+
+        log_in().await?;
+        browser.open(&url).await?;
+        browser.wait_for_text("body", &format!("a browser's `{evidence}` header")).await?;
+    }
+
     browser.close().await?;
     cluster.finish()
 }

@@ -122,6 +122,18 @@ async fn a_body_with_malformed_chunks_has_no_effect() {
 }
 
 #[tokio::test]
+async fn a_body_with_another_transfer_coding_is_rejected() {
+    let server = TestServer::bootstrapped().await;
+    let mut connection = server.connect().await;
+
+    let head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: t\r\nTransfer-Encoding: gzip, chunked\r\n\r\n";
+    connection.send([head.to_vec(), chunked(&[b"compressed"])].concat()).await;
+
+    assert_eq!(connection.response(false).await.status, 501);
+    assert!(server.backend().record(b"a").is_none());
+}
+
+#[tokio::test]
 async fn expect_100_continue_gets_100_or_a_rejection() {
     let server = TestServer::bootstrapped().await;
     let mut connection = server.connect().await;
@@ -236,7 +248,7 @@ async fn a_stalled_body_loses_its_memory_to_a_waiting_one() {
 }
 
 /// Returns limits whose timeouts are too long to fire during a test.
-fn long_timeouts() -> ClientLimits {
+pub(super) fn long_timeouts() -> ClientLimits {
     let long = Duration::from_secs(60);
     ClientLimits { request_timeout: long, body_pause_max: long, ..ClientLimits::default() }
 }

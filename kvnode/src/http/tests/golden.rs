@@ -3,12 +3,16 @@
 //! A request has a request line without the protocol version, headers, and a body after an empty
 //! line. The runner adds `Host` and `Content-Length`. `{a*30}` stands for thirty times `a`, and
 //! `\xNN` for a byte. Set `REWRITE=1` to regenerate the responses, then review them.
+//! HTTP/1.1 and HTTP/2 must give the same responses.
 
 use std::fmt::Write as _;
 use std::path::Path;
 
+use http::Version;
+
 use super::fake::FakeNode;
-use super::raw::{RawClient, RawResponse};
+use super::http2_client::Http2Client;
+use super::raw::RawResponse;
 use super::{ClientLimits, TestServer};
 
 /// A longer body is written to the file as `...`.
@@ -16,6 +20,11 @@ const BODY_SHOWN_MAX: usize = 1000;
 
 #[tokio::test]
 async fn responses_match_the_golden_files() {
+    check_golden_files(Version::HTTP_11).await;
+    check_golden_files(Version::HTTP_2).await;
+}
+
+async fn check_golden_files(version: Version) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/http");
     let mut names: Vec<_> =
         std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -29,20 +38,20 @@ async fn responses_match_the_golden_files() {
             FakeNode::bootstrapped()
         };
         let server = TestServer::start(fake, ClientLimits::default()).await;
-        let got = run_requests(&server, &text).await;
-        if std::env::var_os("REWRITE").is_some() {
+        let got = run_requests(&server, version, &text).await;
+        if version == Version::HTTP_11 && std::env::var_os("REWRITE").is_some() {
             std::fs::write(&path, &got).unwrap();
             continue;
         }
         for (number, (got, want)) in got.lines().zip(text.lines()).enumerate() {
-            assert_eq!(got, want, "{}:{}", path.display(), number + 1);
+            assert_eq!(got, want, "{}:{} over {version:?}", path.display(), number + 1);
         }
         assert_eq!(got, text, "{} has a different length", path.display());
     }
 }
 
 /// Runs the requests in `text`, and returns the text with the actual responses.
-async fn run_requests(server: &TestServer, text: &str) -> String {
+async fn run_requests(server: &TestServer, version: Version, text: &str) -> String {
     let mut out = String::new();
     let mut request: Vec<&str> = Vec::new();
     for line in text.lines().filter(|line| !line.starts_with('<')).chain([""]) {
@@ -52,8 +61,7 @@ async fn run_requests(server: &TestServer, text: &str) -> String {
             continue;
         }
         if !request.is_empty() {
-            let mut connection = server.connect().await;
-            let response = exchange(&mut connection, &request).await;
+            let response = exchange(server, version, &request).await;
             show(&response, &mut out);
             request.clear();
         }
@@ -65,13 +73,25 @@ async fn run_requests(server: &TestServer, text: &str) -> String {
     out
 }
 
-async fn exchange(connection: &mut RawClient, request: &[&str]) -> RawResponse {
+async fn exchange(server: &TestServer, version: Version, request: &[&str]) -> RawResponse {
     let mut parts = request.splitn(2, |line| line.is_empty());
     let head = parts.next().unwrap();
     let body: Vec<Vec<u8>> =
         parts.next().unwrap_or_default().iter().map(|line| expand(line)).collect();
     let body = body.join(&b'\n');
     let (line, headers) = head.split_first().unwrap();
+
+    // An HTTP/2 client cannot send a target with a fragment or with raw bytes.
+    let text = String::from_utf8_lossy(&expand(line)).into_owned();
+    if version == Version::HTTP_2 && text.is_ascii() && !text.contains('#') {
+        let mut headers: Vec<Vec<u8>> = headers.iter().map(|header| expand(header)).collect();
+        headers.push(format!("content-length: {}", body.len()).into_bytes());
+        let headers: Vec<&[u8]> = headers.iter().map(Vec::as_slice).collect();
+
+        let client = Http2Client::connect(server).await;
+        return client.begin(&text, &headers).finish(&body).response().await;
+    }
+
     let mut bytes = expand(line);
     bytes.extend_from_slice(b" HTTP/1.1\r\nHost: t\r\n");
     for header in headers {
@@ -83,6 +103,8 @@ async fn exchange(connection: &mut RawClient, request: &[&str]) -> RawResponse {
     }
     bytes.extend_from_slice(b"\r\n");
     bytes.extend(body);
+
+    let mut connection = server.connect().await;
     connection.send(bytes).await;
     connection.response(line.starts_with("HEAD")).await
 }

@@ -220,6 +220,9 @@ async fn a_large_value_is_left_to_a_single_request_and_its_read_is_refunded() {
     assert_eq!(stream.expect(Kind::TooLarge, id).await.head, "16385");
     assert_eq!(*server.backend().refunded.lock().unwrap(), [b"a"]);
     assert_eq!(stream.call("HEAD", "/v1/kv/a", "").await.status(), 200);
+
+    let id = stream.send(Request::get("/v1/kv/a").header("range", "bytes=0-"), "");
+    stream.expect(Kind::TooLarge, id).await;
 }
 
 #[tokio::test]

@@ -33,6 +33,39 @@ async fn a_value_expires_and_a_read_returns_its_expiry_time() {
 }
 
 #[tokio::test]
+async fn the_ttl_header_applies_to_writes_and_is_ignored_by_reads_and_deletes() {
+    let server = TestServer::bootstrapped().await;
+    let mut connection = server.connect().await;
+
+    for (request, ttl, status, expires_at_ms) in [
+        ("POST /v1/kv/a?op=incr", "1", 200, Some(1000)),
+        ("PUT /v1/kv/a", "2", 204, Some(2000)),
+        ("PUT /v1/kv/a", "keep", 204, Some(2000)),
+        ("PUT /v1/kv/a?ttl=3.0", "3", 204, Some(3000)),
+        ("PUT /v1/kv/a?ttl=4", "5", 400, Some(3000)),
+        ("PUT /v1/kv/a", "soon", 400, Some(3000)),
+        ("POST /v1/kv/a?op=append", "6", 400, Some(3000)),
+        ("POST /v1/kv/a?op=touch", "@7000", 204, Some(7000)),
+        ("GET /v1/kv/a", "soon", 200, Some(7000)),
+        ("DELETE /v1/kv/a", "8", 204, None),
+    ] {
+        let response = connection.request(request, &format!("KV-TTL: {ttl}\r\n"), b"").await;
+
+        let stored = server.backend().record(b"a").and_then(|record| record.expires_at_ms);
+        assert_eq!((response.status, stored), (status, expires_at_ms), "{request} {ttl}");
+    }
+
+    let headers = "Content-Type: application/json\r\nKV-TTL: 1\r\n";
+    for request in ["POST /v1/batch", "POST /v1/txn"] {
+        for (op, status) in [("get", 200), ("delete", 200), ("incr", 400)] {
+            let body = json!({"ops": [{"op": op, "key": "a"}]}).to_string();
+            let response = connection.request(request, headers, body.as_bytes()).await;
+            assert_eq!(response.status, status, "{request} {op}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn if_match_takes_lists_and_weak_tags_and_works_on_reads() {
     let server = TestServer::bootstrapped().await;
     let mut connection = server.connect().await;
