@@ -22,7 +22,7 @@ use kvapi::stream::Stream;
 use kvapi::watch::WATCH_PATH;
 use kvapi::{Problem, ProblemCode};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::app::App;
@@ -56,6 +56,8 @@ struct Connection {
     signals: Signals,
     /// Set by a response with status 101.
     upgrade: OnceLock<Option<Box<UpgradedStream>>>,
+    /// Notified if the client hangs until it gets a `GOAWAY`.
+    needs_goaway: Notify,
 }
 
 /// Serves a connection. Returns when it is closed and all its requests have finished.
@@ -81,6 +83,7 @@ pub async fn serve(stream: TcpStream, server: &Arc<HttpServer>, signals: Signals
         },
         signals,
         upgrade: OnceLock::new(),
+        needs_goaway: Notify::new(),
     });
     let mut streams = Streams::default();
     if let Err(reason) = connection.run(stream, &mut streams).await {
@@ -157,12 +160,21 @@ impl Connection {
         }
     }
 
-    /// Returns when a stopping node should accept no further request on this connection.
+    /// Returns when the connection should accept no further request.
     async fn shutdown(&self) {
-        signaled(self.signals.closing.clone()).await;
-        if self.signals.activity.is_silent() {
+        tokio::select! {
+            biased;
+            () = signaled(self.signals.closing.clone()) => {}
+            () = self.needs_goaway.notified() => {}
+        }
+
+        let activity = &self.signals.activity;
+        if activity.is_silent() {
             // The connection's first request may have arrived but not been read yet.
             sleep(SHUTDOWN_GRACE).await;
+        } else if activity.is_multiplexed() {
+            let wait_max = SHUTDOWN_GRACE.min(self.server.app.limits().drain_timeout / 4);
+            let _ = timeout(wait_max, http2::quiet_moment(activity)).await;
         }
     }
 
@@ -206,8 +218,12 @@ impl Connection {
     }
 
     async fn respond(&self, request: Request<Incoming>, open_request: OpenRequest) -> Response {
+        let needs_goaway = http2::needs_goaway(&request);
         let response = self.server.handle(request, &self.info).await;
 
+        if needs_goaway {
+            self.needs_goaway.notify_one();
+        }
         if response.body().size_hint().lower() >= LARGE_RESPONSE_BYTES as u64
             || self.info.quotas.response_bytes() >= LARGE_RESPONSE_BYTES
         {

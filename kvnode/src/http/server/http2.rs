@@ -21,12 +21,14 @@ use std::time::Duration;
 use axum::response::Response;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use http::Method;
+use http::header::{EXPECT, USER_AGENT};
+use http::{Method, Request, Version};
 use hyper::rt::Executor;
 use hyper_util::rt::TokioTimer;
 use hyper_util::server::conn::auto::Builder;
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;
+use tokio::time::sleep;
 
 use super::watchdog::Activity;
 use crate::frontend::limits::{HEAD_BYTES_MAX, STREAMS_PER_CONNECTION_MAX};
@@ -43,6 +45,8 @@ const RESETS_PER_TURN_MAX: usize = 8192;
 const EXCESS_RESETS_MAX: u32 = 32 * STREAMS_PER_CONNECTION_MAX;
 /// Interval of keepalive pings on a silent connection, and the timeout for their acknowledgments.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
+/// A client that has had no request in progress for this long is unlikely to be sending one.
+const QUIET_TIME: Duration = Duration::from_millis(2);
 
 /// The streams of one connection. Empty for HTTP/1.
 #[derive(Default)]
@@ -74,6 +78,31 @@ pub fn configure<E>(builder: &mut Builder<E>) {
         .max_header_list_size(u32::try_from(HEAD_BYTES_MAX).expect("a small constant"))
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_INTERVAL);
+}
+
+/// Returns at a good time for a `GOAWAY`. Early updates of Java 17 fail all open calls when they get
+/// one, even the calls that the node goes on to execute.
+pub async fn quiet_moment(activity: &Activity) {
+    loop {
+        let was_idle = !activity.has_open_requests();
+        sleep(QUIET_TIME).await;
+
+        if was_idle && !activity.has_open_requests() {
+            return;
+        }
+    }
+}
+
+/// Returns whether a request's client may hang after its response. Early updates of Java 17 do so
+/// after any response to `Expect` but `100 Continue`, until the connection ends.
+pub fn needs_goaway<B>(request: &Request<B>) -> bool {
+    let headers = request.headers();
+
+    request.version() == Version::HTTP_2
+        && headers.contains_key(EXPECT)
+        && headers
+            .get(USER_AGENT)
+            .is_some_and(|agent| agent.as_bytes().starts_with(b"Java-http-client/"))
 }
 
 impl Streams {

@@ -98,6 +98,17 @@ async fn a_client_that_expects_100_continue_may_send_its_body_or_gets_417() {
 
     assert_eq!(slow.finish(b"second").status().await, 204);
     assert_eq!(server.backend().record(b"slow").unwrap().value, "first, second");
+    assert!(!client.is_closing());
+}
+
+#[tokio::test]
+async fn java_gets_a_goaway_after_its_417() {
+    let (_server, client) = start(long_timeouts()).await;
+
+    let headers: &[&[u8]] = &[b"expect: 100-Continue", b"user-agent: Java-http-client/17.0.15"];
+    assert_eq!(client.begin("PUT /v1/kv/a", headers).status().await, 417);
+
+    wait_for("the GOAWAY", || client.is_closing()).await;
 }
 
 #[tokio::test]
@@ -154,8 +165,7 @@ async fn shutdown_finishes_the_requests_in_flight() {
     wait_for("the puts to start", || writes(&server) == calls.len()).await;
 
     server.stop.send_replace(true);
-    wait_for("the listener to close", || std::net::TcpStream::connect(server.address).is_err())
-        .await;
+    wait_for("the GOAWAY", || client.is_closing()).await;
 
     server.backend().blocked.send_replace(false);
     for call in calls {

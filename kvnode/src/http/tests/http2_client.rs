@@ -1,6 +1,7 @@
 //! An HTTP/2 test client that can hold back, finish or reset each request.
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{Reason, SendStream};
 use http::Request;
@@ -43,6 +44,11 @@ impl Http2Client {
         let request = request.body(()).unwrap();
         let (response, body) = self.0.clone().send_request(request, false).unwrap();
         Call { body, response }
+    }
+
+    /// Returns whether the server has sent `GOAWAY`, or closed the connection.
+    pub fn is_closing(&self) -> bool {
+        matches!(self.0.clone().ready().now_or_never(), Some(Err(_)))
     }
 
     /// Sends a whole request.
