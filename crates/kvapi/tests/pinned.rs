@@ -5,8 +5,8 @@
 //! new method or a new `#[non_exhaustive]` type instead of changing an existing one.
 
 #[rustfmt::skip]
-#[path = "../../../integration-tests/fixtures/f6fbd81/kvapi.rs"]
-mod f6fbd81;
+#[path = "../../../integration-tests/fixtures/ba342b4/kvapi.rs"]
+mod ba342b4;
 
 use std::path::Path;
 use std::{fs, io};

@@ -13,8 +13,13 @@ use super::report::Violation;
 use super::world::World;
 
 /// The newest feature level of each release.
-pub const RELEASED_LEVELS: [Level; 4] =
-    [Level::INITIAL, Level::OVERLAPPING_PLAN_RECOVERY, Level::SHARDS, Level::TRANSACTIONS];
+pub const RELEASED_LEVELS: [Level; 5] = [
+    Level::INITIAL,
+    Level::OVERLAPPING_PLAN_RECOVERY,
+    Level::SHARDS,
+    Level::TRANSACTIONS,
+    Level::WOUND_WAIT,
+];
 
 /// Returns the level at which a seed's cluster starts. Every other run of a profile is an upgrade,
 /// from each release with an older level in turn.

@@ -86,6 +86,41 @@ mod f6fbd81 {
     }
 }
 
+/// Release 0.4.0, with feature level 16.
+mod ba342b4 {
+    release_tests!("ba342b4");
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn redis_commands_still_exist() -> anyhow::Result<()> {
+        Box::pin(surface::check_redis_commands(RELEASE)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_ring_keeps_its_balance_and_replication_factor() -> anyhow::Result<()> {
+        Box::pin(data::ring::check_placement(RELEASE)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn every_node_still_lists_the_events() -> anyhow::Result<()> {
+        Box::pin(data::history::check_history(RELEASE)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_backup_with_pages_is_restored() -> anyhow::Result<()> {
+        Box::pin(data::targets::check_paged_backup(RELEASE)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn each_point_of_an_encrypted_target_is_restored() -> anyhow::Result<()> {
+        Box::pin(data::targets::check_recovery_points(RELEASE)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn undo_plans_are_applied_and_reverted() -> anyhow::Result<()> {
+        Box::pin(data::undo::check_plans(RELEASE)).await
+    }
+}
+
 /// A pinned release, identified by its commit.
 #[derive(Clone, Copy)]
 struct Release(&'static str);

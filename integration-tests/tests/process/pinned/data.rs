@@ -1,5 +1,10 @@
 //! The data directories, the backup and the export of a pinned release can still be used.
 
+pub(super) mod history;
+pub(super) mod ring;
+pub(super) mod targets;
+pub(super) mod undo;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
@@ -14,6 +19,7 @@ use integration_tests::plans::{
 use integration_tests::redis::Redis;
 use integration_tests::wire::{Exchange, Reply, Request, Wire};
 use kvapi::batch::decode_base64;
+use kvapi::events::ClusterEvent;
 use kvapi::paths::encode_key64;
 use kvapi::plans::{MoveStage, PlanPhase, PlanRecord};
 use kvapi::{ScanOptions, WatchOptions, Watched};
@@ -43,18 +49,9 @@ pub(super) async fn check_upgrade(release: Release) -> anyhow::Result<()> {
     cluster.set_own_arguments(0, &["--redis-addr", &redis.address()]);
     start_at(&mut cluster, &clock, expected.killed_at_ms).await?;
 
-    let plan = newest_plan(&cluster).await?;
-    let unfinished = [MoveStage::Pending, MoveStage::Copying];
-    let is_copying = plan.moves.iter().any(|it| unfinished.contains(&it.stage));
-    ensure!(plan.phase == PlanPhase::Moving && is_copying, "{plan:#?}");
-    // The fixture's transfer rate is 0.
-    let throttle = ["migrate", "throttle", "--bytes-per-second", "64MiB", "--moves-per-node", "8"];
-    kvctl_ok(&cluster, &throttle).await?;
-    wait_plan(&cluster, "a plan that serves", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
-    finish(&cluster, 0).await?;
-    wait_check(&cluster, PLAN_DEADLINE).await?;
+    finish_join(&cluster).await?;
     check_replays(&cluster, expected).await?;
-    check_keys(&cluster, expected, expected.killed_at_ms, Versions::Same).await?;
+    check_keys(&cluster, &expected.keys, expected.killed_at_ms, Versions::Same).await?;
     check_redis(&redis, expected).await?;
     check_events(&cluster, expected, &[]).await?;
 
@@ -68,7 +65,7 @@ pub(super) async fn check_upgrade(release: Release) -> anyhow::Result<()> {
     let expired: Vec<&Key> = expired.collect();
     ensure!(!expired.is_empty(), "the fixture has no short-lived key");
     check_events(&cluster, expected, &expired).await?;
-    check_keys(&cluster, expected, later_ms, Versions::Same).await?;
+    check_keys(&cluster, &expected.keys, later_ms, Versions::Same).await?;
     check_redis(&redis, expected).await?;
     check_transactions(&cluster, expected).await?;
     kvctl_ok(&cluster, &["scrub"]).await?;
@@ -92,7 +89,7 @@ pub(super) async fn check_restore(release: Release) -> anyhow::Result<()> {
         "the backup is no base: {incremental} of {full} bytes were written"
     );
     kvctl_ok(&cluster, &["backup", "verify", &fixture.path("backup")]).await?;
-    check_keys(&cluster, &fixture.expected, now_ms()?, Versions::Higher).await?;
+    check_keys(&cluster, &fixture.expected.keys, now_ms()?, Versions::Higher).await?;
     check_redis(&redis, &fixture.expected).await?;
     cluster.finish()
 }
@@ -102,7 +99,7 @@ pub(super) async fn check_offline_backup(release: Release) -> anyhow::Result<()>
     let fixture = Fixture::unpack(release)?.at_kill();
     let directories = ["n4", "n3", "n2", "n1"].map(|name| fixture.path(name).into());
     let cluster = restored(&backup(&directories, &[])?).await?;
-    check_keys(&cluster, &fixture.expected, now_ms()?, Versions::Higher).await?;
+    check_keys(&cluster, &fixture.expected.keys, now_ms()?, Versions::Higher).await?;
     cluster.finish()
 }
 
@@ -111,7 +108,7 @@ pub(super) async fn check_import(release: Release) -> anyhow::Result<()> {
     let (fixture, redis) = (Fixture::unpack(release)?, ports::reserve()?);
     let cluster = Cluster::start(single_node(&redis)).await?;
     kvctl_ok(&cluster, &["import", &fixture.path("export.jsonl")]).await?;
-    check_keys(&cluster, &fixture.expected, now_ms()?, Versions::Any).await?;
+    check_keys(&cluster, &fixture.expected.keys, now_ms()?, Versions::Any).await?;
     check_redis(&redis, &fixture.expected).await?;
     cluster.finish()
 }
@@ -140,6 +137,13 @@ struct Expected {
     /// Redis commands with their replies, as [`Redis::expect`] takes them. Release 0.1.0 has none.
     #[serde(default)]
     redis: Vec<String>,
+    /// Releases before 0.4.0 lack this field and the following fields.
+    placement: Option<ring::Placement>,
+    #[serde(default)]
+    history: Vec<ClusterEvent>,
+    #[serde(default)]
+    recovery_points: Vec<targets::RecoveryPoint>,
+    undo: Option<undo::Outcomes>,
 }
 
 #[derive(Deserialize)]
@@ -215,6 +219,13 @@ impl Fixture {
         }
         Ok(cluster)
     }
+
+    /// Starts a cluster on the fixture's data directories, at the time of the kill.
+    async fn resume(&self, clock: &Clock) -> anyhow::Result<Cluster> {
+        let mut cluster = self.install().await?;
+        start_at(&mut cluster, clock, self.expected.killed_at_ms).await?;
+        Ok(cluster)
+    }
 }
 
 impl Key {
@@ -264,6 +275,22 @@ async fn start_at(cluster: &mut Cluster, clock: &Clock, unix_ms: u64) -> anyhow:
     Ok(())
 }
 
+/// Resumes the join that the kill interrupted, and waits until the cluster is healthy.
+async fn finish_join(cluster: &Cluster) -> anyhow::Result<()> {
+    let plan = newest_plan(cluster).await?;
+    let unfinished = [MoveStage::Pending, MoveStage::Copying];
+    let is_copying = plan.moves.iter().any(|it| unfinished.contains(&it.stage));
+    ensure!(plan.phase == PlanPhase::Moving && is_copying, "{plan:#?}");
+
+    // The fixture's transfer rate is 0.
+    let throttle = ["migrate", "throttle", "--bytes-per-second", "64MiB", "--moves-per-node", "8"];
+    kvctl_ok(cluster, &throttle).await?;
+    wait_plan(cluster, "a plan that serves", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
+
+    finish(cluster, 0).await?;
+    wait_check(cluster, PLAN_DEADLINE).await
+}
+
 async fn send(wire: &mut Wire, request: &Request) -> anyhow::Result<Reply> {
     match wire.exchange(request, Duration::from_secs(10)).await {
         Exchange::Responded(reply) => Ok(reply),
@@ -275,7 +302,7 @@ async fn send(wire: &mut Wire, request: &Request) -> anyhow::Result<Reply> {
 /// deleted ones.
 async fn check_keys(
     cluster: &Cluster,
-    expected: &Expected,
+    keys: &[Key],
     unix_ms: u64,
     versions: Versions,
 ) -> anyhow::Result<()> {
@@ -283,7 +310,7 @@ async fn check_keys(
     let mut listed: BTreeMap<Vec<u8>, _> =
         scan.map_ok(|it| (it.key.to_vec(), it.value)).try_collect().await?;
     let mut wire = Wire::new(cluster.node(0).client_address());
-    for key in &expected.keys {
+    for key in keys {
         let bytes = key.bytes()?;
         let name = bytes.escape_ascii();
         let listed_value = listed.remove(&bytes).flatten().map(|value| encode_key64(&value));
