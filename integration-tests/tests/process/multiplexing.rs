@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use futures_util::future::try_join_all;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
 use integration_tests::plans::kvctl_ok;
 use integration_tests::wait::wait_for;
 use kvapi::{Client, ClientOptions, GetOptions, IncrementOptions, PutOptions};
@@ -51,7 +51,21 @@ async fn count_burst(cluster: &Cluster, client: &Client) -> anyhow::Result<(f64,
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_calls_share_a_connection_and_are_counted_individually() -> anyhow::Result<()> {
-    let options = ClusterOptions { nodes: 1, is_secure: true, ..Default::default() };
+    Box::pin(check_shared_connection(find_binary("kvnode", "KVNODE")?)).await
+}
+
+mod from_ba342b4 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn calls_to_an_older_node_share_a_connection() -> anyhow::Result<()> {
+        Box::pin(super::check_shared_connection(released_binary("kvnode", "ba342b4")?)).await
+    }
+}
+
+async fn check_shared_connection(kvnode: PathBuf) -> anyhow::Result<()> {
+    let options =
+        ClusterOptions { nodes: 1, binary: Some(kvnode), is_secure: true, ..Default::default() };
     let cluster = Cluster::start(options).await?;
     // The node would count a repeated attempt too, so each get has only one.
     let options = ClientOptions {

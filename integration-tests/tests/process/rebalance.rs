@@ -1,5 +1,6 @@
 //! `kvctl rebalance`, and what `status`, `check`, reviews and the page say about skew.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -143,39 +144,47 @@ async fn a_hot_key_is_named_and_no_plan_is_advised() -> anyhow::Result<()> {
     cluster.finish()
 }
 
-mod from_f6fbd81 {
+mod from_ba342b4 {
     use integration_tests::cluster::released_binary;
-
-    use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_released_kvctl_reviews_applies_and_checks_the_new_plans() -> anyhow::Result<()> {
-        let cluster = Cluster::start(ClusterOptions {
-            nodes: 6,
-            is_secure: false,
-            ..ClusterOptions::default()
-        })
-        .await?;
-        overfill(&cluster, "n1").await?;
-        expect_all(&cluster, &[("rebalance", 0, "staged"), ("replication-factor 5", 0, "staged")])
-            .await?;
-        for command in [
-            "plan show",
-            "plan apply --yes --follow",
-            "status",
-            "migrate ls",
-            "put k v",
-            "get k",
-            "check",
-        ] {
-            let mut kvctl = tokio::process::Command::new(released_binary("kvctl", "f6fbd81")?);
-            let output = kvctl
-                .args(["--endpoints", &cluster.addresses()[0]])
-                .args(command.split(' '))
-                .output()
-                .await?;
-            ensure!(output.status.success(), "{command}: {output:?}");
-        }
-        cluster.finish()
+        Box::pin(super::check_released_kvctl(released_binary("kvctl", "ba342b4")?)).await
     }
+}
+
+mod from_f6fbd81 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_released_kvctl_reviews_applies_and_checks_the_new_plans() -> anyhow::Result<()> {
+        Box::pin(super::check_released_kvctl(released_binary("kvctl", "f6fbd81")?)).await
+    }
+}
+
+async fn check_released_kvctl(old: PathBuf) -> anyhow::Result<()> {
+    let cluster =
+        Cluster::start(ClusterOptions { nodes: 6, is_secure: false, ..ClusterOptions::default() })
+            .await?;
+    overfill(&cluster, "n1").await?;
+    expect_all(&cluster, &[("rebalance", 0, "staged"), ("replication-factor 5", 0, "staged")])
+        .await?;
+    for command in [
+        "plan show",
+        "plan apply --yes --follow",
+        "status",
+        "migrate ls",
+        "put k v",
+        "get k",
+        "check",
+    ] {
+        let mut kvctl = tokio::process::Command::new(&old);
+        let output = kvctl
+            .args(["--endpoints", &cluster.addresses()[0]])
+            .args(command.split(' '))
+            .output()
+            .await?;
+        ensure!(output.status.success(), "{command}: {output:?}");
+    }
+    cluster.finish()
 }

@@ -1,10 +1,11 @@
 //! Nodes that are up, but slow, stalled or crashing.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::network::{LinkFault, Links};
@@ -276,33 +277,44 @@ async fn leaderships_leave_and_return_under_load_on_slow_disks() -> anyhow::Resu
     cluster.finish()
 }
 
-mod from_f6fbd81 {
-    use integration_tests::cluster::{find_binary, released_binary};
-
-    use super::*;
+mod from_ba342b4 {
+    use integration_tests::cluster::released_binary;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_stalled_node_is_no_redundancy_during_an_upgrade() -> anyhow::Result<()> {
-        let (shim, binary) = (Shim::build()?, Some(released_binary("kvnode", "f6fbd81")?));
-        let cluster = Cluster::start(ClusterOptions {
-            partitions: 8,
-            binary,
-            preload: Some(shim.clone()),
-            ..ClusterOptions::default()
-        })
-        .await?;
-        for node in [SICK, HEALTHY] {
-            cluster.node(node).terminate(READY_DEADLINE).await?;
-            cluster.node(node).set_binary(&find_binary("kvnode", "KVNODE")?);
-            cluster.restart(node).await?;
-        }
-        let (writes, _) = load(&cluster.addresses(), "mixed");
-        shim.hold("n1", true)?;
-        wait_sick(&cluster, "node-stalled", "disk syncs hang").await?;
-        let at_risk = cluster.status(HEALTHY).await?.availability.stopped_by_node;
-        ensure!(at_risk.values().eq(&[8, 8]), "{at_risk:?}");
-        shim.hold("n1", false)?;
-        writes.stop().await?;
-        cluster.finish()
+        Box::pin(super::check_stall_during_upgrade(released_binary("kvnode", "ba342b4")?)).await
     }
+}
+
+mod from_f6fbd81 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_stalled_node_is_no_redundancy_during_an_upgrade() -> anyhow::Result<()> {
+        Box::pin(super::check_stall_during_upgrade(released_binary("kvnode", "f6fbd81")?)).await
+    }
+}
+
+async fn check_stall_during_upgrade(old: PathBuf) -> anyhow::Result<()> {
+    let shim = Shim::build()?;
+    let cluster = Cluster::start(ClusterOptions {
+        partitions: 8,
+        binary: Some(old),
+        preload: Some(shim.clone()),
+        ..ClusterOptions::default()
+    })
+    .await?;
+    for node in [SICK, HEALTHY] {
+        cluster.node(node).terminate(READY_DEADLINE).await?;
+        cluster.node(node).set_binary(&find_binary("kvnode", "KVNODE")?);
+        cluster.restart(node).await?;
+    }
+    let (writes, _) = load(&cluster.addresses(), "mixed");
+    shim.hold("n1", true)?;
+    wait_sick(&cluster, "node-stalled", "disk syncs hang").await?;
+    let at_risk = cluster.status(HEALTHY).await?.availability.stopped_by_node;
+    ensure!(at_risk.values().eq(&[8, 8]), "{at_risk:?}");
+    shim.hold("n1", false)?;
+    writes.stop().await?;
+    cluster.finish()
 }

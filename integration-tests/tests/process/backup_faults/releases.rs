@@ -1,12 +1,79 @@
-//! This `kvctl` and that of the last release share a target, or a restore.
+//! This `kvctl` and that of an earlier release share a target, or a restore.
 
+use std::path::Path;
+
+use anyhow::ensure;
+use integration_tests::cluster::find_binary;
+
+use super::site::{Site, flip, name_of};
+
+mod from_ba342b4 {
+    use anyhow::ensure;
+    use integration_tests::cluster::{find_binary, released_binary};
+    use integration_tests::shim::Calls;
+
+    use crate::backup_faults::site::{PRUNE, Site};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn either_version_finishes_the_restore_of_the_other() -> anyhow::Result<()> {
+        let old = released_binary("kvctl", "ba342b4")?;
+        let site = Site::start().await?;
+        super::check_resumed_restores(&site, &old).await?;
+
+        let other = site.other().await?;
+        other.run("restore T --part 1/2").await?;
+        other.invoke(&old, "restore T --part 2/2").exits(0, "").await?;
+        ensure!(other.contents().await? == site.contents().await?);
+        site.cluster.finish()
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_old_prune_keeps_a_backup_until_its_reader_ends() -> anyhow::Result<()> {
+        let old = released_binary("kvctl", "ba342b4")?;
+        let site = Site::start().await?;
+        let first = site.back_up("1").await?;
+        site.back_up("2").await?;
+
+        let export = site.kvctl(&format!("backup export T {first}"));
+        let reader = export.held_at("T/chunks", Calls::Reads).await?;
+        site.invoke(&old, PRUNE).exits(0, "").await?;
+        ensure!(site.files("T/backups").len() == 2);
+        reader.resume().await?.check(0, "")?;
+
+        site.invoke(&old, PRUNE).exits(0, "").await?;
+        ensure!(site.files("T/backups").len() == 1);
+        site.run("backup verify T").await?;
+        site.cluster.finish()
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn either_version_restores_the_encrypted_points_of_the_other() -> anyhow::Result<()> {
+        let old = released_binary("kvctl", "ba342b4")?;
+        let new = find_binary("kvctl", "KVCTL")?;
+        let site = Site::start().await?;
+        site.run("backup init T --key-file K").await?;
+
+        for (value, writer, reader) in [("1", &new, &old), ("2", &old, &new), ("3", &new, &old)] {
+            site.fill("k/", 200, value).await?;
+            site.invoke(writer, "backup follow T --once --key-file K").exits(0, "").await?;
+            site.invoke(reader, &format!("{PRUNE} --key-file K")).exits(0, "").await?;
+
+            let other = site.other().await?;
+            other.invoke(reader, "restore T --at now --key-file K").exits(0, "").await?;
+            ensure!(other.contents().await? == site.contents().await?);
+        }
+        site.cluster.finish()
+    }
+}
+
+/// This release has no pages, shared restores, encryption or recovery points.
 mod from_f6fbd81 {
     use anyhow::ensure;
     use integration_tests::cluster::{Cluster, ClusterOptions, released_binary};
     use integration_tests::shim::Calls;
     use serde_json::json;
 
-    use crate::backup_faults::site::{PRUNE, Site, flip, name_of};
+    use crate::backup_faults::site::{PRUNE, Site};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_old_prune_stops_at_pins_and_at_pages() -> anyhow::Result<()> {
@@ -58,20 +125,8 @@ mod from_f6fbd81 {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn either_version_finishes_the_restore_of_the_other() -> anyhow::Result<()> {
         let (site, old) = (Site::start().await?, released_binary("kvctl", "f6fbd81")?);
-        site.fill("k/", 400, "v").await?;
-        let name = name_of(&site.json("backup create T --range-bytes 500").await?)?;
-        let (chunk, new) = (
-            site.chunk(&name, "/ranges/9/chunks/0/id")?,
-            integration_tests::cluster::find_binary("kvctl", "KVCTL")?,
-        );
-        for (first, second) in [(&old, &new), (&new, &old)] {
-            let other = site.other().await?;
-            flip(&chunk)?;
-            other.invoke(first, "restore T").exits(1, "damaged").await?;
-            flip(&chunk)?;
-            ensure!(other.invoke(second, "restore T").json().await?["is_resumed"] == true);
-            ensure!(other.contents().await? == site.contents().await?);
-        }
+        super::check_resumed_restores(&site, &old).await?;
+
         let other = site.other().await?;
         other.run("restore T --part 1/2").await?;
         other.invoke(&old, "restore T --part 2/2").exits(4, "restore marker").await?;
@@ -93,4 +148,26 @@ mod from_f6fbd81 {
         ensure!(site.exported("backup export T --at now").await? == site.contents().await?);
         site.cluster.finish()
     }
+}
+
+/// Takes a backup in `T`. Each version then resumes a restore that the other version left unfinished.
+async fn check_resumed_restores(site: &Site, old: &Path) -> anyhow::Result<()> {
+    site.fill("k/", 400, "v").await?;
+    let name = name_of(&site.json("backup create T --range-bytes 500").await?)?;
+    let chunk = site.chunk(&name, "/ranges/9/chunks/0/id")?;
+
+    let new = find_binary("kvctl", "KVCTL")?;
+    for (first, second) in [(old, new.as_path()), (new.as_path(), old)] {
+        let other = site.other().await?;
+        flip(&chunk)?;
+        other.invoke(first, "restore T").exits(1, "damaged").await?;
+
+        // Verification clears the chunk's damage mark, which would keep the next restore from starting.
+        flip(&chunk)?;
+        site.run("backup verify T").await?;
+
+        ensure!(other.invoke(second, "restore T").json().await?["is_resumed"] == true);
+        ensure!(other.contents().await? == site.contents().await?);
+    }
+    Ok(())
 }

@@ -68,8 +68,10 @@ async fn only_one_zone_is_in_maintenance_at_a_time() -> anyhow::Result<()> {
     cluster.finish()
 }
 
+/// This release has no event history, and does not check concurrent maintenances.
 mod from_f6fbd81 {
     use integration_tests::cluster::{find_binary, released_binary};
+    use kvcore::Level;
 
     use super::*;
     use crate::mistakes::operator::run_on;
@@ -117,7 +119,8 @@ mod from_f6fbd81 {
         .await?;
         ensure!(!cluster.node(0).data_dir.join("EVENTS").exists());
         ensure!(at_once(&cluster, ["upgrade finish --yes"; 2]).await? == [0, 0]);
-        eventually(&cluster, "events", 0, "upgrade finished: feature level 15 -> 16 [").await?;
+        let finished = format!("upgrade finished: feature level 15 -> {} [", Level::NEWEST.get());
+        eventually(&cluster, "events", 0, &finished).await?;
         expect_no_warning(&cluster).await?;
         cluster.finish()
     }
