@@ -58,6 +58,10 @@ macro_rules! upgrade_tests {
     };
 }
 
+mod from_ba342b4 {
+    upgrade_tests!("ba342b4");
+}
+
 mod from_f6fbd81 {
     upgrade_tests!("f6fbd81");
 }
