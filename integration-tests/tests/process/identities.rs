@@ -78,8 +78,13 @@ pub async fn wait_values(nodes: &[&Node], value: &str) -> anyhow::Result<()> {
 async fn a_staging_clone_is_rejected_until_it_has_its_own_cluster_id() -> anyhow::Result<()> {
     let mut cluster = start(3, 8).await?;
     fill(&cluster, "v").await?;
+
+    // Copy all disks at one instant. Even an idle cluster commits entries when it moves a leader,
+    // and staging would set aside a later copy that has such an entry. Each copy resumes its node.
+    cluster.nodes().iter().try_for_each(Node::pause)?;
     let staging =
         [cluster.add_clone(0, "n1")?, cluster.add_clone(1, "n2")?, cluster.add_clone(2, "n3")?];
+
     let seeds = staging.map(|it| cluster.node(it).peer_address());
     for clone in staging {
         cluster.set_seeds(clone, &seeds);
