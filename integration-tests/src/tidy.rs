@@ -107,6 +107,12 @@ mod tests {
         ];
         for (name, allowed) in allowed {
             let manifest = manifest(name);
+            let manifest = match manifest.split_once("[dev-dependencies]") {
+                // Any crate may use the test clock, but only in its tests.
+                Some((product, tests)) => product.to_owned() + &tests.replace("test-clock", ""),
+                None => manifest,
+            };
+
             for other in members().keys().filter(|other| other != name) {
                 let named = manifest.lines().any(|line| line.starts_with(&format!("{other}.")));
                 assert!(!named || allowed.contains(&other.as_str()), "{name} depends on {other}");

@@ -3,6 +3,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use kvredis::script::{Halt, Interpreter, Script};
 use kvredis::{Protocol, Reply};
+use test_clock::TestClock;
 
 use crate::interpreter::CACHE_SCRIPTS_MAX;
 use crate::{DURATION_MAX, Lua};
@@ -37,17 +38,22 @@ fn written(reply: &Reply, protocol: Protocol) -> String {
 }
 
 /// Runs each script on a 2 MiB stack. Checks that it ends in time, and that its outcome contains
-/// one of the `expected` texts.
+/// one of the `expected` texts. Unless the time limit is expected, the script's clock stands still.
 fn check(scripts: &[&str], expected: &[&str]) {
     let check_all = || {
         let mut lua = Lua::new().unwrap();
         for code in scripts {
             let started = Instant::now();
+            let clock = (expected != TOO_LONG).then(TestClock::idle_time);
             let outcome = format!("{:.300}", format!("{:?}", run(&mut lua, code)));
+            drop(clock);
+
             let elapsed = started.elapsed();
             assert!(expected.iter().any(|text| outcome.contains(text)), "{code}: {outcome}");
             // The margin is for unoptimized builds on busy machines.
             assert!(elapsed < DURATION_MAX + Duration::from_secs(20), "{code}: {elapsed:?}");
+
+            let _clock = TestClock::idle_time();
             assert_eq!(run(&mut lua, "return #('a'):rep(2^24)"), Ok(Reply::Number(1 << 24)));
         }
     };
@@ -185,6 +191,9 @@ fn a_script_cannot_catch_a_halt() {
     ];
     let mut lua = Lua::new().unwrap();
     for (catcher, (cause, expected)) in catchers.iter().flat_map(|it| causes.map(|by| (it, by))) {
+        // The endless loop may need the time limit. The other causes must not reach it first.
+        let _clock = (expected != " limit of ").then(TestClock::idle_time);
+
         let code = format!("local function f() {cause} end {catcher} redis.call('after')");
         let outcome = lua.run(&script(&code), &[], &[], &mut |words| {
             assert_ne!(words[0], "after", "{code}");
@@ -267,13 +276,13 @@ fn memory_is_limited() {
         "local s, t = ('a'):rep(2^24), {} for i = 1, 99 do t[i] = s end redis.call(unpack(t))",
         "local s, t = ('a'):rep(2^24), {} for i = 1, 99 do t[i] = s end table.concat(t)",
     ];
-    check(&scripts[1..], &["Halt(Error(\"ERR script exceeded the memory limit"]);
-    // An unoptimized build may run out of time first.
-    check(&scripts[..1], &["memory limit", "time limit"]);
+    check(&scripts, &["Halt(Error(\"ERR script exceeded the memory limit"]);
 }
 
 #[test]
 fn any_failed_allocation_halts_the_script() {
+    let _clock = TestClock::idle_time();
+
     let work = "local deep = cjson.decode(('['):rep(250) .. (']'):rep(250)) \
         while true do deep = {deep, cjson.encode({1}), pcall(string.rep), redis.pcall('nope'), \
         coroutine.wrap(function() return ('ab'):match('(a)(b)') end)(), {pcall(redis.call)}} end";
@@ -292,10 +301,7 @@ fn replies_are_limited_in_depth_and_size() {
     let graph = "local t = ('a'):rep(2000) for i = 1, 14 do t = {t, t, t, t} end ";
     for end in ["return t", "cjson.encode(t)", "pcall(cmsgpack.pack, t)"] {
         let expected = "Halt(Error(\"ERR script exceeded the reply size limit";
-        // An unoptimized encoder may run out of time first.
-        let expected =
-            if end.contains("cjson") { &[expected, TOO_LONG[1]][..] } else { &[expected] };
-        check(&[&format!("{graph}{end}")], expected);
+        check(&[&format!("{graph}{end}")], &[expected]);
     }
 }
 

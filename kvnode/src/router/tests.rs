@@ -16,6 +16,7 @@ use kvcore::{Event, Faults, GroupId, Rejection, Reply, Version};
 use placement::{Epoch, NodeId};
 use storage::{Database, StorageSettings};
 use tempfile::TempDir;
+use test_clock::TestClock;
 
 use super::route::ATTEMPT_TIMEOUT;
 use super::scan::SCANS_MAX;
@@ -400,8 +401,10 @@ async fn an_unreachable_primary_is_skipped() {
     assert_eq!(served.served_by.as_str(), "n3");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn without_a_leader_a_write_is_rejected_as_not_applied() {
+    let _clock = TestClock::idle_time_of_all_threads();
+
     let setup = setup([Script::default(), Script::default(), Script::default()]).await;
     let key = key_of(&setup.router, &[2]);
     let began = Instant::now();

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::{Method, Response};
 use placement::RingSnapshot;
+use test_clock::TestClock;
 
 use self::mock::{
     MockCluster, MockNode, Reply, acknowledged, not_leader, options, parts, problem, value,
@@ -113,6 +114,8 @@ async fn a_redirect_loop_backs_off() {
 
 #[tokio::test]
 async fn every_call_reports_a_leaderless_partition_as_no_leader() {
+    let _clock = TestClock::idle_time();
+
     let cluster = MockCluster::start().await;
     for node in &cluster.nodes {
         node.reply(|_, _| Reply::AtDeadline(problem(ProblemCode::NoLeader)));
@@ -267,6 +270,8 @@ async fn a_read_is_retried_after_any_failure() {
 
 #[tokio::test]
 async fn a_read_does_not_wait_for_a_node_that_hangs() {
+    let _clock = TestClock::idle_time();
+
     let cluster = MockCluster::start().await;
     let short = Duration::from_millis(50);
     let options = ClientOptions { read_attempt_timeout: short, ..options() };

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use test_clock::TestClock;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
@@ -140,6 +141,8 @@ async fn garbage_is_rejected_or_disconnected_and_has_no_effect() {
 
 #[tokio::test]
 async fn silent_slow_and_idle_connections_time_out() {
+    let _clock = TestClock::idle_time();
+
     let server = TestServer::start(FakeNode::bootstrapped(), short_timeouts()).await;
     let before = Instant::now();
     let mut silent = server.connect().await;
@@ -165,6 +168,8 @@ async fn silent_slow_and_idle_connections_time_out() {
 
 #[tokio::test]
 async fn an_active_connection_never_times_out() {
+    let _clock = TestClock::idle_time();
+
     let server = TestServer::start(FakeNode::bootstrapped(), short_timeouts()).await;
     let mut connection = server.connect().await;
     let before = Instant::now();
@@ -181,6 +186,8 @@ async fn an_active_connection_never_times_out() {
 
 #[tokio::test]
 async fn a_client_that_does_not_read_its_response_is_disconnected() {
+    let _clock = TestClock::idle_time();
+
     let server = TestServer::start(FakeNode::bootstrapped(), short_timeouts()).await;
     let mut connection = server.connect().await;
     let value = vec![7; 1 << 20];
@@ -211,6 +218,8 @@ async fn silent_connections_are_closed_to_admit_active_ones() {
 
 #[tokio::test]
 async fn idle_connections_are_closed_at_the_connection_limit() {
+    let _clock = TestClock::idle_time();
+
     let limits = ClientLimits {
         connections_max: 4,
         idle_timeout: Duration::from_secs(60),
@@ -298,6 +307,8 @@ async fn shutdown_finishes_requests_in_flight_and_stops_accepting() {
 
 #[tokio::test]
 async fn shutdown_does_not_wait_forever() {
+    let _clock = TestClock::idle_time();
+
     let server = TestServer::start(FakeNode::bootstrapped(), short_timeouts()).await;
     server.backend().blocked.send_replace(true);
     let mut busy = server.connect().await;

@@ -4,6 +4,7 @@ use futures_util::future::join_all;
 use kvcore::cluster::Health;
 use kvcore::message::PeerMessage;
 use kvcore::{ClusterId, Rejection, Revision};
+use test_clock::TestClock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -93,8 +94,10 @@ async fn a_peer_that_has_moved_is_reached_although_another_has_its_old_address()
     wait_for("the message", || recorder.message_count() == 1).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_peer_that_restarts_is_reached_again_soon() {
+    let _clock = TestClock::idle_time();
+
     let pair = pair(Behavior::Silent).await;
     let to = pair.recorder.local.id();
     pair.peers.send(to, vec![numbered(0)]);

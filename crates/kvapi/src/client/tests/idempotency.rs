@@ -22,6 +22,8 @@ fn replayed(name: &'static str) -> http::Response<Bytes> {
 
 #[tokio::test]
 async fn a_conditional_write_with_a_lost_response_is_retried_with_the_same_key() {
+    let _clock = TestClock::idle_time();
+
     let cluster = MockCluster::start().await;
     let client = cluster.client().await;
     let [primary, second, third] = cluster.owners_of(KEY);
@@ -44,6 +46,8 @@ async fn a_conditional_write_with_a_lost_response_is_retried_with_the_same_key()
 
 #[tokio::test]
 async fn a_write_is_unknown_only_once_the_deadline_has_passed() {
+    let _clock = TestClock::idle_time();
+
     let cluster = MockCluster::start().await;
     let short = ClientOptions { deadline: Duration::from_millis(300), ..options() };
     let client = Client::connect(&cluster.endpoints(), short).await.expect("up");
@@ -60,6 +64,8 @@ async fn a_write_is_unknown_only_once_the_deadline_has_passed() {
 
 #[tokio::test]
 async fn a_rejection_does_not_resolve_an_earlier_unknown_outcome() {
+    let _clock = TestClock::idle_time();
+
     let cluster = MockCluster::start().await;
     let client = cluster.client().await;
     let [primary, second, _] = cluster.owners_of(KEY);
@@ -98,6 +104,8 @@ fn three_ops() -> BatchRequest {
 
 #[tokio::test]
 async fn a_batch_with_an_unknown_outcome_is_retried() {
+    let _clock = TestClock::idle_time();
+
     let cluster = MockCluster::start().await;
     for node in &cluster.nodes {
         node.reply(|_, before| match before {
@@ -112,6 +120,8 @@ async fn a_batch_with_an_unknown_outcome_is_retried() {
 
 #[tokio::test]
 async fn a_retried_batch_respects_its_deadline() {
+    let _clock = TestClock::idle_time();
+
     let cluster = MockCluster::start().await;
     let count = Arc::new(AtomicUsize::new(0));
     for node in &cluster.nodes {
@@ -137,6 +147,8 @@ async fn a_retried_batch_respects_its_deadline() {
 
 #[tokio::test]
 async fn a_batch_needs_a_result_for_each_operation() {
+    let _clock = TestClock::idle_time();
+
     let cluster = MockCluster::start().await;
     for node in &cluster.nodes {
         node.reply(|_, _| Reply::Respond(results(&["applied"])));
@@ -147,6 +159,8 @@ async fn a_batch_needs_a_result_for_each_operation() {
 
 #[tokio::test]
 async fn an_operation_rejected_on_a_retry_may_have_been_applied_earlier() {
+    let _clock = TestClock::idle_time();
+
     use Outcome::{Applied, NotApplied, Unknown};
     let short = || ClientOptions { deadline: Duration::from_millis(300), ..options() };
     // The response to the first attempt is lost, and all retries find no leader.
@@ -178,6 +192,8 @@ async fn an_operation_rejected_on_a_retry_may_have_been_applied_earlier() {
 
 #[tokio::test]
 async fn writes_to_an_older_cluster_omit_the_idempotency_key() {
+    let _clock = TestClock::idle_time();
+
     let cluster = MockCluster::start().await;
     for node in &cluster.nodes {
         let name = node.name;
