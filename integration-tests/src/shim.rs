@@ -23,7 +23,8 @@ const DELAY_AT: u64 = 32;
 const CALLS_AT: u64 = 36;
 const PASSING_AT: u64 = 40;
 const FAULT_AT: u64 = 48;
-const DIRECTORY_AT: u64 = 52;
+const BANDWIDTH_AT: u64 = 52;
+const DIRECTORY_AT: u64 = 56;
 const CONTROL_VARIABLE: &str = "RINGKV_SYNC_CONTROL";
 
 /// The compiled library with the control files of the nodes that load it. Cheap to clone.
@@ -119,6 +120,12 @@ impl Shim {
     /// Adds `delay` to every further sync of a process.
     pub fn delay(&self, name: &str, delay: Duration) -> anyhow::Result<()> {
         self.set(name, DELAY_AT, &u32::try_from(delay.as_millis())?.to_ne_bytes())
+    }
+
+    /// Replaces every further sync of a process with a delay in proportion to the unsynced bytes.
+    /// Each file has this bandwidth to itself.
+    pub fn limit_bandwidth(&self, name: &str, bytes_per_second: usize) -> anyhow::Result<()> {
+        self.set(name, BANDWIDTH_AT, &u32::try_from(bytes_per_second)?.to_ne_bytes())
     }
 
     /// Arms `fault` for the files in `directory`. The first `after` matching calls succeed, and the

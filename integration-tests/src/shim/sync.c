@@ -13,7 +13,8 @@
  *  36  u32  the kinds of calls that a fault waits for, see enum call
  *  40  i64  how many of them pass before it strikes; negative once it has
  *  48  u32  what it does, see enum fault
- *  52       the directory whose files it strikes, ended by a zero
+ *  52  u32  bytes per second at which a sync writes its file; 0 for no limit
+ *  56       the directory whose files it strikes, ended by a zero
  */
 #define _GNU_SOURCE
 #undef _FORTIFY_SOURCE
@@ -48,6 +49,7 @@ struct control {
     _Atomic uint32_t calls;
     _Atomic int64_t passing;
     _Atomic uint32_t fault;
+    _Atomic uint32_t bytes_per_second;
     char directory[PATH_MAX];
 };
 
@@ -162,21 +164,39 @@ int rename(const char *from, const char *to) {
     return result;
 }
 
+/* The attribute that holds a file's length at its last sync. */
+static const char synced_name[] = "user.ringkv.synced";
+
+/*
+ * Syncs a file. With a limited bandwidth, only sleeps in proportion to the bytes appended since the
+ * last sync, so that the speed of the real disk does not matter.
+ */
+static int sync_file(long call, int file, const struct stat *status) {
+    uint64_t bytes_per_second = control == NULL ? 0 : control->bytes_per_second;
+    if (bytes_per_second == 0 || !S_ISREG(status->st_mode)) return (int)syscall(call, file);
+
+    uint64_t synced = 0;
+    fgetxattr(file, synced_name, &synced, sizeof synced);
+
+    uint64_t length = (uint64_t)status->st_size;
+    if (length > synced) usleep((length - synced) * 1000000 / bytes_per_second);
+    return 0;
+}
+
 static int sync_and_note(long call, int file) {
-    static const char name[] = "user.ringkv.synced";
     static pthread_mutex_t noting = PTHREAD_MUTEX_INITIALIZER;
     struct stat before;
     if (is_struck(SYNC, file)) return failed();
     if (fstat(file, &before) != 0) return -1;
     if (control != NULL && control->delay_ms > 0) usleep(control->delay_ms * 1000);
-    int result = (int)syscall(call, file);
+    int result = sync_file(call, file, &before);
     if (result == 0 && control != NULL && S_ISDIR(before.st_mode)) note_names(file);
     if (result != 0 || !S_ISREG(before.st_mode)) return result;
     /* Of two syncs of one file, the later one may end first. */
     uint64_t noted = 0, length = (uint64_t)before.st_size;
     pthread_mutex_lock(&noting);
-    fgetxattr(file, name, &noted, sizeof noted);
-    if (length > noted) fsetxattr(file, name, &length, sizeof length, 0);
+    fgetxattr(file, synced_name, &noted, sizeof noted);
+    if (length > noted) fsetxattr(file, synced_name, &length, sizeof length, 0);
     pthread_mutex_unlock(&noting);
     return 0;
 }
