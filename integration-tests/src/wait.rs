@@ -39,6 +39,27 @@ pub async fn wait_for<T>(
     }
 }
 
+/// Checks that a condition holds once `limit` has passed. Unlike with [`wait_for`], the time that
+/// the test needs to observe the condition does not count. `poll` must have its own timeout.
+///
+/// # Errors
+/// Fails if a poll that began after the limit fails.
+pub async fn holds_within<T>(
+    what: &str,
+    limit: Duration,
+    mut poll: impl AsyncFnMut() -> Result<T, String>,
+) -> anyhow::Result<T> {
+    let due = Instant::now() + limit;
+    loop {
+        let is_due = Instant::now() >= due;
+        match poll().await {
+            Ok(found) => return Ok(found),
+            Err(seen) if is_due => bail!("{what}: not after {limit:?}; last saw: {seen}"),
+            Err(_) => sleep(POLL_MIN).await,
+        }
+    }
+}
+
 /// Sleeps to make a fault last. The delay is the stimulus itself; do not use it to wait for a
 /// condition.
 pub async fn hold(duration: Duration) {

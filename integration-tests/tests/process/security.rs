@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, Credentials};
 use integration_tests::plans::{kvctl, kvctl_ok};
-use integration_tests::wait::wait_for;
+use integration_tests::wait::{holds_within, wait_for};
 use integration_tests::wire::{self, Exchange, Request, Wire};
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -92,7 +92,7 @@ async fn tokens_grant_their_scopes_until_they_are_revoked() -> anyhow::Result<()
     kvctl_ok(&cluster, &["token", "revoke", "app"]).await?;
     let revoked = Instant::now();
     for node in 0..3 {
-        wait_for("the token to be rejected", REVOKED_WITHIN, async || {
+        holds_within("the token to be rejected", REVOKED_WITHIN, async || {
             match status(&cluster, node, &put).await {
                 Ok(401) => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -120,12 +120,14 @@ async fn tokens_grant_their_scopes_until_they_are_revoked() -> anyhow::Result<()
 
     // The holder of the CA key is never locked out.
     kvctl_ok(&cluster, &["token", "revoke", "admin"]).await?;
-    wait_for("the revoked token of kvctl to be rejected", REVOKED_WITHIN, async || {
-        match kvctl(&cluster, &["status"]).await {
+    holds_within(
+        "the revoked token of kvctl to be rejected",
+        REVOKED_WITHIN,
+        async || match kvctl(&cluster, &["status"]).await {
             Ok(rejected) if rejected.status.code() == Some(6) => Ok(()),
             other => Err(format!("{other:?}")),
-        }
-    })
+        },
+    )
     .await?;
     kvctl_ok(&cluster, &["token", "create", "again", "--admin"]).await?;
     cluster.finish()

@@ -9,7 +9,7 @@ use anyhow::{Context, bail, ensure};
 use futures_util::{Stream, StreamExt};
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::plans::{PLAN_DEADLINE, finish, kvctl_ok, serve, wait_plan};
-use integration_tests::wait::{hold, wait_for};
+use integration_tests::wait::{hold, holds_within, wait_for};
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::headers::Precondition;
 use kvapi::plans::PlanRecord;
@@ -308,7 +308,7 @@ async fn browsers_resume_from_the_last_event_id_and_closed_watches_free_their_co
     for _ in 0..WATCHERS {
         watch_until(address, "", "", "").await?;
     }
-    wait_for("the connections to be free", Duration::from_secs(2), async || {
+    holds_within("the connections to be free", Duration::from_secs(2), async || {
         let metrics = cluster.http_get(0, "/metrics").await.map_err(|error| error.to_string())?;
         let metrics = String::from_utf8_lossy(&metrics);
         let line = metrics.lines().find(|line| line.starts_with("ringkv_http_connections "));
