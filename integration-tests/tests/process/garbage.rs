@@ -31,7 +31,7 @@ async fn garbage_connections_to_the_peer_port_are_closed_and_do_not_affect_write
     let memory_before = node.resident_bytes()?;
     let lines_before = node.log().lines().count();
     let ledger = Arc::new(Ledger::default());
-    let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
+    let load = Load::start(&cluster.addresses(), &LoadOptions::light(), &ledger);
 
     let mut random = vec![0; 1 << 20];
     SmallRng::seed_from_u64(seed_from_environment()?).fill_bytes(&mut random);

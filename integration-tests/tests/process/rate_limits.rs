@@ -9,12 +9,17 @@ use integration_tests::plans::kvctl_ok;
 use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::{Exchange, Request, Wire};
 use tokio::task::JoinSet;
+use tokio::time::interval;
 
 /// The tenant's limit in writes per second, and the measurement period.
 const LIMIT: u32 = 100;
 const SPAN: Duration = Duration::from_secs(10);
 /// Time for the nodes to learn of a limit and divide it among themselves.
 const SETTLE: Duration = Duration::from_secs(5);
+/// Together, the greedy writers send 3.5 times the limit. They are many and slow, so that the
+/// latency of a write does not lower that rate.
+const GREEDY_WRITERS: u32 = 70;
+const GREEDY_PACE: Duration = Duration::from_millis(200);
 
 /// Response counts by status code.
 type StatusCounts = BTreeMap<u16, u32>;
@@ -22,11 +27,19 @@ type StatusCounts = BTreeMap<u16, u32>;
 async fn write(
     address: String,
     path: String,
-    pause: Duration,
+    pace: Duration,
     end: Instant,
 ) -> anyhow::Result<StatusCounts> {
-    let (mut wire, mut counts) = (Wire::new(address), StatusCounts::new());
-    while Instant::now() < end {
+    let mut wire = Wire::new(address);
+    let mut counts = StatusCounts::new();
+    let mut ticks = interval(pace);
+
+    loop {
+        ticks.tick().await;
+        if Instant::now() >= end {
+            return Ok(counts);
+        }
+
         match wire.exchange(&Request::put(&path, "value"), SPAN).await {
             Exchange::Responded(reply) => {
                 ensure!(reply.status != 429 || reply.header("retry-after") == Some("1"));
@@ -34,20 +47,20 @@ async fn write(
             }
             Exchange::NotSent(why) | Exchange::Lost(why) => anyhow::bail!("no response: {why}"),
         }
-        tokio::time::sleep(pause).await;
     }
-    Ok(counts)
 }
 
-/// Runs a greedy tenant that writes as fast as it can, mostly through the first node, and a modest
+/// Runs a greedy tenant that exceeds its limit, mostly through the first node, and a modest
 /// tenant that writes slowly.
 async fn load(cluster: &Cluster, span: Duration) -> anyhow::Result<(StatusCounts, StatusCounts)> {
     let end = Instant::now() + span;
     let mut writers = JoinSet::new();
-    for (number, node) in [0, 0, 0, 0, 1, 1, 2].into_iter().enumerate() {
+    for (number, node) in (0..GREEDY_WRITERS).zip([0, 0, 0, 0, 1, 1, 2].into_iter().cycle()) {
         let address = cluster.node(node).client_address();
-        let pause = Duration::from_millis(5);
-        writers.spawn(write(address, format!("/v1/kv/greedy/{number}"), pause, end));
+        writers.spawn(async move {
+            hold(GREEDY_PACE * number / GREEDY_WRITERS).await;
+            write(address, format!("/v1/kv/greedy/{number}"), GREEDY_PACE, end).await
+        });
     }
     let address = cluster.node(0).client_address();
     let modest = write(address, "/v1/kv/modest/1".to_owned(), Duration::from_millis(20), end);
