@@ -136,3 +136,31 @@ async fn a_stopping_node_delivers_a_response_that_is_still_in_its_socket() -> an
     ensure!(cluster.node(0).wait_exit(READY_DEADLINE).await?.success());
     cluster.finish()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_small_responses_take_little_memory() -> anyhow::Result<()> {
+    const LAST_STREAM: u32 = 499;
+    let cluster = start_node().await?;
+    let before = peak_resident_bytes(cluster.node(0))?;
+
+    let get = Request::get("/version");
+    let streams = (1..=LAST_STREAM).step_by(2);
+    let gets: Vec<u8> = streams.flat_map(|stream| frames::request(stream, &get, "")).collect();
+
+    let mut connections = Vec::new();
+    for _ in 0..300 {
+        let mut connection = connect(&cluster, 0).await?;
+        connection.send(&gets).await?;
+        // The node sends the headers, unless it closes the connection.
+        let _ = wait_for_response(&mut connection, LAST_STREAM).await;
+        connections.push(connection);
+    }
+
+    let growth = (peak_resident_bytes(cluster.node(0))? - before) >> 20;
+    ensure!(growth < 80, "the node grew by {growth} MiB");
+
+    let mut reader = connect(&cluster, MIB).await?;
+    reader.send(&gets).await?;
+    wait_for_response(&mut reader, LAST_STREAM).await?;
+    cluster.finish()
+}

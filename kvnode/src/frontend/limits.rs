@@ -18,9 +18,6 @@ pub const DRAIN_BYTES_MAX: u64 = 64 << 20;
 pub const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum duration of a long poll. A longer `wait` is capped at this value.
 pub const POLL_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of concurrent requests on one HTTP/2 connection. Some clients fail further
-/// requests instead of queueing them.
-pub const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
 /// Maximum number of connections over the limit that are being sent an error at the same time.
 /// Further connections are closed without a response.
 pub const CONCURRENT_REJECTIONS_MAX: usize = 64;

@@ -25,7 +25,7 @@ impl Divisors {
     const TOKEN: Self = Self { requests: 2, responses: 2 };
     pub const CONNECTION: Self = Self { requests: 8, responses: 8 };
     /// One HTTP/2 connection replaces a client's whole pool. Only its responses can all wait for memory.
-    pub const HTTP2_CONNECTION: Self = Self { requests: 2, responses: 8 };
+    pub const HTTP2_CONNECTION: Self = Self { requests: 2, responses: 4 };
 }
 
 /// The quotas of a node, a token or a connection.

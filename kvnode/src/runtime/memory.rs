@@ -31,7 +31,8 @@ pub enum Purpose {
     Transactions,
     /// Snapshot chunks that are being sent or installed.
     Transfers,
-    /// Read buffers of HTTP connections that have received large requests.
+    /// Read buffers of HTTP connections that have received large requests, and HTTP/2 streams with
+    /// unsent responses.
     Connections,
 }
 

@@ -143,7 +143,7 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
             // Once an eighth has arrived, the rest is likely to follow, so allocate all of it.
             let growth = if length >= length_max / 8 { length_max } else { bytes.capacity() * 2 };
             let capacity = length.max(growth).min(length_max);
-            if !try_grow(&mut share, capacity, head.version) {
+            if !request_memory::try_grow(app, head, &mut share, capacity) {
                 // Release the memory first: bodies that hold some memory while waiting for more
                 // could deadlock.
                 share.shrink_to(0);
@@ -172,14 +172,6 @@ pub async fn skip<B: Body<Data = Bytes> + Unpin>(
     let mut timer = start_timer(app, head);
     while next_chunk(&mut timer, body, None).await?.is_some() {}
     Ok(())
-}
-
-/// Grows a share to at least `bytes`, if that needs no waiting. Few HTTP/2 requests can queue, so
-/// they may pass the queue.
-fn try_grow(share: &mut Permit, bytes: usize, version: Version) -> bool {
-    bytes <= share.bytes()
-        || share.try_resize(bytes)
-        || (version == Version::HTTP_2 && share.grow(bytes - share.bytes()))
 }
 
 fn start_timer(app: &App, head: &Parts) -> ChunkTimer {

@@ -28,6 +28,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use super::app::App;
 use super::dispatch::{ConnectionInfo, HttpServer};
 use super::http2::{self, StreamExecutor, Streams};
+use super::stream_limits::UnsentResponses;
 use super::watchdog::{Activity, MonitoredStream, OpenRequest, Verdict, Watchdog};
 use super::{framing, slow_readers};
 use crate::frontend::accept::{handshake, signaled};
@@ -73,19 +74,21 @@ pub async fn serve(stream: TcpStream, server: &Arc<HttpServer>, signals: Signals
     };
     let Some((stream, entrance)) = secured else { return };
 
+    let stream_limits = server.stream_limits.of_connection(server.app.limits());
+    let mut streams = Streams::new(UnsentResponses::new(&server.stream_limits, &stream_limits));
     let connection = Arc::new(Connection {
         server: Arc::clone(server),
         info: ConnectionInfo {
             entrance,
             address,
             quotas: ConnectionQuotas::default(),
-            waiters: server.waiters.of_connection(),
+            stream_limits,
         },
         signals,
         upgrade: OnceLock::new(),
         needs_goaway: Notify::new(),
     });
-    let mut streams = Streams::default();
+
     if let Err(reason) = connection.run(stream, &mut streams).await {
         server.app.metrics().http.note_closed(reason);
         tracing::debug!(?reason, "closed a connection");
@@ -101,7 +104,7 @@ impl Connection {
         let activity = &self.signals.activity;
 
         let executor = streams.executor();
-        let builder = builder(executor.clone());
+        let builder = builder(app, executor.clone());
         let service = service_fn(|request| self.begin(request, &executor).never_error());
         let socket = MonitoredStream::new(stream, Arc::clone(activity), app.read_buffers().clone());
         let mut http = pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), service));
@@ -115,15 +118,12 @@ impl Connection {
         let mut is_closing = false;
         let mut upgraded = None;
         loop {
-            let served = poll_fn(|context| {
-                activity.begin_turn();
-                http.as_mut().poll(context)
-            });
+            let served = poll_fn(|context| streams.poll_turn(http.as_mut(), activity, context));
 
             tokio::select! {
                 biased;
                 ended = served, if upgraded.is_none() => {
-                    if let Err(error) = ended {
+                    if let Err(error) = ended? {
                         tracing::debug!(%error, "a connection ended early");
                     }
                     let Some(stream) = self.upgrade.get().cloned().flatten() else { return Ok(()) };
@@ -131,7 +131,6 @@ impl Connection {
                     is_closing = true;
                     upgraded = Some(Box::pin(stream.serve()));
                 }
-                () = streams.run_until_flooded(activity) => return Err(Closed::Resets),
                 Some(()) = OptionFuture::from(upgraded.as_mut()) => return Ok(()),
                 _ = ticks.tick() => match watchdog.check(Instant::now()) {
                     Verdict::Keep => {}
@@ -243,7 +242,7 @@ pub async fn reject(stream: TcpStream, server: &HttpServer) {
 
     let rejected = async {
         let Some((stream, _)) = handshake(stream, &server.app).await else { return };
-        let mut builder = builder(TokioExecutor::new());
+        let mut builder = builder(&server.app, TokioExecutor::new());
         // This connection takes no turns, so it needs hyper's low limit.
         builder.http2().max_pending_accept_reset_streams(None);
         let mut http = pin!(builder.serve_connection(TokioIo::new(stream), service));
@@ -258,7 +257,7 @@ pub async fn reject(stream: TcpStream, server: &HttpServer) {
     let _ = timeout(REJECTION_TIME_MAX, rejected).await;
 }
 
-fn builder<E>(executor: E) -> Builder<E> {
+fn builder<E>(app: &App, executor: E) -> Builder<E> {
     let mut builder = Builder::new(executor);
     builder
         .http1()
@@ -271,7 +270,7 @@ fn builder<E>(executor: E) -> Builder<E> {
         .max_buf_size(HEAD_BYTES_MAX)
         // The watchdog enforces the header timeout, which is cheaper than a timer per request.
         .header_read_timeout(None);
-    http2::configure(&mut builder);
+    http2::configure(&mut builder, app.limits());
     builder
 }
 

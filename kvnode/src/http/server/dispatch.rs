@@ -27,9 +27,9 @@ use super::authorization::required_permission;
 use super::body::RequestBody;
 use super::extract::Deadline;
 use super::overload::{OverloadControl, Overloaded};
-use super::request_memory::{self, STREAM_BYTES, Waiters};
+use super::stream_limits::StreamLimits;
 use super::values::decimal;
-use super::{basic_auth, caching, cors, cross_site, history, routes};
+use super::{basic_auth, caching, cors, cross_site, history, request_memory, routes};
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::limits::HEADERS_MAX;
 use crate::frontend::quotas::{ConnectionQuotas, Divisors};
@@ -50,7 +50,7 @@ pub struct ConnectionInfo {
     /// The client's address.
     pub address: Option<SocketAddr>,
     pub quotas: ConnectionQuotas,
-    pub(super) waiters: Waiters,
+    pub(super) stream_limits: StreamLimits,
 }
 
 /// The handler of all HTTP requests.
@@ -59,7 +59,7 @@ pub struct HttpServer {
     pub app: Arc<App>,
     router: axum::Router,
     pub(super) overload: OverloadControl,
-    pub(super) waiters: Waiters,
+    pub(super) stream_limits: StreamLimits,
 }
 
 impl HttpServer {
@@ -67,7 +67,7 @@ impl HttpServer {
     pub fn new(app: Arc<App>) -> Arc<Self> {
         Arc::new(Self {
             router: routes::router(Arc::clone(&app)),
-            waiters: Waiters::of_node(app.limits()),
+            stream_limits: StreamLimits::of_node(&app),
             app,
             overload: OverloadControl::default(),
         })
@@ -91,7 +91,8 @@ impl HttpServer {
         if !response.status().is_server_error() {
             self.overload.note_served();
         } else if response.extensions().get::<Overloaded>().is_some() {
-            Box::pin(self.delay_rejection(&mut response, version, started, timeout)).await;
+            Box::pin(self.delay_rejection(&mut response, connection, version, started, timeout))
+                .await;
         }
 
         if is_read {
@@ -100,6 +101,9 @@ impl HttpServer {
         if let Some(origin) = origin {
             cors::add_headers(&mut response, origin);
         }
+        if version == Version::HTTP_2 {
+            connection.stream_limits.count_until_sent(&mut response);
+        }
         response
     }
 
@@ -107,6 +111,7 @@ impl HttpServer {
     async fn delay_rejection(
         &self,
         response: &mut Response,
+        connection: &ConnectionInfo,
         version: Version,
         started: Instant,
         client_timeout: Option<Duration>,
@@ -116,10 +121,7 @@ impl HttpServer {
         let delay = self.overload.delay_rejection(started, timeout);
 
         if version == Version::HTTP_2 {
-            // The limit on connections does not bound these rejections, so they wait only in spare memory.
-            let responses = &self.app.quotas().responses;
-            if !responses.is_half_full() {
-                let _memory = responses.charge(STREAM_BYTES / 2);
+            if let Some(_slot) = connection.stream_limits.try_delay() {
                 delay.await;
             }
         } else if delay.await {
@@ -153,7 +155,7 @@ impl HttpServer {
             head.extensions.insert(app.quotas_of_client(&connection.quotas, divisors, token));
         }
         if is_http2 {
-            head.extensions.insert(connection.waiters.clone());
+            head.extensions.insert(connection.stream_limits.waiters.clone());
         }
 
         let _header_memory = match reserve_header_memory(app, &head).await {

@@ -12,6 +12,7 @@
 //!   half of a batch applied, or a transaction's keys locked.
 
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +20,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::response::Response;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use http::header::{EXPECT, USER_AGENT};
 use http::{Method, Request, Version};
@@ -30,8 +31,10 @@ use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 use tokio::time::sleep;
 
+use super::stream_limits::{UnsentResponses, streams_max};
 use super::watchdog::Activity;
-use crate::frontend::limits::{HEAD_BYTES_MAX, STREAMS_PER_CONNECTION_MAX};
+use crate::frontend::limits::{ClientLimits, HEAD_BYTES_MAX};
+use crate::observability::metrics::Closed;
 
 /// The most unread data of one request.
 pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -42,15 +45,15 @@ pub const TURN_BYTES: u64 = 32 << 10;
 const RESETS_PER_TURN_MAX: usize = 8192;
 /// A connection is closed if its discarded requests outnumber its started requests by this much.
 /// Clients with deadlines queue thousands of resets while a node is paused.
-const EXCESS_RESETS_MAX: u32 = 32 * STREAMS_PER_CONNECTION_MAX;
+const EXCESS_RESETS_MAX: u32 = 32_768;
 /// Interval of keepalive pings on a silent connection, and the timeout for their acknowledgments.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// A client that has had no request in progress for this long is unlikely to be sending one.
 const QUIET_TIME: Duration = Duration::from_millis(2);
 
 /// The streams of one connection. Empty for HTTP/1.
-#[derive(Default)]
 pub struct Streams {
+    unsent: UnsentResponses,
     executor: StreamExecutor,
     running: FuturesUnordered<BoxFuture<'static, ()>>,
 }
@@ -66,11 +69,11 @@ struct Shared {
 }
 
 /// Sets the limits of HTTP/2 connections.
-pub fn configure<E>(builder: &mut Builder<E>) {
+pub fn configure<E>(builder: &mut Builder<E>, limits: &ClientLimits) {
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
+        .max_concurrent_streams(streams_max(limits))
         .max_pending_accept_reset_streams(RESETS_PER_TURN_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         // One request may wait for memory with its window full.
@@ -106,22 +109,41 @@ pub fn needs_goaway<B>(request: &Request<B>) -> bool {
 }
 
 impl Streams {
+    pub fn new(unsent: UnsentResponses) -> Self {
+        Self { unsent, executor: StreamExecutor::default(), running: FuturesUnordered::new() }
+    }
+
     pub fn executor(&self) -> StreamExecutor {
         self.executor.clone()
     }
 
-    /// Runs the streams, and returns only if the client floods the connection with resets. Poll this
-    /// future after each poll of hyper's connection.
-    pub fn run_until_flooded(&mut self, activity: &Activity) -> impl Future<Output = ()> {
-        // With tokio's budget exhausted, every ready stream would be polled without making progress.
-        unconstrained(poll_fn(|context| {
-            if activity.is_multiplexed() {
-                self.run_ready(context);
+    /// Takes one turn: lets hyper's connection read and write, and then runs the streams. Returns
+    /// the connection's result, or the reason to close it.
+    pub fn poll_turn<F: Future>(
+        &mut self,
+        mut connection: Pin<&mut F>,
+        activity: &Activity,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<F::Output, Closed>> {
+        activity.begin_turn();
+
+        loop {
+            let polled = connection.as_mut().poll(context);
+            if polled.is_ready() || !activity.is_multiplexed() {
+                return polled.map(Ok);
+            }
+            if self.unsent.check_stalled() {
+                return Poll::Ready(Err(Closed::Stalled));
             }
 
-            let is_flooded = self.executor.0.excess_resets.load(Relaxed) > EXCESS_RESETS_MAX;
-            if is_flooded { Poll::Ready(()) } else { Poll::Pending }
-        }))
+            self.run_ready(context);
+            if self.executor.0.excess_resets.load(Relaxed) > EXCESS_RESETS_MAX {
+                return Poll::Ready(Err(Closed::Resets));
+            }
+            if !self.unsent.are_urgent() {
+                return Poll::Pending;
+            }
+        }
     }
 
     /// Waits for the writes that are still running after the connection has closed.
@@ -135,7 +157,10 @@ impl Streams {
 
     fn run_ready(&mut self, context: &mut Context<'_>) {
         loop {
-            while let Poll::Ready(Some(())) = self.running.poll_next_unpin(context) {}
+            // Once tokio's budget is exhausted, ready streams would be polled without making progress.
+            while let Poll::Ready(Some(())) = unconstrained(self.running.next()).poll_unpin(context)
+            {
+            }
 
             let mut added = self.executor.added();
             if added.is_empty() {

@@ -26,5 +26,6 @@ pub(crate) mod responses;
 mod routes;
 mod slow;
 mod slow_readers;
+mod stream_limits;
 pub(crate) mod values;
 pub(crate) mod watchdog;

@@ -16,7 +16,7 @@ use crate::frontend::reading::BodyError;
 use crate::runtime::memory::{Permit, Pool};
 
 /// Approximate memory of an HTTP/2 request in progress, without its headers and its body.
-pub const STREAM_BYTES: usize = 8 << 10;
+const STREAM_BYTES: usize = 8 << 10;
 /// Approximate memory of a parsed header, without its name and its value.
 const HEADER_BYTES: usize = 128;
 
@@ -52,16 +52,30 @@ pub fn stream_bytes(head: &Parts) -> usize {
 /// Admits `bytes` for a request that holds no large permit, waiting for up to the request timeout.
 pub async fn admit(app: &App, head: &Parts, bytes: usize) -> Result<Permit, BodyError> {
     let quota = &app.quotas_of(&head.extensions).bodies;
-    if let Some(share) = quota.try_admit(bytes) {
+    let mut share = quota.empty_permit();
+    if try_grow(app, head, &mut share, bytes) {
         return Ok(share);
     }
 
     let waiter = head.extensions.get().and_then(|Waiters(waiters)| waiters.take(1));
     if head.version == Version::HTTP_2 && waiter.is_none() {
-        // This request cannot queue, so it may pass the queue if it fits.
-        return quota.take(bytes).ok_or(BodyError::Overloaded);
+        return Err(BodyError::Overloaded);
     }
 
     let deadline = Instant::now() + app.limits().request_timeout;
     quota.admit(bytes, deadline).await.ok_or(BodyError::Overloaded)
+}
+
+/// Grows a request's share to at least `bytes`, if that needs no waiting.
+pub fn try_grow(app: &App, head: &Parts, share: &mut Permit, bytes: usize) -> bool {
+    if bytes <= share.bytes() || share.try_resize(bytes) {
+        return true;
+    }
+
+    // Few HTTP/2 requests can queue. So they may pass the queue, and overdraw their client's quota
+    // while the node has free memory.
+    let of_node = &app.quotas().bodies;
+    head.version == Version::HTTP_2
+        && of_node.used() + bytes <= of_node.limit() + share.bytes()
+        && share.overdraw_to(bytes)
 }

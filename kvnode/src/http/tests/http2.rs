@@ -50,11 +50,27 @@ async fn one_connection_runs_a_thousand_small_or_a_hundred_large_puts_at_once() 
 }
 
 #[tokio::test]
+async fn a_small_node_makes_the_client_queue_a_burst_instead_of_rejecting_it() {
+    let (server, client) =
+        start(ClientLimits { request_buffer_bytes: 32 * MIB, ..long_timeouts() }).await;
+    // The client learns the limit on streams.
+    assert_eq!(client.send("GET /livez", b"").status().await, 200);
+
+    let calls = blocked_puts(&server, &client, 1000, &vec![7; 64 << 10]);
+    wait_for("the first puts to start", || writes(&server) > 300).await;
+
+    server.backend().blocked.send_replace(false);
+    for call in calls {
+        assert_eq!(call.status().await, 204);
+    }
+}
+
+#[tokio::test]
 async fn requests_beyond_the_request_buffer_are_rejected_but_probes_are_not() {
     let (server, client) =
         start(ClientLimits { request_buffer_bytes: MIB, ..long_timeouts() }).await;
 
-    let mut calls = blocked_puts(&server, &client, 1000, b"v");
+    let mut calls = blocked_puts(&server, &client, 300, b"v");
     assert_eq!(calls.pop().unwrap().response().await.code(), "overloaded");
 
     assert!((100..200).contains(&writes(&server)), "{} puts have started", writes(&server));
