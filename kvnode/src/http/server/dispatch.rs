@@ -102,6 +102,7 @@ impl HttpServer {
             cors::add_headers(&mut response, origin);
         }
         if version == Version::HTTP_2 {
+            set_content_length(&mut response);
             connection.stream_limits.count_until_sent(&mut response);
         }
         response
@@ -366,15 +367,18 @@ async fn reserve_header_memory(app: &App, head: &Parts) -> Result<Option<Permit>
 
 /// Turns a response into a `HEAD` response: drops the body, and keeps its length.
 fn strip_body(response: &mut Response) {
-    let has_no_length =
-        matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
-    if let Some(length) = response.body().size_hint().exact()
-        && !has_no_length
-        && !response.headers().contains_key(CONTENT_LENGTH)
-    {
-        response.headers_mut().insert(CONTENT_LENGTH, decimal(length));
-    }
+    set_content_length(response);
     *response.body_mut() = Body::empty();
+}
+
+/// Sets `Content-Length` as hyper does for HTTP/1 only. On a 304, axum's length of zero would
+/// describe the cached value.
+fn set_content_length(response: &mut Response) {
+    if matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED) {
+        response.headers_mut().remove(CONTENT_LENGTH);
+    } else if let Some(length) = response.body().size_hint().exact() {
+        response.headers_mut().entry(CONTENT_LENGTH).or_insert_with(|| decimal(length));
+    }
 }
 
 /// Returns the metrics label for any request except a single-key request.
