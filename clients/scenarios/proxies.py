@@ -18,22 +18,10 @@ CONFIGURATIONS = {
 }
 
 
-class LoadBalancer:
-    """A proxy in front of three ports. With a node's `credentials`, an HTTP proxy terminates TLS on both sides."""
+class ProxyServer:
+    """nginx or HAProxy, with a configuration `text` that listens on `port`."""
 
-    def __init__(
-        self, kind: str, port: int, nodes: list[int], directory: Path, credentials: Path | None
-    ) -> None:
-        text = (DEPLOY / CONFIGURATIONS[kind]).read_text()
-        if credentials:
-            pem = directory / "proxy.pem"
-            pem.write_text(
-                "".join((credentials / it).read_text() for it in ("node.crt", "node.key"))
-            )
-            text = with_tls(kind, text, pem)
-        for host, local in zip((9, 1, 2, 3), (port, *nodes), strict=True):
-            text = text.replace(f"10.0.0.{host}:7400", f"127.0.0.1:{local}")
-        assert "10.0.0." not in text, "every address must be on loopback"
+    def __init__(self, kind: str, text: str, port: int, directory: Path) -> None:
         file = directory / "proxy.conf"
         if kind == "nginx":
             paths = "".join(
@@ -69,6 +57,25 @@ class LoadBalancer:
         libraries = f"{root}/lib/{platform.machine()}-linux-gnu:{root}/lib"
         command = [str(root / "sbin" / self._command[0]), *self._command[1:], *more]
         self._processes.append(subprocess.Popen(command, env={"LD_LIBRARY_PATH": libraries}))
+
+
+class LoadBalancer(ProxyServer):
+    """A proxy in front of three ports. With a node's `credentials`, an HTTP proxy terminates TLS on both sides."""
+
+    def __init__(
+        self, kind: str, port: int, nodes: list[int], directory: Path, credentials: Path | None
+    ) -> None:
+        text = (DEPLOY / CONFIGURATIONS[kind]).read_text()
+        if credentials:
+            pem = directory / "proxy.pem"
+            pem.write_text(
+                "".join((credentials / it).read_text() for it in ("node.crt", "node.key"))
+            )
+            text = with_tls(kind, text, pem)
+        for host, local in zip((9, 1, 2, 3), (port, *nodes), strict=True):
+            text = text.replace(f"10.0.0.{host}:7400", f"127.0.0.1:{local}")
+        assert "10.0.0." not in text, "every address must be on loopback"
+        super().__init__(kind, text, port, directory)
 
 
 def with_tls(kind: str, text: str, pem: Path) -> str:
