@@ -1,0 +1,118 @@
+import { randomUUID } from "node:crypto";
+import { readFileSync } from "node:fs";
+import http from "node:http";
+import https from "node:https";
+import { buffer } from "node:stream/consumers";
+import { setTimeout as sleep } from "node:timers/promises";
+
+export const RETRYABLE = new Set([408, 429, 502, 503, 504]);
+const CONNECTIONS_PER_NODE = 64;
+const ATTEMPT_TIMEOUT_MS = 6_000; // Longer than a node's request_timeout.
+const CALL_TIMEOUT_MS = 30_000; // No attempt starts after this time.
+
+/** Sends requests to a ringkv cluster. Share one Store in the whole process. */
+export class Store {
+  #protocol;
+  #agent;
+  #authorization;
+  #currentNode = 0;
+
+  /** Takes comma-separated URLs. For a cluster without TLS, omit token and caFile. */
+  constructor(endpoints, token, caFile) {
+    this.endpoints = endpoints.split(",");
+    this.#authorization = token ? { Authorization: `Bearer ${token}` } : {};
+
+    // fetch would need another package to limit its connections.
+    this.#protocol = endpoints.startsWith("https:") ? https : http;
+    this.#agent = new this.#protocol.Agent({
+      keepAlive: true,
+      maxSockets: CONNECTIONS_PER_NODE,
+      ca: caFile && readFileSync(caFile),
+    });
+  }
+
+  /** Returns { data, version }, or null if the key does not exist. The version is the ETag. */
+  async get(key) {
+    const response = await this.#call({ method: "GET", path: keyPath(key) });
+    if (response.status === 404) return null;
+    if (response.status !== 200) throw failure(response);
+    return { data: response.body, version: response.version };
+  }
+
+  /** Writes if the key still has the version of old, or is absent if old is null. */
+  async compareAndSwap(key, old, data) {
+    const headers = old ? { "If-Match": old.version } : { "If-None-Match": "*" };
+
+    const response = await this.#write({ method: "PUT", path: keyPath(key), headers, body: data });
+    if (response.status === 412) return false;
+    if (response.status !== 204) throw failure(response);
+    return true;
+  }
+
+  /** Adds 1 to a counter, and returns the result as a BigInt. */
+  async increment(key) {
+    const response = await this.#write({ method: "POST", path: `${keyPath(key)}?op=incr` });
+    if (response.status !== 200) throw failure(response);
+    return BigInt(response.body.toString());
+  }
+
+  /** Gives all attempts the same idempotency key, so the write is applied at most once. */
+  #write(request) {
+    const headers = { ...request.headers, "Idempotency-Key": randomUUID() };
+    return this.#call({ ...request, headers });
+  }
+
+  /** Tries one node after another, until it gets a final response or times out. */
+  async #call(request) {
+    const deadline = performance.now() + CALL_TIMEOUT_MS;
+    let backoffMs = 20;
+    let lastFailure;
+
+    while (performance.now() < deadline) {
+      const node = this.#currentNode;
+      try {
+        const stream = await this.open(this.endpoints[node], request, ATTEMPT_TIMEOUT_MS);
+        const response = await readResponse(stream);
+        if (!RETRYABLE.has(response.status)) return response;
+        lastFailure = failure(response);
+      } catch (error) {
+        lastFailure = error;
+      }
+
+      // Calls that fail together move on by only one node.
+      if (this.#currentNode === node) this.#currentNode = (node + 1) % this.endpoints.length;
+
+      await sleep(Math.random() * backoffMs);
+      backoffMs = Math.min(2 * backoffMs, 1000);
+    }
+    throw new Error("the call timed out", { cause: lastFailure });
+  }
+
+  /** Sends one request, and returns the response as a stream. The timeout also covers its body. */
+  open(endpoint, { method, path, headers, body }, timeoutMs) {
+    return new Promise((resolve, reject) => {
+      const options = { method, headers: { ...headers, ...this.#authorization }, agent: this.#agent };
+      const request = this.#protocol.request(endpoint + path, options, resolve);
+      request.on("error", reject);
+
+      const timer = setTimeout(() => request.destroy(new Error("the attempt timed out")), timeoutMs);
+      request.on("close", () => clearTimeout(timer));
+
+      request.end(body);
+    });
+  }
+}
+
+/** Uses base64url, because URLs resolve the keys "." and ".." even if they are percent-encoded. */
+function keyPath(key) {
+  return `/v1/kv64/${Buffer.from(key).toString("base64url")}`;
+}
+
+export async function readResponse(stream) {
+  const body = await buffer(stream);
+  return { status: stream.statusCode, version: stream.headers.etag, body };
+}
+
+export function failure({ status, body }) {
+  return new Error(`status ${status}: ${body}`);
+}
