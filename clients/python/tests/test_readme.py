@@ -12,7 +12,8 @@ from examples import API, API_ADVANCED, README, RECIPES, WRITES, examples, run
 from ringkv import Client
 
 PAGES = {README: 10, API: 5, API_ADVANCED: 5, WRITES: 4}
-PAGES |= {page: 1 for page in RECIPES.glob("*.md") if page.stem != "README"}
+# The build cache has no Python code. integration-tests/http-programs tests its settings.
+PAGES |= {page: 1 for page in RECIPES.glob("*.md") if page.stem not in ("README", "build-cache")}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
