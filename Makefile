@@ -18,6 +18,7 @@ DIR ?= ringkv-dev
 # These targets run in one snapshot of the checkout, so that they test the code that they have built.
 IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients scenarios redis-libraries
 IN_SNAPSHOT += quick-tests smoke-tests all-tests optimized-clients optimized-redis-libraries released-client fuzz-check
+IN_SNAPSHOT += http-programs quick-http-programs optimized-http-programs
 
 .PHONY: all run setup packages programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
 .PHONY: generated-clients kubernetes schemathesis docs dist notices dist-programs audit
@@ -40,12 +41,12 @@ else
 
 ## make test: run what CI runs: the lints, every feature's tests, and a share of the slow tests and simulator seeds.
 test:
-	@scripts/steps $(LINTS) build+test-tools clippy quick-tests clients+redis-libraries
+	@scripts/steps $(LINTS) build+test-tools clippy quick-tests clients+redis-libraries+quick-http-programs
 
 ## make test-full: run all tests and seeds, with the release binaries in the process tests, and compile crates/fuzz.
 test-full:
 	@scripts/steps $(LINTS) build+test-tools clippy fuzz-check doc-tests programs \
-	  all-tests optimized-clients+optimized-redis-libraries+released-client
+	  all-tests optimized-clients+optimized-redis-libraries+optimized-http-programs+released-client
 
 ## make check: check formatting and lints, and run the fast unit tests and a few seeds of the simulator.
 check:
@@ -82,7 +83,14 @@ scenarios: programs
 redis-libraries: test-programs
 	@scripts/redis-libraries "$(TEST_DIR)/release"
 
-optimized-clients optimized-redis-libraries: optimized-%: programs
+## make http-programs: test unmodified HTTP programs and build tools; needs micromamba. CASES takes arguments for pytest.
+http-programs: test-programs
+	@scripts/http-programs "$(TEST_DIR)/release" --all $(CASES)
+
+quick-http-programs: test-programs
+	@scripts/http-programs "$(TEST_DIR)/release"
+
+optimized-clients optimized-redis-libraries optimized-http-programs: optimized-%: programs
 	@scripts/$* "$(CARGO_TARGET_DIR)/release"
 
 ## make released-client: run the last release's Python tests against today's nodes, with its package and with today's.
