@@ -10,6 +10,7 @@ import (
 	"encoding/hex"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"os"
 	"strconv"
@@ -28,7 +29,8 @@ const (
 type Store struct {
 	endpoints []string
 	token     string
-	client    *http.Client
+	calls     *http.Client
+	watches   *http.Client
 	current   atomic.Int64 // The index of the endpoint in use.
 }
 
@@ -45,7 +47,9 @@ func NewStore(endpoints, token, caFile string) (*Store, error) {
 		MaxConnsPerHost:     connectionsPerNode,
 		MaxIdleConnsPerHost: connectionsPerNode,
 		IdleConnTimeout:     time.Minute,
+		TLSClientConfig:     &tls.Config{},
 		TLSHandshakeTimeout: attemptTimeout,
+		DialContext:         (&net.Dialer{Timeout: attemptTimeout}).DialContext,
 	}
 
 	if caFile != "" {
@@ -58,11 +62,20 @@ func NewStore(endpoints, token, caFile string) (*Store, error) {
 		if !roots.AppendCertsFromPEM(pem) {
 			return nil, fmt.Errorf("no certificate in %s", caFile)
 		}
-		transport.TLSClientConfig = &tls.Config{RootCAs: roots}
+		transport.TLSClientConfig.RootCAs = roots
 	}
 
-	client := &http.Client{Transport: transport}
-	return &Store{endpoints: strings.Split(endpoints, ","), token: token, client: client}, nil
+	// Watches keep their connections, so they must not count toward the limit for calls.
+	unlimited := transport.Clone()
+	unlimited.MaxConnsPerHost = 0
+	unlimited.ResponseHeaderTimeout = attemptTimeout
+
+	return &Store{
+		endpoints: strings.Split(endpoints, ","),
+		token:     token,
+		calls:     &http.Client{Transport: transport},
+		watches:   &http.Client{Transport: unlimited},
+	}, nil
 }
 
 // Get returns nil if the key does not exist.
@@ -159,6 +172,11 @@ func (s *Store) call(ctx context.Context, r request) (response, error) {
 			err = result.asError()
 		}
 
+		// Unlike a missed deadline, a cancellation says nothing about the node.
+		if ctx.Err() == context.Canceled {
+			return response{}, ctx.Err()
+		}
+
 		// Calls that fail together move on by only one node.
 		s.current.CompareAndSwap(node, (node+1)%int64(len(s.endpoints)))
 
@@ -183,7 +201,7 @@ func (s *Store) attempt(ctx context.Context, endpoint string, r request) (respon
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()
 
-	opened, err := s.open(ctx, endpoint, r)
+	opened, err := s.open(ctx, s.calls, endpoint, r)
 	if err != nil {
 		return response{}, err
 	}
@@ -194,7 +212,7 @@ func (s *Store) attempt(ctx context.Context, endpoint string, r request) (respon
 	return response{opened.StatusCode, opened.Header.Get("ETag"), body}, err
 }
 
-func (s *Store) open(ctx context.Context, endpoint string, r request) (*http.Response, error) {
+func (s *Store) open(ctx context.Context, client *http.Client, endpoint string, r request) (*http.Response, error) {
 	outgoing, err := http.NewRequestWithContext(ctx, r.method, endpoint+r.path, bytes.NewReader(r.body))
 	if err != nil {
 		return nil, err
@@ -204,5 +222,5 @@ func (s *Store) open(ctx context.Context, endpoint string, r request) (*http.Res
 	if s.token != "" {
 		outgoing.Header.Set("Authorization", "Bearer "+s.token)
 	}
-	return s.client.Do(outgoing)
+	return client.Do(outgoing)
 }

@@ -57,7 +57,7 @@ func (w *watch) follow(ctx context.Context, endpoint string) error {
 	header := http.Header{"KV-Partial-Resume": {"true"}}
 	r := request{"POST", "/v1/watch?prefix=" + prefix, header, []byte(w.resumeToken)}
 
-	stream, err := w.store.open(ctx, endpoint, r)
+	stream, err := w.store.open(ctx, w.store.watches, endpoint, r)
 	if err != nil {
 		log.Printf("watch: %v", err)
 		return nil

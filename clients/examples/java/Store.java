@@ -118,7 +118,7 @@ final class Store {
         while (acquireConnection(deadline)) {
             int node = currentNode.get();
             try {
-                var response = send(endpoints.get(node) + path, request, BodyHandlers.ofByteArray(), ATTEMPT_TIMEOUT);
+                var response = send(endpoints.get(node) + path, request, BodyHandlers.ofByteArray());
                 if (!RETRYABLE.contains(response.statusCode())) {
                     return response;
                 }
@@ -143,8 +143,8 @@ final class Store {
         return remaining > 0 && connections.tryAcquire(remaining, TimeUnit.NANOSECONDS);
     }
 
-    /** Sends one request. Unlike HttpRequest.timeout, this timeout also covers the response's body. */
-    <T> HttpResponse<T> send(String url, HttpRequest.Builder request, BodyHandler<T> body, Duration timeout)
+    /** Sends one request. Unlike HttpRequest.timeout, this timeout also covers a buffered body. */
+    <T> HttpResponse<T> send(String url, HttpRequest.Builder request, BodyHandler<T> body)
             throws ExecutionException, InterruptedException, TimeoutException {
         request.uri(URI.create(url));
         if (token != null) {
@@ -153,7 +153,7 @@ final class Store {
 
         var pending = client.sendAsync(request.build(), body);
         try {
-            return pending.get(timeout.toMillis(), TimeUnit.MILLISECONDS);
+            return pending.get(ATTEMPT_TIMEOUT.toMillis(), TimeUnit.MILLISECONDS);
         } finally {
             pending.cancel(true);
         }

@@ -64,7 +64,7 @@ final class Watch {
         var request = HttpRequest.newBuilder().POST(BodyPublishers.ofString(resumeToken));
         request.header("KV-Partial-Resume", "true");
 
-        var response = store.send(endpoint + path, request, BodyHandlers.ofInputStream(), STREAM_LIFETIME);
+        var response = store.send(endpoint + path, request, BodyHandlers.ofInputStream());
         try (var stream = response.body()) {
             closeAfterLifetime(stream);
 

@@ -13,7 +13,8 @@ const CALL_TIMEOUT_MS = 30_000; // No attempt starts after this time.
 /** Sends requests to a ringkv cluster. Share one Store in the whole process. */
 export class Store {
   #protocol;
-  #agent;
+  #callAgent;
+  #watchAgent;
   #authorization;
   #currentNode = 0;
 
@@ -24,11 +25,11 @@ export class Store {
 
     // fetch would need another package to limit its connections.
     this.#protocol = endpoints.startsWith("https:") ? https : http;
-    this.#agent = new this.#protocol.Agent({
-      keepAlive: true,
-      maxSockets: CONNECTIONS_PER_NODE,
-      ca: caFile && readFileSync(caFile),
-    });
+    const ca = caFile && readFileSync(caFile);
+    this.#callAgent = new this.#protocol.Agent({ ca, keepAlive: true, maxSockets: CONNECTIONS_PER_NODE });
+
+    // Watches keep their connections, so they must not count toward the limit for calls.
+    this.#watchAgent = new this.#protocol.Agent({ ca });
   }
 
   /** Returns { data, version }, or null if the key does not exist. The version is the ETag. */
@@ -71,7 +72,7 @@ export class Store {
     while (performance.now() < deadline) {
       const node = this.#currentNode;
       try {
-        const stream = await this.open(this.endpoints[node], request, ATTEMPT_TIMEOUT_MS);
+        const stream = await this.open(this.endpoints[node], request);
         const response = await readResponse(stream);
         if (!RETRYABLE.has(response.status)) return response;
         lastFailure = failure(response);
@@ -88,15 +89,17 @@ export class Store {
     throw new Error("the call timed out", { cause: lastFailure });
   }
 
-  /** Sends one request, and returns the response as a stream. The timeout also covers its body. */
-  open(endpoint, { method, path, headers, body }, timeoutMs) {
+  /** Sends one request, and returns the response as a stream. A watch times out only until it starts. */
+  open(endpoint, { method, path, headers, body, isWatch }) {
     return new Promise((resolve, reject) => {
-      const options = { method, headers: { ...headers, ...this.#authorization }, agent: this.#agent };
+      const agent = isWatch ? this.#watchAgent : this.#callAgent;
+      const options = { method, headers: { ...headers, ...this.#authorization }, agent };
       const request = this.#protocol.request(endpoint + path, options, resolve);
       request.on("error", reject);
 
-      const timer = setTimeout(() => request.destroy(new Error("the attempt timed out")), timeoutMs);
+      const timer = setTimeout(() => request.destroy(new Error("the attempt timed out")), ATTEMPT_TIMEOUT_MS);
       request.on("close", () => clearTimeout(timer));
+      if (isWatch) request.on("response", () => clearTimeout(timer));
 
       request.end(body);
     });

@@ -16,7 +16,7 @@ export async function* watch(store, prefix) {
 
   for (let node = 0; ; node = (node + 1) % store.endpoints.length) {
     // The body of a POST has room for the long resume tokens of large clusters.
-    const request = { method: "POST", path, headers, body: resumeToken };
+    const request = { method: "POST", path, headers, body: resumeToken, isWatch: true };
 
     // Events are held back until a resume token covers them, so resuming does not repeat them.
     let events = [];
@@ -39,7 +39,9 @@ async function* follow(store, endpoint, request) {
   let stream;
   let rejection;
   try {
-    stream = await store.open(endpoint, request, STREAM_LIFETIME_MS);
+    stream = await store.open(endpoint, request);
+    setTimeout(() => stream.destroy(), STREAM_LIFETIME_MS).unref();
+
     if (stream.statusCode === 200) {
       yield* parse(stream);
     } else {

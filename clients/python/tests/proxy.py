@@ -59,6 +59,11 @@ class Proxy:
         """Whether any connection is open."""
         return any(copier.is_alive() for copier in self._copiers)
 
+    @property
+    def connections(self) -> int:
+        """The number of open connections."""
+        return sum(copier.is_alive() for copier in self._copiers) // 2
+
     def reset(self) -> None:
         """Resets all connections, as a firewall does when it has forgotten them."""
         for it in self._sockets:
