@@ -75,8 +75,9 @@ async fn immediate_retries_get_a_bounded_number_of_rejections_over_http2() -> an
 /// Sends puts at a fixed rate, however many are in flight.
 async fn check_late_puts(protocol: Protocol) -> anyhow::Result<()> {
     // An HTTP request costs several times the CPU time of a multiplexed request, so the rate is
-    // low. The timeout must then cover the 64 puts that a node always admits.
-    const CAPACITY: u32 = 125;
+    // lower. The timeout must cover the few hundred puts that a node admits before it has measured
+    // its capacity.
+    const CAPACITY: u32 = 300;
     const TIMEOUT: Duration = Duration::from_secs(2);
 
     let cluster = start(CAPACITY).await?;
