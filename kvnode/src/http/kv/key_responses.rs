@@ -62,13 +62,13 @@ pub fn value_response(
         Some(Ok(content_type)) => content_type,
         // A stored type was a valid header value when it was written, so the `Err` case is only a
         // fallback.
-        None | Some(Err(_)) => HeaderValue::from_static(CONTENT_TYPE_DEFAULT),
+        None | Some(Err(_)) => const { HeaderValue::from_static(CONTENT_TYPE_DEFAULT) },
     };
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, content_type);
-    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
     // A stored HTML page must not run with the privileges of the user who views it.
-    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    headers.insert(CONTENT_SECURITY_POLICY, const { HeaderValue::from_static("sandbox") });
     Ok(response)
 }
 

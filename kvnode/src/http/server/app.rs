@@ -58,10 +58,10 @@ impl Deref for App {
 impl App {
     /// Creates the state with default security settings.
     pub fn new(frontend: Arc<Frontend>, admin: Arc<dyn AdminService>) -> Self {
-        let name = admin.node_name().as_str();
+        // A static value has no reference count, which all threads would write for each response.
+        let name = admin.node_name().as_str().to_owned().leak();
         Self {
-            node_name_header: HeaderValue::from_str(name)
-                .expect("node names are valid header values"),
+            node_name_header: HeaderValue::from_static(name),
             frontend,
             admin,
             rendered_ring: RenderedRing::default(),

@@ -10,7 +10,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::response::Response;
-use futures_util::future::{Either, FutureExt, OptionFuture};
+use futures_util::future::{BoxFuture, Either, FutureExt, OptionFuture};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use http::header::{CONNECTION, HeaderValue};
 use http::{Request, StatusCode, Version};
 use hyper::body::{Body as _, Incoming};
@@ -23,7 +24,7 @@ use kvapi::watch::WATCH_PATH;
 use kvapi::{Problem, ProblemCode};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::app::App;
 use super::dispatch::{ConnectionInfo, HttpServer};
@@ -59,6 +60,18 @@ struct Connection {
     upgrade: OnceLock<Option<Box<UpgradedStream>>>,
     /// Notified if the client hangs until it gets a `GOAWAY`.
     needs_goaway: Notify,
+}
+
+/// What can end a connection from the node's side.
+enum Event {
+    /// The watchdog's next check is due.
+    Tick,
+    /// Unread responses hold memory that other requests wait for.
+    Stalled,
+    /// The node is near its limit on connections, and this connection is unused.
+    SlotNeeded,
+    /// The connection should accept no further request.
+    Shutdown,
 }
 
 /// Serves a connection. Returns when it is closed and all its requests have finished.
@@ -110,10 +123,7 @@ impl Connection {
         let mut http = pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), service));
 
         let mut watchdog = Watchdog::new(Arc::clone(activity), app.limits(), Instant::now());
-        let mut ticks = interval(watchdog.interval());
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut stalled = pin!(slow_readers::stalled(app, activity, &self.info.quotas));
-        let mut shutdown = pin!(self.shutdown());
+        let mut events = self.events();
 
         let mut is_closing = false;
         let mut upgraded = None;
@@ -132,31 +142,47 @@ impl Connection {
                     upgraded = Some(Box::pin(stream.serve()));
                 }
                 Some(()) = OptionFuture::from(upgraded.as_mut()) => return Ok(()),
-                _ = ticks.tick() => match watchdog.check(Instant::now()) {
-                    Verdict::Keep => {}
-                    Verdict::Close(Closed::Idle) if !is_closing => {
-                        app.metrics().http.note_closed(Closed::Idle);
-                        is_closing = true;
-                        http.as_mut().graceful_shutdown();
+                Some(event) = events.next() => {
+                    match event {
+                        Event::Tick => {
+                            events.push(sleep(watchdog.interval()).map(|()| Event::Tick).boxed());
+                            match watchdog.check(Instant::now()) {
+                                Verdict::Keep => continue,
+                                Verdict::Close(Closed::Idle) if !is_closing => {
+                                    app.metrics().http.note_closed(Closed::Idle);
+                                }
+                                Verdict::Close(reason) => return Err(reason),
+                            }
+                        }
+                        Event::Stalled => return Err(Closed::Stalled),
+                        Event::SlotNeeded | Event::Shutdown if is_closing => continue,
+                        Event::SlotNeeded if !activity.has_had_request() => return Ok(()),
+                        Event::SlotNeeded => {
+                            app.metrics().http.note_closed(Closed::Idle);
+                            watchdog.shorten_idle_timeout(SHUTDOWN_GRACE);
+                        }
+                        Event::Shutdown => {}
                     }
-                    Verdict::Close(reason) => return Err(reason),
-                },
-                () = &mut stalled => return Err(Closed::Stalled),
-                () = activity.slot.close.notified(), if !is_closing => {
-                    if !activity.has_had_request() {
-                        return Ok(());
-                    }
-                    app.metrics().http.note_closed(Closed::Idle);
-                    is_closing = true;
-                    watchdog.shorten_idle_timeout(SHUTDOWN_GRACE);
-                    http.as_mut().graceful_shutdown();
-                }
-                () = &mut shutdown, if !is_closing => {
+
                     is_closing = true;
                     http.as_mut().graceful_shutdown();
                 }
             }
         }
+    }
+
+    /// Returns the first event of each kind. Unlike the branches of `select!`, these futures are not
+    /// polled for every request.
+    fn events(&self) -> FuturesUnordered<BoxFuture<'_, Event>> {
+        let activity = &self.signals.activity;
+        let stalled = slow_readers::stalled(&self.server.app, activity, &self.info.quotas);
+
+        FuturesUnordered::from_iter([
+            sleep(Duration::ZERO).map(|()| Event::Tick).boxed(),
+            stalled.map(|()| Event::Stalled).boxed(),
+            activity.slot.close.notified().map(|()| Event::SlotNeeded).boxed(),
+            self.shutdown().map(|()| Event::Shutdown).boxed(),
+        ])
     }
 
     /// Returns when the connection should accept no further request.

@@ -5,13 +5,16 @@
 
 use std::net::IpAddr;
 
-use http::header::{HOST, HeaderValue, ORIGIN};
+use http::header::{HOST, HeaderName, HeaderValue, ORIGIN};
 use http::request::Parts;
 use kvapi::ProblemCode;
 
 use super::app::App;
 use super::cors;
 use crate::frontend::rejection::{ApiError, reject};
+
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const SEC_FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
 
 /// Rejects a request for an unknown host name, or from a page of another site.
 pub fn check(app: &App, head: &Parts) -> Result<(), ApiError> {
@@ -33,9 +36,10 @@ pub fn check(app: &App, head: &Parts) -> Result<(), ApiError> {
     let Some(origin) = head.headers.get(ORIGIN) else {
         // Requests for images and scripts have no `Origin`. Following a link is the user's action,
         // not the page's, and is allowed.
-        let header_is = |name: &str, expected: &str| text(head.headers.get(name)) == Some(expected);
+        let header_is =
+            |name: HeaderName, expected: &str| text(head.headers.get(name)) == Some(expected);
         let is_cross_site =
-            header_is("sec-fetch-site", "cross-site") && !header_is("sec-fetch-mode", "navigate");
+            header_is(SEC_FETCH_SITE, "cross-site") && !header_is(SEC_FETCH_MODE, "navigate");
         return if is_cross_site { reject_cross_site() } else { Ok(()) };
     };
     let site = text(Some(origin)).and_then(|origin| origin.split_once("://"));

@@ -2,7 +2,7 @@
 
 use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::{Method, Request, Version};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use kvapi::ProblemCode;
 use kvapi::watch::WATCH_PATH;
 
@@ -22,8 +22,10 @@ pub fn check(request: &Request<Incoming>, first_line: &FirstLine) -> Result<(), 
     }
 
     // hyper removes only the last coding, so `gzip, chunked` would store the compressed bytes.
-    let mut codings = request.headers().get_all(TRANSFER_ENCODING).iter();
-    if codings.any(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"chunked")) {
+    let codings = || request.headers().get_all(TRANSFER_ENCODING).iter();
+    if request.body().size_hint().exact().is_none()
+        && codings().any(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"chunked"))
+    {
         let detail = "`Transfer-Encoding` supports only `chunked`";
         return Err(reject(ProblemCode::NotImplemented, detail));
     }

@@ -1,7 +1,9 @@
 //! Encodes numbers for response headers, and bytes for JSON bodies.
 //!
-//! Every response has numeric headers, so each takes only one small allocation. Plain text is sent
+//! Every response has numeric headers, so each takes at most one small allocation. Plain text is sent
 //! as text, and other bytes as base64.
+
+use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,9 +13,17 @@ use http::HeaderValue;
 /// Digits of the largest `u64`.
 const DIGITS_MAX: usize = 20;
 
+/// The texts of the usual epochs and partitions.
+static SMALL_NUMBERS: LazyLock<Vec<String>> =
+    LazyLock::new(|| (0..4096).map(|number: u32| number.to_string()).collect());
+
 /// Formats a number as a decimal header value.
 #[must_use]
 pub fn decimal(number: u64) -> HeaderValue {
+    if let Some(text) = usize::try_from(number).ok().and_then(|index| SMALL_NUMBERS.get(index)) {
+        return HeaderValue::from_static(text);
+    }
+
     let mut buffer = [0; DIGITS_MAX];
     HeaderValue::from_bytes(digits(number, &mut buffer)).expect("digits are valid in headers")
 }
@@ -74,7 +84,7 @@ mod tests {
 
     #[test]
     fn numbers_in_headers_match_standard_formatting() {
-        for number in [0, 1, 9, 10, 99, 100, 12_345, u64::MAX - 1, u64::MAX] {
+        for number in [0, 1, 9, 10, 99, 100, 4095, 4096, 12_345, u64::MAX - 1, u64::MAX] {
             assert_eq!(decimal(number), number.to_string().as_str());
             assert_eq!(etag(number), format!("\"{number}\"").as_str());
         }
