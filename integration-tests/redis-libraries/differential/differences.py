@@ -193,7 +193,7 @@ DIFFERENCES = [
         returns_binary_error,
     ),
     Difference(
-        "Without credentials, `AUTH` accepts anything",
+        "Without credentials, `AUTH USER PASSWORD` accepts anything",
         example("AUTH nobody secret"),
         names_unknown_user,
     ),
