@@ -181,8 +181,11 @@ impl Level {
     /// Nodes return the records that have changed since a cursor.
     pub const CONTINUOUS_BACKUPS: Self = Self(16);
 
+    /// A node tells its peers why it has rejected a request as overloaded.
+    pub const OVERLOAD_CAUSES: Self = Self(17);
+
     /// The newest level that this binary supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::WOUND_WAIT;
+    pub const NEWEST: Self = Self::OVERLOAD_CAUSES;
 
     #[must_use]
     pub const fn get(self) -> u8 {

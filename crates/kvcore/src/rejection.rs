@@ -8,8 +8,10 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::cluster::ClusterRejection;
+use crate::codec::Since;
 use crate::flow::Limit;
 use crate::ids::ClusterId;
+use crate::overload::Overload;
 
 /// Why a node did not serve a request. Every variant but [`Rejection::OutcomeUnknown`] means that
 /// nothing was changed.
@@ -27,9 +29,9 @@ pub enum Rejection {
     },
     #[error("the node holds no replica of the group")]
     NoReplica { epoch: Epoch },
-    /// A queue is full.
-    #[error("the node is overloaded")]
-    Overloaded,
+    /// A limit is reached, or a wait has lasted too long.
+    #[error(transparent)]
+    Overloaded(#[serde(with = "Since::<17>")] Overload),
     #[error("the command was overwritten by another leader's entry")]
     Overwritten,
     /// The command was proposed, and may or may not be applied.

@@ -23,7 +23,7 @@ use kvcore::message::PeerMessage;
 use kvcore::partition::Command;
 use kvcore::report::NodeStats;
 use kvcore::shard_message::ShardMessage;
-use kvcore::{Event, GroupId, Incarnation, Rejection, ReplicaId, Reply, ShardId, Shards};
+use kvcore::{Overload, Event, GroupId, Incarnation, Rejection, ReplicaId, Reply, ShardId, Shards};
 use metrics::{Counter, counter};
 use placement::{Epoch, NodeId, PartitionId};
 use tokio::sync::oneshot;
@@ -221,7 +221,7 @@ impl CoreHandle {
             self.rejected.increment(1);
             if let Some(reply) = into_reply(event) {
                 let rejection =
-                    if self.inbox(shard).is_stalled() { BLOCKED } else { Rejection::Overloaded };
+                    if self.inbox(shard).is_stalled() { BLOCKED } else { Rejection::Overloaded(Overload::CoreQueue) };
                 reply.respond(Reply::Rejected(rejection), None);
             }
         });

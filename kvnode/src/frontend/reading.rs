@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use kvcore::Overload;
 use thiserror::Error;
 use tokio::time::timeout_at;
 
@@ -19,7 +20,7 @@ pub enum BodyError {
     #[error("the request body exceeds the limit of {bytes_max} bytes")]
     TooLarge { bytes_max: usize },
     /// The request buffer, which all request bodies share, is full.
-    #[error("the request buffer is full (request_buffer_bytes): retry later")]
+    #[error("{}", Overload::RequestBuffer)]
     Overloaded,
     /// The body did not arrive in time.
     #[error("timed out reading the request body")]

@@ -2,6 +2,8 @@
 
 use std::ops::Deref;
 
+use metrics::{Counter, counter};
+use kvcore::Overload;
 use http::StatusCode;
 use kvapi::problem::{Outcome, Retry};
 use kvapi::{Problem, ProblemCode};
@@ -100,10 +102,10 @@ pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
             let detail = format!("{detail}{voters}");
             Problem::new(ProblemCode::NoLeader, detail).with_hint("kvctl status")
         }
-        RequestError::Overloaded
-        | RequestError::Throttled(_)
-        | RequestError::TimedOut
-        | RequestError::Contended => problem(ProblemCode::Overloaded),
+        RequestError::Overloaded(cause) => overloaded(cause),
+        RequestError::Throttled(_) => Problem { detail, ..overloaded(Overload::FlowControl) },
+        RequestError::TimedOut => overloaded(Overload::Timeout),
+        RequestError::Contended => overloaded(Overload::Contention),
         RequestError::OutcomeUnknown => problem(ProblemCode::OutcomeUnknown),
         RequestError::KeyLength { bytes: 0 } => problem(ProblemCode::EmptyKey),
         RequestError::KeyLength { bytes: _ } => problem(ProblemCode::KeyTooLong),
@@ -111,11 +113,11 @@ pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
         | RequestError::BatchTooLarge
         | RequestError::ReadTooLarge => problem(ProblemCode::ValueTooLarge),
         RequestError::Locked { partition, is_overdue: false } => {
-            problem(ProblemCode::Overloaded).with_partition(partition)
+            Problem { detail, ..overloaded(Overload::Locks) }.with_partition(partition)
         }
         RequestError::Locked { partition, is_overdue: true }
         | RequestError::CutFailed { partition } => {
-            problem(ProblemCode::Overloaded).with_partition(partition).with_hint("kvctl status")
+            Problem { detail, ..overloaded(Overload::Locks) }.with_partition(partition).with_hint("kvctl status")
         }
         RequestError::NoCut { partition, lacked_space: true } => problem(ProblemCode::NotFound)
             .with_partition(partition)
@@ -143,7 +145,7 @@ pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
 pub fn body_rejection(error: BodyError) -> ApiError {
     let code = match error {
         BodyError::TooLarge { bytes_max: _ } => ProblemCode::ValueTooLarge,
-        BodyError::Overloaded => ProblemCode::Overloaded,
+        BodyError::Overloaded => return overloaded(Overload::RequestBuffer).into(),
         BodyError::TooSlow => ProblemCode::RequestTimeout,
         BodyError::Malformed => ProblemCode::MalformedRequest,
         BodyError::AwaitsContinue => {
@@ -156,8 +158,19 @@ pub fn body_rejection(error: BodyError) -> ApiError {
 /// Returns the rejection for a response that does not fit in the response buffer.
 #[must_use]
 pub fn response_buffer_full() -> ApiError {
-    let detail = "the response buffer is full (response_buffer_bytes): retry later";
-    reject(ProblemCode::Overloaded, detail)
+    overloaded(Overload::ResponseBuffer).into()
+}
+
+/// Counts a rejection under its cause, and returns its problem.
+#[must_use]
+pub fn overloaded(cause: Overload) -> Problem {
+    overload_counter(cause).increment(1);
+    Problem::new(ProblemCode::Overloaded, cause.to_string())
+}
+
+/// Returns the counter of the rejections with this cause.
+pub fn overload_counter(cause: Overload) -> Counter {
+    counter!("ringkv_overload_rejections_total", "cause" => cause.name())
 }
 
 /// Formats an error and its sources as one line.

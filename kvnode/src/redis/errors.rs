@@ -1,5 +1,6 @@
 //! Converts `ApiError`s to Redis error replies. No other module does this.
 
+use kvcore::Overload;
 use kvapi::ProblemCode;
 use kvapi::problem::{Outcome, Retry};
 use kvredis::Reply;
@@ -91,10 +92,10 @@ pub fn reply_dropped() -> Reply {
     Reply::error("the command was executed, but its reply does not fit in response_buffer_bytes")
 }
 
-/// Whether an error is the reply for [`RequestError::Overloaded`].
+/// Whether an error reports that a node is overloaded.
 pub fn is_overloaded(error: &Reply) -> bool {
-    is_retryable(error)
-        && *error == api_error_reply(request_rejection(RequestError::Overloaded, None))
+    let start = format!("{RETRYABLE} {}", Overload::Unspecified);
+    matches!(error, Reply::Error(text) if text.starts_with(&start))
 }
 
 /// Converts an `ApiError` to an error reply.

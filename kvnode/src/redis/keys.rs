@@ -122,7 +122,7 @@ impl<'a> Keys<'a> {
             effect = operation.next(event, &self.context());
             if !matches!(effect, Effect::Reply(_)) && Instant::now() >= self.options.deadline {
                 // Every attempt lost a race with a concurrent write.
-                return Err(request_error_reply(self.frontend, RequestError::Overloaded));
+                return Err(request_error_reply(self.frontend, RequestError::Contended));
             }
         }
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::partition::{Command, Limits};
-use kvcore::{Generation, Rejection};
+use kvcore::{Overload, Generation, Rejection};
 use placement::PartitionId;
 
 use super::sizes::{check_command, is_valid_step};
@@ -132,10 +132,10 @@ impl LocalStore {
         let timeout = deadline.saturating_duration_since(now);
         // A transaction is shed as a whole, by its coordinator.
         if !matches!(command, Command::Transaction(_)) && self.sheds(partition, timeout, now) {
-            return Err(Rejection::Overloaded);
+            return Err(Rejection::Overloaded(Overload::WriteQueue));
         }
         let reserved = self.core.budget().reserve(partition, bytes, timeout);
-        let reserved = reserved.ok_or(Rejection::Overloaded)?;
+        let reserved = reserved.ok_or(Rejection::Overloaded(Overload::WriteBudget))?;
         if let Some(replica) = led {
             replica.note_write();
             self.counters.writes.increment(1);

@@ -12,7 +12,7 @@ use futures_util::stream::{self, StreamExt};
 use kvapi::scan::PAGE_BYTES_MAX;
 use kvcore::read_gate::ReadTicket;
 use kvcore::transaction::serve;
-use kvcore::{Event, GroupId, Rejection};
+use kvcore::{Overload, Event, GroupId, Rejection};
 use placement::PartitionId;
 use storage::ReadPoint;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -243,7 +243,7 @@ impl LocalStore {
                 Ok(PageResult::TimedOut) | Err(_) => return Err(Rejection::DeadlineExceeded),
             }
         }
-        Err(Rejection::Overloaded)
+        Err(Rejection::Overloaded(Overload::ReplicaChanged))
     }
 
     /// Takes a read point. Also returns the partitions that may have locks at that point.
@@ -273,7 +273,7 @@ impl LocalStore {
         let read_ahead_bytes = if partitions > 1 { 2 * read_ahead_bytes_max(pool) } else { 0 };
         let permits = self.permits_for(page_bytes + last_value_bytes + read_ahead_bytes, SCANS_MAX);
         let permit = timeout_at(deadline.into(), self.scans.permits.acquire_many(permits)).await;
-        permit.ok().and_then(Result::ok).ok_or(Rejection::Overloaded)
+        permit.ok().and_then(Result::ok).ok_or(Rejection::Overloaded(Overload::Scans))
     }
 }
 

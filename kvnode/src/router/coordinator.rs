@@ -97,7 +97,7 @@ impl Router {
         match outcome {
             Ok(Outcome::Committed(_)) => self.coordination.committed.increment(1),
             Ok(Outcome::Failed(_)) => {}
-            Ok(Outcome::Unknown) if is_read_only => return Err(RequestError::Overloaded),
+            Ok(Outcome::Unknown) if is_read_only => return Err(RequestError::TimedOut),
             Ok(Outcome::Unknown) => transactions_total("unknown").increment(1),
             Ok(_) | Err(_) => transactions_total("rejected").increment(1),
         }
@@ -122,7 +122,7 @@ impl Router {
             Outcome::Replayed(stored_result) => completed(stored_result, true),
             Outcome::Rejected(error) => WriteOutcome::Rejected(error),
             Outcome::ReadLimit => return Err(RequestError::ReadTooLarge),
-            Outcome::NotApplied(_) => return Err(RequestError::Overloaded),
+            Outcome::NotApplied(_) => return Err(RequestError::TimedOut),
             Outcome::Unknown => return Err(RequestError::OutcomeUnknown),
         };
         // An error names the partition of the operation that has failed.

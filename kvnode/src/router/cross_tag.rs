@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvcore::Overload;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use kvcore::partition::transaction::Failure;
@@ -127,7 +128,7 @@ impl Router {
                 Setback::Failed(error) => return Err(error),
             }
         }
-        Err(RequestError::Overloaded)
+        Err(RequestError::Contended)
     }
 }
 
@@ -232,7 +233,7 @@ impl Run<'_> {
             let (key, reply) = tokio::select! {
                 biased;
                 evaluation = &mut evaluation => {
-                    let overloaded = Setback::Failed(RequestError::Overloaded);
+                    let overloaded = Setback::Failed(RequestError::Overloaded(Overload::Scripts));
                     return evaluation.map_err(|Unreadable| setback.unwrap_or(overloaded));
                 }
                 Some(request) = requested.recv() => request,
@@ -274,7 +275,7 @@ impl Run<'_> {
                 Ok(Some(position as usize))
             }
             Outcome::Failed(_) | Outcome::ReadLimit => Err(RequestError::BatchTooLarge),
-            Outcome::NotApplied(_) => Err(RequestError::Overloaded),
+            Outcome::NotApplied(_) => Err(RequestError::TimedOut),
             Outcome::Replayed(_) | Outcome::Rejected(_) | Outcome::Unknown => {
                 Err(RequestError::OutcomeUnknown)
             }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvcore::Overload;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvapi::cuts::CutRequest;
 use kvcore::partition::transaction::CutId;
@@ -48,7 +49,7 @@ impl Router {
         // In a task of its own, the cut ends its holds even if the client disconnects.
         tokio::spawn(async move {
             let Ok(_cutting) = timeout_at(deadline.into(), router.cutting.lock()).await else {
-                return drop(client.send(Err(RequestError::Overloaded)));
+                return drop(client.send(Err(RequestError::Overloaded(Overload::Backups))));
             };
             let taken = router.cut_with_retries(request, deadline).await;
             let cut = taken.as_ref().ok().copied().flatten();

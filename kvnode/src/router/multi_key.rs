@@ -90,11 +90,11 @@ impl Router {
         let results = match driver::read(self, reads, values, allowance).await? {
             Outcome::Committed(results) => results,
             Outcome::ReadLimit => return Ok(None),
-            _ => return Err(RequestError::Overloaded),
+            _ => return Err(RequestError::TimedOut),
         };
         admitted.complete();
         let reply = |result| {
-            let WriteResult::Read(row) = result else { return Err(RequestError::Overloaded) };
+            let WriteResult::Read(row) = result else { return Err(RequestError::Storage { reason: "a key of the snapshot has no result".into() }) };
             let record = row.map(Record::decode).transpose();
             let record = record.map_err(|it| RequestError::Storage { reason: it.to_string() })?;
             Ok(read.reply(record.as_ref()))

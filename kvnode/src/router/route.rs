@@ -7,7 +7,7 @@ use kvcore::cluster::Health;
 use kvcore::partition::Command;
 pub(super) use kvcore::transaction::driver::ATTEMPT_TIMEOUT;
 use kvcore::transaction::driver::{BACKOFF_MAX, BACKOFF_MIN, LockWait};
-use kvcore::{GroupId, Rejection};
+use kvcore::{Overload, GroupId, Rejection};
 use placement::{NodeId, PartitionId};
 use retry::Backoff;
 use tokio::time::{sleep, sleep_until};
@@ -160,7 +160,7 @@ impl Router {
                 }
                 // The leader may admit the write with a longer timeout. And only another attempt can find
                 // out whether an earlier attempt was applied.
-                Ok(Err(Rejection::Overloaded))
+                Ok(Err(Rejection::Overloaded(_)))
                     if (*is_outcome_unknown
                         || (attempt_deadline < deadline
                             && !Q::IS_READ
@@ -269,7 +269,7 @@ impl Router {
             | Rejection::TransferLimit
             | Rejection::OtherCluster { .. } => Next::Retry(None),
             Rejection::OutcomeUnknown => after_unknown_outcome(request),
-            Rejection::Overloaded => Next::Fail(RequestError::Overloaded),
+            Rejection::Overloaded(cause) => Next::Fail(RequestError::Overloaded(cause)),
             Rejection::Throttled(limit) => Next::Fail(RequestError::Throttled(limit)),
             Rejection::Locked { is_overdue } => {
                 Next::Fail(RequestError::Locked { partition: partition_of(group), is_overdue })
@@ -320,7 +320,7 @@ fn after_call_error<Q: Request>(request: &Q, error: CallError) -> Next {
         CallError::NotSent(NotSent::UnknownNode | NotSent::Unreachable | NotSent::Expired) => {
             Next::Retry(None)
         }
-        CallError::NotSent(NotSent::Overloaded) => Next::Fail(RequestError::Overloaded),
+        CallError::NotSent(NotSent::Overloaded) => Next::Fail(RequestError::Overloaded(Overload::PeerQueue)),
         CallError::NotSent(NotSent::TooLong) => {
             let bytes = request.clone().to_peer().size();
             Next::Fail(RequestError::ValueTooLarge { bytes, bytes_max: bytes })

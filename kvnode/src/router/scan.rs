@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use kvapi::scan::ScanOrder;
 use kvcore::partition::Record;
 use kvcore::transaction::driver::LockWait;
-use kvcore::{GroupId, Rejection};
+use kvcore::{Overload, GroupId, Rejection};
 use placement::{NodeId, PartitionId, key_tag};
 use tokio::time::{sleep, timeout_at};
 
@@ -76,7 +76,7 @@ impl Scan<'_> {
         let total = memory.bytes() + bytes;
         let fits = total <= SMALL_SCAN_BYTES || self.pool.used() + bytes <= self.pool.limit();
         if !fits && !self.is_large {
-            return Err(RequestError::Overloaded);
+            return Err(RequestError::Overloaded(Overload::Scans));
         }
         memory.resize(total);
         Ok(result)
@@ -125,7 +125,7 @@ impl Router {
             };
             let scan = Scan { deadline, is_large, pool, memory: Mutex::new(pool.charge(0)) };
             match self.try_scan(range.clone(), order, skipped, &scan).await {
-                Err(RequestError::Overloaded) if Instant::now() < deadline => {}
+                Err(RequestError::Overloaded(_)) if Instant::now() < deadline => {}
                 // The scan spent its time queuing, so the timeout does not imply that the leader is
                 // missing.
                 Err(RequestError::NoLeader { partition })
@@ -136,7 +136,7 @@ impl Router {
                 page => return page,
             }
         }
-        Err(RequestError::Overloaded)
+        Err(RequestError::Overloaded(Overload::Scans))
     }
 
     async fn try_scan(
@@ -389,8 +389,9 @@ impl Router {
                 let Some((partition, is_overdue)) = result.locked else { return Ok(result) };
                 return Err(RequestError::Locked { partition, is_overdue });
             }
-            Ok(Err(Rejection::Overloaded)) | Err(CallError::NotSent(NotSent::Overloaded)) => {
-                return Err(RequestError::Overloaded);
+            Ok(Err(Rejection::Overloaded(cause))) => return Err(RequestError::Overloaded(cause)),
+Err(CallError::NotSent(NotSent::Overloaded)) => {
+                return Err(RequestError::Overloaded(Overload::PeerQueue));
             }
             Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(node),
             Ok(Err(_)) | Err(CallError::NotSent(_)) => {}

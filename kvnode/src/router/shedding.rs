@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use kvcore::Overload;
 use bytes::Bytes;
 use retry::{InFlight, LoadShedder};
 use xxhash_rust::xxh3::xxh3_64;
@@ -36,7 +37,7 @@ impl TransactionShedder {
         let now = Instant::now();
         if !self.shedder.admits(deadline.saturating_duration_since(now), now) {
             transactions_total("rejected").increment(1);
-            return Err(RequestError::Overloaded);
+            return Err(RequestError::Overloaded(Overload::WriteQueue));
         }
         let hashes: Vec<u64> = keys.into_iter().map(|key| xxh3_64(key)).collect();
         let mut in_use = self.keys();

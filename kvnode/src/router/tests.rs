@@ -12,7 +12,7 @@ use kvapi::scan::ScanOrder;
 use kvcore::message::PeerMessage;
 use kvcore::partition::{Action, Command, Condition, IdempotencyKey, Write, WriteOutcome};
 use kvcore::transaction::Transaction;
-use kvcore::{Event, Faults, GroupId, Rejection, Reply, Version};
+use kvcore::{Overload, Event, Faults, GroupId, Rejection, Reply, Version};
 use placement::{Epoch, NodeId};
 use storage::{Database, StorageSettings};
 use tempfile::TempDir;
@@ -136,7 +136,7 @@ fn fake_core(script: Script) -> CoreHandle {
                     Reply::Rejected(Rejection::NotLeader { leader, epoch: Epoch::new(1) })
                 }
                 Reaction::Reject(Rejection::Overwritten) => Reply::Rejected(Rejection::Overwritten),
-                Reaction::Reject(_) => Reply::Rejected(Rejection::Overloaded),
+                Reaction::Reject(_) => Reply::Rejected(Rejection::Overloaded(Overload::WriteQueue)),
                 Reaction::Hang | Reaction::Delay(_) => {
                     held.push(reply);
                     continue;
@@ -450,7 +450,7 @@ async fn a_scan_that_times_out_after_queuing_does_not_blame_the_leader() {
         Some(listed) => listed,
         None => queued.await,
     };
-    assert_eq!(listed, Err(RequestError::Overloaded));
+    assert_eq!(listed, Err(RequestError::Overloaded(Overload::Scans)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -499,23 +499,23 @@ async fn an_overwritten_command_is_tried_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overloaded_peer_fails_the_write_immediately() {
-    let full = Script::new([Reaction::Reject(Rejection::Overloaded)]);
+    let full = Script::new([Reaction::Reject(Rejection::Overloaded(Overload::WriteQueue))]);
     let setup = setup([Script::default(), full, Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2]);
     let error = setup.router.write(put(&key), within(LONG)).await.unwrap_err();
-    assert_eq!(error, RequestError::Overloaded);
+    assert_eq!(error, RequestError::Overloaded(Overload::WriteQueue));
     assert_eq!(setup.scripts[2].requests(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idempotent_write_is_shed_only_with_its_whole_timeout() {
     for (rejections, is_applied) in [(1, true), (2, false)] {
-        let rejections = (0..rejections).map(|_| Reaction::Reject(Rejection::Overloaded));
+        let rejections = (0..rejections).map(|_| Reaction::Reject(Rejection::Overloaded(Overload::WriteQueue)));
         let leader = Script::new(rejections.chain([Reaction::Apply]));
         let setup = setup([Script::default(), leader, Script::default()]).await;
         let written =
             setup.router.write(idempotent(&key_of(&setup.router, &[2])), within(LONG)).await;
-        assert_eq!(written.err(), (!is_applied).then_some(RequestError::Overloaded));
+        assert_eq!(written.err(), (!is_applied).then_some(RequestError::Overloaded(Overload::WriteQueue)));
     }
 }
 

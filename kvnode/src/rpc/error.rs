@@ -1,5 +1,6 @@
 //! Request errors: why a request failed, and whether it took effect.
 
+use kvcore::Overload;
 use kvcore::partition::Limits;
 use kvcore::transaction::StepError;
 use kvcore::transaction::driver::CallError;
@@ -40,9 +41,9 @@ pub enum RequestError {
     /// Group 0, which manages members, plans and settings, has no leader with a quorum.
     #[error("cannot reach a majority of the membership service")]
     NoClusterLeader,
-    /// A queue or memory budget is full.
-    #[error("the node is overloaded")]
-    Overloaded,
+    /// A limit is reached, or a wait has lasted too long.
+    #[error(transparent)]
+    Overloaded(Overload),
     /// Flow control rejected the write, because too few of the partition's nodes keep up.
     #[error("writes are arriving faster than the nodes can store them: {0}")]
     Throttled(kvcore::flow::Limit),
@@ -69,10 +70,10 @@ pub enum RequestError {
     )]
     ReadTooLarge,
     /// A transaction's timeout was too short to tell whether its partitions are available.
-    #[error("the transaction timed out before it could commit: retry it with a longer timeout")]
+    #[error("{}", Overload::Timeout)]
     TimedOut,
     /// A transaction has queued behind others, or its keys have kept changing.
-    #[error("timed out waiting for other requests on the same keys")]
+    #[error("{}", Overload::Contention)]
     Contended,
     /// The request has waited for a lock or a backup's hold until its deadline.
     #[error("{}", describe_lock(*partition, *is_overdue))]
@@ -119,7 +120,7 @@ impl RequestError {
             | Self::NotLeader { .. }
             | Self::NoLeader { .. }
             | Self::NoClusterLeader
-            | Self::Overloaded
+            | Self::Overloaded(_)
             | Self::Throttled(_)
             | Self::KeyLength { .. }
             | Self::ValueTooLarge { .. }
@@ -157,7 +158,7 @@ fn until_suffix(until_ms: u64) -> String {
 }
 
 impl CallError for RequestError {
-    const OVERLOADED: Self = Self::Overloaded;
+    const OVERLOADED: Self = Self::Overloaded(Overload::TransactionMemory);
     const CONTENDED: Self = Self::Contended;
     const TIMED_OUT: Self = Self::TimedOut;
 
@@ -165,7 +166,7 @@ impl CallError for RequestError {
         match kind {
             StepError::Locked { is_overdue } => Self::Locked { partition, is_overdue },
             StepError::Unavailable => Self::NoLeader { partition },
-            StepError::Rejected => Self::Overloaded,
+            StepError::Rejected => Self::Overloaded(Overload::PartitionQueue),
             StepError::Unknown => Self::OutcomeUnknown,
         }
     }
@@ -177,7 +178,7 @@ impl CallError for RequestError {
             Self::NoLeader { .. } | Self::NotLeader { .. } => StepError::Unavailable,
             Self::NotInitialised
             | Self::NoClusterLeader
-            | Self::Overloaded
+            | Self::Overloaded(_)
             | Self::Throttled(_)
             | Self::KeyLength { .. }
             | Self::ValueTooLarge { .. }
@@ -201,6 +202,6 @@ impl CallError for RequestError {
     }
 
     fn is_overloaded(&self) -> bool {
-        *self == Self::Overloaded
+        matches!(self, Self::Overloaded(_))
     }
 }

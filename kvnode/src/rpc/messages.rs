@@ -15,7 +15,7 @@ use kvcore::partition::transaction::{CutId, Holder, TransactionId};
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::report::NodeReport;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
-use kvcore::{ClusterId, GroupId, Level, LogIndex, Rejection, Revision, SnapshotId};
+use kvcore::{ClusterId, GroupId, Level, LogIndex, Overload, Rejection, Revision, SnapshotId};
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
 use kvredis::script::ScriptId;
@@ -349,6 +349,25 @@ impl PeerResponse {
     #[must_use]
     pub fn into_rejection(self) -> Rejection {
         if let Self::Rejected(rejection) = self { rejection } else { Rejection::OutcomeUnknown }
+    }
+
+    /// Removes the causes of overloads if a node at this level may be unable to decode them.
+    pub fn restrict_to(&mut self, level: Level) {
+        if level >= Level::OVERLOAD_CAUSES {
+            return;
+        }
+
+        let remove_cause = |rejection: &mut Rejection| {
+            if let Rejection::Overloaded(cause) = rejection {
+                *cause = Overload::Unspecified;
+            }
+        };
+
+        if let Self::Rejected(rejection) = self {
+            remove_cause(rejection);
+        } else if let Self::Snapshots(results) = self {
+            results.iter_mut().filter_map(|result| result.as_mut().err()).for_each(remove_cause);
+        }
     }
 
     /// Returns the newest feature level that both nodes support, given the response to

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvapi::stream::Stream;
-use kvcore::Rejection;
+use kvcore::{Overload, Rejection};
 use kvcore::message::PeerMessage;
 use metrics::{Counter, counter};
 use placement::{Epoch, NodeId, NodeName};
@@ -400,7 +400,7 @@ impl Connection {
                     continue;
                 }
                 if queue.is_overloaded() {
-                    responder.reject(Rejection::Overloaded);
+                    responder.reject(Rejection::Overloaded(Overload::PeerQueue));
                     continue;
                 }
                 self.service.request(remote.node, request, now + parsed.remaining, responder);

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use kvcore::Rejection;
+use kvcore::{Overload, Rejection};
 use metrics::counter;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
@@ -77,7 +77,7 @@ impl ResponseQueue {
             matches!(response, PeerResponse::Value { .. } | PeerResponse::Replies(_))
                 && response.size() >= LARGE_VALUE_BYTES;
         if is_large_value && self.backlog.is_overdrawn() {
-            response = PeerResponse::Rejected(Rejection::Overloaded);
+            response = PeerResponse::Rejected(Rejection::Overloaded(Overload::PeerQueue));
         }
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
         self.queued.fetch_add(1, Ordering::Relaxed);
@@ -129,9 +129,10 @@ pub(super) async fn write_responses(
                 let start = body.len();
                 let mut count = 0;
                 while body.len() - start < FRAME_BYTES_SOFT
-                    && let Some((id, response, _queued)) = responses.next()
+                    && let Some((id, mut response, _queued)) = responses.next()
                 {
                     count += 1;
+response.restrict_to(sender.level);
                     append_response(body, id, &response);
                 }
                 count

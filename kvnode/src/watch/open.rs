@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvcore::Overload;
 use kvcore::log_summary::Anchor;
 use placement::PartitionId;
 use tokio::sync::SemaphorePermit;
@@ -127,7 +128,7 @@ impl Shared {
     ) -> Result<SemaphorePermit<'_>, RequestError> {
         let cursors = scope.count.min(resuming_cursors_max(self.budget.cursors.limit()));
         let slot = timeout_at(deadline.into(), self.resuming.acquire_many(cursors)).await;
-        slot.ok().and_then(Result::ok).ok_or(RequestError::Overloaded)
+        slot.ok().and_then(Result::ok).ok_or(RequestError::Overloaded(Overload::ResumingWatches))
     }
 
     fn try_register(self: &Arc<Self>, opening: &mut Opening<'_>, guard: &mut ScopeGuard) -> Step {

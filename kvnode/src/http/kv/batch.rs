@@ -265,7 +265,7 @@ async fn read(
         {
             Some(record.value.len())
         }
-        Err(RequestError::Overloaded) => None,
+        Err(RequestError::Overloaded(_)) => None,
         Ok(_) | Err(_) => Some(0),
     };
     let get = || app.service().read(key.clone(), Consistency::Linearizable, options);
@@ -303,7 +303,7 @@ async fn write(
     // rejected as overloaded, it is retried while no other write of the batch is in flight.
     let retry_command = (!command.rewritten_keys().is_empty()).then(|| command.clone());
     let mut served = write_with_permit(permit, app, command, options).await;
-    if let (Err(RequestError::Overloaded), Some(command)) = (&served, retry_command) {
+    if let (Err(RequestError::Overloaded(_)), Some(command)) = (&served, retry_command) {
         let all = budget.write_permits.acquire_many(WRITE_BYTES_MAX as u32).await;
         served =
             write_with_permit(all.expect("the semaphore is never closed"), app, command, options)

@@ -132,7 +132,7 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> 
         {
             Some(record.value.len())
         }
-        Err(RequestError::Overloaded) => None,
+        Err(RequestError::Overloaded(_)) => None,
         Ok(_) | Err(_) => Some(0),
     };
     let get = || app.service().read(key.clone(), consistency, options);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvcore::Overload;
 use arc_swap::ArcSwapOption;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
@@ -20,7 +21,7 @@ use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use crate::frontend::limits::POLL_WAIT_MAX;
-use crate::frontend::rejection::{ApiError, not_initialised, reject};
+use crate::frontend::rejection::{overloaded, ApiError, not_initialised, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Json, NoParams, Params, duration, parameters};
 use crate::http::server::problem::{condition_rejection, key_rejection, method_not_allowed};
@@ -212,10 +213,7 @@ async fn newer_than(
         return Ok(None);
     }
     let Some(_slot) = app.quotas_of(extensions).long_polls.take(1) else {
-        return Err(reject(
-            ProblemCode::Overloaded,
-            "too many concurrent long polls (long_polls_max): retry later",
-        ));
+        return Err(overloaded(Overload::LongPolls).into());
     };
     let mut stopping = app.stopping();
     Ok(tokio::select! {

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvcore::Overload;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
@@ -27,7 +28,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::scan::parse_key;
 use crate::frontend::auth::{Caller, Permission};
-use crate::frontend::rejection::{ApiError, body_rejection, reject, request_rejection};
+use crate::frontend::rejection::{overloaded, ApiError, body_rejection, reject, request_rejection};
 use crate::http::server::app::App;
 use crate::http::server::body::read;
 use crate::http::server::extract::{Deadline, Params};
@@ -219,10 +220,7 @@ async fn start_watch(
     app.require_level(needed, "watching for changes")?;
     let from = token.map(|token| Position::decode(&token).ok_or_else(invalid_token)).transpose()?;
     let Some(slot) = app.quotas_of(extensions).watchers.take(1) else {
-        return Err(reject(
-            ProblemCode::Overloaded,
-            "too many watches are open on this node (watchers_max)",
-        ));
+        return Err(overloaded(Overload::Watches).into());
     };
     let (prefix, interval) = (interest.prefix.clone(), interest.progress_interval);
     let started_at = clock::now();

@@ -3,6 +3,7 @@
 
 use std::str::FromStr;
 
+use kvcore::Overload;
 use http::header::{HeaderMap, HeaderName};
 use kvapi::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW, KV_TTL};
 use kvapi::problem::{Outcome, Problem, Retry};
@@ -10,7 +11,7 @@ use kvapi::{ProblemCode, Ttl};
 use kvcore::Level;
 use kvcore::partition::{IdempotencyError, IdempotencyKey, Lifetime, WriteResult};
 
-use crate::frontend::rejection::{ApiError, reject};
+use crate::frontend::rejection::{overloaded, ApiError, reject};
 use crate::http::server::app::App;
 
 /// Default retention of an idempotency key, in seconds.
@@ -204,8 +205,7 @@ pub fn idempotency_problem(rejection: IdempotencyError) -> Problem {
         }
         IdempotencyError::Full => {
             metrics::counter!("ringkv_idempotency_limit_rejections_total").increment(1);
-            let detail = "the partition has reached its limit of idempotency keys: retry later";
-            Problem::new(ProblemCode::Overloaded, detail)
+overloaded(Overload::IdempotencyKeys)
         }
     }
 }

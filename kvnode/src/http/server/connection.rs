@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use kvcore::Overload;
 use axum::response::Response;
 use futures_util::future::{BoxFuture, Either, FutureExt, OptionFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -21,7 +22,6 @@ use hyper_util::server::conn::auto::Builder;
 use kvapi::multiplex::MULTIPLEX_PATH;
 use kvapi::stream::Stream;
 use kvapi::watch::WATCH_PATH;
-use kvapi::{Problem, ProblemCode};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -35,7 +35,7 @@ use super::{framing, slow_readers};
 use crate::frontend::accept::{handshake, signaled};
 use crate::frontend::limits::{HEAD_BYTES_MAX, LARGE_RESPONSE_BYTES, SHUTDOWN_GRACE};
 use crate::frontend::quotas::ConnectionQuotas;
-use crate::frontend::rejection::ApiError;
+use crate::frontend::rejection::{ApiError, overloaded};
 use crate::http::kv::multiplex::UpgradedStream;
 use crate::observability::metrics::Closed;
 
@@ -261,7 +261,7 @@ impl Connection {
 /// Responds with `overloaded` to any request on a connection over the limit.
 pub async fn reject(stream: TcpStream, server: &HttpServer) {
     let service = service_fn(|_: Request<Incoming>| {
-        let problem = Problem::new(ProblemCode::Overloaded, "too many connections are open");
+        let problem = overloaded(Overload::Connections);
         let response = closing_response(&server.app, problem.into());
         async move { Ok::<_, Infallible>(response) }
     });

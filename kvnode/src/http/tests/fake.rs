@@ -17,7 +17,7 @@ use kvcore::decisions::bootstrap::{BootstrapStart, BootstrapSummary};
 use kvcore::partition::{Command, PartitionState, Record, RecordMap, RestoredRecord, WriteOutcome};
 use kvcore::report::{NodeReport, RaftReport, RaftRole, ReplicaReport};
 use kvcore::transaction::driver::Allowance;
-use kvcore::{ClusterId, GroupId, Level, LogIndex, Version};
+use kvcore::{Overload, ClusterId, GroupId, Level, LogIndex, Version};
 use placement::{
     NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
 };
@@ -141,7 +141,7 @@ impl FakeNode {
         let partition = self.partition(key)?;
         Err(match key {
             b"!no-leader" => RequestError::NoLeader { partition },
-            b"!overloaded" => RequestError::Overloaded,
+            b"!overloaded" => RequestError::Overloaded(Overload::WriteQueue),
             b"!unknown" => RequestError::OutcomeUnknown,
             b"!disk-full" => RequestError::DiskFull,
             b"!storage" => RequestError::Storage { reason: "bad block".to_owned() },

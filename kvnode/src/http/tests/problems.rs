@@ -2,7 +2,7 @@
 
 use kvapi::problem::Outcome;
 use kvapi::{ConditionError, KeyPathError, ProblemCode};
-use kvcore::ClusterId;
+use kvcore::{Overload, ClusterId};
 use kvcore::decisions::bootstrap::InitError;
 use placement::{Epoch, NodeId, PartitionId};
 
@@ -45,7 +45,7 @@ fn data_requests_fail_with_the_outcome_that_the_router_states() {
         ),
         (RequestError::NoLeader { partition }, 503, "no-leader"),
         (RequestError::NoClusterLeader, 503, "no-leader"),
-        (RequestError::Overloaded, 503, "overloaded"),
+        (RequestError::Overloaded(Overload::WriteQueue), 503, "overloaded"),
         (RequestError::Throttled(kvcore::flow::Limit::Level0), 503, "overloaded"),
         (RequestError::OutcomeUnknown, 504, "outcome-unknown"),
         (RequestError::KeyLength { bytes: 0 }, 400, "empty-key"),

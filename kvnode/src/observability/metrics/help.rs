@@ -15,6 +15,10 @@ const COUNTERS: &[(&str, &str)] = &[
         "Peer messages dropped because the core thread was busy.",
     ),
     (
+        "ringkv_overload_rejections_total",
+        "Requests of this node's clients that were rejected as overloaded, by cause.",
+    ),
+    (
         "ringkv_writes_shed_total",
         "Writes rejected because they would have waited beyond their timeouts.",
     ),

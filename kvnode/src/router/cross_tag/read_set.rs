@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use kvcore::Overload;
 use bytes::Bytes;
 use kvcore::partition::{Action, Condition, Record, Write};
 use kvredis::transaction::KEYS_MAX;
@@ -65,7 +66,7 @@ impl ReadSet {
         self.memory.resize(0);
         let reserved = self.pool.reserve_large(bytes);
         self.memory =
-            timeout_at(deadline.into(), reserved).await.map_err(|_| RequestError::Overloaded)?;
+            timeout_at(deadline.into(), reserved).await.map_err(|_| RequestError::Overloaded(Overload::TransactionMemory))?;
         Ok(())
     }
 

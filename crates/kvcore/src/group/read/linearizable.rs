@@ -13,6 +13,7 @@ use crate::group::raft_group::RaftGroup;
 use crate::group::replication::leadership::{Leadership, promise_in};
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, Term};
+use crate::overload::Overload;
 use crate::rejection::Rejection;
 use crate::time::Time;
 
@@ -60,7 +61,7 @@ impl<R> Reads<R> {
             let leader = if raft.is_leader() { None } else { raft.leader_node() };
             turn.reply(reply, turn.not_leader(leader));
         } else if self.waiting.len() >= turn.settings.reads_per_group_max {
-            turn.reply(reply, Reply::Rejected(Rejection::Overloaded));
+            turn.reply(reply, Reply::Rejected(Rejection::Overloaded(Overload::PartitionQueue)));
         } else {
             self.waiting.push(reply);
         }

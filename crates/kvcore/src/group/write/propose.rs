@@ -18,6 +18,7 @@ use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId, Term};
 use crate::level::Level;
 use crate::message::FreeSpace;
+use crate::overload::Overload;
 use crate::partition::transaction::TransactionCommand;
 use crate::partition::{Command, Condition, EntryPayload, EntryTime, SpaceNeed, WriteOutcome};
 use crate::rejection::Rejection;
@@ -109,11 +110,12 @@ impl<R> Proposer<R> {
             Some(rejection)
         } else if let Some(rejection) = reject_if_disk_full(raft, &command, turn) {
             Some(rejection)
-        } else if (self.waiting.commands.len() >= turn.settings.proposals_per_group_max
-            && !command.is_cleanup())
-            || (self.proposals.is_stalled() && command.changes_keys())
+        } else if self.proposals.is_stalled() && command.changes_keys() {
+            Some(Reply::Rejected(Rejection::Overloaded(Overload::StalledPartition)))
+        } else if self.waiting.commands.len() >= turn.settings.proposals_per_group_max
+            && !command.is_cleanup()
         {
-            Some(Reply::Rejected(Rejection::Overloaded))
+            Some(Reply::Rejected(Rejection::Overloaded(Overload::PartitionQueue)))
         } else {
             match throttle::admit(raft, &command, turn) {
                 // Only the first waiting command sets the delay. Later commands are proposed with
@@ -125,7 +127,7 @@ impl<R> Proposer<R> {
                 Ok(_) => None,
                 // Nodes below level 7 cannot decode the `Throttled` variant.
                 Err(_) if turn.level < Level::FLOW_CONTROL => {
-                    Some(Reply::Rejected(Rejection::Overloaded))
+                    Some(Reply::Rejected(Rejection::Overloaded(Overload::FlowControl)))
                 }
                 Err(limit) => Some(Reply::Rejected(Rejection::Throttled(limit))),
             }
@@ -247,7 +249,8 @@ impl<R> Proposer<R> {
                 }
                 Err(_) => {
                     self.pending_truncation = None;
-                    let overloaded = Reply::Rejected(Rejection::Overloaded);
+                    let overloaded =
+                        Reply::Rejected(Rejection::Overloaded(Overload::PartitionQueue));
                     Waiter::reply_all(replies, &overloaded, turn);
                     // Queued commands may wait for a prepare in this entry, which never applies.
                     self.lock_queue.reject_all(&overloaded, turn);

@@ -15,6 +15,7 @@ use crate::group::LOCK_WAIT_MAX;
 use crate::ids::{LogIndex, Version};
 use crate::level::Level;
 use crate::lock_gate::LockGate;
+use crate::overload::Overload;
 use crate::partition::transaction::{
     CutId, Prepare, Priority, Ticket, TransactionCommand, TransactionId, TransactionOutcome,
 };
@@ -324,7 +325,7 @@ fn nothing_waits_for_a_released_prepare_whose_entry_was_dropped() {
     // The large write leaves no room for the entry of the resolve and the first prepare.
     cluster.send(put("large", &"x".repeat(10_000)));
     cluster.submit(resolve(1, None));
-    let overloaded = Some(Reply::Rejected(Rejection::Overloaded));
+    let overloaded = Some(Reply::Rejected(Rejection::Overloaded(Overload::PartitionQueue)));
     assert_eq!(prepares.map(|it| cluster.trio.reply(it)), [overloaded.clone(), overloaded]);
     cluster.submit(resolve(1, None));
     let write = cluster.submit(put("k", "v"));
@@ -357,7 +358,10 @@ fn only_the_steps_with_client_operations_need_admission() {
         let reply = cluster.wait_for(request);
         assert!(matches!(reply, Reply::Written(WriteOutcome::Transaction(_))), "{reply:?}");
     }
-    assert_eq!(cluster.trio.reply(rejected), Some(Reply::Rejected(Rejection::Overloaded)));
+    assert_eq!(
+        cluster.trio.reply(rejected),
+        Some(Reply::Rejected(Rejection::Overloaded(Overload::PartitionQueue)))
+    );
 }
 
 #[test]

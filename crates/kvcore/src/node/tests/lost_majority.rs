@@ -9,6 +9,7 @@ use super::{PARTITION, group, put, write};
 use crate::event::{Event, Reply};
 use crate::flow::Pressure;
 use crate::message::PeerMessage;
+use crate::overload::Overload;
 use crate::rejection::Rejection;
 
 fn stable_cluster() -> (Trio, usize, [usize; 2]) {
@@ -67,7 +68,10 @@ fn a_leader_whose_followers_reject_entries_times_out_its_writes_and_accepts_no_m
     let command = put("k", "v");
     let request = trio.send(leader, |reply| Event::write(PARTITION, command, reply));
     assert_eq!(trio.run_until("a response", |trio| trio.reply(request)), Reply::Unknown);
-    assert_eq!(write(&mut trio, leader, "next", "v"), Reply::Rejected(Rejection::Overloaded));
+    assert_eq!(
+        write(&mut trio, leader, "next", "v"),
+        Reply::Rejected(Rejection::Overloaded(Overload::StalledPartition))
+    );
     assert_eq!(term(&trio), before);
 
     followers.into_iter().for_each(|it| trio.inject(it, Event::StorePressure(Pressure::default())));

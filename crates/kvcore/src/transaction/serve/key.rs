@@ -5,6 +5,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use placement::PartitionId;
 
+use crate::overload::Overload;
 use super::locks::{lock_of, pass_or_wait};
 use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader};
 use crate::ids::LogIndex;
@@ -93,7 +94,7 @@ pub async fn read_stored<S: Store>(
             return Ok(stored);
         }
     }
-    Err(Rejection::Overloaded)
+    Err(Rejection::Overloaded(Overload::ReplicaChanged))
 }
 
 async fn look_up<S: Store>(store: &S, replica: Replica, key: &Bytes) -> Result<Stored, Rejection> {

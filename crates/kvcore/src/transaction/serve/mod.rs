@@ -23,6 +23,7 @@ pub use self::locks::{
     Holders, is_uncommitted, lock_deadline, reject_if_stuck, wait_for_holders, wait_for_key,
 };
 pub use self::snapshot::{Filter, Found, Query, QueryError, Rows, SharedLimit, read_snapshot};
+use crate::overload::Overload;
 use super::runtime::{Observation, Runtime};
 use crate::ids::Generation;
 use crate::partition::transaction::{Holder, Lock};
@@ -151,5 +152,5 @@ pub async fn as_leader<S: Store, T, F: Future<Output = Result<T, Rejection>>>(
             return Ok(found);
         }
     }
-    Err(Rejection::Overloaded)
+    Err(Rejection::Overloaded(Overload::ReplicaChanged))
 }

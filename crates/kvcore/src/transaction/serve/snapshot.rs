@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use placement::PartitionId;
 
+use crate::overload::Overload;
 use super::locks::pass_or_wait;
 use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader, lock_deadline};
 use crate::group::LOCK_WAIT_MAX;
@@ -200,7 +201,7 @@ pub async fn read_snapshot<S: Store>(
             return Ok(SnapshotResponse::Read(read));
         }
     }
-    Err(Rejection::Overloaded)
+    Err(Rejection::Overloaded(Overload::ReplicaChanged))
 }
 
 /// Returns whether the lease proves a partition to be in a known state, without reading the store.

@@ -2,23 +2,32 @@
 
 use std::time::Duration;
 
+use metrics::Counter;
+use kvcore::Overload;
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};
 use kvapi::headers::{KV_PARTITION, KV_SERVED_BY, KV_TIMEOUT_MS};
 use kvapi::multiplex::Frame;
-use kvapi::{KeyCall, KeyPath};
+use kvapi::{KeyCall, KeyPath, Problem, ProblemCode};
 use placement::{Epoch, PartitionId};
 
-use crate::frontend::rejection::request_rejection;
+use crate::frontend::rejection::overload_counter;
 use crate::http::server::app::App;
 use crate::http::server::extract::Deadline;
 use crate::http::server::problem::RETRY_AFTER_SECONDS;
 use crate::http::server::values::decimal;
 use crate::observability::metrics::Operation;
-use crate::rpc::error::RequestError;
 
 /// Encodes the rejections of one stream.
 pub(super) struct Shedder {
+    late: EncodedRejection,
+    full: EncodedRejection,
+}
+
+/// A response that is reused for all rejections with one cause.
+struct EncodedRejection {
+    cause: Overload,
+    counter: Counter,
     epoch: Epoch,
     response: Response<Bytes>,
     /// The problem without a partition.
@@ -27,32 +36,51 @@ pub(super) struct Shedder {
 
 impl Shedder {
     pub fn new(app: &App) -> Self {
-        let (epoch, problem) = (
-            app.service().epoch(),
-            request_rejection(RequestError::Overloaded, None).into_problem(),
-        );
-        let mut response = problem.with_epoch(epoch).to_response(RETRY_AFTER_SECONDS);
-        response.headers_mut().insert(KV_SERVED_BY, app.node_name_header().clone());
-        Self { epoch, problem: response.body().clone(), response }
+        Self {
+            late: EncodedRejection::new(app, Overload::WriteQueue),
+            full: EncodedRejection::new(app, Overload::StreamCalls),
+        }
     }
 
     /// Returns the rejection of a write that would be late, or of any request if the stream is full.
     pub fn reject(&mut self, app: &App, frame: &Frame, is_full: bool) -> Option<&Response<Bytes>> {
         let Some(KeyRequest { operation, is_write, key, timeout }) = parse(&frame.head) else {
-            return is_full.then(|| self.response(app, None));
+            return is_full.then(|| self.full.respond(app, None));
         };
-        let is_late =
-            is_write && app.service().sheds(&key, Deadline::timeout(timeout, app.limits()));
-        (is_late || is_full).then(|| {
-            app.metrics().http.note(operation, StatusCode::SERVICE_UNAVAILABLE, Duration::ZERO);
-            self.response(app, app.service().view().map(|view| view.ring.partition_of(&key)))
-        })
+
+        let timeout = Deadline::timeout(timeout, app.limits());
+        let rejection = if is_write && app.service().sheds(&key, timeout) {
+            &mut self.late
+        } else if is_full {
+            &mut self.full
+        } else {
+            return None;
+        };
+
+        app.metrics().http.note(operation, StatusCode::SERVICE_UNAVAILABLE, Duration::ZERO);
+        let partition = app.service().view().map(|view| view.ring.partition_of(&key));
+        Some(rejection.respond(app, partition))
+    }
+}
+
+impl EncodedRejection {
+    fn new(app: &App, cause: Overload) -> Self {
+        let epoch = app.service().epoch();
+        let problem = Problem::new(ProblemCode::Overloaded, cause.to_string()).with_epoch(epoch);
+
+        let mut response = problem.to_response(RETRY_AFTER_SECONDS);
+        response.headers_mut().insert(KV_SERVED_BY, app.node_name_header().clone());
+
+        let counter = overload_counter(cause);
+        Self { cause, counter, epoch, problem: response.body().clone(), response }
     }
 
-    fn response(&mut self, app: &App, partition: Option<PartitionId>) -> &Response<Bytes> {
+    fn respond(&mut self, app: &App, partition: Option<PartitionId>) -> &Response<Bytes> {
+        self.counter.increment(1);
         if self.epoch != app.service().epoch() {
-            *self = Self::new(app);
+            *self = Self::new(app, self.cause);
         }
+
         if let Some(number) = partition.map(|it| decimal(it.get().into())) {
             // Serializing the whole problem would cost more than the rest of the rejection.
             *self.response.body_mut() =
