@@ -23,7 +23,7 @@ use kvcore::message::PeerMessage;
 use kvcore::partition::Command;
 use kvcore::report::NodeStats;
 use kvcore::shard_message::ShardMessage;
-use kvcore::{Overload, Event, GroupId, Incarnation, Rejection, ReplicaId, Reply, ShardId, Shards};
+use kvcore::{Event, GroupId, Incarnation, Overload, Rejection, ReplicaId, Reply, ShardId, Shards};
 use metrics::{Counter, counter};
 use placement::{Epoch, NodeId, PartitionId};
 use tokio::sync::oneshot;
@@ -220,8 +220,11 @@ impl CoreHandle {
         self.offer(event, CLIENT_INPUTS_MAX, |shard, event| {
             self.rejected.increment(1);
             if let Some(reply) = into_reply(event) {
-                let rejection =
-                    if self.inbox(shard).is_stalled() { BLOCKED } else { Rejection::Overloaded(Overload::CoreQueue) };
+                let rejection = if self.inbox(shard).is_stalled() {
+                    BLOCKED
+                } else {
+                    Rejection::Overloaded(Overload::CoreQueue)
+                };
                 reply.respond(Reply::Rejected(rejection), None);
             }
         });

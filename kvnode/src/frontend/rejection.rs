@@ -2,11 +2,11 @@
 
 use std::ops::Deref;
 
-use metrics::{Counter, counter};
-use kvcore::Overload;
 use http::StatusCode;
 use kvapi::problem::{Outcome, Retry};
 use kvapi::{Problem, ProblemCode};
+use kvcore::Overload;
+use metrics::{Counter, counter};
 
 use super::reading::BodyError;
 use crate::rpc::error::RequestError;
@@ -117,7 +117,9 @@ pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
         }
         RequestError::Locked { partition, is_overdue: true }
         | RequestError::CutFailed { partition } => {
-            Problem { detail, ..overloaded(Overload::Locks) }.with_partition(partition).with_hint("kvctl status")
+            Problem { detail, ..overloaded(Overload::Locks) }
+                .with_partition(partition)
+                .with_hint("kvctl status")
         }
         RequestError::NoCut { partition, lacked_space: true } => problem(ProblemCode::NotFound)
             .with_partition(partition)

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use kvcore::ClusterId;
 use kvcore::cluster::Registration;
 use placement::NodeId;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::admission::Admissions;
@@ -21,6 +22,7 @@ pub struct LocalNode {
     credentials: Option<Credentials>,
     admissions: Admissions,
     memory: Memory,
+    message_runtime: Option<Handle>,
 }
 
 #[derive(Debug)]
@@ -45,11 +47,23 @@ impl LocalNode {
             credentials: None,
             admissions: Admissions::default(),
             memory: Memory::default(),
+            message_runtime: None,
         };
         if let Some(cluster) = cluster {
             local.set_cluster(cluster);
         }
         local
+    }
+
+    #[must_use]
+    pub fn with_message_runtime(self, runtime: Handle) -> Self {
+        Self { message_runtime: Some(runtime), ..self }
+    }
+
+    /// Returns the runtime for Raft messages and heartbeats, which defaults to the current runtime.
+    #[must_use]
+    pub fn message_runtime(&self) -> Handle {
+        self.message_runtime.clone().unwrap_or_else(Handle::current)
     }
 
     #[must_use]

@@ -66,7 +66,7 @@ use crate::snapshot;
 use crate::snapshot::{ChunkFault, SnapshotSource, TransferControl};
 use crate::status::changes::{Observer, ObserverHandle};
 use crate::status::node_report::{Reporter, ReporterParts};
-use crate::transport::{Listener, Peers};
+use crate::transport::{Listener, MessageThreads, Peers};
 use crate::view::ViewHandle;
 use crate::watch::Watches;
 use credentials::maintain_credentials;
@@ -117,6 +117,7 @@ pub struct Node {
     threads: Vec<JoinHandle<()>>,
     _watchdog: WatchdogHandle,
     _end: StopOnDrop,
+    _message_threads: MessageThreads,
 }
 
 /// Tasks that are aborted when the node is dropped.
@@ -177,7 +178,10 @@ impl Node {
         let announced =
             fence::announce_start(&admissions, boot.view.as_deref(), &registration, &alarms);
         start::log_if_slow("recording this start on disk", announced).await;
+        let message_threads =
+            MessageThreads::spawn(config.shards.all().count()).map_err(StartError::Thread)?;
         let local = LocalNode::new(registration, identity.cluster, view.clone())
+            .with_message_runtime(message_threads.handle())
             .with_credentials(config.credentials)
             .with_memory(memory.clone())
             .with_admissions(admissions.clone());
@@ -380,6 +384,7 @@ impl Node {
             views,
             seeds,
             _watchdog,
+            _message_threads: message_threads,
             _end: StopOnDrop(core.clone()),
             core,
             groups,

@@ -10,7 +10,7 @@ use kvcore::cluster::{ClusterCommand, ClusterOutcome, Registration};
 use kvcore::message::PeerMessage;
 use kvcore::transaction::driver::Cluster;
 use kvcore::transaction::serve;
-use kvcore::{Overload, GroupId, Level, Rejection, Revision};
+use kvcore::{GroupId, Level, Overload, Rejection, Revision};
 use placement::{Epoch, NodeId};
 use tokio::time::timeout;
 
@@ -337,7 +337,7 @@ fn rejection(error: RequestError) -> Rejection {
     match error {
         RequestError::NotInitialised => Rejection::NotInitialised,
         RequestError::Overloaded(cause) => Rejection::Overloaded(cause),
-RequestError::Throttled(_) => Rejection::Overloaded(Overload::FlowControl),
+        RequestError::Throttled(_) => Rejection::Overloaded(Overload::FlowControl),
         RequestError::OutcomeUnknown => Rejection::OutcomeUnknown,
         RequestError::NoLeader { .. }
         | RequestError::NoClusterLeader

@@ -1,8 +1,8 @@
 //! Converts `ApiError`s to Redis error replies. No other module does this.
 
-use kvcore::Overload;
 use kvapi::ProblemCode;
 use kvapi::problem::{Outcome, Retry};
+use kvcore::Overload;
 use kvredis::Reply;
 use kvredis::strings::{FORBIDDEN, TOO_LONG};
 

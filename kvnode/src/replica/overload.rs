@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::partition::{Command, Limits};
-use kvcore::{Overload, Generation, Rejection};
+use kvcore::{Generation, Overload, Rejection};
 use placement::PartitionId;
 
 use super::sizes::{check_command, is_valid_step};

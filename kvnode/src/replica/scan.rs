@@ -12,7 +12,7 @@ use futures_util::stream::{self, StreamExt};
 use kvapi::scan::PAGE_BYTES_MAX;
 use kvcore::read_gate::ReadTicket;
 use kvcore::transaction::serve;
-use kvcore::{Overload, Event, GroupId, Rejection};
+use kvcore::{Event, GroupId, Overload, Rejection};
 use placement::PartitionId;
 use storage::ReadPoint;
 use tokio::sync::{Semaphore, SemaphorePermit};

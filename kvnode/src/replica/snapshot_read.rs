@@ -15,7 +15,7 @@ use kvcore::transaction::serve::{
     self, Filter, Found, Query, QueryError, Replica, Rows, SharedLimit, Store,
 };
 use kvcore::write_delay::WriteDelay;
-use kvcore::{Overload, Generation, GroupId, Rejection};
+use kvcore::{Generation, GroupId, Overload, Rejection};
 use placement::PartitionId;
 use storage::{CacheLookup, ReadPoint, StorageError, decode_system_row};
 use tokio::time::timeout_at;
@@ -142,7 +142,8 @@ impl LocalStore {
         self.counters.disk.increment(1);
         let permit = self.disk_read_permit(bytes_max + self.value_bytes_max);
         let permit = timeout_at(clock::cutoff(snapshot.1.deadline).into(), permit).await;
-        let permit = permit.map_err(|_elapsed| QueryError::Rejected(Rejection::Overloaded(Overload::DiskReads)))?;
+        let permit = permit
+            .map_err(|_elapsed| QueryError::Rejected(Rejection::Overloaded(Overload::DiskReads)))?;
         let (store, snapshot) = (self.clone(), Arc::clone(snapshot));
         let work = move || {
             let (point, query) = &*snapshot;

@@ -19,7 +19,7 @@ use kvcore::partition::transaction::CutId;
 use kvcore::partition::{
     ChangeCursor, ClockOffset, Command, PartitionState, Record, RestoredRecord,
 };
-use kvcore::{Overload, Generation, GroupId, LogIndex, Version};
+use kvcore::{Generation, GroupId, LogIndex, Overload, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -91,7 +91,9 @@ impl Router {
         // Wait instead of failing. A reader releases its permit only after its last chunk, when its
         // client may already have sent the next request.
         let permit = timeout_at(deadline.into(), Arc::clone(semaphore).acquire_owned()).await;
-        let Ok(Ok(permit)) = permit else { return Err(RequestError::Overloaded(Overload::Backups)) };
+        let Ok(Ok(permit)) = permit else {
+            return Err(RequestError::Overloaded(Overload::Backups));
+        };
         let (database, group) = (self.store.database.clone(), GroupId::of_partition(partition));
         let (kept, lease) = kept.unzip();
         let lease = lease.unwrap_or_else(|| self.store.core.cuts().new_lease());

@@ -14,7 +14,7 @@ use kvapi::changes::{ChangesHead, ChangesStatus};
 use kvcore::log_summary::AppliedLog;
 use kvcore::partition::transaction::CutId;
 use kvcore::partition::{ChangeCursor, Continuity, PartitionState, Record};
-use kvcore::{Overload, Generation, GroupId, Version};
+use kvcore::{Generation, GroupId, Overload, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
 use tokio::sync::mpsc;
@@ -51,7 +51,9 @@ impl Router {
     ) -> Result<mpsc::Receiver<Bytes>, RequestError> {
         let permit =
             timeout_at(deadline.into(), Arc::clone(&self.change_readers).acquire_owned()).await;
-        let Ok(Ok(permit)) = permit else { return Err(RequestError::Overloaded(Overload::Backups)) };
+        let Ok(Ok(permit)) = permit else {
+            return Err(RequestError::Overloaded(Overload::Backups));
+        };
         let renewals = self.due_for_renewal(cursors.keys().copied().collect()).await?;
         let mut prepared = Vec::new();
         for partition in cursors.keys() {

@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvcore::Overload;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
+use kvcore::Overload;
 use kvcore::partition::transaction::Failure;
 use kvcore::partition::{Action, Condition, Record, Write, WriteResult};
 use kvcore::transaction::driver::{self, ReservationGuard};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvcore::Overload;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvapi::cuts::CutRequest;
+use kvcore::Overload;
 use kvcore::partition::transaction::CutId;
 use kvcore::transaction::cut::{HOLD_TIMEOUT, HOLD_TIMEOUT_PER_REPLICA};
 use kvcore::transaction::driver::{self, cleanup};

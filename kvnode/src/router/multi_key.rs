@@ -94,7 +94,11 @@ impl Router {
         };
         admitted.complete();
         let reply = |result| {
-            let WriteResult::Read(row) = result else { return Err(RequestError::Storage { reason: "a key of the snapshot has no result".into() }) };
+            let WriteResult::Read(row) = result else {
+                return Err(RequestError::Storage {
+                    reason: "a key of the snapshot has no result".into(),
+                });
+            };
             let record = row.map(Record::decode).transpose();
             let record = record.map_err(|it| RequestError::Storage { reason: it.to_string() })?;
             Ok(read.reply(record.as_ref()))

@@ -7,7 +7,7 @@ use kvcore::cluster::Health;
 use kvcore::partition::Command;
 pub(super) use kvcore::transaction::driver::ATTEMPT_TIMEOUT;
 use kvcore::transaction::driver::{BACKOFF_MAX, BACKOFF_MIN, LockWait};
-use kvcore::{Overload, GroupId, Rejection};
+use kvcore::{GroupId, Overload, Rejection};
 use placement::{NodeId, PartitionId};
 use retry::Backoff;
 use tokio::time::{sleep, sleep_until};
@@ -320,7 +320,9 @@ fn after_call_error<Q: Request>(request: &Q, error: CallError) -> Next {
         CallError::NotSent(NotSent::UnknownNode | NotSent::Unreachable | NotSent::Expired) => {
             Next::Retry(None)
         }
-        CallError::NotSent(NotSent::Overloaded) => Next::Fail(RequestError::Overloaded(Overload::PeerQueue)),
+        CallError::NotSent(NotSent::Overloaded) => {
+            Next::Fail(RequestError::Overloaded(Overload::PeerQueue))
+        }
         CallError::NotSent(NotSent::TooLong) => {
             let bytes = request.clone().to_peer().size();
             Next::Fail(RequestError::ValueTooLarge { bytes, bytes_max: bytes })

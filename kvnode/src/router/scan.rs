@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use kvapi::scan::ScanOrder;
 use kvcore::partition::Record;
 use kvcore::transaction::driver::LockWait;
-use kvcore::{Overload, GroupId, Rejection};
+use kvcore::{GroupId, Overload, Rejection};
 use placement::{NodeId, PartitionId, key_tag};
 use tokio::time::{sleep, timeout_at};
 
@@ -390,7 +390,7 @@ impl Router {
                 return Err(RequestError::Locked { partition, is_overdue });
             }
             Ok(Err(Rejection::Overloaded(cause))) => return Err(RequestError::Overloaded(cause)),
-Err(CallError::NotSent(NotSent::Overloaded)) => {
+            Err(CallError::NotSent(NotSent::Overloaded)) => {
                 return Err(RequestError::Overloaded(Overload::PeerQueue));
             }
             Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(node),

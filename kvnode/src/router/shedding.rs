@@ -7,8 +7,8 @@ use std::collections::HashSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use kvcore::Overload;
 use bytes::Bytes;
+use kvcore::Overload;
 use retry::{InFlight, LoadShedder};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -12,7 +12,7 @@ use kvapi::scan::ScanOrder;
 use kvcore::message::PeerMessage;
 use kvcore::partition::{Action, Command, Condition, IdempotencyKey, Write, WriteOutcome};
 use kvcore::transaction::Transaction;
-use kvcore::{Overload, Event, Faults, GroupId, Rejection, Reply, Version};
+use kvcore::{Event, Faults, GroupId, Overload, Rejection, Reply, Version};
 use placement::{Epoch, NodeId};
 use storage::{Database, StorageSettings};
 use tempfile::TempDir;
@@ -510,12 +510,16 @@ async fn an_overloaded_peer_fails_the_write_immediately() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idempotent_write_is_shed_only_with_its_whole_timeout() {
     for (rejections, is_applied) in [(1, true), (2, false)] {
-        let rejections = (0..rejections).map(|_| Reaction::Reject(Rejection::Overloaded(Overload::WriteQueue)));
+        let rejections =
+            (0..rejections).map(|_| Reaction::Reject(Rejection::Overloaded(Overload::WriteQueue)));
         let leader = Script::new(rejections.chain([Reaction::Apply]));
         let setup = setup([Script::default(), leader, Script::default()]).await;
         let written =
             setup.router.write(idempotent(&key_of(&setup.router, &[2])), within(LONG)).await;
-        assert_eq!(written.err(), (!is_applied).then_some(RequestError::Overloaded(Overload::WriteQueue)));
+        assert_eq!(
+            written.err(),
+            (!is_applied).then_some(RequestError::Overloaded(Overload::WriteQueue))
+        );
     }
 }
 

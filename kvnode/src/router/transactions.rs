@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvcore::cluster::Health;
-use kvcore::{Overload, GroupId, Rejection};
+use kvcore::{GroupId, Overload, Rejection};
 use kvredis::script::{Script, ScriptId};
 use kvredis::transaction::{Scope, Transaction, Verdict};
 use placement::PartitionId;
@@ -59,7 +59,10 @@ impl Router {
         let Some(anchor) = &transaction.anchor else {
             let (transaction, source) = (Arc::new(transaction), RemoteSource::empty());
             let ran = self.store.evaluate(transaction, Scope::OneTag, source, options.deadline);
-            return ran.await.map(|ran| ran.verdict).map_err(|_| RequestError::Overloaded(Overload::Scripts));
+            return ran
+                .await
+                .map(|ran| ran.verdict)
+                .map_err(|_| RequestError::Overloaded(Overload::Scripts));
         };
         check_key(anchor)?;
         let partition = self.partition_of(anchor)?;

@@ -241,6 +241,15 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { source, buffer: BytesMut::new(), has_grown: false }
     }
 
+    /// Replaces the source, and keeps the bytes that were read ahead.
+    pub fn map_source<S>(
+        self,
+        replace: impl FnOnce(R) -> std::io::Result<S>,
+    ) -> Result<FrameReader<S>, FrameError> {
+        let Self { source, buffer, has_grown } = self;
+        Ok(FrameReader { source: replace(source)?, buffer, has_grown })
+    }
+
     /// Reads the next frame. Returns `None` if the connection closed between frames. Cancel-safe.
     ///
     /// # Errors

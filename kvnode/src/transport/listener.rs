@@ -10,14 +10,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvapi::stream::Stream;
-use kvcore::{Overload, Rejection};
 use kvcore::message::PeerMessage;
+use kvcore::{Overload, Rejection};
 use metrics::{Counter, counter};
 use placement::{Epoch, NodeId, NodeName};
 use rustix::process::{Resource, getrlimit};
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::timeout;
@@ -25,7 +26,7 @@ use tokio::time::timeout;
 use super::admission::{AdmissionError, FramedConnection};
 use super::body::{BodyError, parse_messages, parse_requests};
 use super::frame::{Frame, FrameError, FrameKind, FrameReader, Sender};
-use super::halves::{ReadHalf, WriteHalf, split};
+use super::halves::{ReadHalf, WriteHalf, move_to_current_runtime, split};
 use super::hello::{
     Channel, HANDSHAKE_TIMEOUT, Hello, HelloRejection, HelloResponse, check_hello, check_name,
     handshake_frame_from, parse_handshake,
@@ -308,20 +309,34 @@ impl Connection {
         let remote = Remote { node: first.sender.node, name, peer_address, address };
         // The receiver lives as long as this task.
         let _ = self.handshakes.send((tokio::task::id(), remote.node));
-        let served = async {
-            match hello.channel {
-                // Keep the writer, because dropping it would close the connection.
-                Channel::Messages => self.receive_messages(&mut reader, &remote).await,
-                Channel::Requests => self.serve_requests(&mut reader, &mut writer, &remote).await,
-                Channel::Relay(_) => unreachable!("it was handed to a relay above"),
-            }
+
+        let runtime = match hello.channel {
+            Channel::Messages => self.local.message_runtime(),
+            Channel::Requests | Channel::Relay(_) => Handle::current(),
         };
-        let ended = tokio::select! {
-            biased;
-            () = permit.revoked() => Ok(()),
-            ended = served => ended,
+
+        let until_revoked = async move {
+            let served = async {
+                match hello.channel {
+                    Channel::Messages => self.receive_messages(reader, writer, &remote).await,
+                    Channel::Requests => {
+                        self.serve_requests(&mut reader, &mut writer, &remote).await
+                    }
+                    Channel::Relay(_) => unreachable!("it was handed to a relay above"),
+                }
+            };
+            let ended = tokio::select! {
+                biased;
+                () = permit.revoked() => Ok(()),
+                ended = served => ended,
+            };
+            ended.map_err(|closed| Closed::FromNode(remote.name, Box::new(closed)))
         };
-        ended.map_err(|closed| Closed::FromNode(remote.name, Box::new(closed)))
+
+        // Dropping the set aborts the task.
+        let mut task = JoinSet::new();
+        task.spawn_on(until_revoked, &runtime);
+        task.join_next().await.and_then(Result::ok).unwrap_or(Ok(()))
     }
 
     /// Authenticates the peer with TLS, if this node has credentials.
@@ -344,9 +359,12 @@ impl Connection {
 
     async fn receive_messages(
         &self,
-        reader: &mut FrameReader<ReadHalf>,
+        reader: FrameReader<ReadHalf>,
+        writer: WriteHalf,
         remote: &Remote,
     ) -> Result<(), Closed> {
+        let mut reader = reader.map_source(|half| move_to_current_runtime(half, writer))?;
+
         let frames = counter!("ringkv_peer_frames_received_total", "kind" => "messages");
         while let Some(frame) = reader.next().await? {
             self.check(&frame, FrameKind::Messages, remote)?;

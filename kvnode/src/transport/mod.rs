@@ -11,6 +11,7 @@
 //! - Queued messages and responses for all peers share one memory pool. When a peer has used its
 //!   share, appends to it are dropped and its requests are not read. A queued request counts as its
 //!   caller's memory, and is freed when the caller is dropped.
+//! - Connections for messages run on [threads of their own](MessageThreads).
 //! - If a request is reported as not sent, no byte of it was written to the socket.
 
 mod admission;
@@ -31,12 +32,14 @@ mod responses;
 mod scan;
 mod slots;
 mod socket;
+mod threads;
 
 pub use calls::{CallError, NotSent};
 pub use hello::{ConnectError, FORGOTTEN_DOMAIN, HelloRejection};
 pub use listener::{Listener, PeerService};
 pub use peers::{AddressCallError, Peers};
 pub use responses::Responder;
+pub use threads::MessageThreads;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -39,6 +39,7 @@ pub struct Peers {
 struct Shared {
     local: LocalNode,
     runtime: Handle,
+    message_runtime: Handle,
     peers: ArcSwap<HashMap<NodeId, Arc<Peer>>>,
     changing: Mutex<()>,
     reachability: Reachability,
@@ -80,10 +81,11 @@ pub enum AddressCallError {
 }
 
 impl Peers {
-    /// Must be called within the tokio runtime on which the connections run.
+    /// Must be called within the tokio runtime on which the connections for requests run.
     #[must_use]
     pub fn new(local: LocalNode) -> Self {
         let shared = Shared {
+            message_runtime: local.message_runtime(),
             local,
             runtime: Handle::current(),
             peers: ArcSwap::default(),
@@ -251,7 +253,7 @@ impl Peers {
             bulk_task.run(for_bulk).await;
         };
         let tasks = [
-            shared.runtime.spawn(outbox_task.run(for_messages)).abort_handle(),
+            shared.message_runtime.spawn(outbox_task.run(for_messages)).abort_handle(),
             shared.runtime.spawn(calls_task.run(for_requests)).abort_handle(),
             shared.runtime.spawn(run_bulk).abort_handle(),
         ];

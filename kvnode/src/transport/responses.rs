@@ -132,7 +132,7 @@ pub(super) async fn write_responses(
                     && let Some((id, mut response, _queued)) = responses.next()
                 {
                     count += 1;
-response.restrict_to(sender.level);
+                    response.restrict_to(sender.level);
                     append_response(body, id, &response);
                 }
                 count

@@ -9,7 +9,7 @@ use kvcore::transaction::StepError;
 use kvcore::transaction::driver::{ATTEMPT_TIMEOUT, BACKOFF_MAX, BACKOFF_MIN, LockWait};
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::transaction::runtime::{Runtime, timeout_at};
-use kvcore::{Overload, GroupId, LogIndex, Rejection};
+use kvcore::{GroupId, LogIndex, Overload, Rejection};
 use placement::PartitionId;
 
 use super::cluster::Error;
@@ -160,7 +160,9 @@ impl World {
                 self.serve_call(to, envelope, latency);
             }
             Some(CallFault::LoseRequest) => {}
-            Some(CallFault::Overload) => envelope.response?.send(self, Err(Rejection::Overloaded(Overload::WriteBudget))),
+            Some(CallFault::Overload) => {
+                envelope.response?.send(self, Err(Rejection::Overloaded(Overload::WriteBudget)))
+            }
             Some(CallFault::LoseResponse) => {
                 self.serve_call(to, Envelope { response: None, ..envelope }, latency);
             }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvcore::Overload;
 use arc_swap::ArcSwapOption;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
@@ -14,6 +13,7 @@ use http::{Extensions, Method, StatusCode};
 use kvapi::client::RING_PATH;
 use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_PARTITION, KV_RING_EPOCH, KV_TIME_MS};
 use kvapi::{KeyPath, KnownVersions, LocateAnswer, ProblemCode, RingDocument};
+use kvcore::Overload;
 use kvcore::Revision;
 use placement::Epoch;
 use serde::Deserialize;
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use crate::frontend::limits::POLL_WAIT_MAX;
-use crate::frontend::rejection::{overloaded, ApiError, not_initialised, reject};
+use crate::frontend::rejection::{ApiError, not_initialised, overloaded, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Json, NoParams, Params, duration, parameters};
 use crate::http::server::problem::{condition_rejection, key_rejection, method_not_allowed};

@@ -5,7 +5,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvcore::Overload;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
@@ -19,6 +18,7 @@ use kvapi::watch::{
     KV_TOKEN_UNCHECKED, KeyChange, WATCH_PATH,
 };
 use kvapi::{Problem, ProblemCode};
+use kvcore::Overload;
 use kvcore::partition::Change;
 use kvcore::{Level, Time};
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::scan::parse_key;
 use crate::frontend::auth::{Caller, Permission};
-use crate::frontend::rejection::{overloaded, ApiError, body_rejection, reject, request_rejection};
+use crate::frontend::rejection::{ApiError, body_rejection, overloaded, reject, request_rejection};
 use crate::http::server::app::App;
 use crate::http::server::body::read;
 use crate::http::server::extract::{Deadline, Params};

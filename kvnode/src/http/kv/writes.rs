@@ -3,15 +3,15 @@
 
 use std::str::FromStr;
 
-use kvcore::Overload;
 use http::header::{HeaderMap, HeaderName};
 use kvapi::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW, KV_TTL};
 use kvapi::problem::{Outcome, Problem, Retry};
 use kvapi::{ProblemCode, Ttl};
 use kvcore::Level;
+use kvcore::Overload;
 use kvcore::partition::{IdempotencyError, IdempotencyKey, Lifetime, WriteResult};
 
-use crate::frontend::rejection::{overloaded, ApiError, reject};
+use crate::frontend::rejection::{ApiError, overloaded, reject};
 use crate::http::server::app::App;
 
 /// Default retention of an idempotency key, in seconds.
@@ -205,7 +205,7 @@ pub fn idempotency_problem(rejection: IdempotencyError) -> Problem {
         }
         IdempotencyError::Full => {
             metrics::counter!("ringkv_idempotency_limit_rejections_total").increment(1);
-overloaded(Overload::IdempotencyKeys)
+            overloaded(Overload::IdempotencyKeys)
         }
     }
 }

@@ -9,7 +9,6 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use kvcore::Overload;
 use axum::response::Response;
 use futures_util::future::{BoxFuture, Either, FutureExt, OptionFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -22,6 +21,7 @@ use hyper_util::server::conn::auto::Builder;
 use kvapi::multiplex::MULTIPLEX_PATH;
 use kvapi::stream::Stream;
 use kvapi::watch::WATCH_PATH;
+use kvcore::Overload;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};

@@ -1,8 +1,7 @@
 //! Encodes and parses large JSON documents away from the network threads.
 //!
-//! Those threads also carry the peers' heartbeats, and they check their sockets only after dozens
-//! of tasks. A few clients with large documents would silence the node for longer than an election
-//! timeout.
+//! Those threads check their sockets only after dozens of tasks, so a few clients with large
+//! documents would delay all other requests by seconds.
 
 use std::future::pending;
 use std::panic::resume_unwind;

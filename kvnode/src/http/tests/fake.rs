@@ -17,7 +17,7 @@ use kvcore::decisions::bootstrap::{BootstrapStart, BootstrapSummary};
 use kvcore::partition::{Command, PartitionState, Record, RecordMap, RestoredRecord, WriteOutcome};
 use kvcore::report::{NodeReport, RaftReport, RaftRole, ReplicaReport};
 use kvcore::transaction::driver::Allowance;
-use kvcore::{Overload, ClusterId, GroupId, Level, LogIndex, Version};
+use kvcore::{ClusterId, GroupId, Level, LogIndex, Overload, Version};
 use placement::{
     NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
 };

@@ -2,8 +2,8 @@
 
 use kvapi::problem::Outcome;
 use kvapi::{ConditionError, KeyPathError, ProblemCode};
-use kvcore::{Overload, ClusterId};
 use kvcore::decisions::bootstrap::InitError;
+use kvcore::{ClusterId, Overload};
 use placement::{Epoch, NodeId, PartitionId};
 
 use super::TestServer;

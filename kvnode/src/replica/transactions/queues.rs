@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
-use kvcore::{Overload, Rejection};
 use kvcore::partition::Command;
+use kvcore::{Overload, Rejection};
 use kvredis::multi::tag_of;
 use kvredis::transaction::{Transaction, Verdict};
 use placement::PartitionId;
@@ -126,7 +126,9 @@ impl TransactionQueues {
             }
         };
         let half = deadline.saturating_duration_since(Instant::now()) / 2;
-        timeout(half, admitted).await.map_err(|_elapsed| Rejection::Overloaded(Overload::TransactionMemory))
+        timeout(half, admitted)
+            .await
+            .map_err(|_elapsed| Rejection::Overloaded(Overload::TransactionMemory))
     }
 
     fn share_of(&self, partition: PartitionId) -> Pool {

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use kvcore::Overload;
 use bytes::Bytes;
+use kvcore::Overload;
 use kvcore::partition::{Action, Condition, Record, Write};
 use kvredis::transaction::KEYS_MAX;
 use tokio::time::timeout_at;
@@ -65,8 +65,9 @@ impl ReadSet {
         self.clear();
         self.memory.resize(0);
         let reserved = self.pool.reserve_large(bytes);
-        self.memory =
-            timeout_at(deadline.into(), reserved).await.map_err(|_| RequestError::Overloaded(Overload::TransactionMemory))?;
+        self.memory = timeout_at(deadline.into(), reserved)
+            .await
+            .map_err(|_| RequestError::Overloaded(Overload::TransactionMemory))?;
         Ok(())
     }
 

@@ -5,10 +5,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use placement::PartitionId;
 
-use crate::overload::Overload;
 use super::locks::{lock_of, pass_or_wait};
 use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader};
 use crate::ids::LogIndex;
+use crate::overload::Overload;
 use crate::partition::RecordHead;
 use crate::partition::transaction::Lock;
 use crate::rejection::Rejection;

@@ -23,9 +23,9 @@ pub use self::locks::{
     Holders, is_uncommitted, lock_deadline, reject_if_stuck, wait_for_holders, wait_for_key,
 };
 pub use self::snapshot::{Filter, Found, Query, QueryError, Rows, SharedLimit, read_snapshot};
-use crate::overload::Overload;
 use super::runtime::{Observation, Runtime};
 use crate::ids::Generation;
+use crate::overload::Overload;
 use crate::partition::transaction::{Holder, Lock};
 use crate::read_gate::{ReadGate, ReadTicket};
 use crate::rejection::Rejection;

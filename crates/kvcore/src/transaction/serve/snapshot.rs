@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use placement::PartitionId;
 
-use crate::overload::Overload;
 use super::locks::pass_or_wait;
 use super::{ATTEMPTS_MAX, Holders, Replica, Store, as_leader, lock_deadline};
 use crate::group::LOCK_WAIT_MAX;
+use crate::overload::Overload;
 use crate::partition::transaction::{Lock, LockMask};
 use crate::partition::{Need, Record, RecordError, RecordHead};
 use crate::rejection::Rejection;

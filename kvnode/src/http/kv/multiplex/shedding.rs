@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use metrics::Counter;
-use kvcore::Overload;
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};
 use kvapi::headers::{KV_PARTITION, KV_SERVED_BY, KV_TIMEOUT_MS};
 use kvapi::multiplex::Frame;
 use kvapi::{KeyCall, KeyPath, Problem, ProblemCode};
+use kvcore::Overload;
+use metrics::Counter;
 use placement::{Epoch, PartitionId};
 
 use crate::frontend::rejection::overload_counter;
