@@ -183,6 +183,8 @@ impl Level {
 
     /// A node tells its peers why it has rejected a request as overloaded.
     pub const OVERLOAD_CAUSES: Self = Self(17);
+    /// An idempotency record has the hash of a long key instead of the key.
+    pub const HASHED_IDEMPOTENCY_ROWS: Self = Self(17);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::OVERLOAD_CAUSES;

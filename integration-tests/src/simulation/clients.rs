@@ -308,6 +308,7 @@ impl World {
             received_ms,
             window_ms: IDEMPOTENCY_WINDOW_MS,
             is_packed: false,
+            hashes_long_key: false,
         })
     }
 

@@ -235,6 +235,7 @@ fn idempotent(key: &Bytes) -> Command {
         received_ms: 0,
         window_ms: 1000,
         is_packed: false,
+        hashes_long_key: false,
     };
     let (key, condition) = (key.clone(), Condition::Always);
     Command::Write(Write {

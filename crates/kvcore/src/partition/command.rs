@@ -265,6 +265,15 @@ impl Command {
         }
     }
 
+    fn idempotency_keys(&self) -> impl Iterator<Item = &IdempotencyKey> {
+        let of_commit = match self {
+            Self::Transaction(TransactionCommand::Commit(commit)) => commit.idempotency.as_ref(),
+            _ => None,
+        };
+        let of_writes = self.writes().iter().flat_map(|write| &write.idempotency_key);
+        of_writes.chain(of_commit.map(|request| &request.key))
+    }
+
     /// Returns whether the command is safe to retry.
     #[must_use]
     pub fn is_idempotent(&self) -> bool {
@@ -412,6 +421,9 @@ impl Command {
         let has_two_spellings =
             |idempotency_key: &IdempotencyKey| idempotency_key.as_sent() != idempotency_key.text;
         match self {
+            _ if self.idempotency_keys().any(|key| key.hashes_long_key) => {
+                Level::HASHED_IDEMPOTENCY_ROWS
+            }
             Self::Transaction(step) => step.since(),
             _ if self.writes().iter().flat_map(|it| &it.idempotency_key).any(|it| it.is_packed) => {
                 Level::PACKED_RESULTS

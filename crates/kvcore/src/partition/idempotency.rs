@@ -13,7 +13,9 @@ use super::outcome::WriteOutcome;
 use super::packed::{self, KEPT_BYTES_MAX, PackedResults};
 use super::rows::Records;
 use super::state::PartitionState;
-use super::system::{Expiration, ExpiryTarget, IdempotencyRecord, idempotency_row};
+use super::system::{
+    Expiration, ExpiryTarget, IdempotencyRecord, idempotency_row, idempotency_rows,
+};
 use super::write::{Action, IdempotencyError, IdempotencyKey, StoredResult, Write, WriteResult};
 use crate::codec;
 
@@ -122,13 +124,29 @@ pub(super) fn row<R: Records>(
     let has_record = |row: &Bytes| {
         Ok(records.idempotency_record(row)?.is_some_and(|record| record.until_ms > state.clock_ms))
     };
-    let own = idempotency_row(key, idempotency_key);
-    match idempotency_key.other_spelling().map(|other| idempotency_row(key, &other)) {
-        // Prefer the key as it was sent, because below level 12 the two spellings may have recorded
-        // different writes.
-        Some(other) if has_record(&other)? && !has_record(&own)? => Ok(other),
-        Some(_) | None => Ok(own),
+
+    let (own, others) = possible_rows(key, idempotency_key);
+    for other in others {
+        if has_record(&other)? && !has_record(&own)? {
+            return Ok(other);
+        }
     }
+    Ok(own)
+}
+
+/// Returns the row key for a new record, and the others under which an earlier attempt may have
+/// stored its record. The idempotency key as it was sent comes first, because below level 12 the two
+/// spellings may have recorded different writes.
+pub(super) fn possible_rows(
+    key: &[u8],
+    idempotency_key: &IdempotencyKey,
+) -> (Bytes, impl Iterator<Item = Bytes> + use<>) {
+    let (own, other_form) = idempotency_rows(key, idempotency_key);
+
+    let respelled = idempotency_key.other_spelling().map(|other| idempotency_rows(key, &other));
+    let (respelled, respelled_other_form) = respelled.unzip();
+
+    (own, [other_form, respelled, respelled_other_form.flatten()].into_iter().flatten())
 }
 
 /// Returns the row key of an atomic batch's idempotency record, whether or not the record exists.

@@ -11,7 +11,7 @@ use super::execute::parse_number;
 use super::idempotency;
 use super::record::{Record, RecordHead};
 use super::state::PartitionState;
-use super::system::{Expiration, ExpiryTarget, idempotency_row};
+use super::system::{Expiration, ExpiryTarget};
 use super::transaction::{Decision, Intent, Lock, LockMask, TransactionCommand};
 use super::write::{Action, IdempotencyKey, Lifetime, Write};
 
@@ -193,10 +193,9 @@ impl Forecast {
     }
 
     fn idempotency_records(&mut self, key: &[u8], idempotency_key: &IdempotencyKey) {
-        self.system(idempotency_row(key, idempotency_key));
-        if let Some(other) = idempotency_key.other_spelling() {
-            self.system(idempotency_row(key, &other));
-        }
+        let (own, others) = idempotency::possible_rows(key, idempotency_key);
+        self.system(own);
+        others.for_each(|row| self.system(row));
     }
 
     fn write(&mut self, Write { key, action, condition, .. }: &Write) {

@@ -9,12 +9,15 @@
 //! * `1 | expiry, Unix ms (8) | idempotency row`: the expiry of an idempotency record.
 //! * `2 | idempotency key length (1) | idempotency key | position in the batch (4) | key`: an
 //!   idempotency record. An atomic batch uses the shared tag of its keys as the key.
+//! * `2 | 0 | idempotency key length (1) | idempotency key | position (4) | SHA-256 of the key`: the
+//!   same for a key that is longer than its hash. Since feature level 17.
 //! * `3 | version (8)`: an event. The value is the kind of change (1), followed by the key.
 //! * `4 | key`: a lock.
 //! * `5 | transaction ID (16)`: an intent.
 //! * `6 | transaction ID (16)`: a decision.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Serialize};
 
 use super::packed::{PackedResults, mark_reads_unknown};
@@ -28,6 +31,8 @@ pub(super) const LOCK: u8 = 4;
 pub(super) const INTENT: u8 = 5;
 pub(super) const DECISION: u8 = 6;
 const OF_RECORD: u8 = 0;
+/// Takes the place of the length, because no idempotency key is empty.
+const HASHED: u8 = 0;
 /// The approximate size of a single write's idempotency record on disk.
 const SINGLE_RECORD_BYTES: usize = 100;
 
@@ -135,16 +140,38 @@ impl Expiration {
     }
 }
 
-/// Returns the row key of a write's idempotency record.
+/// Returns the row key for a write's new idempotency record, and the other row key under which an
+/// attempt at another feature level would have stored it.
+pub(super) fn idempotency_rows(
+    key: &[u8],
+    idempotency_key: &IdempotencyKey,
+) -> (Bytes, Option<Bytes>) {
+    let plain = idempotency_row(key, idempotency_key);
+    if key.len() <= SHA256_OUTPUT_LEN {
+        return (plain, None);
+    }
+
+    // Clients choose the keys, and a collision would let one client get another's writes rejected.
+    let hash = digest(&SHA256, key);
+    let hashed = encode_idempotency_row(&[IDEMPOTENCY, HASHED], hash.as_ref(), idempotency_key);
+
+    if idempotency_key.hashes_long_key { (hashed, Some(plain)) } else { (plain, Some(hashed)) }
+}
+
+/// Returns the row key of a write's idempotency record, in the form that has the whole key.
 ///
 /// # Panics
 /// Panics if the idempotency key is longer than 255 bytes. Its length is checked when the request
 /// is parsed.
 #[must_use]
 pub fn idempotency_row(key: &[u8], idempotency_key: &IdempotencyKey) -> Bytes {
+    encode_idempotency_row(&[IDEMPOTENCY], key, idempotency_key)
+}
+
+fn encode_idempotency_row(prefix: &[u8], key: &[u8], idempotency_key: &IdempotencyKey) -> Bytes {
     let text = idempotency_key.as_sent().as_bytes();
-    let mut row = BytesMut::with_capacity(6 + text.len() + key.len());
-    row.put_u8(IDEMPOTENCY);
+    let mut row = BytesMut::with_capacity(prefix.len() + 5 + text.len() + key.len());
+    row.put_slice(prefix);
     row.put_u8(u8::try_from(text.len()).expect("limited when the request was parsed"));
     row.put_slice(text);
     row.put_u32(idempotency_key.position);

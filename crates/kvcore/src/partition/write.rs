@@ -113,6 +113,9 @@ pub struct IdempotencyKey {
     /// Whether a batch or transaction stores [packed results](super::packed), with what it has read.
     #[serde(with = "Since::<16>")]
     pub is_packed: bool,
+    /// Whether a new record for a long key is stored under that key's hash.
+    #[serde(with = "Since::<17>")]
+    pub hashes_long_key: bool,
 }
 
 /// The result of a [`Write`].

@@ -177,8 +177,14 @@ fn incremented(version: u64) -> WriteResult {
 
 fn keyed(writes: Vec<Write>) -> Transaction {
     let (text, position) = ("key".to_owned(), IdempotencyKey::WHOLE_BATCH);
-    let key =
-        IdempotencyKey { text, position, received_ms: START_MS, window_ms: 1000, is_packed: false };
+    let key = IdempotencyKey {
+        text,
+        position,
+        received_ms: START_MS,
+        window_ms: 1000,
+        is_packed: false,
+        hashes_long_key: false,
+    };
     Transaction { writes, idempotency_key: Some(key) }
 }
 

@@ -273,6 +273,7 @@ impl Task {
                     received_ms: self.clock_ms(),
                     window_ms: IDEMPOTENCY_WINDOW_MS,
                     is_packed: false,
+                    hashes_long_key: false,
                 };
                 let idempotency_key =
                     has_idempotency_key.then(|| idempotency_key.for_batch(self.level()));

@@ -57,12 +57,14 @@ pub fn parse_idempotency_key(
     let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix('"'));
     let name = unquoted.filter(|_| name.len() > IdempotencyKey::BYTES_MAX).unwrap_or(name);
     let (text, window_ms) = (name.to_owned(), window * 1000);
+    let level = app.service().view().map_or(Level::INITIAL, |view| view.state.level);
     let idempotency_key = IdempotencyKey {
         text,
         position: 0,
         received_ms: app.service().clock_ms(),
         window_ms,
         is_packed: false,
+        hashes_long_key: level >= Level::HASHED_IDEMPOTENCY_ROWS,
     };
     if !idempotency_key.is_valid() || idempotency_key.as_sent() != idempotency_key.text {
         let max = IdempotencyKey::BYTES_MAX;
@@ -70,10 +72,7 @@ pub fn parse_idempotency_key(
         return Err(reject(ProblemCode::MalformedRequest, detail));
     }
     require_extended_writes(app, "the header `Idempotency-Key`")?;
-    let is_upgraded = app
-        .service()
-        .view()
-        .is_some_and(|view| view.state.level >= Level::UNQUOTED_IDEMPOTENCY_KEYS);
+    let is_upgraded = level >= Level::UNQUOTED_IDEMPOTENCY_KEYS;
     Ok(Some(if is_upgraded { idempotency_key.in_any_spelling() } else { idempotency_key }))
 }
 

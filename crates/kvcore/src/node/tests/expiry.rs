@@ -45,8 +45,14 @@ fn expired_keys_are_hidden_from_readers_and_then_removed_from_every_replica() {
     let mut last = 0;
     for number in 0..crate::group::EXPIRY_BATCH_ROWS + 10 {
         let text = format!("w{number}");
-        let idempotency_key =
-            IdempotencyKey { text, position: 0, received_ms, window_ms: 19_000, is_packed: false };
+        let idempotency_key = IdempotencyKey {
+            text,
+            position: 0,
+            received_ms,
+            window_ms: 19_000,
+            is_packed: false,
+            hashes_long_key: false,
+        };
         let command = put(&number.to_string(), 20_000, Some(idempotency_key));
         last = trio.send(leader, |reply| Event::write(PARTITION, command, reply));
     }
@@ -71,6 +77,7 @@ fn a_new_leader_removes_expired_keys_and_keeps_idempotency_records() {
         received_ms,
         window_ms: 3000,
         is_packed: false,
+        hashes_long_key: false,
     };
     let expected = |is_replay| {
         let result = StoredResult::Single(WriteResult::Put(Version(1)));
@@ -180,6 +187,7 @@ fn after_most_clocks_were_ahead_writes_are_still_deduplicated() {
         received_ms,
         window_ms: 3000,
         is_packed: false,
+        hashes_long_key: false,
     };
     for is_replay in [false, true] {
         let result = StoredResult::Single(WriteResult::Put(Version(3)));

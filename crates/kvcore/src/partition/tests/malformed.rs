@@ -121,8 +121,14 @@ fn any_command_or_resolve() -> impl Strategy<Value = Command> {
 /// Returns a write whose idempotency key and content type have the given lengths.
 fn payload_with_lengths(name: usize, content_type: usize) -> EntryPayload {
     let text = "n".repeat(name);
-    let idempotency_key =
-        IdempotencyKey { text, position: 0, received_ms: 1, window_ms: 1000, is_packed: false };
+    let idempotency_key = IdempotencyKey {
+        text,
+        position: 0,
+        received_ms: 1,
+        window_ms: 1000,
+        is_packed: false,
+        hashes_long_key: false,
+    };
     let content_type = Some("t".repeat(content_type));
     let (value, lifetime) = (Bytes::new(), Lifetime::Unlimited);
     let action = Action::Put { value, content_type, lifetime };

@@ -90,6 +90,7 @@ fn idempotency_key(name: &str, received_ms: u64) -> Option<IdempotencyKey> {
         received_ms,
         window_ms: 1000,
         is_packed: false,
+        hashes_long_key: false,
     })
 }
 
@@ -282,6 +283,44 @@ fn a_series_does_what_its_writes_would_do_one_by_one() {
     assert_eq!(partition.apply(Command::Series(series)), each);
     assert_eq!(partition.value("n").as_deref(), Some("2"));
     assert!(partition.state == other.state && partition.rows == other.rows);
+}
+
+fn idempotent_increment(key: &str, hashes_long_key: bool) -> Write {
+    let idempotency_key = IdempotencyKey { hashes_long_key, ..idempotency_key("a", 0).unwrap() };
+    Write { idempotency_key: Some(idempotency_key.in_any_spelling()), ..write(key, increment(1)) }
+}
+
+#[test]
+fn an_idempotency_record_does_not_grow_with_its_key() {
+    let record_bytes = |key_bytes: usize| {
+        let mut partition = Partition::default();
+        partition.apply(Command::Write(idempotent_increment(&"k".repeat(key_bytes), true)));
+        partition.rows.system.iter().map(|(row, value)| row.len() + value.len()).sum::<usize>()
+    };
+
+    assert_eq!(record_bytes(4096), record_bytes(33));
+    assert!(record_bytes(32) <= record_bytes(33));
+}
+
+#[test]
+fn a_retry_finds_its_record_whether_or_not_either_attempt_hashes_the_key() {
+    let commands: [fn(Write) -> Command; 2] = [Command::Write, |write| Command::Batch(vec![write])];
+    let keys = ["1", "2"].map(|end| "k".repeat(100) + end);
+
+    for command in commands {
+        for attempts in [[false, true], [true, false], [true, true]] {
+            let mut partition = Partition::default();
+            for key in &keys {
+                for hashes_long_key in attempts {
+                    partition.apply(command(idempotent_increment(key, hashes_long_key)));
+                }
+                assert_eq!(partition.value(key).as_deref(), Some("1"), "{attempts:?}");
+            }
+
+            partition.at(IdempotencyKey::WINDOW_MS_MAX).sweep();
+            assert!(partition.rows.system.is_empty());
+        }
+    }
 }
 
 #[test]

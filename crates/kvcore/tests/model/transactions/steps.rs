@@ -70,6 +70,7 @@ impl TransactionModel {
             received_ms: START_MS,
             window_ms: 2 * LATE_MS,
             is_packed: true,
+            hashes_long_key: false,
         });
         for (number, writes) in self.scenario.transactions.iter().cloned().enumerate() {
             let transaction = Transaction { writes, idempotency_key: idempotency_key.clone() };

@@ -41,6 +41,7 @@ fn golden_command_bytes() {
         received_ms: 3,
         window_ms: 4,
         is_packed: false,
+        hashes_long_key: false,
     };
     let (scope, results) = ("s".into(), vec![(0, WriteResult::Checked)]);
     let commit = Commit {

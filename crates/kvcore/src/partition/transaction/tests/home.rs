@@ -26,6 +26,7 @@ fn keyed(fingerprint: u64, commit: Commit) -> Commit {
         received_ms: START_MS,
         window_ms: WINDOW_MS,
         is_packed: false,
+        hashes_long_key: false,
     };
     let (scope, results) = ("tag".into(), vec![(0, PARTICIPANT_RESULT)]);
     Commit { idempotency: Some(CommitIdempotency { key, scope, fingerprint, results }), ..commit }

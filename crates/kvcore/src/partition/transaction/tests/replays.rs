@@ -7,7 +7,14 @@ use crate::partition::{IdempotencyError, IdempotencyKey};
 
 fn key(text: &str) -> IdempotencyKey {
     let text = text.to_owned();
-    IdempotencyKey { text, position: 0, received_ms: START_MS, window_ms: 100, is_packed: false }
+    IdempotencyKey {
+        text,
+        position: 0,
+        received_ms: START_MS,
+        window_ms: 100,
+        is_packed: false,
+        hashes_long_key: false,
+    }
 }
 
 fn batch(level: Level, mut writes: Vec<Write>) -> Command {
