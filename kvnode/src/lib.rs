@@ -5,6 +5,7 @@
 //! modules hold only handles: bounded queues into the core, tables that the core threads publish,
 //! and the store.
 
+pub mod admission;
 pub mod config;
 pub mod control;
 pub mod core_handle;

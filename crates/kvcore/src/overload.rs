@@ -60,9 +60,17 @@ pub enum Overload {
     Watches,
     #[error("the partition has reached its limit of idempotency keys: retry later")]
     IdempotencyKeys,
+    #[error("the node is overloaded: timed out waiting behind similar requests")]
+    Admission,
 }
 
 impl Overload {
+    /// Returns whether a queue was full of work that is making progress, so that waiting helps.
+    #[must_use]
+    pub const fn is_back_pressure(self) -> bool {
+        !matches!(self, Self::StalledPartition)
+    }
+
     /// Returns the label for metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -93,6 +101,7 @@ impl Overload {
             Self::LongPolls => "long_polls",
             Self::Watches => "watches",
             Self::IdempotencyKeys => "idempotency_keys",
+            Self::Admission => "admission",
         }
     }
 }

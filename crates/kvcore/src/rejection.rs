@@ -84,3 +84,12 @@ pub enum Rejection {
         is_overdue: bool,
     },
 }
+
+impl Rejection {
+    /// Returns whether the node is busy with other work, so that waiting helps.
+    #[must_use]
+    pub fn is_back_pressure(&self) -> bool {
+        matches!(self, Self::Overloaded(cause) if cause.is_back_pressure())
+            || matches!(self, Self::Throttled(_))
+    }
+}

@@ -4,11 +4,13 @@
 //! [`LoadShedder`] decides when a request should not even start.
 
 mod shedding;
+mod window;
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 pub use shedding::{InFlight, LoadShedder};
+pub use window::{RequestId, Window};
 
 /// A sequence of delays that double up to a maximum.
 #[derive(Clone, Debug)]

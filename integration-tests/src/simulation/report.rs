@@ -259,8 +259,6 @@ counters! {
     reads_with_delays,
     /// Times that a transaction reserved more memory for values.
     read_admissions,
-    /// Large transactions that were admitted before they wrote.
-    write_admissions,
     /// Read-only transactions that took locks.
     reads_with_locks,
     /// Times that read-only mode had to wait for intents.

@@ -1,5 +1,6 @@
 //! Writers that saturate the cluster.
 
+mod bulk;
 mod client;
 mod large_writes;
 mod shedding;

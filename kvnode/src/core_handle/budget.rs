@@ -39,6 +39,16 @@ const TINY_BYTES_MAX: usize = 4 << 10;
 /// The maximum number of partitions in a cluster.
 const PARTITION_SLOTS: usize = 4096;
 
+/// Decides how much of the budget a command may fill.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// A large command, or one with many operations.
+    Bulk,
+    Single,
+    /// The commit of a transaction that holds locks. The commands that fill the budget may wait for them.
+    Commit,
+}
+
 /// Limits the total bytes of the commands in flight through the core. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Budget {
@@ -136,6 +146,19 @@ impl Budget {
         bytes: usize,
         timeout: Duration,
     ) -> Option<Reservation> {
+        let priority = if bytes > SMALL_BYTES_MAX { Priority::Bulk } else { Priority::Single };
+        self.reserve_as(priority, partition, bytes, timeout)
+    }
+
+    /// Like [`Budget::reserve`], for a command whose priority does not follow from its size.
+    #[must_use]
+    pub fn reserve_as(
+        &self,
+        priority: Priority,
+        partition: PartitionId,
+        bytes: usize,
+        timeout: Duration,
+    ) -> Option<Reservation> {
         let shared = &self.shared;
         shared.adjust(clock::now());
         let allowed = shared.allowed.load(Ordering::Relaxed);
@@ -143,12 +166,12 @@ impl Budget {
         let slot = partition.as_usize() % PARTITION_SLOTS;
         let usage = &shared.partitions[slot];
         let held = usage.used.load(Ordering::Relaxed);
-        if held >= partition_limit(allowed, bytes) {
+        if held >= partition_limit(allowed, priority) {
             usage.was_full.store(true, Ordering::Relaxed);
             return None;
         }
         let used = shared.used.fetch_add(counted, Ordering::Relaxed);
-        let fits = used.saturating_add(counted) <= capacity(allowed, bytes, timeout);
+        let fits = used.saturating_add(counted) <= capacity(allowed, priority, timeout);
         if fits || used == 0 || (held == 0 && bytes <= TINY_BYTES_MAX) {
             usage.used.fetch_add(counted, Ordering::Relaxed);
             let in_flight = shared.shedder.begin(Instant::now());
@@ -169,13 +192,21 @@ impl Budget {
 
 /// Returns the usage at which a partition's next command is rejected. The limit is higher for small
 /// commands, so that they fit beside a huge command.
-fn partition_limit(allowed: usize, bytes: usize) -> usize {
-    if bytes > SMALL_BYTES_MAX { allowed / 2 } else { allowed / 8 * 5 }
+fn partition_limit(allowed: usize, priority: Priority) -> usize {
+    match priority {
+        Priority::Bulk => allowed / 2,
+        Priority::Single => allowed / 8 * 5,
+        Priority::Commit => allowed / 4 * 3,
+    }
 }
 
-/// Returns how much of `allowed` a command may fill. Large commands and short timeouts get less.
-fn capacity(allowed: usize, bytes: usize, timeout: Duration) -> usize {
-    let capacity = if bytes > SMALL_BYTES_MAX { allowed / 4 * 3 } else { allowed };
+/// Returns how much of `allowed` a command may fill. Short timeouts get less.
+fn capacity(allowed: usize, priority: Priority, timeout: Duration) -> usize {
+    let capacity = match priority {
+        Priority::Bulk => allowed / 4 * 3,
+        Priority::Single => allowed,
+        Priority::Commit => allowed / 4 * 5,
+    };
     if timeout >= WAIT_MAX {
         return capacity;
     }
@@ -319,9 +350,10 @@ mod tests {
     #[test]
     fn the_last_quarter_is_reserved_for_small_commands_and_short_timeouts_get_less() {
         let long = Duration::from_secs(5);
-        assert_eq!(capacity(100 * MIB, MIB, long), 75 * MIB);
-        assert_eq!(capacity(100 * MIB, 100, long), 100 * MIB);
-        assert!(capacity(100 * MIB, 100, Duration::from_millis(50)) <= 10 * MIB);
+        assert_eq!(capacity(100 * MIB, Priority::Bulk, long), 75 * MIB);
+        assert_eq!(capacity(100 * MIB, Priority::Single, long), 100 * MIB);
+        assert_eq!(capacity(100 * MIB, Priority::Commit, long), 125 * MIB);
+        assert!(capacity(100 * MIB, Priority::Single, Duration::from_millis(50)) <= 10 * MIB);
     }
 
     #[test]

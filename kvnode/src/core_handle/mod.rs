@@ -32,7 +32,7 @@ use crate::identity::admission::CoreInbox;
 use crate::pacer::Pacer;
 use crate::runtime::memory::{Memory, Permit, Purpose};
 
-pub use budget::{Budget, Reservation};
+pub use budget::{Budget, Priority, Reservation};
 pub use cuts::KeptCuts;
 pub use health::SharedHealth;
 pub use inbox::Inbox;

@@ -2,6 +2,7 @@
 //! quotas.
 
 pub(crate) mod accept;
+mod admit;
 pub(crate) mod auth;
 pub mod limits;
 pub(crate) mod quotas;

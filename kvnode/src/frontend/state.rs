@@ -11,6 +11,7 @@ use tokio::sync::{Mutex, watch};
 use super::limits::ClientLimits;
 use super::quotas::{ClientQuotas, ConnectionQuotas, Divisors, Quotas};
 use super::rejection::ApiError;
+use crate::admission::Admission;
 use crate::observability::metrics::Metrics;
 use crate::runtime::memory::{Memory, Pool, Purpose, ReadAhead};
 use crate::service::KeyService;
@@ -24,6 +25,7 @@ pub struct Frontend {
     metrics: Arc<Metrics>,
     quotas: ClientQuotas,
     memory: Memory,
+    admission: Admission,
     stopping: watch::Receiver<bool>,
     credentials: Option<Credentials>,
     /// When an unknown token last caused a refresh of the view.
@@ -46,6 +48,7 @@ impl Frontend {
             limits,
             metrics,
             quotas,
+            admission: Admission::new(&memory),
             memory,
             stopping,
             credentials: None,
@@ -57,6 +60,15 @@ impl Frontend {
     #[must_use]
     pub fn with_memory(self, memory: Memory) -> Self {
         Self { memory, ..self }
+    }
+
+    #[must_use]
+    pub fn with_admission(self, admission: Admission) -> Self {
+        Self { admission, ..self }
+    }
+
+    pub fn admission(&self) -> &Admission {
+        &self.admission
     }
 
     /// Returns the pool for the large read buffers of HTTP connections.

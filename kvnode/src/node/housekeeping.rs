@@ -7,11 +7,13 @@ use kvcore::Event;
 use kvcore::flow::Pressure;
 use kvcore::flow::log_space::DiskHeadroom;
 use kvcore::message::FreeSpace;
+use kvcore::settings::ELECTION_TIMEOUT;
 use metrics::{counter, gauge};
 use storage::snapshot::Snapshots;
 use storage::{Database, DiskGuard, WriteMeter};
 use tokio::sync::watch;
 
+use crate::admission::{Admission, Timing};
 use crate::core_handle::space_lease::DiskSample;
 use crate::core_handle::{Activity, CoreHandle, KeptCuts};
 use crate::observability::alarms::AlarmCondition;
@@ -23,6 +25,7 @@ use crate::runtime::memory::{Memory, Purpose};
 use crate::snapshot::SnapshotSource;
 use crate::status::node_report::{Reporter, ReporterParts};
 use crate::status::stalls;
+use crate::view::ViewHandle;
 
 /// Interval for checking the store and the replicas.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
@@ -221,6 +224,22 @@ fn publish_memory(memory: &Memory) {
         let (pool, name) = (memory.pool(purpose), purpose.name());
         gauge!("ringkv_memory_used_bytes", "pool" => name).set(pool.used() as f64);
         gauge!("ringkv_memory_limit_bytes", "pool" => name).set(pool.limit() as f64);
+    }
+}
+
+/// Tells the admission how long a commit takes on this cluster's disks and links.
+pub(super) async fn tick_admission(admission: Admission, core: CoreHandle, view: ViewHandle) {
+    loop {
+        let stats = core.stats().await;
+        let round_trip = stats.slowest_link.map(|(_, round_trip)| round_trip).unwrap_or_default();
+
+        admission.tick(Timing {
+            commit: stats.typical_sync + round_trip,
+            election_timeout: view.scaled(ELECTION_TIMEOUT),
+        });
+        gauge!("ringkv_admission_waiting").set(admission.waiting() as f64);
+
+        next_second().await;
     }
 }
 

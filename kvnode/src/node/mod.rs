@@ -36,6 +36,7 @@ use storage::{Database, DiskGuard, StorageSettings};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
+use crate::admission::Admission;
 use crate::control::bootstrap;
 use crate::control::bootstrap::Acceptor;
 use crate::control::eviction::Evictor;
@@ -99,6 +100,7 @@ pub struct Node {
     router: Arc<Router>,
     watches: Watches,
     limiter: Limiter,
+    admission: Admission,
     traffic: Traffic,
     journal: JournalSync,
     views: ViewSource,
@@ -352,6 +354,12 @@ impl Node {
         tasks.spawn(Arc::clone(&router).forget_decisions());
         tasks.spawn(Arc::clone(&router).sweep_decisions());
         tasks.spawn(share_rate_limits(limiter.clone(), Arc::clone(&router)));
+        let admission = Admission::new(&memory);
+        tasks.spawn(housekeeping::tick_admission(
+            admission.clone(),
+            core.clone(),
+            local.view().clone(),
+        ));
         tasks.spawn(housekeeping::await_readiness(Arc::clone(&router)));
         tasks.spawn(run_housekeeping(Arc::clone(&router), reporter.clone(), snapshots));
         if let Some(timeout) = config.stall_timeout {
@@ -378,6 +386,7 @@ impl Node {
             peers,
             watches: Watches::new(Arc::clone(&router)),
             limiter,
+            admission,
             traffic,
             journal: journal_sync,
             router,
@@ -467,6 +476,11 @@ impl Node {
     #[must_use]
     pub fn limiter(&self) -> &Limiter {
         &self.limiter
+    }
+
+    #[must_use]
+    pub fn admission(&self) -> &Admission {
+        &self.admission
     }
 
     /// Returns the recent counts of client requests.

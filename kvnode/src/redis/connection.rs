@@ -1,5 +1,6 @@
 //! A client connection, which parses requests and executes them in order.
 
+mod admit;
 mod input;
 
 use std::pin::pin;
@@ -24,6 +25,7 @@ use super::session::Session;
 use super::socket::Socket;
 use super::transactions::Transactions;
 use super::unexecuted::{Cause, Unexecuted};
+use crate::admission::Ticket;
 use crate::frontend::accept::signaled;
 use crate::frontend::auth::Caller;
 use crate::frontend::quotas::{ConnectionQuotas, Divisors, Quotas};
@@ -74,6 +76,8 @@ pub struct Connection {
     pipelines_writes: bool,
     /// The number of replies since the connection was last idle.
     replies_since_idle: usize,
+    /// The number of replies since the connection last let other requests run.
+    replies_in_turn: usize,
     /// When the input last ended in the middle of a command that followed another command.
     split_at: Option<Instant>,
     input: BytesMut,
@@ -109,6 +113,7 @@ impl Connection {
             parser: Parser::new(limits),
             pipelines_writes: false,
             replies_since_idle: 0,
+            replies_in_turn: 0,
             split_at: None,
             input,
             read_capacity: READ_BYTES_MIN,
@@ -149,6 +154,7 @@ impl Connection {
 
     async fn serve(&mut self, closing: &watch::Receiver<bool>) -> End {
         loop {
+            self.pace_pipeline().await;
             if let Some(cause) = self.cause_to_end() {
                 return End::Early(cause);
             }
@@ -267,6 +273,16 @@ impl Connection {
             (call == Ok(Call::Session(call::Session::Quit)), operation_of(&call));
         let is_session = matches!(call, Ok(Call::Session(_) | Call::Control(_)));
         let follows_reply = self.socket.has_output();
+
+        let cost = call.as_ref().ok().and_then(|call| self.cost_of(call, &words));
+        let (call, ticket) = match (call, cost) {
+            (Ok(call), Some(cost)) => match Box::pin(self.admit(call, &words, cost)).await {
+                Ok((call, ticket)) => (Ok(call), Some(ticket)),
+                Err(error) => (Err(error), None),
+            },
+            (call, _) => (call, self.is_pipelined().then_some(Ticket::UNMETERED)),
+        };
+
         let (session, mut reserved) = (&mut self.session, None);
         let reply_memory = &mut reserved;
         let mut commands =
@@ -292,7 +308,8 @@ impl Connection {
             }
             (None, Ok(call)) => {
                 self.running = 1;
-                let reply = self.socket.during(pin!(commands.execute(call, words))).await;
+                let executed = pin!(commands.execute(call, words));
+                let reply = self.socket.during(pin!(Ticket::run_optional(ticket, executed))).await;
                 self.running = 0;
                 reply.unwrap_or_else(|error| error)
             }
@@ -328,7 +345,10 @@ impl Connection {
         self.running = commands.len();
         let mut run = Run::new(commands);
         while self.running > 0 {
-            self.socket.during(pin!(run.round(client, quotas))).await;
+            let ticket = self.admit_round(&run).await;
+            self.socket.during(pin!(ticket.run(run.round(client, quotas)))).await;
+            drop(ticket);
+
             self.push_ready(&mut run);
             let end = self.flush_if_full().await.err();
             if let Some(end) = end.or_else(|| self.cause_to_end().map(End::Early)) {
@@ -387,6 +407,7 @@ impl Connection {
         }
         self.server.count(&reply);
         self.replies_since_idle += 1;
+        self.replies_in_turn += 1;
         self.socket.push(&reply, self.session.protocol, memory);
     }
 

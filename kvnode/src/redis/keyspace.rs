@@ -1,5 +1,7 @@
 //! Commands on all keys of a database: `SCAN`, `KEYS`, `DBSIZE`, `INFO keyspace` and the flushes.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvapi::claim::is_marker;
@@ -9,9 +11,10 @@ use kvredis::operation::OperationKind;
 use kvredis::reply::REPLY_BYTES_MAX;
 use kvredis::{Database, Operation, Reply, Scan, glob, hash};
 
-use super::errors::{in_pipeline, request_error_reply};
+use super::errors::{api_error_reply, in_pipeline, request_error_reply};
 use super::keys::{CONCURRENT_PARTS_MAX, Keys};
 use super::serve::RedisServer;
+use crate::admission::Cost;
 use crate::frontend::auth::{Caller, Permission};
 use crate::rpc::scan::KeyRange;
 
@@ -169,6 +172,10 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
     };
     let (deadline, now_ms) =
         (Keys::new(frontend, caller).options.deadline, frontend.service().clock_ms());
+
+    let admitted = frontend.admit(Cost::of_listing(PAGE_KEYS_MAX, 1), Instant::now(), deadline);
+    let ticket = admitted.await.map_err(api_error_reply)?;
+
     let mut counts = KeyCounts::default();
     for prefix in prefixes {
         let (keys_max, bytes_max) = (PAGE_KEYS_MAX, PAGE_BYTES_MAX);
@@ -178,7 +185,8 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
             let order = ScanOrder::Partition;
             let listed =
                 frontend.service().list(range.clone(), order, Default::default(), deadline);
-            let page = listed.await.map_err(|error| request_error_reply(frontend, error))?;
+            let page =
+                ticket.run(listed).await.map_err(|error| request_error_reply(frontend, error))?;
             for (key, record) in &page.records {
                 let database = if has_databases { Database::of(key) } else { Database::ZERO };
                 counts.add(database, record.expires_at_ms.map(|at| at.saturating_sub(now_ms)));

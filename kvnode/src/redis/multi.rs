@@ -18,6 +18,7 @@ use kvredis::{Call, Database, Reply};
 use super::commands::Commands;
 use super::errors::{api_error_reply, in_pipeline};
 use super::session::require_enabled;
+use crate::admission::{Cost, Kind};
 use crate::frontend::auth::Permission;
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::body_rejection;
@@ -46,6 +47,8 @@ pub struct Multi {
 #[derive(Debug)]
 struct Queue {
     commands: Vec<Queued>,
+    /// The number of keys that the commands name.
+    operations: usize,
     /// The database of the next queued command, which a queued `SELECT` changes.
     database: Database,
     /// Whether a command could not be queued.
@@ -56,6 +59,12 @@ impl Multi {
     /// Whether commands are queued instead of executed.
     pub fn is_open(&self) -> bool {
         self.queue.is_some()
+    }
+
+    /// Returns the cost of `EXEC`, unless it has nothing to execute.
+    pub fn cost(&self) -> Option<Cost> {
+        let queue = self.queue.as_ref().filter(|queue| !queue.has_failed)?;
+        Some(Cost::new(Kind::Transaction, queue.operations + self.watched.len(), self.bytes))
     }
 
     /// Returns the transaction's memory if it is large enough for [`Multi::abort_if_contended`] to
@@ -77,7 +86,10 @@ impl Multi {
     /// Makes `EXEC` fail, if a transaction is open.
     pub fn fail(&mut self) {
         if let Some(queue) = &mut self.queue {
-            (queue.has_failed, queue.commands) = (true, Vec::new());
+            queue.has_failed = true;
+            queue.commands = Vec::new();
+            self.watched.clear();
+            self.memory = None;
         }
     }
 }
@@ -129,6 +141,7 @@ impl Commands<'_> {
         }
         self.reserve(queued.step.words.iter().map(|word| 128 + word.len()).sum())?;
         if let Some(queue) = self.session.multi.queue.as_mut().filter(|queue| !queue.has_failed) {
+            queue.operations += queued.call.as_ref().map_or(0, |call| call.key_uses().len());
             queue.commands.push(queued);
             queue.database = database;
         }
@@ -143,11 +156,17 @@ impl Commands<'_> {
                 "the transaction is larger than {BATCH_BYTES_MAX} bytes"
             )));
         }
+        if multi.queue.as_ref().is_some_and(|queue| queue.has_failed) {
+            return Ok(());
+        }
+
         if multi.bytes > HELD_BYTES_MAX && multi.large_since.is_none() {
             multi.large_since = Some(Instant::now());
         }
         let share = multi.memory.get_or_insert_with(|| self.quotas.bodies.empty_permit());
-        match share.overdraw_to(multi.bytes) {
+        let may_grow =
+            multi.large_since.is_none() || !self.server.frontend.is_request_buffer_scarce();
+        match may_grow && share.overdraw_to(multi.bytes) {
             true => Ok(()),
             false => Err(api_error_reply(body_rejection(BodyError::Overloaded))),
         }
@@ -164,7 +183,12 @@ impl Commands<'_> {
             (Control::Exec, false) => return Err(Reply::error("EXEC without MULTI")),
             (Control::Discard, false) => return Err(Reply::error("DISCARD without MULTI")),
             (Control::Multi, false) => {
-                multi.queue = Some(Queue { commands: Vec::new(), database, has_failed: false });
+                multi.queue = Some(Queue {
+                    commands: Vec::new(),
+                    operations: 0,
+                    database,
+                    has_failed: false,
+                });
             }
             (Control::Discard, true) | (Control::Unwatch, _) => *multi = Multi::default(),
             (Control::Watch(keys), false) => {

@@ -93,6 +93,11 @@ impl Run {
         Self { tags: tags.into_values().collect(), replies: BTreeMap::new(), next: 0 }
     }
 
+    /// Returns how many commands the next round can have in flight.
+    pub fn concurrency(&self) -> usize {
+        self.tags.len()
+    }
+
     /// Executes one round, which includes the command whose reply is due next.
     pub async fn round(&mut self, client: Transactions<'_>, quotas: &Quotas) {
         let held = self.replies.values().filter_map(|(_, memory)| memory.as_ref());

@@ -7,16 +7,20 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvcore::partition::transaction::TransactionCommand;
 use kvcore::partition::{Command, Limits};
 use kvcore::{Generation, Overload, Rejection};
 use placement::PartitionId;
 
 use super::sizes::{check_command, is_valid_step};
 use super::store::LocalStore;
-use crate::core_handle::Reservation;
+use crate::admission::Cost;
+use crate::core_handle::{Priority, Reservation};
 
 /// A follower rejects a command of at least this size before reserving any budget.
 const LARGE_COMMAND_BYTES: usize = 64 << 10;
+/// The memory of an operation and its outcome in the core, without its key and its value.
+const OPERATION_BYTES: usize = 256;
 
 /// The size of the existing values that a command rewrites.
 enum Rewritten {
@@ -118,7 +122,9 @@ impl LocalStore {
         }
         let groups = self.groups.load();
         let group = groups.of_partition(partition);
-        let bytes = command.stored_bytes() + rewritten;
+        let operations = command.keys().count();
+        let bytes =
+            command.stored_bytes() + rewritten + operations.saturating_sub(1) * OPERATION_BYTES;
         // Clients keep retrying a partition that has no leader. Large retries must not use up the
         // budget.
         if let Some(group) = group.filter(|it| it.replica.is_some() && !it.is_leader)
@@ -130,11 +136,19 @@ impl LocalStore {
         led.map_or(Ok(()), |replica| self.reject_if_stuck(partition, &replica.gate, command))?;
         let now = Instant::now();
         let timeout = deadline.saturating_duration_since(now);
-        // A transaction is shed as a whole, by its coordinator.
+        // A transaction has been admitted as a whole, by its coordinator.
         if !matches!(command, Command::Transaction(_)) && self.sheds(partition, timeout, now) {
             return Err(Rejection::Overloaded(Overload::WriteQueue));
         }
-        let reserved = self.core.budget().reserve(partition, bytes, timeout);
+
+        let budget = self.core.budget();
+        let reserved = if holds_locks(command) {
+            budget.reserve_as(Priority::Commit, partition, bytes, timeout)
+        } else if operations > Cost::SMALL_MAX {
+            budget.reserve_as(Priority::Bulk, partition, bytes, timeout)
+        } else {
+            budget.reserve(partition, bytes, timeout)
+        };
         let reserved = reserved.ok_or(Rejection::Overloaded(Overload::WriteBudget))?;
         if let Some(replica) = led {
             replica.note_write();
@@ -182,4 +196,9 @@ impl LocalStore {
         let read = tokio::task::spawn_blocking(move || keys.iter().map(bytes_of).sum());
         read.await.unwrap_or(0)
     }
+}
+
+/// Returns whether a command commits a transaction that has locked keys in other partitions.
+fn holds_locks(command: &Command) -> bool {
+    matches!(command, Command::Transaction(TransactionCommand::Commit(commit)) if commit.needs_decision())
 }

@@ -10,7 +10,7 @@ use kvcore::transaction::{Outcome, Transaction};
 use metrics::{Counter, counter};
 use tokio::runtime::Handle;
 
-use super::shedding::TransactionShedder;
+use super::conflicts::Conflicts;
 use super::{Router, Served};
 use crate::replica::sizes::check_write;
 use crate::rpc::error::RequestError;
@@ -18,8 +18,6 @@ use crate::runtime::memory::Pool;
 
 /// About as many keys as a thread reads during a round trip between zones.
 const CONTENDED_KEYS_PER_WORKER: usize = 1000;
-/// A node leads about as many writes as it coordinates, so this suits its smallest write budget.
-const WRITE_BYTES_MAX: usize = 4 << 20;
 
 /// What the transactions of a node share.
 #[derive(Debug)]
@@ -27,9 +25,7 @@ pub(super) struct Coordination {
     pub state: Mutex<DriverState>,
     /// Counts the keys of the readers that repeat their passes.
     pub contended_keys: Pool,
-    /// Counts the bytes of the large transactions that write.
-    pub write_bytes: Pool,
-    pub shedder: TransactionShedder,
+    pub conflicts: Conflicts,
     committed: Counter,
 }
 
@@ -39,14 +35,13 @@ impl Default for Coordination {
         Self {
             state: Mutex::default(),
             contended_keys: Pool::new(workers * CONTENDED_KEYS_PER_WORKER),
-            write_bytes: Pool::new(WRITE_BYTES_MAX),
-            shedder: TransactionShedder::default(),
+            conflicts: Conflicts::default(),
             committed: transactions_total("committed"),
         }
     }
 }
 
-pub(super) fn transactions_total(outcome: &'static str) -> Counter {
+pub(crate) fn transactions_total(outcome: &'static str) -> Counter {
     counter!("ringkv_transactions_total", "outcome" => outcome)
 }
 
@@ -62,14 +57,10 @@ impl Router {
         allowance: &Allowance,
     ) -> Result<Served<WriteOutcome>, RequestError> {
         let began = Instant::now();
-        let admitted = self
-            .coordination
-            .shedder
-            .admit(transaction.writes.iter().map(|it| &it.key), allowance.deadline)?;
+        let keys = transaction.writes.iter().map(|write| &write.key);
+        let _in_use = self.coordination.conflicts.begin(keys);
+
         let served = self.execute_checked(transaction, allowance).await;
-        if served.is_ok() {
-            admitted.complete();
-        }
         let served = served.map_err(|error| self.blame_deadline(error, began, allowance.deadline));
         let outcome = match served.as_ref().map(|served| &served.value) {
             Ok(WriteOutcome::Completed { is_replay: true, .. }) => "replayed",

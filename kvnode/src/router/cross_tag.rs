@@ -89,7 +89,7 @@ impl Router {
         deadline: Instant,
     ) -> Result<Verdict, RequestError> {
         let to_read = transaction.keys_to_read(self.clock_ms());
-        let admitted = self.coordination.shedder.admit(&to_read, deadline)?;
+        let _in_use = self.coordination.conflicts.begin(to_read.iter());
         let mut run = Run {
             router: self,
             to_read,
@@ -103,10 +103,7 @@ impl Router {
         let (cutoff, mut backoff, mut wants_locks) = (clock::cutoff(deadline), BACKOFF, false);
         while Instant::now() < cutoff {
             let setback = match run.attempt(wants_locks).await {
-                Ok(verdict) => {
-                    admitted.complete();
-                    return Ok(verdict);
-                }
+                Ok(verdict) => return Ok(verdict),
                 Err(setback) => setback,
             };
             run.reservation = None;

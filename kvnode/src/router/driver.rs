@@ -13,10 +13,10 @@ use kvcore::{Faults, GroupId, Level};
 use placement::{NodeId, PartitionId};
 use tokio::runtime::Handle;
 
-use super::outages::REQUEST_BYTES;
 use super::request::{Request, Write};
 use super::snapshots::IsUncommitted;
 use super::{RequestOptions, Router};
+use crate::admission::Ticket;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::PeerRequest;
 use crate::runtime::memory::Permit;
@@ -107,7 +107,7 @@ impl Cluster for Router {
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         // A guard that is dropped while the node stops has no runtime.
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(task);
+            runtime.spawn(Ticket::run_optional(Ticket::current(), task));
         }
     }
 
@@ -116,7 +116,7 @@ impl Cluster for Router {
     }
 
     fn admit_waiting(&self, bytes: usize) -> Option<Permit> {
-        self.outages.waiting.try_reserve(REQUEST_BYTES + bytes)
+        self.outages.try_wait(bytes)
     }
 
     fn spare_memory(&self, bytes: usize) -> Option<Permit> {
@@ -137,10 +137,6 @@ impl Cluster for Router {
         let pool = &self.coordination.contended_keys;
         // The widest reader leaves room for others.
         pool.reserve_in_order((OVERHEAD + keys).min(pool.limit() / 2)).await
-    }
-
-    async fn admit_writes(&self, bytes: usize) -> Permit {
-        self.coordination.write_bytes.reserve_in_order(bytes).await
     }
 
     async fn wait_for_leader(

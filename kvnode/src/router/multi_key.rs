@@ -77,7 +77,7 @@ impl Router {
         read: &KeysRead,
         allowance: &Allowance,
     ) -> Result<Option<Vec<Reply>>, RequestError> {
-        let admitted = self.coordination.shedder.admit(&read.keys, allowance.deadline)?;
+        let _in_use = self.coordination.conflicts.begin(read.keys.iter());
         let (action, condition) = (Action::Read, Condition::Always);
         let get = |key: &Bytes| Write {
             key: key.clone(),
@@ -92,7 +92,6 @@ impl Router {
             Outcome::ReadLimit => return Ok(None),
             _ => return Err(RequestError::TimedOut),
         };
-        admitted.complete();
         let reply = |result| {
             let WriteResult::Read(row) = result else {
                 return Err(RequestError::Storage {

@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout_at};
 use super::Router;
 use super::coalesce::Coalesced;
 use super::route::{ATTEMPT_TIMEOUT, no_leader};
+use crate::admission;
 use crate::rpc::error::RequestError;
 use crate::rpc::events::LEADER_SEARCHES_MAX;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
@@ -68,6 +69,12 @@ impl Outages {
             waiting: Pool::new(memory.pool(Purpose::Writes).limit() / 4),
             probes: Coalesced::default(),
         }
+    }
+
+    /// Returns the permit for the current request, with a payload of `bytes`, to keep waiting.
+    pub fn try_wait(&self, bytes: usize) -> Option<Permit> {
+        admission::note_waiting();
+        self.waiting.try_reserve(REQUEST_BYTES + bytes).filter(|_| admission::may_wait_in_outage())
     }
 }
 
@@ -136,7 +143,7 @@ impl Router {
         bytes: usize,
         deadline: Instant,
     ) -> Result<Option<Permit>, RequestError> {
-        let permit = self.outages.waiting.try_reserve(REQUEST_BYTES + bytes);
+        let permit = self.outages.try_wait(bytes);
         if permit.is_none() {
             self.require_leader(partition, deadline).await?;
         }
@@ -224,7 +231,7 @@ impl Router {
             while self.leads(node, partition, ATTEMPT_TIMEOUT).await {
                 sleep(self.node.view().scaled(ATTEMPT_TIMEOUT)).await;
             }
-            if let Some(_permit) = self.outages.waiting.try_reserve(REQUEST_BYTES + bytes) {
+            if let Some(_permit) = self.outages.try_wait(bytes) {
                 pending::<()>().await;
             }
         };

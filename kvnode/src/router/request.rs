@@ -10,6 +10,7 @@ use kvcore::{GroupId, Rejection};
 use placement::{NodeId, PartitionId};
 
 use super::Consistency;
+use crate::admission;
 use crate::rate_limits::RatesByPrefix;
 use crate::replica::reads::ReadResponse;
 use crate::replica::store::{LocalStore, WriteResponse};
@@ -30,6 +31,11 @@ pub(super) trait Request: Clone + Send + Sync {
     /// Whether the router retries the request while it meets a lock.
     fn waits_for_locks(&self) -> bool {
         true
+    }
+
+    /// Whether the router retries the request while its leader is overloaded.
+    fn waits_for_capacity(&self) -> bool {
+        admission::is_admitted()
     }
 
     /// Whether only the leader can execute the request.
@@ -73,6 +79,10 @@ impl Request for Write {
     /// A transaction's coordinator decides whether to wait.
     fn waits_for_locks(&self) -> bool {
         !matches!(self.command, Command::Transaction(_))
+    }
+
+    fn waits_for_capacity(&self) -> bool {
+        admission::is_admitted() && !matches!(self.command, Command::Transaction(_))
     }
 
     fn bytes(&self) -> usize {

@@ -15,8 +15,10 @@ use tokio::time::{sleep, sleep_until};
 use super::outages::LARGE_REQUEST_BYTES;
 use super::request::Request;
 use super::{RequestOptions, Router};
+use crate::admission;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::PeerRequest;
+use crate::runtime::clock::halfway_to;
 use crate::transport::{CallError, NotSent};
 use crate::view::View;
 
@@ -70,6 +72,7 @@ impl Router {
         let mut attempt_timeout = self.node.view().scaled(ATTEMPT_TIMEOUT);
         let mut has_timed_out_before = false;
         let mut leader_change_deadline = None;
+        let mut capacity_deadline = None;
         let initial_leader = self.known_leader(group);
         let outage_partition = group.partition().filter(|_| !direct && request.needs_leader());
         // The permit to keep waiting for an unavailable partition.
@@ -94,6 +97,7 @@ impl Router {
                 if Instant::now() + backoff.ceiling() >= deadline {
                     return Err(storage_error.unwrap_or_else(|| no_leader(group)));
                 }
+                admission::note_waiting();
                 sleep(backoff.next_delay()).await;
                 tried.clear();
                 hint = None;
@@ -153,7 +157,19 @@ impl Router {
                     self.note_successes(outage_partition.as_slice());
                     let lock = (partition_of(group), is_overdue);
                     let at = lock_wait.next_attempt(self, lock, request.bytes(), deadline)?;
+                    admission::note_waiting();
                     Box::pin(sleep_until(at.into())).await;
+                    tried.clear();
+                    hint = Some(to);
+                    continue;
+                }
+                Ok(Err(rejection))
+                    if rejection.is_back_pressure()
+                        && request.waits_for_capacity()
+                        && Instant::now()
+                            < *capacity_deadline.get_or_insert_with(|| halfway_to(deadline)) =>
+                {
+                    sleep(backoff.next_delay()).await;
                     tried.clear();
                     hint = Some(to);
                     continue;

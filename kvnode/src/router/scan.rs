@@ -23,9 +23,11 @@ use tokio::time::{sleep, timeout_at};
 use super::Router;
 use super::merge::{Merge, Next};
 use super::route::{ATTEMPT_TIMEOUT, BACKOFF, no_leader};
+use crate::admission;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::rpc::scan::{KeyRange, ScanResult};
+use crate::runtime::clock::halfway_to;
 use crate::runtime::memory::{Permit, Pool, Purpose};
 use crate::transport::{CallError, NotSent};
 
@@ -103,6 +105,7 @@ impl Router {
                 // Wait without a permit, because the lock may stay for a long time.
                 Err(RequestError::Locked { partition, is_overdue }) => {
                     let retry_at = wait.next_attempt(self, (partition, is_overdue), 0, deadline)?;
+                    admission::note_waiting();
                     tokio::time::sleep_until(retry_at.into()).await;
                 }
                 page => return page,
@@ -120,7 +123,8 @@ impl Router {
         let pool = self.store.core.memory().pool(Purpose::Scans);
         for (permits, is_large) in [(&self.scans, false), (&self.large_scans, true)] {
             let is_contended = is_large || permits.available_permits() == 0;
-            let Ok(Ok(_permit)) = timeout_at(deadline.into(), permits.acquire()).await else {
+            let Ok(Ok(_permit)) = timeout_at(halfway_to(deadline).into(), permits.acquire()).await
+            else {
                 break;
             };
             let scan = Scan { deadline, is_large, pool, memory: Mutex::new(pool.charge(0)) };
@@ -310,6 +314,7 @@ impl Router {
                 by_node.entry(node.ok_or_else(no_leader)?).or_default().push(partition);
             }
             if needs_backoff {
+                admission::note_waiting();
                 sleep(backoff.next_delay()).await;
             }
             let share = share_of(range, by_node.len());

@@ -202,6 +202,7 @@ impl CallError for RequestError {
     }
 
     fn is_overloaded(&self) -> bool {
-        matches!(self, Self::Overloaded(_))
+        matches!(self, Self::Overloaded(cause) if cause.is_back_pressure())
+            || matches!(self, Self::Throttled(_))
     }
 }

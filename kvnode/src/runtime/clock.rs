@@ -51,6 +51,12 @@ pub fn time_to_cutoff(deadline: Instant) -> Duration {
     runtime::cutoff(now, deadline).saturating_duration_since(now)
 }
 
+/// Returns the middle between now and a deadline. Work that starts later may not finish in time.
+#[must_use]
+pub fn halfway_to(deadline: Instant) -> Instant {
+    deadline - deadline.saturating_duration_since(Instant::now()) / 2
+}
+
 /// Waits for the next full second. Tasks that run every second share this tick, so that an idle
 /// node wakes only once.
 pub async fn next_second() {

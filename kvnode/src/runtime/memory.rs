@@ -34,10 +34,12 @@ pub enum Purpose {
     /// Read buffers of HTTP connections that have received large requests, and HTTP/2 streams with
     /// unsent responses.
     Connections,
+    /// The operations of admitted requests, without their keys and values.
+    Operations,
 }
 
 impl Purpose {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Writes,
         Self::Log,
         Self::PeerInput,
@@ -47,6 +49,7 @@ impl Purpose {
         Self::Transactions,
         Self::Transfers,
         Self::Connections,
+        Self::Operations,
     ];
 
     /// Returns the label for metrics.
@@ -62,6 +65,7 @@ impl Purpose {
             Self::Transactions => "transactions",
             Self::Transfers => "transfers",
             Self::Connections => "connections",
+            Self::Operations => "operations",
         }
     }
 
@@ -69,7 +73,7 @@ impl Purpose {
     #[must_use]
     pub fn share_of(self, memory_bytes: usize) -> usize {
         let (one_in, cap) = match self {
-            Self::Writes => (32, 256 * MIB),
+            Self::Writes | Self::Operations => (32, 256 * MIB),
             Self::Log | Self::PeerOutput | Self::Transactions => (16, 512 * MIB),
             Self::PeerInput | Self::Watches | Self::Scans | Self::Transfers | Self::Connections => {
                 (32, 256 * MIB)

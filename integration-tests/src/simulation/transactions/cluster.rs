@@ -135,10 +135,6 @@ impl Cluster for Task {
 
     async fn admit_contended(&self, _: usize) {}
 
-    async fn admit_writes(&self, _: usize) {
-        self.update(|world| world.counters.write_admissions += 1);
-    }
-
     fn admit_waiting(&self, _: usize) -> Option<()> {
         Some(())
     }

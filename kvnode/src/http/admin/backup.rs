@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -23,6 +24,7 @@ use kvcore::{Level, Version};
 use placement::PartitionId;
 use tokio::sync::mpsc::Receiver;
 
+use crate::admission::{self, Cost};
 use crate::frontend::rejection::{
     ApiError, body_rejection, not_initialised, reject, request_rejection,
 };
@@ -34,6 +36,9 @@ use crate::http::server::watchdog::OpenRequest;
 use crate::observability::journal::{Kind, Line};
 use crate::router::contents::{ContentsRequest, CutChoice};
 use crate::view::View;
+
+/// This many bytes of small records need about as much memory as one operation of a batch.
+const RESTORED_BYTES_PER_OPERATION: usize = 512;
 
 /// Default read rate for one partition.
 const BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
@@ -162,8 +167,15 @@ pub async fn restore(
         let detail = format!("`above` must be at most {}", Version::RAISED_MAX);
         return Err(reject(ProblemCode::MalformedRequest, detail));
     }
+
+    let received_at = Instant::now();
     let (head, mut body) = request.into_parts();
     let buffered = read(&app, &head, &mut body, RESTORE_BYTES_MAX).await.map_err(body_rejection)?;
+
+    let bytes = buffered.bytes.len();
+    let cost = Cost::new(admission::Kind::Restore, bytes / RESTORED_BYTES_PER_OPERATION, bytes);
+    let ticket = app.admit(cost, received_at, deadline).await?;
+
     let records = parse_records(buffered.bytes.clone()).ok_or_else(|| {
         reject(
             ProblemCode::MalformedRequest,
@@ -177,7 +189,7 @@ pub async fn restore(
                 .event(Kind::RestoreStarted),
         );
     }
-    let restored = app.admin().restore(Version(above), records, deadline).await;
+    let restored = ticket.run(app.admin().restore(Version(above), records, deadline)).await;
     restored.map_err(|error| request_rejection(error, app.admin().view().as_deref()))?;
     Ok(StatusCode::NO_CONTENT)
 }

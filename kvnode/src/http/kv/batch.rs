@@ -33,7 +33,7 @@ use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{ApiError, reject, response_buffer_full};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
-use crate::http::server::extract::{Deadline, NoParams, Params};
+use crate::http::server::extract::{NoParams, Params};
 use crate::http::server::responses;
 use crate::router::{RequestOptions, Served};
 use crate::rpc::error::RequestError;
@@ -62,10 +62,10 @@ pub async fn batch(
     caller: Caller,
     headers: HeaderMap,
     extensions: Extensions,
-    Operations { request, idempotency_key, has_ttl_header, mut body }: Operations<BatchRequest>,
+    operations: Operations<BatchRequest>,
 ) -> Result<Response, ApiError> {
-    // The request timeout starts here, after the body has been received.
-    let Deadline(deadline) = Deadline::of(&headers, app.limits())?;
+    let Operations { request, idempotency_key, has_ttl_header, mut body, ticket, deadline } =
+        operations;
     super::claims::require(&app, &headers, deadline).await?;
     let options = RequestOptions { direct: false, deadline };
     let writes = parse_all(&app, &caller, request.ops, idempotency_key.as_ref(), request.atomic)?;
@@ -75,11 +75,12 @@ pub async fn batch(
     let response_quota = &app.quotas_of(&extensions).responses;
     body.shrink_to(writes.iter().map(Write::size).sum());
     if request.atomic {
-        return execute_atomically(&app, writes, options, response_quota.empty_permit()).await;
+        let executed = execute_atomically(&app, writes, options, response_quota.empty_permit());
+        return ticket.run(executed).await;
     }
     let reads = writes.iter().filter(|write| write.action == Action::Read).count();
     let memory = ResponseMemory::new(response_quota, app.limits(), reads, deadline);
-    let mut results = execute_independently(&app, writes, options, body, &memory).await;
+    let mut results = ticket.run(execute_independently(&app, writes, options, body, &memory)).await;
     let share = memory.into_share().unwrap_or_else(|| response_quota.empty_permit());
     let epoch = app.service().epoch();
     for problem in results.iter_mut().filter_map(|result| result.problem.as_mut()) {

@@ -1,13 +1,17 @@
 //! The operations of batches and transactions: parsing them, and describing their results.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::extract::{FromRequest, Request};
 use http::StatusCode;
 use http::header::{CONTENT_ENCODING, IF_MATCH, IF_NONE_MATCH};
-use kvapi::batch::{BATCH_BYTES_MAX, BatchOp, OpKind, OpResult, TtlField, VersionField};
+use kvapi::batch::{
+    BATCH_BYTES_MAX, BatchOp, BatchRequest, OpKind, OpResult, TtlField, VersionField,
+};
 use kvapi::headers::CONTENT_TYPE_DEFAULT;
 use kvapi::headers::KV_TTL;
+use kvapi::txn::TxnRequest;
 use kvapi::{Outcome, Problem, ProblemCode, Retry};
 use kvcore::Version;
 use kvcore::partition::{
@@ -16,15 +20,40 @@ use kvcore::partition::{
 use serde::de::DeserializeOwned;
 
 use super::writes::{TtlKeyword, parse_idempotency_key, parse_ttl, problem_of};
+use crate::admission::{Cost, Kind, Ticket};
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
-use crate::http::server::extract::json_with_share;
+use crate::http::server::body::BufferedBody;
+use crate::http::server::extract::{Deadline, parse_offloaded, read_json};
 use crate::http::server::values::{decode_text_or_base64, text_or_base64};
 use crate::rpc::error::RequestError;
 use crate::runtime::memory::Permit;
 
-/// The extractor for a batch or a transaction, which has a higher size limit than other JSON bodies.
+/// The body of a batch or a transaction.
+pub trait OperationList: DeserializeOwned + Send + 'static {
+    const KIND: Kind;
+
+    fn operations(&self) -> &[BatchOp];
+}
+
+impl OperationList for BatchRequest {
+    const KIND: Kind = Kind::Batch;
+
+    fn operations(&self) -> &[BatchOp] {
+        &self.ops
+    }
+}
+
+impl OperationList for TxnRequest {
+    const KIND: Kind = Kind::Transaction;
+
+    fn operations(&self) -> &[BatchOp] {
+        &self.ops
+    }
+}
+
+/// The extractor that reads, admits and parses a batch or a transaction.
 #[derive(Debug)]
 pub struct Operations<T> {
     pub(super) request: T,
@@ -32,9 +61,11 @@ pub struct Operations<T> {
     pub(super) has_ttl_header: bool,
     /// The body's share of the request buffer.
     pub(super) body: Permit,
+    pub(super) ticket: Ticket,
+    pub(super) deadline: Instant,
 }
 
-impl<T: DeserializeOwned + Send + 'static> FromRequest<Arc<App>> for Operations<T> {
+impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, ApiError> {
@@ -50,9 +81,32 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<Arc<App>> for Operations<
         }
         let idempotency_key = parse_idempotency_key(app, headers)?;
         let has_ttl_header = headers.contains_key(KV_TTL);
-        let (request, body) = json_with_share(request, app, BATCH_BYTES_MAX).await?;
-        Ok(Self { request, idempotency_key, has_ttl_header, body })
+        let received_at = Instant::now();
+        let Deadline(deadline) = Deadline::of(headers, app.limits())?;
+
+        let BufferedBody { bytes, share: body } = read_json(request, app, BATCH_BYTES_MAX).await?;
+        // The request timeout starts after the body has been received.
+        let deadline = deadline + received_at.elapsed();
+
+        // Parsing comes after the admission, so that a waiting or rejected request costs little.
+        let cost = |operations| Cost::new(T::KIND, operations, body.bytes());
+        let expected = count_operations(&bytes);
+        let mut ticket = app.admit(cost(expected), received_at, deadline).await?;
+
+        let request: T = parse_offloaded(app, bytes).await?;
+        let actual = request.operations().len();
+        if actual > expected {
+            drop(ticket);
+            ticket = app.admit(cost(actual), received_at, deadline).await?;
+        }
+
+        Ok(Self { request, idempotency_key, has_ttl_header, body, ticket, deadline })
     }
+}
+
+/// Counts the operations in a JSON body, unless it spells the field `op` with escapes.
+fn count_operations(json: &[u8]) -> usize {
+    memchr::memmem::find_iter(json, br#""op""#).take(Limits::BATCH_MAX).count()
 }
 
 /// Validates all operations, and checks that the caller may execute them. Each gets the idempotency

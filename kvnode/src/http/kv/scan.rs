@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::extract::State;
 use axum::response::Response;
@@ -19,6 +20,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::key_params::TimeoutHeader;
+use crate::admission::Cost;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, reject, request_rejection, response_buffer_full};
 use crate::frontend::response_memory::ResponseMemory;
@@ -125,15 +127,23 @@ pub async fn scan(
     // A tag maps to a single partition, so the bounds are plain keys and not positions in partition
     // order.
     let order = if key_tag(&range.prefix).is_some() { ScanOrder::Key } else { params.order };
+
+    let ticket = app.admit(cost(&app, &range, order), Instant::now(), deadline).await?;
     let quota = &app.quotas_of(&extensions).responses;
     let memory = ResponseMemory::new(quota, app.limits(), 1, deadline);
     let read = || app.service().list(range.clone(), order, skipped.clone(), deadline);
     let size = |listed: &Result<KeyPage, RequestError>| Some(listed.as_ref().map_or(0, json_bytes));
-    let listed = memory.read(read, size).await.ok_or_else(response_buffer_full)?;
+    let listed = ticket.run(memory.read(read, size)).await.ok_or_else(response_buffer_full)?;
     let listed =
         listed.map_err(|error| request_rejection(error, app.service().view().as_deref()))?;
     let keys_only = range.keys_only;
     read_only_document(&app, &extensions, move || page(listed, keys_only), memory).await
+}
+
+fn cost(app: &App, range: &KeyRange, order: ScanOrder) -> Cost {
+    let reads_all_partitions = order == ScanOrder::Key && key_tag(&range.prefix).is_none();
+    let view = app.service().view().filter(|_| reads_all_partitions);
+    Cost::of_listing(range.keys_max, view.map_or(1, |view| view.state.replicas.len()))
 }
 
 /// Estimates the size of a page as JSON, with keys and values in base64.

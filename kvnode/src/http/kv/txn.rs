@@ -19,7 +19,7 @@ use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{ApiError, request_rejection};
 use crate::frontend::response_reservation::ResponseReservation;
 use crate::http::server::app::App;
-use crate::http::server::extract::{Deadline, NoParams, Params};
+use crate::http::server::extract::{NoParams, Params};
 use crate::http::server::responses;
 use crate::replica::sizes::check_write;
 
@@ -42,10 +42,10 @@ pub async fn txn(
     caller: Caller,
     headers: HeaderMap,
     extensions: Extensions,
-    Operations { request, idempotency_key, has_ttl_header, mut body }: Operations<TxnRequest>,
+    operations: Operations<TxnRequest>,
 ) -> Result<Response, ApiError> {
-    // The request timeout starts here, after the body has been received.
-    let Deadline(deadline) = Deadline::of(&headers, app.limits())?;
+    let Operations { request, idempotency_key, has_ttl_header, mut body, ticket, deadline } =
+        operations;
     app.require_level(Level::TRANSACTIONS, "a transaction")?;
     super::claims::require(&app, &headers, deadline).await?;
     let writes = parse_all(&app, &caller, request.ops, None, true)?;
@@ -66,5 +66,5 @@ pub async fn txn(
     let allowance = Allowance { deadline, response: Some(reserved.clone()) };
     let served =
         app.service().execute_transaction(Transaction { writes, idempotency_key }, allowance);
-    atomic.respond(&app, served.await, reserved.take()).await
+    atomic.respond(&app, ticket.run(served).await, reserved.take()).await
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use axum::body::HttpBody;
 use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use http::Uri;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::request::Parts;
@@ -19,11 +20,10 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::app::App;
-use super::body::{read, skip};
+use super::body::{BufferedBody, read, skip};
 use crate::frontend::limits::{ClientLimits, JSON_BYTES_MAX};
 use crate::frontend::rejection::{ApiError, body_rejection, reject, shorten};
 use crate::runtime::clock::parse_duration;
-use crate::runtime::memory::Permit;
 
 /// Time reserved for the response to reach the client.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
@@ -142,15 +142,16 @@ pub async fn json<T: DeserializeOwned + Send + 'static>(
     app: &App,
     bytes_max: usize,
 ) -> Result<T, ApiError> {
-    Ok(json_with_share(request, app, bytes_max).await?.0)
+    let body = read_json(request, app, bytes_max).await?;
+    parse_offloaded(app, body.bytes).await
 }
 
-/// Like [`json`], but also returns the body's share of the request buffer.
-pub async fn json_with_share<T: DeserializeOwned + Send + 'static>(
+/// Reads a JSON body of at most `bytes_max` bytes, without parsing it.
+pub async fn read_json(
     request: Request,
     app: &App,
     bytes_max: usize,
-) -> Result<(T, Permit), ApiError> {
+) -> Result<BufferedBody, ApiError> {
     // Pages of other sites can send any other content type without a CORS preflight. That is why
     // every admin `POST` requires JSON, even if the body is empty.
     if !is_json(request.headers()) {
@@ -158,10 +159,15 @@ pub async fn json_with_share<T: DeserializeOwned + Send + 'static>(
         return Err(reject(ProblemCode::UnsupportedMediaType, detail));
     }
     let (head, mut body) = request.into_parts();
-    let buffered = read(app, &head, &mut body, bytes_max).await.map_err(body_rejection)?;
-    let bytes = buffered.bytes;
-    let document = app.offload.run(bytes.len(), move || parse_json(&bytes)).await?;
-    Ok((document, buffered.share))
+    read(app, &head, &mut body, bytes_max).await.map_err(body_rejection)
+}
+
+/// Parses a JSON body, on another thread if it is large.
+pub async fn parse_offloaded<T: DeserializeOwned + Send + 'static>(
+    app: &App,
+    bytes: Bytes,
+) -> Result<T, ApiError> {
+    app.offload.run(bytes.len(), move || parse_json(&bytes)).await
 }
 
 fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use http::Version;
 use http::request::Parts;
+use kvapi::KeyPath;
 
 use super::app::App;
 use super::http2::STREAM_WINDOW_BYTES;
@@ -70,6 +71,11 @@ pub async fn admit(app: &App, head: &Parts, bytes: usize) -> Result<Permit, Body
 pub fn try_grow(app: &App, head: &Parts, share: &mut Permit, bytes: usize) -> bool {
     if bytes <= share.bytes() || share.try_resize(bytes) {
         return true;
+    }
+
+    // A single write does not wait behind the bodies of queued bulk work.
+    if KeyPath::split(head.uri.path()).is_some() && app.admission().waiting() > 0 {
+        return share.overdraw_to(bytes);
     }
 
     // Few HTTP/2 requests can queue. So they may pass the queue, and overdraw their client's quota

@@ -82,6 +82,7 @@ const COUNTERS: &[(&str, &str)] = &[
 ];
 
 const GAUGES: &[(&str, &str)] = &[
+    ("ringkv_admission_waiting", "Requests with several operations that wait for their start."),
     (
         "ringkv_events_backlog",
         "Old watch events that wait to be removed, in the partitions that this node leads.",

@@ -70,6 +70,7 @@ impl Connection {
             return match read {
                 Ok(Ok(bytes @ 1..)) => {
                     self.replies_since_idle = 0;
+                    self.replies_in_turn = 0;
                     let capacity = if bytes < self.read_capacity {
                         self.read_capacity / 2
                     } else {

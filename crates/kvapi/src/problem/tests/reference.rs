@@ -109,7 +109,7 @@ fn action(code: ProblemCode) -> &'static str {
         ProblemCode::NoLeader => "Retry. If the error persists, follow the [runbook](runbooks.md#ringkvpartitionsunavailable)",
         ProblemCode::NodeUnreachable => "Start the node that `detail` names, or check its peer address",
         ProblemCode::NotAudited => "Check the disk of the [audit log](security.md#audit-log)",
-        ProblemCode::Overloaded => "Retry with backoff. `detail` names the limit if [flow control](storage.md#flow-control) is the cause. If a key stays locked, follow the [runbook](runbooks.md#ringkvlocksstuck)",
+        ProblemCode::Overloaded => "Retry with backoff. `detail` names the [cause](overload.md#find-the-cause)",
         ProblemCode::ReadOnly => "Wait, or end [read-only mode](upgrades.md#read-only-mode). After a [cutover](mirror.md#cut-over), use the new cluster",
         ProblemCode::ClusterNotInitialised => "For a new cluster, run `kvctl init`. Otherwise check the node's `--seeds`",
         ProblemCode::ShuttingDown => "Retry on another node",

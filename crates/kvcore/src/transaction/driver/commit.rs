@@ -16,8 +16,8 @@ use placement::PartitionId;
 use super::latches::Latch;
 use super::read_budget::ReadBudget;
 use super::{
-    ATTEMPT_TIMEOUT, Allowance, BACKOFF_MAX, CallError, Cluster, LockWait, admission_deadline,
-    cleanup,
+    ATTEMPT_TIMEOUT, Allowance, BACKOFF_MAX, BACKOFF_MIN, CallError, Cluster, LockWait,
+    admission_deadline, cleanup,
 };
 use crate::level::Level;
 use crate::partition::transaction::{Priority, TransactionCommand, TransactionId, lock_hash};
@@ -30,11 +30,6 @@ use crate::transaction::{
 
 /// The least time between two attempts of a step that a leader has not queued behind a lock.
 const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(20);
-/// How long the step of a large transaction is repeated while its leader is overloaded. If any
-/// rejection ended such a transaction, a busy cluster would commit none.
-const OVERLOAD_WAIT_MAX: Duration = Duration::from_millis(500);
-/// A larger transaction with several participants needs [`Cluster::admit_writes`].
-const UNADMITTED_BYTES_MAX: usize = 64 << 10;
 /// The steps of a wide transaction queue behind each other, so they get another timeout for each
 /// multiple of this many partitions.
 const PARTITIONS_PER_TIMEOUT: usize = 200;
@@ -119,7 +114,6 @@ async fn spawn<C: Cluster>(
             errors: BTreeMap::new(),
             lock_wait: LockWait::default(),
             latch: None,
-            write_permit: None,
             is_queued: false,
             admit_until: admission_deadline(&*owned, allowance.deadline),
             preparing: None,
@@ -145,9 +139,7 @@ struct Run<'a, C: Cluster> {
     lock_wait: LockWait<C>,
     budget: ReadBudget<C>,
     latch: Option<Latch>,
-    /// Kept after the response, because the operations stay in memory until the last step ends.
-    write_permit: Option<C::Permit>,
-    /// Whether the transaction waits for a permit. It keeps its latch, or the transactions behind it
+    /// Whether the transaction waits for memory. It keeps its latch, or the transactions behind it
     /// would take locks only to lose them.
     is_queued: bool,
     admit_until: Instant,
@@ -161,7 +153,6 @@ enum Completion<C: Cluster> {
     /// The next attempt may begin, unless this partition's error ends the request.
     Paused(PartitionId, Result<(), C::Error>),
     ReadsAdmitted(ReadBudget<C>),
-    WritesAdmitted(C::Permit),
     Wounded(TransactionId),
     Released,
 }
@@ -246,10 +237,7 @@ impl<C: Cluster> Run<'_, C> {
         if self.client.as_ref().is_none_or(oneshot::Sender::is_canceled) {
             return self.time_out();
         }
-        self.is_queued = self.needs_write_permit();
-        if self.is_queued {
-            return self.admit_writes();
-        }
+        self.is_queued = false;
         let (now_ms, random) = (self.cluster.clock_ms(), self.cluster.random());
         let (id, sequence) = self.cluster.with_state(|state| {
             state.sequence += 1;
@@ -265,24 +253,6 @@ impl<C: Cluster> Run<'_, C> {
         self.coordinator.limit_reads(self.budget.bytes);
         let actions = self.coordinator.begin(id);
         self.execute(actions);
-    }
-
-    /// A transaction with locks must not wait for a permit, whose holder may be waiting for them.
-    fn needs_write_permit(&self) -> bool {
-        self.bytes > UNADMITTED_BYTES_MAX
-            && self.write_permit.is_none()
-            && self.coordinator.has_several_participants()
-            && self.coordinator.keys_to_lock().next().is_some()
-    }
-
-    fn admit_writes(&mut self) {
-        let cluster = &**self.cluster;
-        let first = self.coordinator.partitions().next().expect("it has a home");
-        let admitted = timeout_at(cluster, self.admit_until, cluster.admit_writes(self.bytes));
-        self.pending.push(Box::pin(admitted.map(move |permit| match permit {
-            Some(permit) => Completion::WritesAdmitted(permit),
-            None => Completion::Paused(first, Err(C::Error::OVERLOADED)),
-        })));
     }
 
     fn time_out(&mut self) {
@@ -305,10 +275,6 @@ impl<C: Cluster> Run<'_, C> {
                     self.errors.insert(step.partition, error);
                     kind
                 });
-                // Other large transactions must not wait for a partition that has failed.
-                if matches!(response, Err(StepError::Unknown | StepError::Unavailable)) {
-                    self.write_permit = None;
-                }
                 let actions = self.coordinator.on_response(step, response);
                 self.execute(actions);
             }
@@ -320,10 +286,6 @@ impl<C: Cluster> Run<'_, C> {
             }
             Completion::ReadsAdmitted(budget) => {
                 self.budget = budget;
-                self.begin();
-            }
-            Completion::WritesAdmitted(permit) => {
-                self.write_permit = Some(permit);
                 self.begin();
             }
             Completion::Released => {}
@@ -362,16 +324,11 @@ impl<C: Cluster> Run<'_, C> {
             }
             _ => (cleanup::deadline(cluster), false),
         };
-        let repeat_until = cutoff(began, self.deadline).min(began + OVERLOAD_WAIT_MAX);
-        let repeat_until = self.write_permit.as_ref().map(|_| repeat_until);
+        let request_deadline = self.deadline;
         self.pending.push(Box::pin(async move {
-            let response = match repeat_until {
-                Some(until) => {
-                    Box::pin(send_until_admitted(cluster, step.partition, command, until, deadline))
-                        .await
-                }
-                None => cluster.send(step.partition, command, deadline).await,
-            };
+            let response =
+                send_until_admitted(cluster, step.partition, command, deadline, request_deadline)
+                    .await;
             // The coordinator sends the step again immediately.
             let is_resent = match response.as_ref().map_err(CallError::kind) {
                 Err(StepError::Locked { is_overdue }) => may_wait && !is_overdue,
@@ -388,9 +345,6 @@ impl<C: Cluster> Run<'_, C> {
     fn retry(&mut self, partition: PartitionId, setback: Setback) {
         let (cluster, bytes, deadline) = (&**self.cluster, self.bytes, self.deadline);
         cluster.observe(Observation::Retry(setback));
-        if matches!(setback, Setback::OverdueLock | Setback::NeedsMemory) {
-            self.write_permit = None;
-        }
         match setback {
             Setback::Conflict | Setback::Aborted => self.begin(),
             Setback::BelowFloor { floor_ms } => {
@@ -451,20 +405,32 @@ impl<C: Cluster> Run<'_, C> {
     }
 }
 
-/// Sends a command, and repeats it until `until` while its leader is overloaded.
+/// Sends a step, and repeats it while its leader is overloaded and the request has time. If any
+/// rejection ended a transaction, a busy cluster would commit no wide transactions.
 async fn send_until_admitted<C: Cluster>(
     cluster: &C,
     partition: PartitionId,
     command: Command,
-    until: Instant,
-    deadline: Instant,
+    mut step_deadline: Instant,
+    request_deadline: Instant,
 ) -> Result<WriteOutcome, C::Error> {
+    let repeat_until = admission_deadline(cluster, request_deadline);
+    let mut backoff = BACKOFF_MIN;
+
     loop {
-        let response = cluster.send(partition, command.clone(), deadline).await;
-        let retry_at = cluster.now() + BACKOFF_MAX;
-        if retry_at >= until || !response.as_ref().is_err_and(CallError::is_overloaded) {
+        let sent_at = cluster.now();
+        let response = cluster.send(partition, command.clone(), step_deadline).await;
+
+        let retry_at = cluster.now() + backoff;
+        if retry_at >= repeat_until || !response.as_ref().is_err_and(CallError::is_overloaded) {
             return response;
         }
+
         cluster.sleep_until(retry_at).await;
+        backoff = (2 * backoff).min(BACKOFF_MAX);
+
+        // A leader that responds is not hung, so the step's timeout starts again.
+        let restarted = step_deadline + (retry_at - sent_at);
+        step_deadline = step_deadline.max(restarted.min(request_deadline));
     }
 }

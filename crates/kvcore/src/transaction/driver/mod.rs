@@ -88,9 +88,6 @@ pub trait Cluster: Runtime {
     /// Waits for a slot in which to repeat the passes over this many keys, behind earlier requests.
     fn admit_contended(&self, keys: usize) -> impl Future<Output = Self::Permit> + Send;
 
-    /// Waits until the node may coordinate this many more bytes of writes, behind earlier requests.
-    fn admit_writes(&self, bytes: usize) -> impl Future<Output = Self::Permit> + Send;
-
     /// Waits until a partition has a leader, for a request of `bytes` bytes.
     fn wait_for_leader(
         &self,

@@ -92,24 +92,11 @@ fn transactions_do_not_wait_for_each_other_at_their_most_popular_key() -> TestRe
 }
 
 #[test]
-fn a_large_transaction_is_admitted_once_and_outlasts_a_brief_overload() -> TestResult {
+fn an_admitted_transaction_outlasts_an_overload_of_its_leaders() -> TestResult {
     let (mut script, keys) = Script::start(Faults::NONE);
-    script.commit(keys.iter().map(|key| put(key, "small")).collect())?;
     script.inject(1, is_prepare, CallFault::Overload);
     script.inject(HOME, is_commit, CallFault::Overload);
-    let value: &str = "x".repeat(20_000).leak();
-    script.commit(keys.iter().map(|key| put(key, value)).collect())?;
-    assert_eq!(script.world().counters.write_admissions, 1);
-    script.finish()
-}
-
-#[test]
-fn a_large_transaction_loses_its_permit_if_its_home_does_not_respond() -> TestResult {
-    let (mut script, keys) = Script::start(Faults::NONE);
-    script.inject(HOME, is_commit, CallFault::LoseRequest);
-    let value: &str = "x".repeat(20_000).leak();
-    script.commit(keys.iter().map(|key| put(key, value)).collect())?;
-    assert_eq!(script.world().counters.write_admissions, 2);
+    script.commit(keys.iter().map(|key| put(key, "small")).collect())?;
     script.finish()
 }
 

@@ -1,0 +1,100 @@
+//! Limits the work in progress to the work that was completed within the last target latency.
+//!
+//! By Little's law, the work then takes about that long, wherever its bottleneck is. Like TCP's window,
+//! the limit starts small, and doubles with every round of requests that are faster than the target.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+/// One request can use the CPUs while another waits for the disks.
+const REQUESTS_MIN: usize = 2;
+/// Completions within this time share an entry of the history.
+const HISTORY_STEP: Duration = Duration::from_millis(10);
+
+/// Numbers the requests of a window in the order of their starts.
+pub type RequestId = u64;
+
+/// The requests in progress, and the recent completions. The caller chooses the unit of work.
+#[derive(Debug, Default)]
+pub struct Window {
+    requests: BTreeMap<RequestId, Request>,
+    last_id: RequestId,
+    units: usize,
+    /// Newest first.
+    history: VecDeque<Completed>,
+}
+
+#[derive(Debug)]
+struct Request {
+    started: Instant,
+    target: Duration,
+    /// The units that still count.
+    units: usize,
+}
+
+#[derive(Debug)]
+struct Completed {
+    at: Instant,
+    units: usize,
+}
+
+impl Window {
+    /// Returns whether a request that starts now would take at most about `target`.
+    /// The window always has space for `units_min`.
+    #[must_use]
+    pub fn is_open(&self, target: Duration, units_min: usize, now: Instant) -> bool {
+        if self.requests.len() < REQUESTS_MIN || self.units < units_min {
+            return true;
+        }
+
+        let recent = self.history.iter().take_while(|completed| now - completed.at < target);
+        self.units < recent.map(|completed| completed.units).sum()
+    }
+
+    /// Counts a request, whether or not the window is open.
+    pub fn start(&mut self, units: usize, target: Duration, now: Instant) -> RequestId {
+        self.last_id += 1;
+        self.units += units;
+        self.requests.insert(self.last_id, Request { started: now, target, units });
+        self.last_id
+    }
+
+    /// Records that a request has completed some of its units.
+    pub fn complete(&mut self, id: RequestId, units: usize, now: Instant) {
+        let Some(&Request { started, target, .. }) = self.requests.get(&id) else { return };
+        self.remove(id, units);
+
+        // Requests that share log entries complete together, however long they have taken.
+        let share_in_time = target.div_duration_f64(now - started).min(1.0);
+        let units = (units as f64 * share_in_time).round() as usize;
+
+        match self.history.front_mut() {
+            Some(newest) if now - newest.at < HISTORY_STEP => newest.units += units,
+            Some(_) | None => self.history.push_front(Completed { at: now, units }),
+        }
+    }
+
+    /// Stops counting some of a request's units.
+    pub fn remove(&mut self, id: RequestId, units: usize) {
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        request.units -= units;
+        self.units -= units;
+
+        if request.units == 0 {
+            self.requests.remove(&id);
+        }
+    }
+
+    /// Forgets the requests and completions that are older than `age_max`.
+    pub fn expire(&mut self, age_max: Duration, now: Instant) {
+        while let Some(oldest) = self.requests.first_entry()
+            && now - oldest.get().started > age_max
+        {
+            self.units -= oldest.remove().units;
+        }
+
+        while self.history.back().is_some_and(|completed| now - completed.at > age_max) {
+            self.history.pop_back();
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Admits requests with several operations on the node that receives them, by their cost (ADR 44).
+//!
+//! Each kind and size of request has a lane: a queue, and a [`Window`] that limits the work in
+//! progress. A request waits in its lane before any of its operations starts, so it can be rejected
+//! whole. Single-key requests never wait here. If they slow the node down, the windows shrink, but each
+//! lane keeps running.
+
+mod cost;
+#[cfg(test)]
+mod tests;
+mod ticket;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use kvcore::settings::{ELECTION_TIMEOUT, scaled};
+use parking_lot::Mutex;
+use retry::Window;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::yield_now;
+
+use self::cost::{Class, Size};
+pub use self::cost::{Cost, Kind};
+use self::ticket::AdmittedRequest;
+pub use self::ticket::{Ticket, is_admitted, may_wait_in_outage, note_waiting};
+use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
+
+/// The time that bulk work may spend in queues after its admission. Single writes share those queues.
+const BULK_DELAY: Duration = Duration::from_millis(100);
+/// A transaction takes about as long as this many commits in a row.
+const COMMITS_PER_REQUEST: u32 = 4;
+/// The target latency of small requests, and the limit for all others. Scaled with the election timeout.
+const TARGET_MAX: Duration = Duration::from_millis(500);
+/// The throughput that is assumed without evidence: that of a small fraction of one core.
+const UNITS_PER_MILLISECOND_MIN: usize = 15;
+/// An older request waits for a hung node or a lock. Scaled with the election timeout.
+const AGE_MAX: Duration = Duration::from_secs(2);
+
+/// Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Admission(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    state: Mutex<State>,
+    memory: Pool,
+    /// The share of `memory` for the requests that wait for unavailable partitions.
+    outage_memory: Pool,
+    pipeline_turns: Semaphore,
+}
+
+#[derive(Debug)]
+struct State {
+    lanes: BTreeMap<Class, Lane>,
+    timing: Timing,
+}
+
+/// The times that distance and hardware impose without any load.
+#[derive(Clone, Copy, Debug)]
+pub struct Timing {
+    /// A round trip and a disk sync.
+    pub commit: Duration,
+    pub election_timeout: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Lane {
+    queue: VecDeque<Waiter>,
+    window: Window,
+    /// The number of requests that hold memory, whether or not the window counts them.
+    admitted: usize,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    cost: Cost,
+    target: Duration,
+    arrived: Instant,
+    reply: oneshot::Sender<Ticket>,
+}
+
+impl Admission {
+    #[must_use]
+    pub fn new(memory: &Memory) -> Self {
+        let memory = memory.pool(Purpose::Operations).clone();
+        let timing = Timing { commit: Duration::ZERO, election_timeout: ELECTION_TIMEOUT };
+        let threads = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
+
+        Self(Arc::new(Shared {
+            state: Mutex::new(State { lanes: BTreeMap::new(), timing }),
+            outage_memory: Pool::new(memory.limit() / 4),
+            memory,
+            pipeline_turns: Semaphore::new(threads),
+        }))
+    }
+
+    /// Admits a request with this timeout, if that needs no waiting.
+    #[must_use]
+    pub fn try_admit(&self, cost: Cost, timeout: Duration) -> Option<Ticket> {
+        let mut state = self.0.state.lock();
+        let target = state.timing.target(cost, timeout);
+        let lane = state.lanes.entry(cost.class()).or_default();
+
+        let may_start = lane.queue.is_empty() && self.fits(lane, cost, target);
+        may_start.then(|| self.start(lane, cost, target))
+    }
+
+    /// Waits until a request with this timeout may start. Drop the future to leave the queue.
+    pub async fn admit(&self, cost: Cost, timeout: Duration) -> Ticket {
+        let target = self.0.state.lock().timing.target(cost, timeout);
+        let (reply, ticket) = oneshot::channel();
+
+        let waiter = Waiter { cost, target, arrived: Instant::now(), reply };
+        self.update(cost.class(), |lane| lane.queue.push_back(waiter));
+        ticket.await.expect("a waiter is dropped only after its receiver")
+    }
+
+    /// Lets the other ready tasks run. Of all pipelines that call this, only one for each thread
+    /// resumes in each round of the scheduler.
+    pub async fn yield_to_requests(&self) {
+        let _turn = self.0.pipeline_turns.acquire().await;
+        yield_now().await;
+    }
+
+    /// Counts memory that an admitted request needs beyond its cost.
+    pub fn charge(&self, bytes: usize) -> Permit {
+        self.0.memory.charge(bytes)
+    }
+
+    /// Returns the number of requests in the queues.
+    #[must_use]
+    pub fn waiting(&self) -> usize {
+        self.0.state.lock().lanes.values().map(|lane| lane.queue.len()).sum()
+    }
+
+    /// Updates the timing, and admits the requests that only wait for stuck work. Call it every second.
+    pub fn tick(&self, timing: Timing) {
+        self.change(|state| state.timing = timing);
+    }
+
+    fn update(&self, class: Class, update: impl FnOnce(&mut Lane)) {
+        self.change(|state| update(state.lanes.entry(class).or_default()));
+    }
+
+    /// Changes the state, and starts the requests that fit afterward.
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.0.state.lock();
+        change(&mut state);
+
+        let now = Instant::now();
+        let age_max = scaled(AGE_MAX, state.timing.election_timeout);
+        state.lanes.values_mut().for_each(|lane| lane.window.expire(age_max, now));
+
+        let mut started = Vec::new();
+        while let Some(lane) = self.next_lane(&mut state) {
+            let waiter = lane.queue.pop_front().expect("the lane has a waiter");
+            started.push((waiter.reply, self.start(lane, waiter.cost, waiter.target)));
+        }
+
+        // A ticket whose request has just left is dropped here, which takes the lock.
+        drop(state);
+        for (reply, ticket) in started {
+            let _ = reply.send(ticket);
+        }
+    }
+
+    /// Returns the lane of the oldest waiter that may start.
+    fn next_lane<'a>(&self, state: &'a mut State) -> Option<&'a mut Lane> {
+        for lane in state.lanes.values_mut() {
+            while lane.queue.pop_front_if(|waiter| waiter.reply.is_closed()).is_some() {}
+        }
+
+        let is_ready = |lane: &&mut Lane| {
+            lane.queue.front().is_some_and(|waiter| self.fits(lane, waiter.cost, waiter.target))
+        };
+        state.lanes.values_mut().filter(is_ready).min_by_key(|lane| lane.queue[0].arrived)
+    }
+
+    fn fits(&self, lane: &Lane, cost: Cost, target: Duration) -> bool {
+        // The limits on connections and streams bound the memory of small requests.
+        let has_memory = cost.is_small() || lane.admitted == 0 || !self.0.memory.is_full();
+        let units_min = UNITS_PER_MILLISECOND_MIN * target.as_millis() as usize;
+        has_memory && lane.window.is_open(target, units_min, Instant::now())
+    }
+
+    fn start(&self, lane: &mut Lane, cost: Cost, target: Duration) -> Ticket {
+        lane.admitted += 1;
+        let id = lane.window.start(cost.units(), target, Instant::now());
+
+        let request = AdmittedRequest {
+            admission: self.clone(),
+            class: cost.class(),
+            id,
+            memory: self.charge(cost.memory_bytes()),
+            outage_memory: OnceLock::new(),
+        };
+        Ticket::new(Arc::new(request), cost.units())
+    }
+}
+
+impl Timing {
+    /// Returns how long a request should take once it has started.
+    fn target(self, cost: Cost, timeout: Duration) -> Duration {
+        // A request may wait for half of its timeout, and needs a margin in the other half.
+        let longest = scaled(TARGET_MAX, self.election_timeout).min(timeout / 4);
+
+        match cost.class().size {
+            Size::Small => longest,
+            Size::Medium | Size::Large => {
+                longest.min(BULK_DELAY + COMMITS_PER_REQUEST * self.commit)
+            }
+        }
+    }
+}

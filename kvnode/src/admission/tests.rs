@@ -1,0 +1,137 @@
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use test_clock::TestClock;
+use tokio::time::sleep;
+
+use super::*;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+const LOCAL: Timing = Timing { commit: Duration::ZERO, election_timeout: ELECTION_TIMEOUT };
+
+/// Returns the admission of a node with memory for about 16 batches.
+fn small_node() -> Admission {
+    Admission::new(&Memory::new(512 << 20))
+}
+
+fn batch() -> Cost {
+    Cost::new(Kind::Batch, 1000, 60_000)
+}
+
+fn fill(admission: &Admission) -> Vec<Ticket> {
+    std::iter::from_fn(|| admission.try_admit(batch(), TIMEOUT)).take(1000).collect()
+}
+
+/// Runs 300 concurrent batches. Returns their total time, and the longest time after an admission.
+async fn run_burst(admission: &Admission, work: impl AsyncFn()) -> (Duration, Duration) {
+    let began = Instant::now();
+    let request = async |_| {
+        let _ticket = admission.admit(batch(), TIMEOUT).await;
+        let started = Instant::now();
+        work().await;
+        started.elapsed()
+    };
+
+    let latencies = join_all((0..300).map(request)).await;
+    (began.elapsed(), latencies.into_iter().max().unwrap())
+}
+
+#[tokio::test]
+async fn a_bottleneck_of_any_speed_stays_busy_and_has_a_short_queue() {
+    let _clock = TestClock::idle_time();
+
+    for service_time in [5, 20, 200].map(Duration::from_millis) {
+        let bottleneck = Semaphore::new(1);
+        let work = async || {
+            let _turn = bottleneck.acquire().await;
+            sleep(service_time).await;
+        };
+
+        let (total, slowest) = run_burst(&Admission::new(&Memory::default()), work).await;
+        // Timers round up.
+        let service_time = service_time + Duration::from_millis(2);
+        assert!(total <= 300 * service_time, "{total:?}");
+        assert!(slowest <= BULK_DELAY + 2 * service_time, "{slowest:?} at {service_time:?}");
+    }
+}
+
+#[tokio::test]
+async fn distance_is_no_overload() {
+    let _clock = TestClock::idle_time();
+
+    let commit = Duration::from_millis(80);
+    let admission = Admission::new(&Memory::default());
+    admission.tick(Timing { commit, ..LOCAL });
+
+    let (total, _) = run_burst(&admission, async || sleep(2 * commit).await).await;
+    assert!(total < TIMEOUT / 2, "{total:?}");
+}
+
+#[tokio::test]
+async fn a_full_lane_delays_no_request_of_another_kind_or_size() {
+    let _clock = TestClock::idle_time();
+
+    let admission = small_node();
+    let running = fill(&admission);
+    assert_eq!(running.len(), 2);
+
+    for cost in
+        [Cost::new(Kind::Batch, 3, 0), Cost::new(Kind::Batch, 100, 0), Cost::of_listing(1000, 16)]
+    {
+        assert!(admission.try_admit(cost, TIMEOUT).is_some(), "{cost:?}");
+    }
+}
+
+#[tokio::test]
+async fn requests_for_a_sick_partition_leave_the_window_and_keep_a_share_of_the_memory() {
+    let _clock = TestClock::idle_time();
+
+    let admission = small_node();
+    let mut waiting = Vec::new();
+    for _ in 0..100 {
+        let ticket = admission.try_admit(batch(), TIMEOUT).unwrap();
+        ticket.run(async { note_waiting() }).await;
+        if ticket.run(async { may_wait_in_outage() }).await {
+            waiting.push(ticket);
+        }
+    }
+
+    assert_eq!(waiting.len(), 4);
+}
+
+#[tokio::test]
+async fn stuck_requests_stop_counting_until_they_fill_the_memory() {
+    let _clock = TestClock::idle_time();
+
+    let admission = small_node();
+    let mut stuck = Vec::new();
+    for _ in 0..20 {
+        stuck.extend(fill(&admission));
+        sleep(2 * AGE_MAX).await;
+        admission.tick(LOCAL);
+    }
+    assert_eq!(stuck.len(), 17);
+
+    let mut next = Box::pin(admission.admit(batch(), TIMEOUT));
+    assert!((&mut next).now_or_never().is_none());
+    stuck.pop();
+    assert!(next.now_or_never().is_some());
+}
+
+#[tokio::test]
+async fn parts_and_cancelled_waiters_leave_nothing_behind() {
+    let _clock = TestClock::idle_time();
+
+    let admission = small_node();
+    let running = fill(&admission);
+    assert!(admission.admit(batch(), TIMEOUT).now_or_never().is_none());
+
+    let part = running[0].split(1, 3);
+    drop(running);
+    assert!(admission.0.memory.used() > 0);
+
+    drop(part);
+    sleep(TARGET_MAX).await;
+    assert_eq!(admission.0.memory.used(), 0);
+    assert_eq!(admission.waiting(), 0);
+    assert_eq!(fill(&admission).len(), 2);
+}
