@@ -36,7 +36,7 @@ use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
 use crate::router::contents::{Contents, ContentsRequest, WantedChanges};
 use crate::router::cuts::TakenCut;
-use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
+use crate::router::{Consistency, KeyPage, Located, RecordsByKey, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
 use crate::rpc::scan::KeyRange;
@@ -120,6 +120,18 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         consistency: Consistency,
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>>;
+
+    /// Returns whether an operation on this key may share a call with operations on other keys. A rate
+    /// limit must see each operation separately.
+    fn may_group(&self, _key: &[u8]) -> bool {
+        false
+    }
+
+    /// Reads keys that [may be grouped](KeyService::may_group), with one request to each leader. Omits
+    /// the keys that need a [`KeyService::read`] of their own.
+    fn read_group(&self, _keys: Vec<Bytes>, _deadline: Instant) -> BoxFuture<'_, RecordsByKey> {
+        Box::pin(async { RecordsByKey::new() })
+    }
 
     /// Gives the rate limits back what a read of this key has consumed.
     fn refund_read(&self, key: &[u8]);

@@ -185,6 +185,8 @@ impl Level {
     pub const OVERLOAD_CAUSES: Self = Self(17);
     /// An idempotency record has the hash of a long key instead of the key.
     pub const HASHED_IDEMPOTENCY_ROWS: Self = Self(17);
+    /// A series can write several keys of a partition.
+    pub const MULTI_KEY_SERIES: Self = Self(17);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::OVERLOAD_CAUSES;

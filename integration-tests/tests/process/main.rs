@@ -19,6 +19,7 @@ mod backup_cuts;
 mod backup_faults;
 mod backup_parts;
 mod backup_points;
+mod batches;
 mod bootstrap;
 mod bulk_delete;
 mod busy_drain;

@@ -23,6 +23,7 @@ use rand::{RngCore, SeedableRng};
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::batches::check_applied_once;
 use crate::identities::{EXIT_FENCED, check_fenced};
 use crate::transactions::session::{Session, get, increments, key, txn};
 
@@ -92,6 +93,7 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
     // one wrote.
     restart_with(&mut cluster, 1, &new).await?;
     restart_with(&mut cluster, 1, &old).await?;
+    check_applied_once(&cluster, "mixed").await?;
     if old_level < NEWEST {
         check_finish_is_rejected(&cluster).await?;
     }
@@ -111,6 +113,8 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
     ensure!(again == format!("nothing to finish: the feature level is {NEWEST}\n"), "{again}");
     check_transactions_work(&cluster).await?;
     large.write(&cluster).await?;
+    check_applied_once(&cluster, "mixed").await?;
+    check_applied_once(&cluster, "upgraded").await?;
     kvctl_ok(&cluster, &["scrub"]).await?;
     if cluster.credentials().is_none() {
         // No node has restarted since, so the connections from before the upgrade must have been
@@ -153,6 +157,7 @@ async fn check_mixed_bootstrap(old: PathBuf) -> anyhow::Result<()> {
     } else {
         wait_hint(&cluster, &format!("on n3; {} on n1, n2", env!("CARGO_PKG_VERSION"))).await?;
     }
+    check_applied_once(&cluster, "mixed").await?;
     if old_level >= Level::TRANSACTIONS.get() {
         check_transactions_keep_replicas_equal(&cluster).await?;
     }

@@ -109,8 +109,8 @@ impl LocalReplica {
         Arc::clone(&self.activity.unlocked).notified_owned()
     }
 
-    pub(crate) fn note_write(&self) {
-        self.activity.writes.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn note_writes(&self, count: u64) {
+        self.activity.writes.fetch_add(count, Ordering::Relaxed);
     }
 }
 

@@ -30,7 +30,7 @@ use crate::observability::traffic::RecentTraffic;
 use crate::rate_limits::Access;
 use crate::router::contents::{Contents, ContentsRequest, CutChoice, WantedChanges};
 use crate::router::cuts::TakenCut;
-use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
+use crate::router::{Consistency, KeyPage, Located, RecordsByKey, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
 use crate::rpc::scan::KeyRange;
@@ -116,6 +116,14 @@ impl KeyService for NodeService {
             self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
             self.node.router().read(key, consistency, options).await
         })
+    }
+
+    fn may_group(&self, key: &[u8]) -> bool {
+        !self.node.limiter().covers(key)
+    }
+
+    fn read_group(&self, keys: Vec<Bytes>, deadline: Instant) -> BoxFuture<'_, RecordsByKey> {
+        Box::pin(self.node.router().read_group(keys, deadline))
     }
 
     fn refund_read(&self, key: &[u8]) {

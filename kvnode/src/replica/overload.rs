@@ -88,6 +88,9 @@ impl LocalStore {
                     Ok(records.iter().any(|record| is_misplaced(&record.key)))
                 }
                 Command::SetReadOnly { .. } => Ok(false),
+                Command::Series(_) => {
+                    Ok(key.is_none() || command.keys().any(|key| is_misplaced(key)))
+                }
                 Command::Transaction(step) => {
                     let count = ring.partition_bits().partitions().len();
                     Ok(!is_valid_step(step, partition, count)
@@ -151,8 +154,9 @@ impl LocalStore {
         };
         let reserved = reserved.ok_or(Rejection::Overloaded(Overload::WriteBudget))?;
         if let Some(replica) = led {
-            replica.note_write();
-            self.counters.writes.increment(1);
+            let writes = if command.is_multi_key_series() { operations as u64 } else { 1 };
+            replica.note_writes(writes);
+            self.counters.writes.increment(writes);
             self.hot_keys.note_command(command);
         }
         Ok(Some(reserved))

@@ -52,10 +52,8 @@ pub(crate) fn check_command(
                 check_write(write, value_bytes_max)?;
             }
             let first = writes.first().map(|write| &write.key[..]);
-            let is_valid = writes.len() <= Limits::BATCH_MAX
-                && writes
-                    .iter()
-                    .all(|it| has_valid_idempotency_key(it) && Some(&it.key[..]) == first);
+            let is_valid =
+                writes.len() <= Limits::BATCH_MAX && writes.iter().all(has_valid_idempotency_key);
             Ok(first.filter(|_| is_valid))
         }
         Command::Restore { records, above: _ } => {

@@ -107,7 +107,8 @@ impl LocalStore {
     ) -> Result<WriteResponse, Rejection> {
         command.limit_values(self.value_bytes_max);
         let (reply, receiver) = ReplyTo::task(self.admit(partition, &command, deadline).await?);
-        self.submit(partition, command, reply.with_deadline(deadline));
+        let reply = reply.with_deadline(lock_deadline(&command, deadline));
+        self.submit(partition, command, reply);
         match self.wait_for_reply(receiver, deadline).await? {
             (Reply::Written(outcome), timings) => WriteResponse::of(outcome, timings),
             (reply, _) => Err(reply.into_rejection()),
@@ -143,7 +144,8 @@ impl LocalStore {
     ) {
         match admitted {
             Ok(reservation) => {
-                let reply = ReplyTo::peer(responder, reservation).with_deadline(deadline);
+                let reply = ReplyTo::peer(responder, reservation)
+                    .with_deadline(lock_deadline(&command, deadline));
                 self.submit(partition, command, reply);
             }
             Err(rejection) => responder.reject(rejection),
@@ -367,4 +369,9 @@ impl LocalStore {
         self.core.try_deliver(Event::DataUnreadable { group, reason: chain(error) });
         Rejection::Storage { reason }
     }
+}
+
+/// Returns the deadline for a command's wait for locks.
+fn lock_deadline(command: &Command, deadline: Instant) -> Instant {
+    if command.is_multi_key_series() { Instant::now() } else { deadline }
 }

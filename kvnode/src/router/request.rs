@@ -29,7 +29,7 @@ pub(super) trait Request: Clone + Send + Sync {
     }
 
     /// Whether the router retries the request while it meets a lock.
-    fn waits_for_locks(&self) -> bool {
+    fn waits_for_locks(&self, _is_outcome_unknown: bool) -> bool {
         true
     }
 
@@ -76,9 +76,11 @@ impl Request for Write {
         self.command.is_idempotent()
     }
 
-    /// A transaction's coordinator decides whether to wait.
-    fn waits_for_locks(&self) -> bool {
+    /// A transaction's coordinator decides whether to wait. A batch splits its series instead, unless
+    /// only the same series can show what an earlier attempt has done.
+    fn waits_for_locks(&self, is_outcome_unknown: bool) -> bool {
         !matches!(self.command, Command::Transaction(_))
+            && (is_outcome_unknown || !self.command.is_multi_key_series())
     }
 
     fn waits_for_capacity(&self) -> bool {

@@ -152,7 +152,9 @@ impl Router {
                     storage_error = Some(RequestError::Storage { reason });
                     Next::Retry(None)
                 }
-                Ok(Err(Rejection::Locked { is_overdue })) if request.waits_for_locks() => {
+                Ok(Err(Rejection::Locked { is_overdue }))
+                    if request.waits_for_locks(*is_outcome_unknown) =>
+                {
                     self.note_leader(group, Some(to));
                     self.note_successes(outage_partition.as_slice());
                     let lock = (partition_of(group), is_overdue);

@@ -88,19 +88,10 @@ impl Router {
         requests: Vec<(PartitionId, SnapshotRequest)>,
         deadline: Instant,
     ) -> Result<Vec<SnapshotResponse>, RequestError> {
-        let mut responses = vec![None; requests.len()];
-        if requests.len() > 1 && self.level() >= Level::NONBLOCKING_READS {
-            let read = |(node, indexes): (NodeId, Vec<usize>)| {
-                let batch = indexes.iter().map(|index| requests[*index].clone()).collect();
-                async move { (indexes, self.read_on(node, batch, deadline).await) }
-            };
-            let batches = self.by_leader(requests.iter().map(|(partition, _)| *partition));
-            for (indexes, results) in join_all(batches.into_iter().map(read)).await {
-                for (index, result) in indexes.into_iter().zip(results) {
-                    responses[index] = result.ok();
-                }
-            }
-        }
+        let responses = match requests.len() {
+            1 => vec![None],
+            _ => self.read_on_leaders(&requests, deadline).await,
+        };
         if responses.iter().all(Option::is_some) {
             return Ok(responses.into_iter().flatten().collect());
         }
@@ -113,6 +104,31 @@ impl Router {
         }
         let mut routed = try_join_all(routed).await?.into_iter();
         Ok(responses.into_iter().filter_map(|it| it.or_else(|| routed.next())).collect())
+    }
+
+    /// Makes one attempt on each presumed leader. Returns `None` for the requests that were not served.
+    pub(super) async fn read_on_leaders(
+        &self,
+        requests: &[(PartitionId, SnapshotRequest)],
+        deadline: Instant,
+    ) -> Vec<Option<SnapshotResponse>> {
+        let mut responses = vec![None; requests.len()];
+        if self.level() < Level::NONBLOCKING_READS {
+            return responses;
+        }
+
+        let read = |(node, indexes): (NodeId, Vec<usize>)| {
+            let batch = indexes.iter().map(|index| requests[*index].clone()).collect();
+            async move { (indexes, self.read_on(node, batch, deadline).await) }
+        };
+        let batches = self.by_leader(requests.iter().map(|(partition, _)| *partition));
+
+        for (indexes, results) in join_all(batches.into_iter().map(read)).await {
+            for (index, result) in indexes.into_iter().zip(results) {
+                responses[index] = result.ok();
+            }
+        }
+        responses
     }
 
     pub(super) async fn route_resume(&self, reader: ReaderId, all: Vec<PartitionId>) {

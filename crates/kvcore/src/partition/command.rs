@@ -135,8 +135,8 @@ pub enum Command {
     },
     /// Removes a bounded number of events that no watch needs. Since feature level 4.
     TrimEvents,
-    /// Applies writes to one key in order. Each write succeeds or fails on its own. Since feature
-    /// level 4.
+    /// Applies writes in order. Each write succeeds or fails on its own. Since feature level 4 for one
+    /// key, and since level 17 for any keys of the partition.
     Series(Vec<Write>),
     /// Stores records from a backup under new versions. Since feature level 5.
     Restore {
@@ -263,6 +263,13 @@ impl Command {
             | Self::Restore { .. }
             | Self::SetReadOnly { .. } => &[],
         }
+    }
+
+    /// Returns whether this is a series of writes to different keys. It must not wait for a lock on one
+    /// of them, because the other writes would wait too.
+    #[must_use]
+    pub fn is_multi_key_series(&self) -> bool {
+        matches!(self, Self::Series(writes) if writes.iter().any(|write| write.key != writes[0].key))
     }
 
     fn idempotency_keys(&self) -> impl Iterator<Item = &IdempotencyKey> {
@@ -401,6 +408,9 @@ impl Command {
             }
             Self::Truncate { .. } | Self::Verify => false,
             Self::Transaction(step) => step.needs_clock(),
+            Self::Series(writes) if writes.iter().all(Write::is_plain) => {
+                has_expiring_rows && writes.iter().any(|write| write.condition != Condition::Always)
+            }
             Self::Scrub
             | Self::RecordComparison { .. }
             | Self::Write(_)
@@ -424,6 +434,7 @@ impl Command {
             _ if self.idempotency_keys().any(|key| key.hashes_long_key) => {
                 Level::HASHED_IDEMPOTENCY_ROWS
             }
+            _ if self.is_multi_key_series() => Level::MULTI_KEY_SERIES,
             Self::Transaction(step) => step.since(),
             _ if self.writes().iter().flat_map(|it| &it.idempotency_key).any(|it| it.is_packed) => {
                 Level::PACKED_RESULTS

@@ -271,6 +271,13 @@ impl Write {
         }
     }
 
+    /// Returns whether this is a put without a TTL or a delete, and has no idempotency key.
+    #[must_use]
+    pub fn is_plain(&self) -> bool {
+        matches!(self.action, Action::Put { lifetime: Lifetime::Unlimited, .. } | Action::Delete)
+            && self.idempotency_key.is_none()
+    }
+
     /// Returns whether the write sets an absolute expiry time.
     #[must_use]
     pub fn has_absolute_expiry(&self) -> bool {

@@ -10,10 +10,12 @@ use integration_tests::wire::Request;
 use kvapi::paths::kv_path;
 use kvapi::scan::ScanPage;
 use kvapi::{Client, Outcome, ProblemCode, WatchOptions, WatchStatus};
+use serde_json::json;
 use tokio::task::JoinSet;
 
 use super::options;
 use super::session::{PARTITIONS, Session, increments, key, numbers, txn};
+use crate::batches::{batch, statuses};
 use crate::histories::stderr;
 
 /// A lock is older than this by the time that it raises the alarm.
@@ -36,6 +38,7 @@ async fn a_home_without_a_majority_blocks_only_the_keys_in_flight_and_raises_an_
     let healthy_watch = watch(&cluster, roles.survivor, &key(roles.healthy, "any"), &mut readers)?;
 
     check_blocked(&mut session, &keys[0]).await?;
+    check_batches(&mut session, &keys[0], &key(roles.participant, "batched")).await?;
     check_others_continue(&mut session, &roles).await?;
     let named = format!("partition {}:", roles.home);
     let live: Vec<_> =
@@ -143,6 +146,24 @@ async fn check_blocked(session: &mut Session, locked: &str) -> anyhow::Result<()
         .await?;
         let is_blocked = reply.problem().is_some_and(|it| it.code == ProblemCode::Overloaded);
         ensure!(is_blocked, "{} of a locked key: {reply}", request.method);
+    }
+    Ok(())
+}
+
+/// Checks that a locked key fails no other operation of a batch in its partition.
+async fn check_batches(session: &mut Session, locked: &str, other: &str) -> anyhow::Result<()> {
+    for (operation, expected) in
+        [(json!({"op": "delete", "if_match": 999_999}), 412), (json!({"op": "get"}), 404)]
+    {
+        let mut ops = [operation.clone(), operation];
+        ops[0]["key"] = locked.into();
+        ops[1]["key"] = other.into();
+
+        let results = session.results(&batch(&ops).header("kv-timeout-ms", "2000")).await?;
+        ensure!(
+            matches!(statuses(&results)[..], [503 | 504, status] if status == expected),
+            "{results:?}"
+        );
     }
     Ok(())
 }

@@ -10,7 +10,6 @@ pub(crate) mod keys;
 pub(crate) mod multiplex;
 mod operations;
 mod range;
-mod read_permits;
 pub(crate) mod ring;
 pub(crate) mod scan;
 pub(crate) mod txn;

@@ -220,7 +220,8 @@ async fn a_batch_has_a_result_for_each_operation() {
         {"op": "put", "key": "a", "value": "x", "if_match": 9},
         {"op": "append", "key": "a", "value": "0"},
         {"op": "touch", "key": "b", "ttl": "none"},
-        {"op": "delete", "key": "a", "if_match": "\"3\""},
+        // The fake node has one version counter, and writes the other key's partition first.
+        {"op": "delete", "key": "a", "if_match": "\"4\""},
         {"op": "get", "key": "a"},
     ]});
     let (status, response) = batch(&mut connection, "", &request).await;

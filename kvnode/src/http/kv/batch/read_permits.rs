@@ -23,7 +23,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The read permits of one batch.
 pub(crate) struct ReadPermits {
-    /// `None` if the batch has no more keys than permits.
+    /// `None` if the batch has no more reads than permits.
     permits: Option<Semaphore>,
     slow_probes: Semaphore,
     /// For each partition, a cell that is set once its probe has finished.
@@ -31,10 +31,10 @@ pub(crate) struct ReadPermits {
 }
 
 impl ReadPermits {
-    /// Creates the permits for a batch with this number of distinct keys.
-    pub fn new(keys: usize) -> Self {
+    /// Creates the permits for a batch with this number of reads.
+    pub fn new(reads: usize) -> Self {
         Self {
-            permits: (keys > PERMITS).then(|| Semaphore::new(PERMITS)),
+            permits: (reads > PERMITS).then(|| Semaphore::new(PERMITS)),
             slow_probes: Semaphore::new(SLOW_PROBES_MAX),
             probed: Mutex::default(),
         }

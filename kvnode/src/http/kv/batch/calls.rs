@@ -1,0 +1,150 @@
+//! The reads and writes of a non-atomic batch, within the limits of one batch.
+
+use std::future::ready;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use kvapi::Consistency;
+use kvapi::batch::{BATCH_BYTES_MAX, OpResult};
+use kvcore::partition::{Command, Limits, Record, WriteOutcome, WriteResult};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::timeout_at;
+
+use super::read_permits::ReadPermits;
+use crate::frontend::rejection::response_buffer_full;
+use crate::frontend::response_memory::ResponseMemory;
+use crate::http::kv::operations::{failure, op_result, read_result, request_problem};
+use crate::http::server::app::App;
+use crate::router::RequestOptions;
+use crate::rpc::error::RequestError;
+use crate::runtime::clock::halfway_to;
+use crate::runtime::memory::Permit;
+
+/// Maximum bytes of writes that one batch has in flight. Every node admits this much if there are
+/// no other writes, however slow its disk is.
+pub(super) const WRITE_BYTES_MAX: usize = 2 << 20;
+
+type ReadResult = Result<Option<Record>, RequestError>;
+
+pub(super) struct Calls<'a> {
+    pub app: &'a App,
+    pub options: RequestOptions,
+    read_permits: ReadPermits,
+    write_permits: Semaphore,
+    /// The request buffer's share for the operations that have not finished.
+    body: Mutex<Permit>,
+    response: &'a ResponseMemory<'a>,
+    response_bytes_left: AtomicUsize,
+}
+
+impl<'a> Calls<'a> {
+    pub fn new(
+        app: &'a App,
+        options: RequestOptions,
+        body: Permit,
+        response: &'a ResponseMemory<'a>,
+        reads: usize,
+    ) -> Self {
+        Self {
+            app,
+            options,
+            read_permits: ReadPermits::new(reads),
+            write_permits: Semaphore::new(WRITE_BYTES_MAX),
+            body: Mutex::new(body),
+            response,
+            response_bytes_left: AtomicUsize::new(BATCH_BYTES_MAX),
+        }
+    }
+
+    /// Executes a command, and returns the outcome of each of its writes.
+    pub async fn write(&self, command: Command) -> Result<Vec<WriteOutcome>, RequestError> {
+        let count = command.keys().count();
+
+        Ok(match self.write_with_permit(command).await? {
+            WriteOutcome::Series(outcomes) if outcomes.len() == count => outcomes,
+            outcome => vec![outcome; count],
+        })
+    }
+
+    /// A large write holds its permit for at most half of the remaining time, so that a partition without
+    /// a leader does not fail the batch's other writes.
+    async fn write_with_permit(&self, command: Command) -> Result<WriteOutcome, RequestError> {
+        let bytes = command.size().min(WRITE_BYTES_MAX);
+        let permit = self.write_permits.acquire_many(bytes as u32).await;
+
+        let mut write = self.app.service().write(command, self.options);
+        if bytes >= WRITE_BYTES_MAX / Limits::BATCH_MAX {
+            if let Ok(served) =
+                timeout_at(halfway_to(self.options.deadline).into(), &mut write).await
+            {
+                return Ok(served?.value);
+            }
+            drop(permit);
+        }
+        Ok(write.await?.value)
+    }
+
+    pub async fn read(&self, key: &Bytes) -> OpResult {
+        let service = self.app.service();
+        let get = || async move {
+            let served = service.read(key.clone(), Consistency::Linearizable, self.options).await?;
+            Ok(served.value)
+        };
+
+        let partition = service.view().map(|view| view.ring.partition_of(key));
+        self.read_permits.run(partition, self.add_to_response(get)).await
+    }
+
+    /// Returns the result for a record that has been read already.
+    pub async fn finish_read(&self, record: Option<&Record>) -> OpResult {
+        self.add_to_response(|| ready(Ok(record.cloned()))).await
+    }
+
+    async fn add_to_response<F: Future<Output = ReadResult>>(
+        &self,
+        get: impl Fn() -> F,
+    ) -> OpResult {
+        if self.is_response_full() {
+            return op_result(WriteResult::ReadSkipped, false);
+        }
+
+        let size = |read: &ReadResult| match read {
+            // A value that is too large for the batch is dropped below.
+            Ok(Some(record)) if record.value.len() <= self.response_bytes_left.load(Relaxed) => {
+                Some(record.value.len())
+            }
+            Err(RequestError::Overloaded(_)) => None,
+            Ok(_) | Err(_) => Some(0),
+        };
+
+        match self.response.read(get, size).await {
+            None => failure(response_buffer_full().into_problem()),
+            Some(Ok(Some(record))) if !self.take_response_bytes(record.value.len()) => {
+                op_result(WriteResult::ReadSkipped, false)
+            }
+            Some(Ok(record)) => read_result(record),
+            Some(Err(error)) => failure(request_problem(self.app, error, false)),
+        }
+    }
+
+    pub fn is_response_full(&self) -> bool {
+        self.response_bytes_left.load(Relaxed) == 0
+    }
+
+    /// Returns whether a value fits. Once one does not, the response is full.
+    fn take_response_bytes(&self, bytes: usize) -> bool {
+        let take = |left: usize| Some(left.saturating_sub(bytes));
+        let before = self.response_bytes_left.fetch_update(Relaxed, Relaxed, take);
+        before.is_ok_and(|left| left >= bytes && left > 0)
+    }
+
+    /// Releases the request memory of finished operations, so that one slow key does not hold the
+    /// memory of the whole batch.
+    pub fn release(&self, bytes: usize) {
+        let mut body = self.body.lock();
+        let rest = body.bytes().saturating_sub(bytes);
+        body.shrink_to(rest);
+    }
+}

@@ -1,0 +1,318 @@
+//! Executes a non-atomic batch: in order for each key, and concurrently for different keys.
+//!
+//! Most keys have one small operation. Such writes share one command in each partition, and such reads
+//! one request to each leader. If a group fails because of one key, its keys continue separately, so
+//! each operation has the result that it would have alone.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use futures_util::future::{join, join_all, join3};
+use kvapi::batch::{OpResult, is_for_now};
+use kvapi::{Problem, ProblemCode};
+use kvcore::Level;
+use kvcore::partition::{
+    Action, Command, IdempotencyError, Lifetime, StoredResult, Write, WriteOutcome, WriteResult,
+};
+use parking_lot::Mutex;
+use placement::PartitionId;
+use tokio::sync::OnceCell;
+
+use super::calls::{Calls, WRITE_BYTES_MAX};
+use crate::admission::Ticket;
+use crate::http::kv::operations::{failure, op_result, request_problem, unexpected_outcome};
+use crate::http::kv::writes::idempotency_problem;
+use crate::router::RecordsByKey;
+use crate::rpc::error::RequestError;
+
+/// The maximum size of the writes that share a command.
+const GROUP_BYTES_MAX: usize = 256 << 10;
+/// The memory of a call in progress.
+const CALL_BYTES: usize = 4 << 10;
+
+struct Operation {
+    /// The index in the batch.
+    index: usize,
+    write: Write,
+}
+
+/// The operations of one partition.
+#[derive(Default)]
+struct Part {
+    count: usize,
+    grouped_writes: Vec<Operation>,
+    grouped_bytes: usize,
+    grouped_reads: Vec<Operation>,
+    /// The operations of each other key.
+    keys: Vec<Vec<Operation>>,
+}
+
+struct Batch<'a> {
+    calls: Calls<'a>,
+    level: Level,
+    grouped_keys: Vec<Bytes>,
+    grouped_records: OnceCell<RecordsByKey>,
+    results: Mutex<Vec<OpResult>>,
+}
+
+/// Returns one result for each operation.
+pub(super) async fn execute(
+    calls: Calls<'_>,
+    writes: Vec<Write>,
+    ticket: &Ticket,
+) -> Vec<OpResult> {
+    let mut remaining = writes.len();
+    let level = calls.app.service().view().map_or(Level::INITIAL, |view| view.state.level);
+    let parts = split(&calls, writes, level);
+
+    let reads = parts.iter().flat_map(|part| &part.grouped_reads);
+    let batch = Batch {
+        calls,
+        level,
+        grouped_keys: reads.map(|read| read.write.key.clone()).collect(),
+        grouped_records: OnceCell::new(),
+        results: Mutex::new(vec![OpResult::default(); remaining]),
+    };
+
+    // A part that waits for a sick partition must not keep the whole batch in the admission window.
+    let mut running = Vec::with_capacity(parts.len());
+    for part in parts {
+        let ticket = ticket.split(part.count, remaining);
+        remaining -= part.count;
+        running.push(Box::pin(ticket.run(batch.execute_part(part))));
+    }
+
+    join_all(running).await;
+    batch.results.into_inner()
+}
+
+fn split(calls: &Calls<'_>, writes: Vec<Write>, level: Level) -> Vec<Part> {
+    let mut by_key: BTreeMap<Bytes, Vec<Operation>> = BTreeMap::new();
+    for (index, write) in writes.into_iter().enumerate() {
+        let operations = by_key.entry(write.key.clone()).or_insert_with(|| Vec::with_capacity(1));
+        operations.push(Operation { index, write });
+    }
+
+    let service = calls.app.service();
+    let view = service.view();
+    let mut parts: BTreeMap<Option<PartitionId>, Part> = BTreeMap::new();
+    for (key, operations) in by_key {
+        let partition = view.as_ref().map(|view| view.ring.partition_of(&key));
+        let part = parts.entry(partition).or_default();
+        part.count += operations.len();
+
+        let may_group = operations.len() == 1 && service.may_group(&key);
+        let first = &operations[0].write;
+        if may_group && first.action == Action::Read {
+            part.grouped_reads.extend(operations);
+        } else if may_group && level >= Level::MULTI_KEY_SERIES && part.can_group(first) {
+            part.grouped_bytes += first.size();
+            part.grouped_writes.extend(operations);
+        } else {
+            part.keys.push(operations);
+        }
+    }
+    parts.into_values().collect()
+}
+
+impl Part {
+    fn can_group(&self, write: &Write) -> bool {
+        // Only the leader knows the size of a value that is rewritten.
+        let rewrites_value = matches!(write.action, Action::Append { .. } | Action::Touch { .. });
+        !rewrites_value && self.grouped_bytes + write.size() <= GROUP_BYTES_MAX
+    }
+}
+
+impl Batch<'_> {
+    async fn execute_part(&self, part: Part) {
+        let _memory = self.calls.app.admission().charge(CALL_BYTES);
+
+        let writes = async { self.execute_keys(self.write_group(part.grouped_writes).await).await };
+        join3(writes, self.read_group(part.grouped_reads), self.execute_keys(part.keys)).await;
+    }
+
+    /// Executes writes to different keys as one command. Returns those that must be sent separately.
+    async fn write_group(&self, operations: Vec<Operation>) -> Vec<Vec<Operation>> {
+        let separately = |operation| vec![operation];
+        if operations.len() < 2 {
+            return operations.into_iter().map(separately).collect();
+        }
+
+        let command =
+            Command::Series(operations.iter().map(|operation| operation.write.clone()).collect());
+        let is_idempotent = command.is_idempotent();
+        let outcomes = match self.calls.write(command).await {
+            Ok(outcomes) => outcomes,
+            Err(error) if may_concern_one_key(&error) => {
+                return operations.into_iter().map(separately).collect();
+            }
+            Err(error) => {
+                let failed = failure(request_problem(self.calls.app, error, is_idempotent));
+                operations.into_iter().for_each(|operation| self.finish(operation, failed.clone()));
+                return Vec::new();
+            }
+        };
+
+        let mut unfinished = Vec::new();
+        for (operation, outcome) in operations.into_iter().zip(outcomes) {
+            // A series stops at the limit of records, but a later write may be a replay.
+            if outcome == WriteOutcome::Rejected(IdempotencyError::Full) {
+                unfinished.push(separately(operation));
+            } else {
+                self.finish(operation, result_of(outcome));
+            }
+        }
+        unfinished
+    }
+
+    async fn read_group(&self, operations: Vec<Operation>) {
+        if operations.is_empty() {
+            return;
+        }
+
+        let Calls { app, options, .. } = self.calls;
+        let read_all = || app.service().read_group(self.grouped_keys.clone(), options.deadline);
+        let records = self.grouped_records.get_or_init(read_all).await;
+
+        let (found, missing): (Vec<_>, Vec<_>) =
+            operations.into_iter().partition(|read| records.contains_key(&read.write.key));
+
+        let finish_found = async {
+            for read in found {
+                let result = self.calls.finish_read(records[&read.write.key].as_ref()).await;
+                self.finish(read, result);
+            }
+        };
+        let missing = missing.into_iter().map(|read| vec![read]).collect();
+        join(Box::pin(finish_found), self.execute_keys(missing)).await;
+    }
+
+    async fn execute_keys(&self, keys: Vec<Vec<Operation>>) {
+        let _memory = self.calls.app.admission().charge(keys.len() * CALL_BYTES);
+        join_all(keys.into_iter().map(|operations| self.execute_key(operations.into()))).await;
+    }
+
+    /// Executes the operations on one key in order.
+    async fn execute_key(&self, mut operations: VecDeque<Operation>) {
+        while let Some(next) = operations.pop_front() {
+            if next.write.action == Action::Read {
+                let result = self.calls.read(&next.write.key).await;
+                self.finish(next, result);
+                continue;
+            }
+
+            let run = self.collect_run(next, &mut operations);
+            let results = self.write_run(&run).await;
+
+            let mut problems = results.iter().filter_map(|result| result.problem.as_ref());
+            if let Some(unresolved) = problems.find(|problem| is_for_now(problem.status)) {
+                operations.drain(..).for_each(|later| self.finish(later, skipped(unresolved.code)));
+            }
+
+            run.into_iter().zip(results).for_each(|(write, result)| self.finish(write, result));
+        }
+    }
+
+    /// Collects the writes to a key that can share a command with `first`.
+    fn collect_run(&self, first: Operation, rest: &mut VecDeque<Operation>) -> Vec<Operation> {
+        let mut bytes = first.write.size();
+        let mut run = vec![first];
+
+        while self.level >= Level::WRITE_SERIES
+            && let Some(next) = rest.pop_front()
+        {
+            let is_read = next.write.action == Action::Read;
+            if is_read && self.calls.is_response_full() {
+                // The read fails in any case, so it need not separate the writes.
+                self.finish(next, op_result(WriteResult::ReadSkipped, false));
+                continue;
+            }
+
+            bytes += next.write.size();
+            if is_read || bytes > WRITE_BYTES_MAX {
+                rest.push_front(next);
+                break;
+            }
+            run.push(next);
+        }
+        run
+    }
+
+    async fn write_run(&self, run: &[Operation]) -> Vec<OpResult> {
+        let app = self.calls.app;
+        let command = command_of(run.iter().map(|operation| operation.write.clone()).collect());
+        if let Err(rejection) = app.require_level(command.since(), "this operation") {
+            return vec![failure(rejection.into_problem()); run.len()];
+        }
+
+        let is_idempotent = command.is_idempotent();
+        match self.calls.write(command).await {
+            Ok(outcomes) => outcomes.into_iter().map(result_of).collect(),
+            Err(error) => vec![failure(request_problem(app, error, is_idempotent)); run.len()],
+        }
+    }
+
+    fn finish(&self, Operation { index, write }: Operation, result: OpResult) {
+        self.calls.release(write.size());
+        self.results.lock()[index] = result;
+    }
+}
+
+/// Returns whether a group's other writes could succeed without the write that has caused an error.
+fn may_concern_one_key(error: &RequestError) -> bool {
+    matches!(
+        error,
+        RequestError::Locked { .. }
+            | RequestError::ValueTooLarge { .. }
+            | RequestError::ContentTypeTooLong { .. }
+            | RequestError::RateLimited(_)
+            // Deletes need less free space than puts.
+            | RequestError::DiskFull
+    )
+}
+
+/// Builds the command for a run of writes. Plain puts and deletes use the oldest commands, which
+/// every feature level supports.
+fn command_of(mut writes: Vec<Write>) -> Command {
+    if writes.len() != 1 {
+        return Command::Series(writes);
+    }
+    let Write { key, action, condition, idempotency_key } = writes.remove(0);
+    match (action, idempotency_key) {
+        (Action::Put { value, content_type, lifetime: Lifetime::Unlimited }, None) => {
+            Command::Put { key, value, content_type, condition }
+        }
+        (Action::Delete, None) => Command::Delete { key, condition },
+        (action, idempotency_key) => {
+            Command::Write(Write { key, action, condition, idempotency_key })
+        }
+    }
+}
+
+fn result_of(outcome: WriteOutcome) -> OpResult {
+    match outcome {
+        WriteOutcome::Put(version) => op_result(WriteResult::Put(version), false),
+        WriteOutcome::Deleted(version) => op_result(WriteResult::Deleted(version), false),
+        WriteOutcome::ConditionFailed(version) => {
+            op_result(WriteResult::ConditionFailed(version), false)
+        }
+        WriteOutcome::Completed { stored_result: StoredResult::Single(result), is_replay } => {
+            op_result(result, is_replay)
+        }
+        WriteOutcome::Rejected(rejection) => failure(idempotency_problem(rejection)),
+        other => failure(unexpected_outcome(&other)),
+    }
+}
+
+/// Returns the result for an operation that is skipped because an earlier operation on its key may
+/// still take effect, now or when the batch is retried. Executing the later operation could reorder
+/// the two.
+fn skipped(earlier: ProblemCode) -> OpResult {
+    let code = match earlier {
+        ProblemCode::OutcomeUnknown => ProblemCode::NoLeader,
+        code => code,
+    };
+    let detail =
+        "not executed, because an earlier operation on this key failed or has an unknown outcome";
+    failure(Problem::new(code, detail))
+}
