@@ -18,8 +18,8 @@ pub const DRAIN_BYTES_MAX: u64 = 64 << 20;
 pub const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum duration of a long poll. A longer `wait` is capped at this value.
 pub const POLL_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of connections over the limit that are being sent an error at the same time.
-/// Further connections are closed without a response.
+/// Maximum number of connections over the limit that are being answered at the same time. Further
+/// connections wait to be accepted.
 pub const CONCURRENT_REJECTIONS_MAX: usize = 64;
 
 /// How long a stopping node keeps accepting requests. Each response in this period closes its

@@ -9,7 +9,7 @@ use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 /// Connections that may wait to be accepted.
-const BACKLOG: u32 = 1024;
+const BACKLOG: u32 = 4096;
 
 /// Binds a socket without listening. Port 0 picks a free port.
 pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {

@@ -3,7 +3,6 @@
 //! HTTP/1.1 and HTTP/2 share a port. This module limits what hyper does not: idle time, slow request
 //! headers, and clients that do not read their responses.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -16,12 +15,11 @@ use http::header::{CONNECTION, HeaderValue};
 use http::{Request, StatusCode, Version};
 use hyper::body::{Body as _, Incoming};
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto::Builder;
 use kvapi::multiplex::MULTIPLEX_PATH;
 use kvapi::stream::Stream;
 use kvapi::watch::WATCH_PATH;
-use kvcore::Overload;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -35,12 +33,9 @@ use super::{framing, slow_readers};
 use crate::frontend::accept::{handshake, signaled};
 use crate::frontend::limits::{HEAD_BYTES_MAX, LARGE_RESPONSE_BYTES, SHUTDOWN_GRACE};
 use crate::frontend::quotas::ConnectionQuotas;
-use crate::frontend::rejection::{ApiError, overloaded};
+use crate::frontend::rejection::ApiError;
 use crate::http::kv::multiplex::UpgradedStream;
 use crate::observability::metrics::Closed;
-
-/// Maximum time spent on sending an error to a connection over the limit.
-const REJECTION_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The shutdown signals that a connection receives, and the activity that it reports.
 pub struct Signals {
@@ -258,32 +253,7 @@ impl Connection {
     }
 }
 
-/// Responds with `overloaded` to any request on a connection over the limit.
-pub async fn reject(stream: TcpStream, server: &HttpServer) {
-    let service = service_fn(|_: Request<Incoming>| {
-        let problem = overloaded(Overload::Connections);
-        let response = closing_response(&server.app, problem.into());
-        async move { Ok::<_, Infallible>(response) }
-    });
-
-    let rejected = async {
-        let Some((stream, _)) = handshake(stream, &server.app).await else { return };
-        let mut builder = builder(&server.app, TokioExecutor::new());
-        // This connection takes no turns, so it needs hyper's low limit.
-        builder.http2().max_pending_accept_reset_streams(None);
-        let mut http = pin!(builder.serve_connection(TokioIo::new(stream), service));
-
-        // HTTP/2 has no `Connection: close`, so tell the client to stop before the time is up.
-        if timeout(REJECTION_TIME_MAX * 3 / 4, &mut http).await.is_err() {
-            http.as_mut().graceful_shutdown();
-            let _ = http.await;
-        }
-    };
-    // Best effort: an error here concerns only this client.
-    let _ = timeout(REJECTION_TIME_MAX, rejected).await;
-}
-
-fn builder<E>(app: &App, executor: E) -> Builder<E> {
+pub(super) fn builder<E>(app: &App, executor: E) -> Builder<E> {
     let mut builder = Builder::new(executor);
     builder
         .http1()
@@ -301,7 +271,7 @@ fn builder<E>(app: &App, executor: E) -> Builder<E> {
 }
 
 /// Returns an error response that bypasses dispatch and closes the connection.
-fn closing_response(app: &App, rejection: ApiError) -> Response {
+pub(super) fn closing_response(app: &App, rejection: ApiError) -> Response {
     let mut response = Response::default();
     app.write_problem(rejection, &mut response);
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use http::header::{ALLOW, CONNECTION, CONTENT_LENGTH, HeaderValue};
+use http::header::{ALLOW, CONTENT_LENGTH, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, StatusCode, Version};
 use hyper::body::{Body as _, Incoming};
@@ -26,7 +26,7 @@ use super::audit::AuditEntry;
 use super::authorization::required_permission;
 use super::body::RequestBody;
 use super::extract::Deadline;
-use super::overload::{OverloadControl, Overloaded};
+use super::overload::{Overloaded, RejectionPacer};
 use super::stream_limits::StreamLimits;
 use super::values::decimal;
 use super::{basic_auth, caching, cors, cross_site, history, request_memory, routes};
@@ -58,7 +58,7 @@ pub struct ConnectionInfo {
 pub struct HttpServer {
     pub app: Arc<App>,
     router: axum::Router,
-    pub(super) overload: OverloadControl,
+    rejections: RejectionPacer,
     pub(super) stream_limits: StreamLimits,
 }
 
@@ -69,7 +69,7 @@ impl HttpServer {
             router: routes::router(Arc::clone(&app)),
             stream_limits: StreamLimits::of_node(&app),
             app,
-            overload: OverloadControl::default(),
+            rejections: RejectionPacer::default(),
         })
     }
 
@@ -88,11 +88,10 @@ impl HttpServer {
         let timeout = kvapi::headers::timeout(request.headers()).ok().flatten();
 
         let mut response = self.dispatch(request, connection, started).await;
-        if !response.status().is_server_error() {
-            self.overload.note_served();
-        } else if response.extensions().get::<Overloaded>().is_some() {
-            Box::pin(self.delay_rejection(&mut response, connection, version, started, timeout))
-                .await;
+        if response.status().is_server_error()
+            && response.extensions().get::<Overloaded>().is_some()
+        {
+            Box::pin(self.delay_rejection(connection, version, started, timeout)).await;
         }
 
         if is_read {
@@ -111,7 +110,6 @@ impl HttpServer {
     /// Slows down a client whose request was rejected as overloaded.
     async fn delay_rejection(
         &self,
-        response: &mut Response,
         connection: &ConnectionInfo,
         version: Version,
         started: Instant,
@@ -119,14 +117,12 @@ impl HttpServer {
     ) {
         let limits = self.app.limits();
         let timeout = client_timeout.map(|timeout| Deadline::timeout(Some(timeout), limits));
-        let delay = self.overload.delay_rejection(started, timeout);
+        let delay = self.rejections.delay(started.into(), timeout);
 
-        if version == Version::HTTP_2 {
-            if let Some(_slot) = connection.stream_limits.try_delay() {
-                delay.await;
-            }
-        } else if delay.await {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        if version != Version::HTTP_2 {
+            delay.await;
+        } else if let Some(_slot) = connection.stream_limits.try_delay() {
+            delay.await;
         }
     }
 

@@ -6,11 +6,13 @@ use std::sync::Arc;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::app::App;
 use super::connection::{self, Signals};
 use super::dispatch::HttpServer;
+use super::over_limit;
+use super::overload::admit_connection;
 use super::watchdog::Activity;
 use crate::frontend::accept::{pause_after, shutdown_grace};
 use crate::frontend::limits::CONCURRENT_REJECTIONS_MAX;
@@ -35,9 +37,10 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
         let server = Arc::clone(&server);
         if let Some((slot, permit)) = slots.admit() {
             let (stop, closing) = (stop.clone(), closing.clone());
+            let accepted_at = Instant::now();
             tasks.spawn(async move {
                 let _guard = ConnectionGuard::new(&server.app);
-                if server.overload.admit(&stream).await {
+                if admit_connection(&stream, accepted_at).await {
                     let signals =
                         Signals { stop, closing, activity: Arc::new(Activity::new(slot)) };
                     // Boxed, so that a connection that is never served stays cheap.
@@ -49,16 +52,19 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
             app.metrics().http.note_closed(Closed::Rejected);
             if let Some(slot) = rejections.take(1) {
                 tasks.spawn(async move {
-                    connection::reject(stream, &server).await;
+                    over_limit::serve(stream, &server).await;
                     drop(slot);
                 });
             }
         }
     };
     loop {
+        // A connection that cannot be answered stays in the backlog, because it may be a probe's.
+        let has_slot =
+            slots.used() < app.limits().connections_max || rejections.used() < rejections.limit();
         let accepted = tokio::select! {
             () = &mut shutdown_grace => break,
-            accepted = listener.accept() => accepted,
+            accepted = listener.accept(), if has_slot => accepted,
             // Reap the tasks of finished connections.
             Some(_) = tasks.join_next() => continue,
         };

@@ -18,6 +18,7 @@ mod history;
 mod http2;
 pub mod listener;
 mod offload;
+mod over_limit;
 pub(super) mod overload;
 pub mod problem;
 mod read_buffer;

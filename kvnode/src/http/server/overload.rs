@@ -1,168 +1,122 @@
-//! Bounds the CPU time that an overloaded node spends on HTTP requests that it does not serve.
+//! Bounds the CPU time that an overloaded node spends on HTTP clients that it does not serve.
 //!
-//! Rejecting a request costs up to half as much as executing it, and a new connection costs more. So there are three stages:
-//!
-//! 1. A few rejections are immediate.
-//! 2. Further rejections are delayed, which bounds the rate of each connection.
-//! 3. If they still outnumber the served requests while the network threads lag, their connections are closed, and new
-//!    connections wait. A connection whose client disconnects meanwhile is never read.
+//! Rejecting a request costs up to half as much as executing it, and a new connection costs more. Clients
+//! that retry or reconnect immediately would use all of the node's time, so both are delayed.
 
-use std::sync::atomic::AtomicI32;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use kvapi::changes::CHANGES_PATH;
+use kvapi::contents::CONTENTS_PATH;
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
-use tokio::time::{sleep, sleep_until};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::problem::RETRY_AFTER_SECONDS;
 use crate::runtime::listen::is_abandoned;
 
-/// One rejection or connection per interval is always immediate, and unused intervals add up for [`BURST`].
-const INTERVAL: Duration = Duration::from_millis(10);
-const BURST: Duration = Duration::from_secs(1);
-/// A rejection waits for this share of its timeout, but not beyond the time at which the client may retry.
-const TIMEOUT_SHARE: f64 = 0.6;
-const DELAY_MAX: Duration = Duration::from_secs(RETRY_AFTER_SECONDS as u64);
-/// The delay for a client that does not state its timeout.
-const DELAY_DEFAULT: Duration = Duration::from_millis(100);
-/// A timer that is this late shows that the network threads lag, for [`LAG_MEMORY`].
-const LAG_MIN: Duration = Duration::from_millis(10);
-const LAG_MEMORY: Duration = Duration::from_secs(1);
-/// Shorter than the timeouts of probes and of `kvctl`.
+/// This many rejections are sent immediately in each second.
+const IMMEDIATE_REJECTIONS_MAX: u32 = 100;
+/// The delay of a rejection if its client does not state a timeout.
+const REJECTION_DELAY_DEFAULT: Duration = Duration::from_millis(100);
+/// While ready tasks wait longer than this, the open connections go first.
+const LAG_MAX: Duration = Duration::from_millis(30);
+/// Shorter than the timeouts of probes, which cannot be recognized before a TLS handshake.
 const CONNECTION_DELAY: Duration = Duration::from_millis(400);
-
-/// What events add to the debt. Connections cost less than a request earns, because some clients use each only once.
-const SERVED: i32 = -2;
-const CONNECTED: i32 = 1;
-const WASTED: i32 = 2;
-/// The debts at which new connections wait, and at which open connections are closed. The gap prevents churn.
-const DEBT_TO_WAIT: i32 = 100;
-const DEBT_TO_CLOSE: i32 = 400;
-const DEBT_MAX: i32 = 500;
 
 /// A response extension that marks the problem `overloaded`.
 #[derive(Clone, Copy, Debug)]
 pub struct Overloaded;
 
+/// Delays rejections while there are many, which bounds the rate of each connection.
 #[derive(Debug, Default)]
-pub struct OverloadControl {
-    debt: AtomicI32,
-    times: Mutex<Times>,
+pub struct RejectionPacer {
+    /// When all immediate rejections are available again.
+    refilled_at: Mutex<Option<Instant>>,
 }
 
-#[derive(Debug, Default)]
-struct Times {
-    /// When the whole burst is available again.
-    refilled_at: Option<Instant>,
-    lags_until: Option<Instant>,
+impl RejectionPacer {
+    /// Waits until a rejection may be sent: for most of its timeout, but not beyond its `Retry-After`.
+    pub async fn delay(&self, received_at: Instant, timeout: Option<Duration>) {
+        if self.take_immediate() {
+            return;
+        }
+
+        let retry_after = Duration::from_secs(RETRY_AFTER_SECONDS.into());
+        let delay =
+            timeout.map_or(REJECTION_DELAY_DEFAULT, |timeout| retry_after.min(timeout * 3 / 5));
+        sleep_until(received_at + delay).await;
+    }
+
+    fn take_immediate(&self) -> bool {
+        let now = Instant::now();
+        let second = Duration::from_secs(1);
+
+        let mut refilled_at = self.refilled_at.lock();
+        let next = refilled_at.map_or(now, |at| at.max(now)) + second / IMMEDIATE_REJECTIONS_MAX;
+        if next > now + second {
+            return false;
+        }
+
+        *refilled_at = Some(next);
+        true
+    }
 }
 
-impl OverloadControl {
-    pub fn note_served(&self) {
-        if self.debt.load(Relaxed) > 0 {
-            self.add_debt(SERVED);
+/// Waits until a new connection may be served. Returns false if its client has disconnected.
+pub async fn admit_connection(stream: &TcpStream, accepted_at: Instant) -> bool {
+    yield_now().await;
+
+    if accepted_at.elapsed() > LAG_MAX {
+        let delay = sleep(CONNECTION_DELAY);
+        if timeout(CONNECTION_DELAY, is_from_operator(stream)).await != Ok(true) {
+            delay.await;
         }
     }
 
-    /// Waits until a rejection may be sent. Returns whether to close its connection.
-    pub async fn delay_rejection(&self, received_at: Instant, timeout: Option<Duration>) -> bool {
-        let now = Instant::now();
-        if self.is_immediate(now) {
-            return false;
-        }
-        let closes = self.add_debt(WASTED) >= DEBT_TO_CLOSE;
-        let due = now.max(
-            received_at
-                + timeout.map_or(DELAY_DEFAULT, |it| it.mul_f64(TIMEOUT_SHARE).min(DELAY_MAX)),
-        );
-        sleep_until(due.into()).await;
-        if due.elapsed() >= LAG_MIN {
-            self.note_lag(Instant::now());
-        }
-        closes && self.lags(due)
-    }
+    !is_abandoned(stream)
+}
 
-    /// Waits until a new connection may be served. Returns false if its client has disconnected.
-    pub async fn admit(&self, stream: &TcpStream) -> bool {
-        let now = Instant::now();
-        if is_abandoned(stream) {
-            self.note_lag(now);
-            self.add_debt(2 * WASTED);
-            return false;
-        }
-        if self.admits_immediately(now) {
-            return true;
-        }
-        sleep(CONNECTION_DELAY).await;
-        !is_abandoned(stream)
-    }
+async fn is_from_operator(stream: &TcpStream) -> bool {
+    let mut start = [0; 32];
+    let length = stream.peek(&mut start).await.unwrap_or(0);
 
-    fn admits_immediately(&self, now: Instant) -> bool {
-        if !self.lags(now) {
-            return true;
-        }
-        let has_credit = self.debt.load(Relaxed) < DEBT_TO_WAIT;
-        if has_credit {
-            self.add_debt(CONNECTED);
-        }
-        has_credit || self.is_immediate(now)
-    }
+    let target = start[..length].split(|byte| *byte == b' ').nth(1);
+    target.and_then(|target| str::from_utf8(target).ok()).is_some_and(is_for_operators)
+}
 
-    /// Returns the previous debt.
-    fn add_debt(&self, amount: i32) -> i32 {
-        let add = |debt: i32| Some((debt + amount).clamp(0, DEBT_MAX));
-        self.debt.fetch_update(Relaxed, Relaxed, add).unwrap_or_default()
-    }
-
-    fn is_immediate(&self, now: Instant) -> bool {
-        let mut times = self.times();
-        let next = times.refilled_at.map_or(now, |at| at.max(now)) + INTERVAL;
-        let fits = next <= now + BURST;
-        if fits {
-            times.refilled_at = Some(next);
-        }
-        fits
-    }
-
-    fn note_lag(&self, now: Instant) {
-        self.times().lags_until = Some(now + LAG_MEMORY);
-    }
-
-    fn lags(&self, now: Instant) -> bool {
-        self.times().lags_until > Some(now)
-    }
-
-    fn times(&self) -> MutexGuard<'_, Times> {
-        self.times.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+/// Returns whether operators or their monitoring need a request target while clients overload the node.
+pub fn is_for_operators(target: &str) -> bool {
+    let transfers_data = target.starts_with(CONTENTS_PATH) || target.starts_with(CHANGES_PATH);
+    matches!(target, "/livez" | "/readyz" | "/version" | "/metrics" | "/v1/ring")
+        || (target.starts_with("/v1/admin/") && !transfers_data)
 }
 
 #[cfg(test)]
 mod tests {
+    use test_clock::TestClock;
+
     use super::*;
 
-    #[test]
-    fn only_a_burst_and_a_steady_rate_of_rejections_are_immediate() {
-        let (control, start) = (OverloadControl::default(), Instant::now());
-        let immediate_at = |millis| {
-            (0..1000)
-                .filter(|_| control.is_immediate(start + Duration::from_millis(millis)))
-                .count()
-        };
-        assert_eq!([0, 0, 100, 60_000].map(immediate_at), [100, 0, 10, 100]);
+    async fn delay_of(pacer: &RejectionPacer, timeout_ms: Option<u64>) -> u128 {
+        let received_at = Instant::now();
+        pacer.delay(received_at, timeout_ms.map(Duration::from_millis)).await;
+        // Timers round up.
+        received_at.elapsed().as_millis() / 10 * 10
     }
 
-    #[test]
-    fn connections_wait_only_while_a_lagging_node_serves_too_few_requests() {
-        let admitted = |lags, serves| {
-            let (control, now) = (OverloadControl::default(), Instant::now());
-            if lags {
-                control.note_lag(now);
+    #[tokio::test]
+    async fn rejections_are_delayed_within_their_timeouts_only_while_there_are_many() {
+        let _clock = TestClock::idle_time();
+
+        for (timeout_ms, expected_ms) in [(None, 100), (Some(500), 300), (Some(5000), 1000)] {
+            let pacer = RejectionPacer::default();
+            for _ in 0..IMMEDIATE_REJECTIONS_MAX {
+                assert_eq!(delay_of(&pacer, timeout_ms).await, 0);
             }
-            let admitted = (0..1000).filter(|_| control.admits_immediately(now));
-            admitted.inspect(|_| (0..serves).for_each(|_| control.note_served())).count()
-        };
-        assert_eq!([admitted(false, 0), admitted(true, 1), admitted(true, 0)], [1000, 1000, 200]);
+
+            assert_eq!(delay_of(&pacer, timeout_ms).await, expected_ms);
+            assert_eq!(delay_of(&pacer, timeout_ms).await, 0);
+        }
     }
 }

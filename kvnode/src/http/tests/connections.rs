@@ -239,9 +239,9 @@ async fn idle_connections_are_closed_at_the_connection_limit() {
     // The first attempt may find no free slot, but it causes one to be freed.
     let mut statuses = Vec::new();
     for _ in 0..4 {
-        statuses.push(server.connect().await.request("GET /livez", "", b"").await.status);
+        statuses.push(server.connect().await.request("GET /v1/kv/k", "", b"").await.status);
     }
-    assert!(statuses.contains(&200), "{statuses:?}");
+    assert!(statuses.contains(&404), "{statuses:?}");
     assert!(idle[0].read_until_closed().await.is_empty());
     assert_eq!(busy.response(false).await.status, 304, "a connection in use stays");
 }
@@ -255,7 +255,7 @@ async fn connections_over_the_limit_get_503() {
     let mut second = server.connect().await;
     assert_eq!(second.request("GET /livez", "", b"").await.status, 200);
     let mut third = server.connect().await;
-    let rejected = third.request("GET /livez", "", b"").await;
+    let rejected = third.request("GET /v1/kv/k", "", b"").await;
     assert_eq!((rejected.status, rejected.code().as_str()), (503, "overloaded"));
     assert!(third.read_until_closed().await.is_empty());
     drop(second);
@@ -267,14 +267,35 @@ async fn connections_over_the_limit_get_503() {
     // The slot may be released shortly after the gauge drops.
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
-        let status = server.connect().await.request("GET /livez", "", b"").await.status;
-        if status == 200 {
+        let status = server.connect().await.request("GET /v1/kv/k", "", b"").await.status;
+        if status == 404 {
             break;
         }
         assert_eq!(status, 503);
         assert!(Instant::now() < deadline, "the closed connection did not release its slot");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+}
+
+#[tokio::test]
+async fn probes_and_operators_are_served_while_clients_hold_all_connections() {
+    let _clock = TestClock::idle_time();
+
+    let limits = ClientLimits { connections_max: 1, ..ClientLimits::default() };
+    let server = TestServer::start(FakeNode::bootstrapped(), limits).await;
+    let mut busy = server.connect().await;
+    busy.send("GET /v1/ring?after_epoch=1&wait=60s HTTP/1.1\r\nHost: t\r\n\r\n").await;
+    wait_for("the poll to wait", || server.app.quotas().long_polls.used() == 1).await;
+
+    let mut silent = Vec::new();
+    for _ in 0..crate::frontend::limits::CONCURRENT_REJECTIONS_MAX {
+        silent.push(server.connect().await);
+    }
+
+    for probe in ["GET /livez", "GET /readyz", "GET /metrics", "GET /v1/admin/status"] {
+        assert_eq!(server.connect().await.request(probe, "", b"").await.status, 200, "{probe}");
+    }
+    assert_eq!(server.connect().await.request("GET /v1/kv/k", "", b"").await.status, 503);
 }
 
 #[tokio::test]
