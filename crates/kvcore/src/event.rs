@@ -1,6 +1,6 @@
 //! The core's interface: events go in, and effects come out.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, RecoveryInfo}
 use crate::faults::Hold;
 use crate::flow::log_space::DiskHeadroom;
 use crate::flow::{Load, Pressure};
-use crate::health::{ClusterHealth, Measurements, Stall};
+use crate::health::{ClusterHealth, Measurements, Segments, Stall};
 use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
 use crate::message::{FreeSpace, InvalidMessage, PeerMessage, TransferFailure};
@@ -162,6 +162,8 @@ pub enum Event<R> {
     StorePressure(Pressure),
     /// The latencies and the workload of the last second.
     Measured(Measurements),
+    /// The TCP segments of the last second, by peer.
+    SegmentsSent(BTreeMap<NodeId, Segments>),
     /// What the driver's watchdog currently finds stalled. It may be repeated.
     Stalled(Option<Stall>),
     /// Pauses plans at a given point, or resumes them with `None`. Only for tests.

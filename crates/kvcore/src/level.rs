@@ -187,6 +187,8 @@ impl Level {
     pub const HASHED_IDEMPOTENCY_ROWS: Self = Self(17);
     /// A series can write several keys of a partition.
     pub const MULTI_KEY_SERIES: Self = Self(17);
+    /// Nodes report each other's repeated faults, and the packet loss between them.
+    pub const FLAKY_NODES: Self = Self(17);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::OVERLOAD_CAUSES;

@@ -91,7 +91,10 @@ impl NodeReport {
     pub fn stall(&self) -> Option<Stall> {
         match self.sickness? {
             Sickness::Stalled(stall) => Some(stall),
-            Sickness::Slow { .. } | Sickness::Recovering { .. } | Sickness::Crashing { .. } => None,
+            Sickness::Slow { .. }
+            | Sickness::Recovering { .. }
+            | Sickness::Crashing { .. }
+            | Sickness::Flaky { .. } => None,
         }
     }
 }

@@ -109,6 +109,8 @@ pub struct Settings {
     pub leader_transfer_timeout_min: Duration,
     /// If a sync takes longer than this, the node transfers its leaderships. Scaled.
     pub disk_stall: Duration,
+    /// Whether the node counts as sick when it is much slower than its peers.
+    pub compares_latencies: bool,
     /// The base interval of node heartbeats.
     pub node_heartbeat: Duration,
     /// Missed heartbeats after which a node is suspect. Scaled.
@@ -149,6 +151,7 @@ impl Default for Settings {
             snapshot_retention: Duration::from_secs(600),
             leader_transfer_timeout_min: Duration::from_millis(40),
             disk_stall: Duration::from_millis(400),
+            compares_latencies: true,
             node_heartbeat: Duration::from_millis(500),
             suspect_misses: 3,
             down_misses: 10,

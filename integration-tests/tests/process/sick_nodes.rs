@@ -129,6 +129,42 @@ async fn a_starved_process_loses_its_leaderships() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_keeps_pausing_gets_no_leaderships() -> anyhow::Result<()> {
+    let (_shim, cluster) = start(&[]).await?;
+
+    // A busy machine makes the other nodes falter too, so this can take more than two pauses.
+    for pauses in 1.. {
+        cluster.node(SICK).pause()?;
+        hold(Duration::from_secs(2)).await;
+        cluster.node(SICK).resume()?;
+        hold(Duration::from_secs(4)).await;
+
+        let alarms = cluster.status(HEALTHY).await?.alarms;
+        if alarms.iter().any(|alarm| alarm.detail.starts_with("n1: it keeps")) {
+            break;
+        }
+        ensure!(pauses < 10, "{alarms:?}");
+    }
+    wait_leading(&cluster, false).await?;
+
+    kvctl_ok(&cluster, &["node", "maintenance", "on", "n1"]).await?;
+    kvctl_ok(&cluster, &["node", "maintenance", "off", "n1"]).await?;
+    wait_leading(&cluster, true).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_disk_keeps_its_leaderships_without_the_comparison() -> anyhow::Result<()> {
+    let (shim, cluster) = start(&["--compare-latencies=false"]).await?;
+    shim.delay("n1", Duration::from_millis(100))?;
+    hold(Duration::from_secs(12)).await;
+
+    ensure!(!cluster.node(SICK).log().contains("a disk sync takes"));
+    wait_leading(&cluster, true).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_reads_are_served_by_other_replicas_and_the_node_can_be_replaced() -> anyhow::Result<()>
 {
     let (shim, mut cluster) = start(&["--block-cache-bytes=1KiB"]).await?;

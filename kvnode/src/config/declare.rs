@@ -240,6 +240,9 @@ settings! {
     /// How long the disk may hang before the node exits with code 74; 0s disables this. The node exits only while
     /// other nodes serve all of its partitions.
     stall_timeout: Duration = Duration::from_secs(60);
+    /// Give up leaderships while this node's disk, CPU or network is much slower than its peers'. Set it to false on
+    /// hardware that is slower by design. Stalls, crashes, silence and packet loss still count.
+    compare_latencies: bool = true;
     /// Size of the RocksDB block cache; defaults to 1/4 of memory_bytes.
     block_cache_bytes: ByteSize = sizing::block_cache(memory_bytes);
     /// Maximum memory for RocksDB memtables; defaults to 1/8 of memory_bytes, up to 1GiB.
@@ -417,6 +420,7 @@ impl Config {
             log_cache_bytes: self.log_cache_bytes.get(),
             proposals_per_group_max: self.proposals_per_group_max,
             reads_per_group_max: self.reads_per_group_max,
+            compares_latencies: self.compare_latencies,
             ..defaults
         }
     }

@@ -51,6 +51,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         &[
             "disk_reserve_bytes",
             "stall_timeout",
+            "compare_latencies",
             "block_cache_bytes",
             "memtable_bytes",
             "wal_bytes_max",

@@ -368,6 +368,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::Prefetched { .. }
         | Event::StorePressure(_)
         | Event::Measured(_)
+        | Event::SegmentsSent(_)
         | Event::Stalled(_)
         | Event::SnapshotBuilt { .. }
         | Event::SnapshotChunkSent { .. }

@@ -296,6 +296,7 @@ impl Node {
             groups: groups.clone(),
             view: local.view().clone(),
             disk: Arc::clone(database.meters()),
+            peers: peers.clone(),
             alarms: alarms.clone(),
         };
         let _watchdog = watchdog.spawn().map_err(StartError::Thread)?;

@@ -15,6 +15,7 @@ use crate::core_handle::groups::GroupTable;
 use crate::observability::alarms::{AlarmCondition, Alarms};
 use crate::runtime::clock;
 use crate::runtime::fatal::AbortOnPanic;
+use crate::transport::Peers;
 use crate::view::ViewHandle;
 
 /// The time between checks. It varies, so that it cannot align with the period of a CPU quota.
@@ -28,6 +29,7 @@ pub(super) struct Watchdog {
     pub groups: GroupTable,
     pub view: ViewHandle,
     pub disk: Arc<DiskMeters>,
+    pub peers: Peers,
     pub alarms: Alarms,
 }
 
@@ -109,6 +111,7 @@ impl Watchdog {
                 // A blocked core would receive many outdated samples at once.
                 if findings.blocked.is_empty() && !self.disk.is_waiting_for_space() {
                     self.core.try_deliver(Event::Stalled(findings.stalls.first().copied()));
+                    self.core.try_deliver(Event::SegmentsSent(self.peers.take_segments()));
                     self.core.try_deliver(Event::Measured(measured));
                 }
             }
@@ -165,6 +168,9 @@ impl Watchdog {
             }
             Some(it @ Sickness::Slow { .. }) => {
                 (None, Some(format!("{it}; repair or replace the node")))
+            }
+            Some(flaky @ Sickness::Flaky { .. }) => {
+                (None, Some(format!("{flaky}; if that continues, repair or replace the node")))
             }
             Some(it) => (None, Some(format!("{it}; it will then lead again"))),
         };

@@ -50,28 +50,34 @@ fn disconnect(descriptor: RawFd) {
 /// Returns whether the client of an unread connection has waited for a while, and then closed it. A client that closes
 /// its side right after its request may still want the response.
 #[cfg(target_os = "linux")]
-#[expect(unsafe_code, reason = "no safe wrapper exists for TCP_INFO")]
 pub fn is_abandoned(stream: &TcpStream) -> bool {
     use std::os::fd::AsRawFd;
 
     const ESTABLISHED: u8 = 1;
     const WAIT_MIN_MS: u32 = 30;
+
+    let info = tcp_info(stream.as_raw_fd());
+    info.tcpi_state != ESTABLISHED
+        && info.tcpi_last_data_recv.saturating_sub(info.tcpi_last_ack_recv) >= WAIT_MIN_MS
+}
+
+/// Returns the kernel's statistics of a connection. What the kernel does not report is zero.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "no safe wrapper exists for TCP_INFO")]
+pub(crate) fn tcp_info(socket: RawFd) -> libc::tcp_info {
     let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: all zeros are a valid `tcp_info`, and the kernel writes at most `length` bytes. After a failure, the
-    // zeros mean that the client has not waited.
-    let info = unsafe {
+    // SAFETY: all zeros are a valid `tcp_info`, and the kernel writes at most `length` bytes.
+    unsafe {
         let mut info: libc::tcp_info = std::mem::zeroed();
         libc::getsockopt(
-            stream.as_raw_fd(),
+            socket,
             libc::IPPROTO_TCP,
             libc::TCP_INFO,
             (&raw mut info).cast(),
             &raw mut length,
         );
         info
-    };
-    info.tcpi_state != ESTABLISHED
-        && info.tcpi_last_data_recv.saturating_sub(info.tcpi_last_ack_recv) >= WAIT_MIN_MS
+    }
 }
 
 /// Only Linux reports these times.

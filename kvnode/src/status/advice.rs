@@ -60,7 +60,9 @@ pub fn next_step(
     let is_changing = plan.is_some_and(|it| it.is_moving()) || !view.state.draft.is_empty();
     let sick =
         |condition: AlarmCondition| alarm_advice(nodes, condition.code()).filter(|_| !is_changing);
-    let has_outlier = reports.values().any(|it| matches!(it.sickness, Some(Sickness::Slow { .. })));
+    let has_outlier = reports
+        .values()
+        .any(|it| matches!(it.sickness, Some(Sickness::Slow { .. } | Sickness::Flaky { .. })));
     let evicted = view.state.evicted_members().len();
     let has_evicted_owners = evicted == view.state.ring.nodes().len();
     let is_evicting = evicted > 0 && !has_evicted_owners;

@@ -7,6 +7,7 @@
 //! 2. Whether the sender's lineage includes the incarnation that the other end has admitted.
 //! 3. A verdict.
 
+use std::os::fd::RawFd;
 use std::time::Duration;
 
 use kvcore::Level;
@@ -30,6 +31,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection that has completed the handshake.
 #[derive(Debug)]
 pub(super) struct FramedConnection {
+    /// The socket of `reader` and `writer`, for its statistics.
+    pub descriptor: RawFd,
     pub node: NodeId,
     pub name: NodeName,
     /// The higher of the two feature levels in the handshake.

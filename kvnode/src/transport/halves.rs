@@ -1,7 +1,7 @@
 //! The read and write halves of a peer connection, for use by separate tasks.
 
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 
 use kvapi::stream::Stream;
 use tokio::net::TcpStream;
@@ -13,6 +13,13 @@ pub type ReadHalf = Either<OwnedReadHalf, tokio::io::ReadHalf<TlsStream<TcpStrea
 
 /// With TLS, written bytes are sent only after a flush.
 pub type WriteHalf = Either<OwnedWriteHalf, tokio::io::WriteHalf<TlsStream<TcpStream>>>;
+
+pub fn descriptor_of(stream: &Stream) -> RawFd {
+    match stream {
+        Stream::Plain(socket) => socket.as_raw_fd(),
+        Stream::Encrypted(stream) => stream.get_ref().0.as_raw_fd(),
+    }
+}
 
 pub fn split(stream: Stream) -> (ReadHalf, WriteHalf) {
     match stream {

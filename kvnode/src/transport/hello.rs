@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::admission::{AdmissionError, FramedConnection};
 use super::frame::{Frame, FrameError, FrameKind, FrameReader, Sender, append_frame};
-use super::halves::split;
+use super::halves::{descriptor_of, split};
 use super::socket;
 use crate::identity::admission::AdmissionPermit;
 use crate::identity::local::LocalNode;
@@ -199,6 +199,7 @@ pub(super) async fn handshake_over<F: Future<Output = Result<TcpStream, ConnectE
     let untrusted = |reason| ConnectError::Untrusted { address: address.to_owned(), reason };
 
     let (stream, cert_name) = open(local, address, connect).await?;
+    let descriptor = descriptor_of(&stream);
     let (read_half, mut writer) = split(stream);
     let mut reader = FrameReader::new(read_half);
 
@@ -244,6 +245,7 @@ pub(super) async fn handshake_over<F: Future<Output = Result<TcpStream, ConnectE
         });
     }
     Ok(FramedConnection {
+        descriptor,
         node: found,
         name,
         level: sender.level.max(frame.sender.level),

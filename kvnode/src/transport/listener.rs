@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use super::admission::{AdmissionError, FramedConnection};
 use super::body::{BodyError, parse_messages, parse_requests};
 use super::frame::{Frame, FrameError, FrameKind, FrameReader, Sender};
-use super::halves::{ReadHalf, WriteHalf, move_to_current_runtime, split};
+use super::halves::{ReadHalf, WriteHalf, descriptor_of, move_to_current_runtime, split};
 use super::hello::{
     Channel, HANDSHAKE_TIMEOUT, Hello, HelloRejection, HelloResponse, check_hello, check_name,
     handshake_frame_from, parse_handshake,
@@ -263,6 +263,7 @@ impl Connection {
         socket::configure(&stream).map_err(FrameError::Io)?;
         let address = stream.peer_addr().ok().map(|address| address.ip());
         let (stream, cert_name) = self.authenticate(stream).await?;
+        let descriptor = descriptor_of(&stream);
         let (read_half, mut writer) = split(stream);
         let mut reader = FrameReader::new(read_half);
         let Ok(first) = timeout(self.local.view().scaled(HANDSHAKE_TIMEOUT), reader.next()).await
@@ -290,7 +291,8 @@ impl Connection {
 
         let Hello { name, peer_address, .. } = hello;
         let level = sender.level.max(first.sender.level);
-        let mut framed = FramedConnection { node: first.sender.node, name, level, reader, writer };
+        let mut framed =
+            FramedConnection { descriptor, node: first.sender.node, name, level, reader, writer };
         let mut permit = framed.admit(&self.local, false).await?;
         if let Channel::Relay(target) = hello.channel {
             // A separate task, so that the tunnel uses none of the peer's slots. It ends with the

@@ -24,6 +24,7 @@ mod halves;
 mod hello;
 mod link;
 mod listener;
+mod loss;
 mod outbox;
 mod peers;
 mod reachability;

@@ -4,12 +4,15 @@
 //! are dropped and counted. Everything that is queued when the connection becomes free is sent in
 //! one write.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use kvcore::Level;
+use kvcore::health::Segments;
 use kvcore::message::{LARGE_APPEND_BYTES, PeerMessage, entries_memory};
 use metrics::{Counter, Histogram, counter, histogram};
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
@@ -19,6 +22,7 @@ use super::body::{ITEMS_PER_FRAME_MAX, append_message, message_items, message_si
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
 use super::hello::{AdmittedConnection, Channel};
 use super::link::Link;
+use super::loss::LossMeter;
 use crate::runtime::memory::{Permit, Pool};
 
 /// The most batches that are queued for one peer. Each turn of the core produces one batch.
@@ -39,6 +43,7 @@ pub(super) struct Outbox {
     /// The backlog after the last batch that was queued within the peer's share.
     filled_to: AtomicUsize,
     dropped: Counter,
+    segments: Arc<Mutex<Segments>>,
 }
 
 /// The task that drains a peer's outbox.
@@ -46,6 +51,7 @@ pub(super) struct Outbox {
 pub(super) struct OutboxTask {
     batches: mpsc::Receiver<Batch>,
     dropped: Counter,
+    segments: Arc<Mutex<Segments>>,
     frames: Counter,
     messages_per_frame: Histogram,
 }
@@ -69,7 +75,9 @@ impl Iterator for Batch {
 pub(super) fn outbox(pool: Pool) -> (Outbox, OutboxTask) {
     let (sender, receiver) = mpsc::channel(BATCHES_MAX);
     let dropped = counter!("ringkv_peer_messages_dropped_total");
+    let segments = Arc::default();
     let task = OutboxTask {
+        segments: Arc::clone(&segments),
         batches: receiver,
         dropped: dropped.clone(),
         frames: counter!("ringkv_peer_frames_sent_total", "kind" => "messages"),
@@ -77,10 +85,15 @@ pub(super) fn outbox(pool: Pool) -> (Outbox, OutboxTask) {
     };
     let bytes_max = pool.limit() + EXCESS_BYTES_MAX;
     let (backlog, filled_to) = (Backlog::new(pool), AtomicUsize::new(0));
-    (Outbox { batches: sender, backlog, bytes_max, filled_to, dropped }, task)
+    (Outbox { batches: sender, backlog, bytes_max, filled_to, dropped, segments }, task)
 }
 
 impl Outbox {
+    /// Returns the TCP segments that were sent directly to the peer since the last call.
+    pub fn take_segments(&self) -> Segments {
+        std::mem::take(&mut self.segments.lock())
+    }
+
     /// Queues messages without blocking. A peer that has used its share of the memory gets only a
     /// few small appends until it has caught up, so that one large value does not cause the appends
     /// of other partitions to be dropped.
@@ -140,7 +153,8 @@ impl OutboxTask {
         let AdmittedConnection { framed, mut permit, relay } = connection;
         let mut superseded = Box::pin(link.superseded(relay, Channel::Messages));
         let has_admission = framed.has_admission();
-        let FramedConnection { mut reader, mut writer, .. } = framed;
+        let FramedConnection { mut reader, mut writer, descriptor, .. } = framed;
+        let mut loss = relay.is_none().then(|| LossMeter::new(descriptor));
         let mut buffer = Vec::new();
         let mut batches = Vec::new();
         loop {
@@ -176,6 +190,10 @@ impl OutboxTask {
             }
             if self.batches.is_empty() {
                 release_buffer(&mut buffer);
+            }
+            if let Some(sample) = loss.as_mut().and_then(LossMeter::sample) {
+                let mut segments = self.segments.lock();
+                *segments = segments.plus(sample);
             }
             if !has_admission && sender.level >= Level::FENCING {
                 // The upgrade is finished: the next connection records both incarnations.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use kvcore::codec::DecodeError;
+use kvcore::health::Segments;
 use kvcore::message::PeerMessage;
 use metrics::counter;
 use placement::NodeId;
@@ -189,6 +190,13 @@ impl Peers {
             }
         }
         Err(FrameError::Truncated)
+    }
+
+    /// Returns the TCP segments of the messages to each peer since the last call.
+    #[must_use]
+    pub fn take_segments(&self) -> BTreeMap<NodeId, Segments> {
+        let peers = self.shared.peers.load();
+        peers.iter().map(|(node, peer)| (*node, peer.outbox.take_segments())).collect()
     }
 
     /// Returns a node's name, for display.

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 const WINDOW: usize = 8;
 /// An outlier takes this many times as long as its peers, plus the signal's margin.
 const OUTLIER_FACTOR: u32 = 4;
+/// A single sample shows a spell only with this many times the margin.
+const SPELL_MARGINS: u32 = 10;
 /// A smaller workload explains no slowness.
 const BUSY: Workload =
     Workload { cpu_percent: 20, disk_reads: 50, disk_kib: 16 << 10, led_kib: 1 << 10 };
@@ -144,21 +146,44 @@ impl Window {
     /// a node therefore never gets ahead of its peers' reports.
     pub fn compare(&self, signal: Signal, peers: &[Figures]) -> Comparison {
         let Some(own) = self.quartile(signal, 1) else { return Comparison::Unknown };
-        if own <= signal.margin() {
+        self.compare_latency(signal, own, signal.margin(), peers)
+    }
+
+    /// Returns whether the disk's syncs or the CPU were far slower than the peers' in the last second.
+    pub fn has_spell(&self, peers: &[Figures]) -> bool {
+        let Some((latest, _)) = self.samples.front() else { return false };
+
+        [Signal::Turn, Signal::Sync].into_iter().any(|signal| {
+            let own = latest[signal as usize].unwrap_or_default();
+            let comparison =
+                self.compare_latency(signal, own, SPELL_MARGINS * signal.margin(), peers);
+            matches!(comparison, Comparison::Outlier { .. })
+        })
+    }
+
+    fn compare_latency(
+        &self,
+        signal: Signal,
+        own: Duration,
+        margin: Duration,
+        peers: &[Figures],
+    ) -> Comparison {
+        if own <= margin {
             return Comparison::Normal;
         }
+
         let mut known: Vec<_> =
-            peers.iter().filter_map(|it| Some((it.latency(signal)?, it))).collect();
+            peers.iter().filter_map(|peer| Some((peer.latency(signal)?, peer))).collect();
         known.sort_by_key(|(latency, _)| *latency);
-        // The lower median, so that two sick nodes of three do not hide each other.
-        let Some(&(peers, peer)) = known.get(known.len().saturating_sub(1) / 2) else {
+        // The upper median, so that one fast node of three does not make the others sick.
+        let Some(&(peers, peer)) = known.get(known.len() / 2) else {
             return Comparison::Unknown;
         };
-        match own > peers * OUTLIER_FACTOR + signal.margin()
-            && !self.figures.is_busier(peer, signal)
-        {
-            true => Comparison::Outlier { own, peers },
-            false => Comparison::Normal,
+
+        if own > peers * OUTLIER_FACTOR + margin && !self.figures.is_busier(peer, signal) {
+            Comparison::Outlier { own, peers }
+        } else {
+            Comparison::Normal
         }
     }
 }

@@ -1,12 +1,15 @@
-//! The health of a node that is up: whether it is stalled, slower than its peers, or on probation.
+//! The health of a node that is up: whether it is stalled, slower than its peers, or flaky.
 //!
-//! Each node judges itself, from its own measurements and those in its peers' heartbeats, so this works
-//! without group 0. Only crashes are counted by the peers. A verdict decides where to lead and to read.
+//! Each node judges itself, from its own measurements and its peers' heartbeats, so this works without
+//! group 0. The peers count the faults that come and go. A verdict decides where to lead and to read.
 //! It never affects votes, checksum gates or eviction.
 
+mod faults;
 mod figures;
 mod links;
+mod loss;
 mod monitor;
+mod peers;
 mod probation;
 #[cfg(test)]
 mod tests;
@@ -18,9 +21,15 @@ use std::time::Duration;
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::codec::Since;
+use crate::level::Level;
+
+pub use faults::Fault;
 pub use figures::{Figures, Measurements, Signal, Workload};
 pub(crate) use links::{Link, LinkMonitor};
+pub use loss::{LinkLoss, Segments};
 pub(crate) use monitor::Monitor;
+pub(crate) use peers::Received;
 
 /// What has made no progress for an election timeout. Variants are encoded by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,13 +64,19 @@ pub enum Sickness {
     Crashing {
         remaining: Duration,
     },
+    /// On probation after other repeated faults. Since feature level 17.
+    Flaky {
+        fault: Fault,
+        remaining: Duration,
+    },
 }
 
 impl Sickness {
     fn fitness(self) -> Fitness {
         match self {
             Self::Stalled(_) => Fitness::LastResort,
-            Self::Slow { .. } => Fitness::Slow,
+            // A lossy link causes no elections, so the node must give its leaderships away.
+            Self::Slow { .. } | Self::Flaky { .. } => Fitness::Slow,
             Self::Recovering { .. } | Self::Crashing { .. } => Fitness::Probation,
         }
     }
@@ -85,6 +100,15 @@ impl fmt::Display for Sickness {
             }
             Self::Recovering { remaining } => ("it was slow or stalled", remaining),
             Self::Crashing { remaining } => ("it has crashed repeatedly", remaining),
+            Self::Flaky { fault, remaining } => {
+                let cause = match fault {
+                    Fault::Spell => "it keeps having spells of a slow disk or CPU",
+                    Fault::Silence | Fault::Crash => "it keeps pausing or losing its network",
+                    Fault::Stall => "it keeps stalling",
+                    Fault::PacketLoss => "it loses network packets",
+                };
+                (cause, remaining)
+            }
         };
         write!(
             formatter,
@@ -124,6 +148,46 @@ pub struct HealthReport {
     pub is_stopping: bool,
     /// The rest of the *receiver's* probation for the crashes that the sender has seen.
     pub probation_seconds: u16,
+    /// The sender's request to put the receiver on probation for other faults.
+    #[serde(with = "Since::<17>")]
+    pub accusation: Option<Accusation>,
+    /// Whether the sender is much slower than its peers at the moment.
+    #[serde(with = "Since::<17>")]
+    pub has_spell: bool,
+    /// The loss from the sender to the receiver.
+    #[serde(with = "Since::<17>")]
+    pub loss: LinkLoss,
+}
+
+/// A repeated fault, and the rest of the probation for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Accusation {
+    fault: Fault,
+    seconds: u16,
+}
+
+impl HealthReport {
+    /// Removes what nodes at this level may be unable to decode.
+    pub(crate) fn restricted_to(self, level: Level) -> Self {
+        if level >= Level::FLAKY_NODES {
+            self
+        } else if level >= Level::NODE_HEALTH {
+            Self { accusation: None, has_spell: false, loss: LinkLoss::default(), ..self }
+        } else {
+            Self::default()
+        }
+    }
+
+    /// Returns the fault that the sender has at the moment.
+    fn own_fault(&self, disk_ok: bool) -> Option<Fault> {
+        if self.is_stopping {
+            None
+        } else if self.fitness == Fitness::LastResort {
+            Some(Fault::Stall)
+        } else {
+            (self.has_spell || !disk_ok).then_some(Fault::Spell)
+        }
+    }
 }
 
 /// One node's knowledge of the cluster's health.

@@ -1,32 +1,25 @@
-//! Turns measurements, heartbeats and restarts into verdicts.
+//! Turns a node's own measurements and its peers' reports into verdicts.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use placement::NodeId;
 
 use super::figures::{Comparison, Window};
+use super::peers::Peers;
 use super::probation::Probation;
-use super::{ClusterHealth, Fitness, HealthReport, Measurements, Sickness, Signal, Stall};
+use super::{ClusterHealth, Figures, Fitness, HealthReport, Measurements, Sickness, Signal, Stall};
 use crate::time::Time;
 
 #[derive(Debug, Default)]
 pub(crate) struct Monitor {
+    pub peers: Peers,
+    pub stall: Option<Stall>,
     window: Window,
-    stall: Option<Stall>,
-    /// Whether a fit peer has reported since the stall began. Blocked peers report nothing.
-    has_seen_fit_peer: bool,
     /// Always [`Sickness::Slow`].
     outlier: Option<Sickness>,
-    probation: Probation,
-    peers: BTreeMap<NodeId, Peer>,
-}
-
-#[derive(Debug, Default)]
-struct Peer {
-    /// The last report of the peer's current process, and its arrival time.
-    last: Option<(HealthReport, Time)>,
-    crashes: Probation,
+    has_spell: bool,
+    /// The probation after steady slowness.
+    recovery: Probation,
 }
 
 impl Monitor {
@@ -38,66 +31,43 @@ impl Monitor {
         is_comparable: impl Fn(NodeId) -> bool,
         now: Time,
     ) {
+        self.peers.note_silences(now);
         self.window.record(measured, link);
-        let peers = self.peers.iter().filter(|(node, _)| is_comparable(**node));
-        let peers: Vec<_> = peers.filter_map(|(_, it)| Some(it.last?.0.figures)).collect();
-        self.outlier =
-            Signal::ALL.into_iter().find_map(|signal| match self.window.compare(signal, &peers) {
-                Comparison::Outlier { own, peers } => Some(Sickness::Slow { signal, own, peers }),
-                // Missing figures do not show a recovery.
-                Comparison::Unknown => self
-                    .outlier
-                    .filter(|it| matches!(it, Sickness::Slow { signal: of, .. } if *of == signal)),
-                Comparison::Normal => None,
-            });
+
+        let peers = self.peers.figures(is_comparable);
+        self.has_spell = self.window.has_spell(&peers);
+        self.outlier = Signal::ALL.into_iter().find_map(|signal| self.compare(signal, &peers));
+
         if self.outlier.is_some() {
-            match self.probation.remaining(now) {
-                Some(_) => self.probation.extend(now),
-                None => self.probation.begin(now),
-            }
+            self.recovery.extend(now);
         }
     }
 
-    /// Records whether this node is stalled. A stall that peers share leads to no probation.
-    pub fn note_stall(&mut self, stall: Option<Stall>, is_shared: bool, now: Time) {
-        let was_stalled = std::mem::replace(&mut self.stall, stall).is_some();
-        if !was_stalled {
-            self.has_seen_fit_peer = false;
-        } else if stall.is_none() && self.has_seen_fit_peer && !is_shared {
-            match self.probation.remaining(now) {
-                Some(_) => self.probation.extend(now),
-                None => self.probation.begin_if_repeated(now),
-            }
+    fn compare(&self, signal: Signal, peers: &[Figures]) -> Option<Sickness> {
+        match self.window.compare(signal, peers) {
+            Comparison::Outlier { own, peers } => Some(Sickness::Slow { signal, own, peers }),
+            // Missing figures do not show a recovery.
+            Comparison::Unknown => self
+                .outlier
+                .filter(|slow| matches!(slow, Sickness::Slow { signal: of, .. } if *of == signal)),
+            Comparison::Normal => None,
         }
     }
 
-    /// Records a peer's report. Returns whether a verdict may have changed.
-    pub fn note_report(&mut self, from: NodeId, report: HealthReport, now: Time) -> bool {
-        self.has_seen_fit_peer |= report.fitness == Fitness::Fit;
-        let verdicts = |it: HealthReport| (it.fitness, it.is_stopping, it.probation_seconds > 0);
-        let before = self.peers.entry(from).or_default().last.replace((report, now));
-        verdicts(before.map(|(it, _)| it).unwrap_or_default()) != verdicts(report)
-    }
-
-    /// Records that a peer has a new process.
-    pub fn note_restart(&mut self, node: NodeId, now: Time) {
-        if let Some(peer) = self.peers.get_mut(&node)
-            && peer.last.take().is_some_and(|(report, _)| !report.is_stopping)
-        {
-            peer.crashes.begin_if_repeated(now);
+    /// Counts this node's own faults as the peers will, from the heartbeats that it is about to send.
+    pub fn note_own_heartbeat(&mut self, disk_ok: bool, now: Time) {
+        let report = self.describe(HealthReport::default(), self.sickness(now));
+        if let Some(fault) = report.own_fault(disk_ok) {
+            self.peers.own_faults.note_fault(fault, now);
+        } else {
+            self.peers.own_faults.note_healthy(now);
         }
     }
 
-    /// Forgets the past faults of a peer, or of this node.
-    pub fn end_probation(&mut self, peer: Option<NodeId>) {
-        match peer {
-            Some(node) => self.peers.entry(node).or_default().crashes = Probation::default(),
-            None => self.probation = Probation::default(),
-        }
-    }
-
-    pub fn retain_peers(&mut self, is_member: impl Fn(NodeId) -> bool) {
-        self.peers.retain(|node, _| is_member(*node));
+    /// Forgets this node's past faults.
+    pub fn pardon_self(&mut self) {
+        self.recovery = Probation::default();
+        self.peers.pardon_self();
     }
 
     /// Returns the report for a heartbeat to `to`.
@@ -108,42 +78,29 @@ impl Monitor {
         is_stopping: bool,
         now: Time,
     ) -> HealthReport {
-        let probation = self.peers.get(&to).and_then(|it| it.crashes.remaining(now));
+        self.describe(HealthReport { is_stopping, ..self.peers.report_on(to, now) }, own)
+    }
+
+    fn describe(&self, report: HealthReport, own: Option<Sickness>) -> HealthReport {
         HealthReport {
             figures: self.window.figures,
             fitness: own.map_or(Fitness::Fit, Sickness::fitness),
-            is_stopping,
-            probation_seconds: probation
-                .map_or(0, |it| u16::try_from(it.as_secs()).unwrap_or(u16::MAX)),
+            // Steady slowness is one long spell, however its samples vary.
+            has_spell: self.has_spell || self.outlier.is_some(),
+            ..report
         }
     }
 
     pub fn verdicts(&self, local: NodeId, now: Time) -> ClusterHealth {
         let own = self.sickness(now);
-        let peers = self.peers.iter().map(|(node, peer)| (*node, peer.fitness(now)));
-        let all = peers.chain(own.map(|it| (local, it.fitness())));
-        ClusterHealth { own, unfit: all.filter(|(_, it)| *it != Fitness::Fit).collect() }
+        let all = self.peers.fitness(now).chain(own.map(|sickness| (local, sickness.fitness())));
+        ClusterHealth { own, unfit: all.filter(|(_, fitness)| *fitness != Fitness::Fit).collect() }
     }
 
     fn sickness(&self, now: Time) -> Option<Sickness> {
-        let reports = self.peers.values().filter_map(|it| it.last);
-        let until =
-            reports.map(|(it, at)| at + Duration::from_secs(it.probation_seconds.into())).max();
-        let crashing =
-            until.filter(|it| now < *it).map(|it| Sickness::Crashing { remaining: it.since(now) });
+        let current = self.stall.map(Sickness::Stalled).or(self.outlier);
         let recovering =
-            self.probation.remaining(now).map(|remaining| Sickness::Recovering { remaining });
-        self.stall.map(Sickness::Stalled).or(self.outlier).or(crashing).or(recovering)
-    }
-}
-
-impl Peer {
-    fn fitness(&self, now: Time) -> Fitness {
-        let report = self.last.map(|(it, _)| it).unwrap_or_default();
-        match self.crashes.remaining(now) {
-            _ if report.is_stopping => Fitness::LastResort,
-            Some(_) => report.fitness.min(Fitness::Probation),
-            None => report.fitness,
-        }
+            self.recovery.remaining(now).map(|remaining| Sickness::Recovering { remaining });
+        current.or_else(|| self.peers.verdict_on_self(now)).or(recovering)
     }
 }

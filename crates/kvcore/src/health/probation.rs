@@ -21,20 +21,15 @@ impl Probation {
     pub fn begin(&mut self, now: Time) {
         let previous = if self.remembers(now) { self.length } else { Duration::ZERO };
         self.length = (previous * 2).clamp(LENGTH_MIN, LENGTH_MIN * (1 << DOUBLINGS_MAX));
-        self.extend(now);
-    }
-
-    /// Like [`Probation::begin`], but an isolated fault is only remembered.
-    pub fn begin_if_repeated(&mut self, now: Time) {
-        match self.remembers(now) {
-            true => self.begin(now),
-            false => *self = Self { until: Some(now), length: Duration::ZERO },
-        }
-    }
-
-    /// Restarts the current probation, because its cause persists.
-    pub fn extend(&mut self, now: Time) {
         self.until = Some(now + self.length);
+    }
+
+    /// Restarts the current probation, because its cause persists, or begins one.
+    pub fn extend(&mut self, now: Time) {
+        match self.remaining(now) {
+            Some(_) => self.until = Some(now + self.length),
+            None => self.begin(now),
+        }
     }
 
     pub fn remaining(&self, now: Time) -> Option<Duration> {

@@ -14,11 +14,13 @@ fn syncs(millis: u64) -> Measurements {
 struct Nodes {
     monitors: [Monitor; 3],
     now: Time,
+    /// The pairs of nodes that cannot reach each other.
+    cuts: Vec<[usize; 2]>,
 }
 
 impl Nodes {
     fn new() -> Self {
-        let mut nodes = Self { monitors: Default::default(), now: Time::ZERO };
+        let mut nodes = Self { monitors: Default::default(), now: Time::ZERO, cuts: Vec::new() };
         assert_eq!(nodes.run(10, [1, 1, 1].map(syncs)), [0; 3]);
         nodes
     }
@@ -42,29 +44,86 @@ impl Nodes {
     }
 
     fn send(&mut self, from: usize, is_stopping: bool) {
-        for to in (0..3).filter(|to| *to != from) {
+        self.monitors[from].note_own_heartbeat(true, self.now);
+
+        for to in 0..3 {
+            if to == from || self.cuts.contains(&[from.min(to), from.max(to)]) {
+                continue;
+            }
+
             let report =
                 self.monitors[from].report(id(to), self.sickness(from), is_stopping, self.now);
-            self.monitors[to].note_report(id(from), report, self.now);
+            let received =
+                Received { report, disk_ok: true, at: self.now, overdue_at: self.now + SECOND };
+            self.monitors[to].peers.note_heartbeat(id(from), received);
         }
+    }
+
+    fn run_healthy(&mut self, seconds: u32) -> [u32; 3] {
+        self.run(seconds, [1, 1, 1].map(syncs))
+    }
+
+    /// Cuts links for two of eight seconds, and returns the faults afterward.
+    fn flap(&mut self, cuts: &[[usize; 2]]) -> [Option<Fault>; 3] {
+        self.cuts = cuts.to_vec();
+        self.run_healthy(2);
+        self.cuts.clear();
+        self.run_healthy(6);
+        self.faults()
+    }
+
+    /// Sends 30 segments per second on each link, and returns for how many seconds each node was sick.
+    fn lose(&mut self, seconds: u32, percent: impl Fn(usize, usize) -> u64) -> [u32; 3] {
+        let mut random =
+            (0u64..).map(|count| xxhash_rust::xxh3::xxh3_64(&count.to_le_bytes()) % 100);
+        let mut sick = [0; 3];
+
+        for _ in 0..seconds {
+            for from in 0..3 {
+                let link = |to| {
+                    let lost =
+                        random.by_ref().take(30).filter(|draw| *draw < percent(from, to)).count();
+                    (id(to), Segments { sent: 30, lost: lost as u32 })
+                };
+                self.monitors[from].peers.note_segments(
+                    &(0..3).map(link).collect(),
+                    |_| false,
+                    self.now,
+                );
+            }
+
+            sick.iter_mut().zip(self.run_healthy(1)).for_each(|(sum, more)| *sum += more);
+        }
+        sick
+    }
+
+    fn faults(&self) -> [Option<Fault>; 3] {
+        [0, 1, 2].map(|index| match self.sickness(index)? {
+            Sickness::Flaky { fault, .. } => Some(fault),
+            other => panic!("{other}"),
+        })
     }
 
     /// Restarts the last node, and returns the length of its probation.
     fn restart(&mut self) -> u32 {
         self.monitors[2] = Monitor::default();
-        self.monitors[..2].iter_mut().for_each(|it| it.note_restart(id(2), self.now));
+        self.monitors[..2].iter_mut().for_each(|it| it.peers.note_restart(id(2), self.now));
         self.run(400, [1, 1, 1].map(syncs))[2].next_multiple_of(10)
     }
 }
 
 #[test]
-fn one_or_two_slow_nodes_are_outliers() {
+fn one_slow_node_is_an_outlier() {
     let mut nodes = Nodes::new();
     assert_eq!(nodes.run(10, [100, 1, 1].map(syncs)), [5, 0, 0]);
     let text = nodes.sickness(0).unwrap().to_string();
     assert_eq!(text, "a disk sync takes 100 ms, against 1.0 ms on its peers");
     assert_eq!(nodes.monitors[1].verdicts(id(1), nodes.now).fitness(id(0)), Fitness::Slow);
-    assert_eq!(nodes.run(10, [100, 100, 1].map(syncs)), [10, 5, 0]);
+}
+
+#[test]
+fn one_fast_node_makes_no_other_sick() {
+    assert_eq!(Nodes::new().run(60, [1, 20, 20].map(syncs)), [0; 3]);
 }
 
 #[test]
@@ -129,15 +188,97 @@ fn only_repeated_crashes_lead_to_probation() {
 
 #[test]
 fn only_repeated_stalls_of_one_node_lead_to_probation() {
+    let stall_twice = |stalled: usize| {
+        let mut nodes = Nodes::new();
+        [(); 2].map(|()| {
+            for stall in [Some(Stall::Syncs), None] {
+                nodes.monitors[..stalled].iter_mut().for_each(|monitor| monitor.stall = stall);
+                nodes.run_healthy(5);
+            }
+            nodes.faults()
+        })
+    };
+
+    assert_eq!(stall_twice(3), [HEALTHY; 2]);
+    assert_eq!(stall_twice(1), [HEALTHY, first_has(Fault::Stall)]);
+}
+
+const HEALTHY: [Option<Fault>; 3] = [None; 3];
+const LINKS_OF_FIRST: [[usize; 2]; 2] = [[0, 1], [0, 2]];
+
+fn first_has(fault: Fault) -> [Option<Fault>; 3] {
+    [Some(fault), None, None]
+}
+
+#[test]
+fn a_flapping_node_stays_on_probation_until_it_is_stable_and_condemns_nobody() {
     let mut nodes = Nodes::new();
-    let probations = [true, true, false, false].map(|is_shared| {
-        for stall in [Some(Stall::Core), None] {
-            nodes.send(1, false);
-            nodes.monitors[0].note_stall(stall, is_shared, nodes.now);
-        }
-        nodes.run(20, [1, 1, 1].map(syncs))[0]
+    assert_eq!(nodes.flap(&LINKS_OF_FIRST), HEALTHY);
+
+    for _ in 0..100 {
+        assert_eq!(nodes.flap(&LINKS_OF_FIRST), first_has(Fault::Silence));
+        assert_eq!(nodes.monitors[0].verdicts(id(0), nodes.now).fitness(id(1)), Fitness::Fit);
+    }
+
+    nodes.run_healthy(320);
+    assert_eq!(nodes.faults(), HEALTHY);
+}
+
+#[test]
+fn one_flapping_link_or_a_flapping_network_is_no_fault_of_a_node() {
+    for cuts in [&[[0, 1]][..], &[[0, 1], [0, 2], [1, 2]]] {
+        let mut nodes = Nodes::new();
+        assert_eq!([(); 20].map(|()| nodes.flap(cuts)), [HEALTHY; 20]);
+    }
+}
+
+#[test]
+fn different_faults_add_up() {
+    let mut nodes = Nodes::new();
+    nodes.monitors[0].stall = Some(Stall::Reads);
+    nodes.run_healthy(1);
+    nodes.monitors[0].stall = None;
+    nodes.run_healthy(20);
+
+    assert_eq!(nodes.flap(&LINKS_OF_FIRST), first_has(Fault::Silence));
+}
+
+#[test]
+fn the_third_spell_of_slow_syncs_starts_a_probation() {
+    let mut nodes = Nodes::new();
+    let faults = [(); 3].map(|()| {
+        nodes.run(2, [300, 1, 1].map(syncs));
+        nodes.run_healthy(6);
+        nodes.faults()
     });
-    assert_eq!(probations, [0, 0, 0, 9]);
+
+    assert_eq!(faults, [HEALTHY, HEALTHY, first_has(Fault::Spell)]);
+}
+
+#[test]
+fn graceful_restarts_are_no_faults() {
+    let mut nodes = Nodes::new();
+    for _ in 0..5 {
+        nodes.send(0, true);
+        assert_eq!(nodes.flap(&LINKS_OF_FIRST), HEALTHY);
+    }
+}
+
+#[test]
+fn only_the_packet_loss_of_one_node_is_a_fault() {
+    let of_first = |percent| move |from, to| if from == 0 || to == 0 { percent } else { 0 };
+    for percent in [5, 20] {
+        let sick = Nodes::new().lose(600, of_first(percent));
+        assert!(matches!(sick, [585..=600, 0, 0]), "{sick:?}");
+    }
+
+    let outgoing = Nodes::new().lose(600, |from, _| if from == 0 { 10 } else { 0 });
+    assert!(matches!(outgoing, [585..=600, 0, 0]), "{outgoing:?}");
+
+    assert_eq!(Nodes::new().lose(600, |from, to| if from + to == 1 { 20 } else { 0 }), [0; 3]);
+    for percent in [1, 2, 10] {
+        assert_eq!(Nodes::new().lose(20_000, |_, _| percent), [0; 3]);
+    }
 }
 
 #[test]

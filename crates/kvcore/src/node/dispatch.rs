@@ -168,6 +168,7 @@ impl<R> Parts<R> {
                 control.recover_group0(&lost_nodes, reply, turn)
             }
             Event::HandOver => control.hand_over(turn),
+            Event::SegmentsSent(sent) => control.note_segments(&sent, turn),
             Event::Measured(measured) => control.measure_health(measured, turn),
             Event::Stalled(stall) => control.note_stall(stall, turn),
             Event::Misrouted { per_mille } => control.misrouted_per_mille = per_mille,

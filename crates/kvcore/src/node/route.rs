@@ -56,6 +56,7 @@ impl Shards {
             | Event::DiskHeadroom(_)
             | Event::StorePressure(_)
             | Event::Measured(_)
+            | Event::SegmentsSent(_)
             | Event::Stalled(_)
             | Event::Hold(_) => 0,
         };

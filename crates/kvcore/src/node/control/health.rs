@@ -1,5 +1,6 @@
 //! Feeds the [health monitor](crate::health), and distributes its verdicts.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use migration::{Stage, Step};
@@ -9,7 +10,7 @@ use super::Control;
 use crate::cluster::ClusterState;
 use crate::event::Effect;
 use crate::group::Turn;
-use crate::health::{Link, LinkMonitor, Measurements, Signal, Stall};
+use crate::health::{Link, LinkMonitor, Measurements, Segments, Signal, Stall};
 use crate::ids::GroupId;
 use crate::level::Level;
 use crate::shard_message::Change;
@@ -30,16 +31,22 @@ impl<R> Control<R> {
             .filter(|it| *it <= Signal::Link.margin() || !is_copying(view, local));
         // Spares are idle, and would make every member look slow.
         let is_comparable = |node| {
-            view.ring.topology().get(node).is_some() && self.host.peers.is_live(node, turn.now)
+            turn.settings.compares_latencies
+                && view.ring.topology().get(node).is_some()
+                && self.host.peers.is_live(node, turn.now)
         };
-        self.monitor.retain_peers(|node| view.nodes.contains_key(&node));
+        self.monitor.peers.retain(|node| view.nodes.contains_key(&node));
         self.monitor.measure(measured, delay, is_comparable, turn.now);
         self.publish_health(turn);
     }
 
+    pub fn note_segments(&mut self, sent: &BTreeMap<NodeId, Segments>, turn: &Turn<'_, R>) {
+        let Some(view) = &self.host.view else { return };
+        self.monitor.peers.note_segments(sent, |node| is_copying(view, node), turn.now);
+    }
+
     pub fn note_stall(&mut self, stall: Option<Stall>, turn: &mut Turn<'_, R>) {
-        let is_shared = self.host.peers.stalled(turn.now).any(|node| node != self.host.node);
-        self.monitor.note_stall(stall, is_shared, turn.now);
+        self.monitor.stall = stall;
         self.publish_health(turn);
     }
 
@@ -58,10 +65,11 @@ impl<R> Control<R> {
             return;
         };
         let local = self.host.node;
-        for node in &view.maintenance {
-            self.monitor.end_probation(Some(*node).filter(|it| *it != local));
+        for node in view.maintenance.iter().filter(|node| **node != local) {
+            self.monitor.peers.pardon(*node);
         }
         if view.maintenance.contains(&local) {
+            self.monitor.pardon_self();
             self.links = LinkMonitor::default();
         }
         let health = self.monitor.verdicts(local, turn.now);

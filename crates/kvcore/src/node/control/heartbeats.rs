@@ -11,7 +11,7 @@ use crate::event::Effect;
 use crate::flow::log_space::{LogPressure, RetainedLogs};
 use crate::flow::{Limit, Load, Pace, Pressure};
 use crate::group::Turn;
-use crate::health::HealthReport;
+use crate::health::{HealthReport, Received};
 use crate::level::Level;
 use crate::message::{ClockSample, FreeSpace, LedPartitions, NodeHeartbeat, PeerMessage};
 use crate::shard_message::Change;
@@ -39,11 +39,18 @@ impl<R> Control<R> {
             return;
         }
         self.announce(Change::Heartbeat(from, heartbeat), turn);
-        if view.level >= Level::NODE_HEALTH
-            && self.monitor.note_report(from, heartbeat.health, turn.now)
-        {
+
+        let lateness_max = turn.settings.election_timeout * 3 / 4;
+        let received = Received {
+            report: heartbeat.health,
+            disk_ok: heartbeat.disk_ok,
+            at: turn.now,
+            overdue_at: turn.now + heartbeat_interval(&view, turn) + lateness_max,
+        };
+        if view.level >= Level::NODE_HEALTH && self.monitor.peers.note_heartbeat(from, received) {
             self.publish_health(turn);
         }
+
         let stretch = heartbeat_interval(&view, turn).saturating_sub(turn.settings.node_heartbeat);
         turn.flow.record_peer(from, heartbeat.load, turn.now + stretch);
         turn.flow.log_space.record_peer(from, heartbeat.log_pressure);
@@ -134,20 +141,15 @@ impl<R> Control<R> {
             health: HealthReport::default(),
         };
         self.host.peers.record(self.host.node, heartbeat, turn);
+        self.monitor.note_own_heartbeat(disk_ok, turn.now);
         for &to in view.nodes.keys().filter(|&&node| node != self.host.node) {
             let clock = match sends_level2_fields {
                 true => turn.clocks.sample_for(to, turn.now),
                 false => ClockSample::default(),
             };
-            let health = match view.level >= Level::NODE_HEALTH {
-                true => self.monitor.report(
-                    to,
-                    self.host.peers.health.own,
-                    self.host.is_handing_over,
-                    turn.now,
-                ),
-                false => HealthReport::default(),
-            };
+            let sickness = self.host.peers.health.own;
+            let report = self.monitor.report(to, sickness, self.host.is_handing_over, turn.now);
+            let health = report.restricted_to(view.level);
             let message = PeerMessage::Heartbeat(NodeHeartbeat { clock, health, ..heartbeat });
             turn.effects.push(Effect::Send { to, message });
         }

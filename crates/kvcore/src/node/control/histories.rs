@@ -154,7 +154,7 @@ impl<R> Control<R> {
     ) {
         if let Some(change) = Change::of_admission(&mut self.identity.admitted, node, incarnation) {
             self.announce(change, turn);
-            self.monitor.note_restart(node, turn.now);
+            self.monitor.peers.note_restart(node, turn.now);
             self.publish_health(turn);
         }
     }
