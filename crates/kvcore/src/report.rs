@@ -142,7 +142,7 @@ pub struct AlarmReport {
 }
 
 /// The codes of all alarms that nodes report.
-pub const ALARM_CODES: [&str; 21] = [
+pub const ALARM_CODES: [&str; 22] = [
     "forked-epoch",
     "bad-view",
     "unreadable-data",
@@ -164,6 +164,7 @@ pub const ALARM_CODES: [&str; 21] = [
     "move-stalled",
     "node-degraded",
     "node-stalled",
+    "leader-churn",
 ];
 
 /// The report on one partition replica.

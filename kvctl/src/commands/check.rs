@@ -421,6 +421,7 @@ fn alarms(status: &ClusterStatus) -> Line {
                 | "backup-without-cut"
                 | "idempotency-limit"
                 | "move-stalled"
+                | "leader-churn"
                 | "node-degraded"
         )
     };

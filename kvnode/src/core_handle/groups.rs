@@ -15,6 +15,8 @@ use placement::{NodeId, PartitionId};
 use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, broadcast};
 
+use super::churn::LeaderChurn;
+
 /// Number of notifications that a subscriber may lag by. A subscriber that lags further checks all
 /// of its replicas.
 const APPLIED_BACKLOG_MAX: usize = 1024;
@@ -31,6 +33,7 @@ pub struct Group {
     pub is_blocked: bool,
     /// When the replica last went from having a leader to having none.
     pub lost_leader_at: Option<Instant>,
+    pub churn: LeaderChurn,
 }
 
 impl Group {
@@ -238,7 +241,10 @@ impl GroupWriter {
             if entry.leader.is_some() && leader.is_none() {
                 entry.lost_leader_at = Some(Instant::now());
             }
-            if leader.is_some() && leader != entry.leader {
+            if let Some(node) = leader
+                && leader != entry.leader
+            {
+                entry.churn.note_leader(node, Instant::now());
                 metrics::counter!("ringkv_leader_changes_total").increment(1);
                 metrics::counter!("ringkv_elections_total").increment(is_leader.into());
             }

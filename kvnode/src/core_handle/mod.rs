@@ -4,6 +4,7 @@
 //! the events that keep Raft groups alive: peer messages, completed syncs and fetched entries.
 
 mod budget;
+mod churn;
 mod cuts;
 pub mod groups;
 mod health;

@@ -14,6 +14,7 @@ use storage::{Database, DiskGuard, WriteMeter};
 use tokio::sync::watch;
 
 use crate::admission::{Admission, Timing};
+use crate::core_handle::groups::GroupTable;
 use crate::core_handle::space_lease::DiskSample;
 use crate::core_handle::{Activity, CoreHandle, KeptCuts};
 use crate::observability::alarms::AlarmCondition;
@@ -211,12 +212,22 @@ pub(super) async fn run_housekeeping(
                 router.view().and_then(|view| stalls::alarm(&view, &reporter.summaries()));
             alarms.set_and_log(AlarmCondition::MoveStalled, stalled);
         }
+        alarms.set_and_log(AlarmCondition::LeaderChurn, churn_alarm(&router.store().groups));
         reporter.note_requests();
         snapshots.expire_idle();
         router.store().scans.remove_expired_cursors();
         core.try_deliver(Event::Misrouted { per_mille: router.take_misrouted_per_mille() });
         next_second().await;
     }
+}
+
+fn churn_alarm(groups: &GroupTable) -> Option<String> {
+    let now = Instant::now();
+    let has_churn = groups.load().local().any(|(_, group, _)| group.churn.is_steady(now));
+
+    let text =
+        "leaders keep changing: look for a flaky network or paused nodes with `kvctl events`";
+    has_churn.then(|| text.to_owned())
 }
 
 fn publish_memory(memory: &Memory) {

@@ -72,6 +72,8 @@ pub enum AlarmCondition {
     IdempotencyLimit,
     /// A move makes no progress in a partition that this node leads.
     MoveStalled,
+    /// The leaders of local replicas keep changing.
+    LeaderChurn,
     /// This node is much slower than its peers, or on probation.
     Degraded,
     /// This node's disk or one of its core threads makes no progress.
@@ -90,6 +92,7 @@ impl AlarmCondition {
             Self::LocksStuck => "locks-stuck",
             Self::IdempotencyLimit => "idempotency-limit",
             Self::MoveStalled => "move-stalled",
+            Self::LeaderChurn => "leader-churn",
             Self::Degraded => "node-degraded",
             Self::Stalled => "node-stalled",
         }

@@ -92,6 +92,7 @@ pub fn next_step(
         .or_else(|| grow(view, nodes, &view.ring.redundancy(), reports))
         .or_else(|| has_evicted_owners.then(refill))
         .or_else(|| find_crash_cause(view, reports))
+        .or_else(|| alarm(AlarmCondition::LeaderChurn.code()))
         .or_else(|| plan.and_then(|plan| grace(view, plan)))
 }
 

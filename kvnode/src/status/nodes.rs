@@ -146,7 +146,11 @@ pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> V
         alarms.extend(report.alarms.iter().map(|it| {
             let Alarm { code, detail } = alarm(it, Some(view));
             // These alarms are about another node than the node that raises them.
-            let about_others = [AlarmCondition::Unrepaired, AlarmCondition::MoveStalled];
+            let about_others = [
+                AlarmCondition::Unrepaired,
+                AlarmCondition::MoveStalled,
+                AlarmCondition::LeaderChurn,
+            ];
             let is_own = about_others.iter().all(|it| it.code() != code);
             Alarm { code, detail: if is_own { format!("{}: {detail}", node.name) } else { detail } }
         }));
