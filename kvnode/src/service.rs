@@ -91,6 +91,9 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     /// timeout.
     fn newest_view(&self) -> BoxFuture<'_, Option<Arc<View>>>;
 
+    /// Refreshes the view. Returns whether it has everything that group 0 committed before this call.
+    fn verify_view(&self) -> BoxFuture<'_, bool>;
+
     /// Returns a key's placement and its partition's leader, or `None` before the bootstrap.
     fn locate(&self, key: &[u8]) -> Option<Located>;
 

@@ -35,6 +35,25 @@ async fn status(cluster: &Cluster, node: usize, request: &Request) -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_cut_off_does_not_call_a_token_unknown() -> anyhow::Result<()> {
+    let cluster = secure_cluster().await?;
+    let token = bearer(&format!("rk_{}_{}", "1".repeat(16), "2".repeat(64)));
+    let get = |path| Request::get(path).header("authorization", &token);
+
+    // The leader is the hardest case, because it does not know yet that it is cut off.
+    let leader = cluster.cluster_leader(0).await?;
+    ensure!(status(&cluster, leader, &get("/v1/kv/k")).await? == 401);
+
+    let others = [1, 2].map(|offset| cluster.node((leader + offset) % 3));
+    others.iter().try_for_each(|node| node.pause())?;
+    ensure!(status(&cluster, leader, &get("/v1/kv/k")).await? == 503);
+    ensure!(status(&cluster, leader, &get("/livez")).await? == 200);
+
+    others.iter().try_for_each(|node| node.resume())?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_grant_their_scopes_until_they_are_revoked() -> anyhow::Result<()> {
     let cluster = secure_cluster().await?;
     let directory = &cluster.credentials().context("the cluster is not secure")?.directory;
@@ -107,14 +126,15 @@ async fn tokens_grant_their_scopes_until_they_are_revoked() -> anyhow::Result<()
     }
     ensure!(watch.wait().await?.success(), "the node does not end the watch");
 
-    // A node without a majority still enforces the revocation, even after a restart.
+    // A node without a majority still enforces the revocation, even after a restart. It cannot tell a
+    // revoked token from a new one, so it sends the client to another node.
     cluster.node(1).kill()?;
     cluster.node(2).kill()?;
-    ensure!(status(&cluster, 0, &put).await? == 401, "without group 0");
+    ensure!(status(&cluster, 0, &put).await? == 503, "without group 0");
     cluster.node(0).kill()?;
     cluster.node(0).start()?;
     cluster.wait_status(0, "/livez", 200).await?;
-    ensure!(status(&cluster, 0, &put).await? == 401, "after a restart without group 0");
+    ensure!(status(&cluster, 0, &put).await? == 503, "after a restart without group 0");
     cluster.restart(1).await?;
     cluster.restart(2).await?;
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvcore::cluster::{ClusterState, Health};
 use kvcore::message::PeerMessage;
 use kvcore::{Event, GroupId, Revision};
@@ -105,6 +106,35 @@ impl ViewSource {
     /// Returns whether the leader responded in time.
     pub async fn refresh(&self, max_wait: Duration) -> bool {
         timeout(max_wait, self.confirm()).await.unwrap_or(false)
+    }
+
+    /// Like [`ViewSource::refresh`], but also requires that a majority of group 0 responds. A leader that
+    /// was cut off a moment ago still considers itself the leader.
+    pub async fn refresh_with_majority(&self, max_wait: Duration) -> bool {
+        let deadline = Instant::now() + max_wait;
+        let (is_confirmed, has_majority) =
+            join(self.refresh(max_wait), self.reaches_majority(deadline)).await;
+        is_confirmed && has_majority
+    }
+
+    async fn reaches_majority(&self, deadline: Instant) -> bool {
+        let Some(view) = self.local.view().load() else { return false };
+        let responds = async |node: NodeId| {
+            node == self.local.id()
+                || self.peers.call(node, PeerRequest::Identify, deadline).await.is_ok()
+        };
+
+        let members = &view.state.group0;
+        let mut responses: FuturesUnordered<_> =
+            members.iter().map(|member| responds(member.node)).collect();
+
+        let mut missing = members.len() / 2 + 1;
+        while missing > 0
+            && let Some(has_responded) = responses.next().await
+        {
+            missing -= usize::from(has_responded);
+        }
+        missing == 0
     }
 
     /// Fetches the view of a peer that uses a newer epoch.

@@ -49,7 +49,7 @@ impl Caller {
     /// Authenticates a token.
     ///
     /// # Errors
-    /// 401 if the token is unknown, revoked or expired.
+    /// 401 if the token is unknown, revoked or expired. 503 if this node cannot tell.
     pub async fn of_token(frontend: &Frontend, token: &Token) -> Result<Self, ApiError> {
         match Self::lookup_local(frontend, token)? {
             Some(caller) => Ok(caller),
@@ -61,9 +61,13 @@ impl Caller {
     /// Refreshes the view and looks the token up again, because the token may have just been
     /// created.
     async fn lookup_after_refresh(frontend: &Frontend, token: &Token) -> Result<Self, ApiError> {
-        frontend.refresh_view().await;
-        Self::lookup_local(frontend, token)?
-            .ok_or_else(|| unauthenticated("the token is unknown or was revoked"))
+        let is_verified = frontend.refresh_view().await;
+
+        match Self::lookup_local(frontend, token)? {
+            Some(caller) => Ok(caller),
+            None if is_verified => Err(unauthenticated("the token is unknown or was revoked")),
+            None => Err(unverifiable_token()),
+        }
     }
 
     /// Looks a token up in the local view, without contacting other nodes.
@@ -156,4 +160,11 @@ impl Caller {
 /// Returns the 401 rejection for a request without a valid token.
 pub fn unauthenticated(detail: &str) -> ApiError {
     reject(ProblemCode::Unauthenticated, detail)
+}
+
+/// Returns the rejection for a token that may be newer than this node's view.
+pub fn unverifiable_token() -> ApiError {
+    let detail = "this node does not know the token, and cannot reach the membership service to look it \
+        up: try another node";
+    reject(ProblemCode::NoLeader, detail)
 }

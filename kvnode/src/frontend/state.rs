@@ -7,6 +7,7 @@ use kvapi::{Problem, ProblemCode};
 use kvcore::Level;
 use kvcore::cluster::AccessTokenId;
 use tokio::sync::{Mutex, watch};
+use tokio::time::sleep;
 
 use super::limits::ClientLimits;
 use super::quotas::{ClientQuotas, ConnectionQuotas, Divisors, Quotas};
@@ -28,8 +29,14 @@ pub struct Frontend {
     admission: Admission,
     stopping: watch::Receiver<bool>,
     credentials: Option<Credentials>,
-    /// When an unknown token last caused a refresh of the view.
-    view_refreshed_at: Mutex<Option<Instant>>,
+    /// The last refresh of the view that an unknown token has caused.
+    last_refresh: Mutex<Option<ViewRefresh>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ViewRefresh {
+    began: Instant,
+    is_verified: bool,
 }
 
 impl Frontend {
@@ -41,7 +48,7 @@ impl Frontend {
         metrics: Arc<Metrics>,
         stopping: watch::Receiver<bool>,
     ) -> Self {
-        let (quotas, view_refreshed_at) = (ClientQuotas::new(&limits), Mutex::default());
+        let quotas = ClientQuotas::new(&limits);
         let memory = Memory::default();
         Self {
             service,
@@ -52,7 +59,7 @@ impl Frontend {
             memory,
             stopping,
             credentials: None,
-            view_refreshed_at,
+            last_refresh: Mutex::default(),
         }
     }
 
@@ -82,15 +89,25 @@ impl Frontend {
         Self { credentials, ..self }
     }
 
-    /// Refreshes the view from group 0's leader. Rate-limited, so that clients with invalid tokens
-    /// cannot overload the cluster.
-    pub async fn refresh_view(&self) {
-        const INTERVAL_MIN: Duration = Duration::from_millis(100);
-        let mut view_refreshed_at = self.view_refreshed_at.lock().await;
-        if view_refreshed_at.is_none_or(|at| at.elapsed() >= INTERVAL_MIN) {
-            self.service.newest_view().await;
-            *view_refreshed_at = Some(Instant::now());
+    /// Refreshes the view, and returns whether it has all tokens that were created before this call.
+    /// Callers share refreshes, so that clients with invalid tokens cannot overload the cluster.
+    pub async fn refresh_view(&self) -> bool {
+        const INTERVAL_MIN: Duration = Duration::from_millis(50);
+        let called_at = Instant::now();
+        let mut last_refresh = self.last_refresh.lock().await;
+
+        if let Some(last) = *last_refresh {
+            if last.began > called_at {
+                return last.is_verified;
+            }
+            sleep(INTERVAL_MIN.saturating_sub(last.began.elapsed())).await;
         }
+
+        let began = Instant::now();
+        // A node without a cluster knows only its initial token.
+        let is_verified = self.service.view().is_none() || self.service.verify_view().await;
+        *last_refresh = Some(ViewRefresh { began, is_verified });
+        is_verified
     }
 
     pub fn credentials(&self) -> Option<&Credentials> {

@@ -158,6 +158,10 @@ impl KeyService for NodeService {
         Box::pin(async move { self.node.watches().open(interest, from, deadline).await })
     }
 
+    fn verify_view(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.node.views.refresh_with_majority(self.views().scaled(NEWEST_VIEW_TIMEOUT)))
+    }
+
     fn newest_view(&self) -> BoxFuture<'_, Option<Arc<View>>> {
         Box::pin(async move {
             self.node.refresh_view(NEWEST_VIEW_TIMEOUT).await;

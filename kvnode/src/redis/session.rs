@@ -4,16 +4,17 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use kvapi::ProblemCode;
 use kvapi::token::Token;
 use kvcore::cluster::AccessTokenId;
 use kvredis::info::KeyCounts;
 use kvredis::{Database, Protocol, REDIS_VERSION, Reply, call};
 
-use super::errors::NOAUTH;
+use super::errors::{NOAUTH, api_error_reply};
 use super::keyspace::count_keys;
 use super::multi::Multi;
 use super::serve::RedisServer;
-use crate::frontend::auth::Caller;
+use crate::frontend::auth::{Caller, unverifiable_token};
 use crate::frontend::state::Frontend;
 use crate::tls::{ConnectionSecurity, Credentials};
 
@@ -174,11 +175,17 @@ impl Session {
         let (user, password) = user.zip(text(password)).ok_or_else(wrong)?;
         let token = match token_of(&user, &password) {
             Some(token) => Some(token),
-            None if user == DEFAULT_USER => token_by_secret(frontend, &password).await,
+            None if user == DEFAULT_USER => token_by_secret(frontend, &password).await?,
             None => None,
         };
         let token = token.ok_or_else(wrong)?;
-        Caller::of_token(frontend, &token).await.map_err(|_| wrong())?;
+        Caller::of_token(frontend, &token).await.map_err(|error| {
+            if error.code == ProblemCode::Unauthenticated {
+                wrong()
+            } else {
+                api_error_reply(error)
+            }
+        })?;
         self.token = Some(token);
         Ok(())
     }
@@ -209,9 +216,9 @@ fn token_of(user: &str, password: &str) -> Option<Token> {
 
 /// Finds a token by its secret alone. On a miss, waits for the view to catch up, because the token
 /// may have just been created.
-async fn token_by_secret(frontend: &Frontend, secret: &str) -> Option<Token> {
+async fn token_by_secret(frontend: &Frontend, secret: &str) -> Result<Option<Token>, Reply> {
     let with_id = |AccessTokenId(id)| Token::parse(&format!("rk_{id:016x}_{secret}"));
-    let hash = with_id(AccessTokenId(0))?.hash();
+    let Some(hash) = with_id(AccessTokenId(0)).map(|token| token.hash()) else { return Ok(None) };
     let find = || {
         let view = frontend.service().view();
         let tokens = view.as_ref().map(|view| &view.state.access_tokens.by_id);
@@ -220,10 +227,14 @@ async fn token_by_secret(frontend: &Frontend, secret: &str) -> Option<Token> {
         known.map(|(id, _)| *id).or_else(|| Some(first().filter(|(_, it)| *it == hash)?.0))
     };
     if let Some(id) = find() {
-        return with_id(id);
+        return Ok(with_id(id));
     }
-    frontend.refresh_view().await;
-    with_id(find()?)
+
+    let is_verified = frontend.refresh_view().await;
+    match find() {
+        None if !is_verified => Err(api_error_reply(unverifiable_token())),
+        id => Ok(id.and_then(with_id)),
+    }
 }
 
 #[cfg(test)]

@@ -208,7 +208,10 @@ impl HttpServer {
             // Public endpoints need no token, so they ignore an invalid one.
             Err(rejection)
                 if permission == Permission::Public
-                    && rejection.code == ProblemCode::Unauthenticated =>
+                    && matches!(
+                        rejection.code,
+                        ProblemCode::Unauthenticated | ProblemCode::NoLeader
+                    ) =>
             {
                 Caller::default()
             }

@@ -289,6 +289,10 @@ impl KeyService for FakeNode {
         self.store.lock().unwrap().state.clock_ms
     }
 
+    fn verify_view(&self) -> BoxFuture<'_, bool> {
+        self.confirm_view(Instant::now())
+    }
+
     fn newest_view(&self) -> BoxFuture<'_, Option<Arc<View>>> {
         Box::pin(async move { self.view() })
     }
