@@ -171,7 +171,7 @@ async fn restore_part(
     let content = compare(source, &stored, &loader).await?;
     let (records_lost, records_expired) =
         (progress.expected.records_lost, progress.expected.records_expired);
-    let deleted = loader.client.delete(MARKER.as_bytes(), Precondition::None).await;
+    let deleted = loader.client.delete_once(MARKER.as_bytes(), Precondition::None).await;
     deleted.map_err(|cause| hints::cleanup_error(cause, records_lost))?;
     let _ = backup.target.delete(&pin).await;
     Ok(Restored::Backup { content, records_lost, records_expired, is_resumed })

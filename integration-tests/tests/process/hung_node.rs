@@ -4,6 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::plans::{kvctl_ok, kvctl_through};
 use integration_tests::wait::wait_for;
 
 /// Enough keys that the hung node is the primary of some.
@@ -39,5 +40,20 @@ async fn writes_through_other_nodes_continue_while_a_node_hangs() -> anyhow::Res
         ensure!(status == "204", "key-{key} through {}: {status}", through.name);
     }
     cluster.node(hung).resume()?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kvctl_retries_a_delete_that_has_reached_a_hung_leader() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    kvctl_ok(&cluster, &["put", "k", "v"]).await?;
+    let leader = cluster.leader_of(0, b"k").await?;
+
+    cluster.node(leader).pause()?;
+    let other = cluster.node((leader + 1) % 3);
+    let deleted = kvctl_through(&[other], &["del", "k"]).await?;
+    ensure!(deleted.status.success(), "{deleted:?}");
+
+    cluster.node(leader).resume()?;
     cluster.finish()
 }

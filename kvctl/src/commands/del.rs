@@ -69,7 +69,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
     let key = key_of(args.key.unwrap_or_default(), args.key_base64)?;
     let precondition = args.if_version.unwrap_or_default();
-    let response = globals.client().delete(&key, precondition).await.map_err(explain)?;
+    let response = globals.client().delete_once(&key, precondition).await.map_err(explain)?;
     match globals.output {
         Format::Table => Ok(()),
         Format::Json => output::json(&json!({
