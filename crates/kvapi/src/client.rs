@@ -42,6 +42,7 @@ mod multiplexed_stream;
 mod multiplexer;
 mod near;
 mod operations;
+mod pacer;
 mod pool;
 mod range;
 mod scan;
@@ -271,6 +272,7 @@ struct Shared {
     /// Whether the cluster supports idempotency keys. Cleared when a node rejects the header as not
     /// implemented.
     supports_idempotency_keys: AtomicBool,
+    pacer: pacer::Pacer,
     near: Option<NearCache>,
 }
 
@@ -304,6 +306,7 @@ impl Client {
             routes: RwLock::default(),
             refreshing: AtomicBool::new(false),
             supports_idempotency_keys: AtomicBool::new(true),
+            pacer: pacer::Pacer::default(),
         };
         Self {
             shared: Arc::new(shared),

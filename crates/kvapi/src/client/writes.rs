@@ -139,9 +139,29 @@ impl Client {
     /// **Without [`BatchRequest::atomic`], a batch promises nothing across keys**, even within a
     /// tag. Operations on different keys run in any order, some can fail while others are applied,
     /// other clients can see a part of the writes, and the reads are not a snapshot.
+    ///
+    /// Large batches and transactions wait in the client while its earlier ones keep the cluster busy. The
+    /// deadline starts when the call is sent.
     pub async fn batch(&self, request: &BatchRequest) -> Result<BatchAnswer, ClientError> {
         let call = self.operations_call(BATCH_PATH, request, Effect::Write)?;
-        let (idempotency_key, started) = (self.next_idempotency_key(), Instant::now());
+        let paced =
+            self.shared.pacer.start(request.ops.len(), call.body.len(), self.deadline).await?;
+
+        let answer = self.send_batch(request, call).await?;
+        if !answer.results.iter().any(|result| is_for_now(result.status)) {
+            paced.complete();
+        }
+        Ok(answer)
+    }
+
+    /// Repeats a batch until the outcomes of all its operations are known.
+    async fn send_batch(
+        &self,
+        request: &BatchRequest,
+        call: Call,
+    ) -> Result<BatchAnswer, ClientError> {
+        let idempotency_key = self.next_idempotency_key();
+        let started = Instant::now();
         let mut earlier_results: Option<Vec<OpResult>> = None;
         let mut was_lost = false;
         loop {
@@ -203,7 +223,14 @@ impl Client {
             call.effect = Effect::IdempotentWrite;
             self.next_idempotency_key().add_to(&mut call.headers, self.deadline);
         }
+
+        let paced =
+            self.shared.pacer.start(request.ops.len(), call.body.len(), self.deadline).await?;
         let response = self.call(&call).await;
+        if response.is_ok() {
+            paced.complete();
+        }
+
         if let Some(near) = &self.shared.near {
             let keys = writes().filter_map(BatchOp::key_bytes);
             keys.for_each(|key| near.invalidate(&key, Instant::now()));
