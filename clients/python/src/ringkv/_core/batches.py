@@ -68,6 +68,8 @@ def batch(
                 results[place] = result
             else:
                 attempts.note(result)
+                if result.code == "overloaded":
+                    nodes.note_overload()
                 # A value that the replay of an atomic batch lacks does not come back.
                 if result.is_open and not (atomic and result.code == "no-leader"):
                     continue

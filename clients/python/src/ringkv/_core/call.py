@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import functools
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ..errors import (
     AccessError,
@@ -23,6 +23,7 @@ from ..errors import (
 from .effects import Queued, Send, Sleep, Steps
 from .idempotency import Idempotency
 from .nodes import Node, Nodes
+from .overload import QUEUE_SHARE, TIMEOUTS_FOR_OVERLOAD, Extension, extended_seconds
 from .retries import Backoff
 from .wire import Answer, Failure, Problem, Request
 
@@ -130,9 +131,13 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
         seconds = silence if left > 1.5 * silence else left
         # After an attempt, the idempotency window is running, so the deadline must not move.
         send_by = retries.send_by if retries else math.inf
-        send = Send(
-            node.address, bound(request, seconds, timeout), seconds, now, now + left, send_by
-        )
+        announced = seconds
+        extension = None
+        if now < nodes.overloaded_until and extended_seconds(left) > seconds:
+            announced = extended_seconds(left)
+            extension = Extension(nodes, node, now + announced)
+        attempt = bound(request, announced, timeout)
+        send = Send(node.address, attempt, seconds, now, now + left, send_by, extension)
         reply: Answer | Failure | Queued = yield send
         if isinstance(reply, Queued):
             now = nodes.clock()
@@ -152,9 +157,15 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
             assert isinstance(reply, Answer), "silence is a problem"
             node.has_failed, reply.queued_seconds = False, queued_seconds
             nodes.retries.tokens += 1
+            if extension and nodes.clock() - now > seconds * QUEUE_SHARE:
+                # An ordinary attempt might still have been shed.
+                nodes.note_overload()
             reply.after_silence = retries is not None and retries.attempts.may_have_taken_effect
             return reply
         retries = retries or Retries(nodes, request, last_send_time(ends_at, timeout))
+        if problem.code == "overloaded" and announced < extended_seconds(ends_at - nodes.clock()):
+            # The node has rejected only the short timeout, and a pause would shorten the next timeout too.
+            problem = replace(problem, retry_after=0.0)
         yield from retries.prepare(node, reply, problem)
         now, tried = nodes.clock(), retries.tried
         if (
@@ -177,11 +188,13 @@ class Retries:
         self._nodes = nodes
         self._backoff = Backoff(PAUSE_SECONDS, PAUSE_SECONDS_MAX)
         self._is_misconfigured = True
+        self._timeouts = 0
 
     def prepare(self, node: Node, reply: Answer | Failure, problem: Problem) -> Steps[None]:
         """Waits until the next attempt may be sent, or raises the call's error."""
         nodes, wait = self._nodes, 0.0
         self.attempts.note(problem)
+        self._detect_overload(problem)
         if not problem.is_open:
             raise self.attempts.error()
         self._is_misconfigured &= isinstance(reply, Failure) and reply.is_misconfigured
@@ -202,6 +215,12 @@ class Retries:
                 return
             wait = self._backoff.next_delay()
         raise self.attempts.error()
+
+    def _detect_overload(self, problem: Problem) -> None:
+        if problem.status == 504:
+            self._timeouts += 1
+        if problem.code == "overloaded" or self._timeouts >= TIMEOUTS_FOR_OVERLOAD:
+            self._nodes.note_overload()
 
 
 @functools.lru_cache

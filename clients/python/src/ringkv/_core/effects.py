@@ -7,6 +7,8 @@ from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypeVar
 
+from .nodes import READINESS_SECONDS
+from .overload import Extension
 from .wire import Request
 
 T = TypeVar("T")
@@ -25,6 +27,12 @@ class Send:
     """The call's deadline."""
     send_by: float = math.inf
     """Until when the request may wait for its turn."""
+    extension: Extension | None = None
+
+    @property
+    def check_seconds(self) -> float:
+        """The silence after which the transport first checks whether to keep waiting."""
+        return READINESS_SECONDS if self.extension else self.seconds
 
 
 @dataclass(slots=True)

@@ -20,6 +20,10 @@ logger.addHandler(logging.NullHandler())
 SILENCE_SECONDS = 1.0
 # The longest pause between two probes of a failed node, and the shortest between two warnings about it.
 PROBE_SECONDS = 8.0
+# An extended attempt has its node probed at this interval.
+READINESS_SECONDS = 0.4
+# Attempts are extended for this long after a sign of overload. That spans two renewals of a default lock.
+OVERLOAD_SECONDS = 15.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -50,6 +54,10 @@ class Node(Activity):
     was_silent: bool = False
     """Whether the node has failed without a response, and has sent none since."""
     probe_at: float = 0.0
+    ready_at: float = -math.inf
+    """When the node last passed a probe for an extended attempt."""
+    readiness_check_at: float = -math.inf
+    """The earliest time for the next such probe."""
     warned_at: float = -math.inf
     peer: object = None
     """The socket address of the newest connection."""
@@ -63,6 +71,12 @@ class Node(Activity):
             ranks[self.peer] = now
         self.silent_peers = ranks
         return ranks
+
+    def confirm_readiness(self, now: float) -> None:
+        """Records that a probe for an extended attempt has succeeded."""
+        self.ready_at = now
+        self.readiness_check_at = now + READINESS_SECONDS / 2
+        self.unanswered_since = math.inf
 
     def recover(self) -> None:
         """Records that a probe has succeeded."""
@@ -78,11 +92,14 @@ class Nodes:
         addresses: Sequence[str],
         clock: Callable[[], float],
         start_probe: Callable[[Node], object] = lambda _: None,
+        start_readiness_check: Callable[[Node], object] = lambda _: None,
     ) -> None:
         self.clock = clock
         self.by_address = {address: Node(address) for address in addresses}
         self.retries = RetryBudget()
+        self.overloaded_until = -math.inf
         self._start_probe = start_probe
+        self._start_readiness_check = start_readiness_check
         self.use(*self.by_address)
 
     def __len__(self) -> int:
@@ -112,6 +129,17 @@ class Nodes:
             untried = (it for it in self._ranked if it.address not in tried)
             node = min(untried, key=lambda it: (it.was_silent, it.failed_at))
         return node
+
+    def note_overload(self) -> None:
+        """Extends the attempts that begin soon. That applies to all nodes, because they forward to the same leaders."""
+        self.overloaded_until = self.clock() + OVERLOAD_SECONDS
+
+    def check_readiness(self, node: Node) -> None:
+        """Probes a node for which extended attempts wait. They share one probe."""
+        now = self.clock()
+        if now >= node.readiness_check_at:
+            node.readiness_check_at = now + SILENCE_SECONDS
+            self._start_readiness_check(node)
 
     def leave(self, node: Node, reason: str, *, is_silent: bool) -> None:
         """Makes later calls avoid a node."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import math
 import os
@@ -27,10 +28,10 @@ from .common import (
     IDLE_SECONDS,
     SMALL_BYTES_MAX,
     Origin,
+    check_attempt,
     failure_of,
     is_readable,
     now,
-    response_due,
     send_once,
 )
 from .parser import new_parser
@@ -112,12 +113,12 @@ class Connection(Activity):
 
     def _transfer(self, send: Send, operation: Callable[[Any], T], argument: object) -> T:
         left = send.ends_at - now()
-        seconds = left if left < send.seconds else send.seconds
+        seconds = min(left, send.check_seconds)
         while True:
             try:
                 result = self.within(seconds, operation, argument)
             except SilenceError:
-                if (seconds := response_due(send, self._origin.node, self) - now()) <= 0:
+                if (seconds := check_attempt(send, self._origin.node, self) - now()) <= 0:
                     raise
             else:
                 self.progressed_at = now()
@@ -134,17 +135,30 @@ def new_nodes(settings: Settings) -> Nodes:
     """Creates the nodes of either client. Their probes run in threads, so no call and no event loop waits for them."""
 
     def probe(node: Node) -> None:
-        with contextlib.suppress(OSError):
-            connection = Connection(Origin(node, settings), ATTEMPT_SECONDS)
-            with connection.socket:
-                connection.request(
-                    send_once(node.address, Request("GET", "/readyz"), ATTEMPT_SECONDS)
-                )
-            # A proxy may not expose the path.
-            if connection.parser.status < 500:
-                node.recover()
+        if is_ready(Origin(node, settings)):
+            node.recover()
 
-    return Nodes(settings.endpoints, now, functools.partial(start_thread, probe))
+    def check_readiness(node: Node) -> None:
+        # With a copy, the response of a node that is not ready does not count as progress.
+        if is_ready(Origin(copy.copy(node), settings)):
+            node.confirm_readiness(now())
+
+    start_probe = functools.partial(start_thread, probe)
+    start_readiness_check = functools.partial(start_thread, check_readiness)
+    return Nodes(settings.endpoints, now, start_probe, start_readiness_check)
+
+
+def is_ready(origin: Origin) -> bool:
+    """Probes a node on a new connection."""
+    request = Request("GET", "/readyz")
+    try:
+        connection = Connection(origin, ATTEMPT_SECONDS)
+        with connection.socket:
+            connection.request(send_once(origin.node.address, request, ATTEMPT_SECONDS))
+    except OSError:
+        return False
+    # A proxy may not expose the path.
+    return connection.parser.status < 500
 
 
 class Pool:

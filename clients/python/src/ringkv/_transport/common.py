@@ -85,8 +85,19 @@ def response_due(send: Send, node: Node, connection: Activity) -> float:
             progressed_at = max(progressed_at, activity.progressed_at)
     extended = send.seconds + SECONDS_PER_BYTE * sum(node.transfers.copy().values())
     due = progressed_at + max(send.seconds, min(extended, (send.ends_at - send.began_at) / 2))
+    if send.extension:
+        due = max(due, send.extension.due(send.seconds))
     # Without time for another attempt, this attempt must not miss its response.
     return due if due + send.seconds / 2 <= send.ends_at else send.ends_at
+
+
+def check_attempt(send: Send, node: Node, connection: Activity) -> float:
+    """Returns when to check a silent attempt again, and probes its node if necessary. A past time ends the attempt."""
+    due = response_due(send, node, connection)
+    if send.extension and due < send.ends_at:
+        next_probe_at = send.extension.probe()
+        return min(due, next_probe_at)
+    return due
 
 
 def join_fields(fields: list[str], separator: str) -> bytes:

@@ -11,7 +11,7 @@ from typing import cast
 from .._core.effects import Send
 from .._core.nodes import Activity, Node
 from .._core.retries import jittered
-from .common import AGE_SECONDS_MAX, BUFFER_BYTES, Origin, is_readable, now, response_due
+from .common import AGE_SECONDS_MAX, BUFFER_BYTES, Origin, check_attempt, is_readable, now
 from .parser import new_parser
 from .sockets import SilenceError, connect_async
 
@@ -59,13 +59,13 @@ class Connection(asyncio.Protocol):
 
     async def request(self, send: Send, *, streams: bool = False) -> None:
         """Sends a request and reads its response. If `streams`, the body of a 200 is left unread."""
-        parser, node, due = self.parser, self._origin.node, send.began_at + send.seconds
+        parser, node, due = self.parser, self._origin.node, send.began_at + send.check_seconds
         parser.expect(send.request.method)
         self.activity.progressed_at = now()
         self.write(self._origin.encode(send.request))
         while not (parser.is_complete or (streams and parser.status == 200)):
             if (time := now()) >= due:
-                due = response_due(send, node, self.activity)
+                due = check_attempt(send, node, self.activity)
             await self.receive(due - time)
         node.newest_answered = max(node.newest_answered, send.began_at)
         # The node may have rejected the request before its end.

@@ -16,7 +16,7 @@ from .._core.effects import Queued, Send
 from .._core.nodes import SILENCE_SECONDS, Activity, logger
 from .._core.retries import Backoff
 from .._core.wire import Answer, Failure, Request
-from .common import BUFFER_BYTES, Origin, failure_of, join_fields, now, response_due
+from .common import BUFFER_BYTES, Origin, check_attempt, failure_of, join_fields, now
 from .connection import Connection
 from .parser import HEAD_BYTES_MAX
 
@@ -150,8 +150,9 @@ class MultiplexedStream:
             self._origin.node.record_call(send.began_at)
             self._loop.call_soon(self._flush)
         self._queued.append(call)
-        if send.began_at + send.seconds < self._timer_at:
-            self._expire_at(send.began_at + send.seconds)
+        check_at = send.began_at + send.check_seconds
+        if check_at < self._timer_at:
+            self._expire_at(check_at)
         return call.future
 
     def retire(self) -> None:
@@ -277,9 +278,9 @@ class MultiplexedStream:
         for calls, was_sent in ((self._queued, False), (self._in_flight.values(), True)):
             for call in calls:
                 send = call.send
-                due = send.began_at + send.seconds
+                due = send.began_at + send.check_seconds
                 if due <= time and not call.future.done():
-                    due = response_due(send, self._origin.node, self.activity)
+                    due = check_attempt(send, self._origin.node, self.activity)
                 if due > time:
                     earliest = min(earliest, due)
                 else:
