@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypeVar
 
-from ringkv._core.effects import Effect, Listen, Send, Sleep, Steps, Stream
+from ringkv._core.effects import Effect, Listen, Pace, Send, Sleep, Steps, Stream
 from ringkv._core.nodes import Nodes
 from ringkv._core.wire import Answer, Failure, Request
 
@@ -34,14 +34,14 @@ class Network:
 
     def run(self, steps: Steps[T]) -> T:
         """Carries out a call."""
-        reply: Reply | None = None
+        reply: Reply | bool | None = None
         while True:
             try:
                 effect = steps.send(reply)
             except StopIteration as end:
                 result: T = end.value
                 return result
-            reply = self._reply(effect)
+            reply = True if isinstance(effect, Pace) else self._reply(effect)
 
     def _reply(self, effect: Effect) -> Reply | None:
         if isinstance(effect, Sleep):

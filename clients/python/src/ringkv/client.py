@@ -290,7 +290,8 @@ class Client:
                 Without `atomic`, other clients can see part of a batch, and its reads are not a snapshot.
             idempotency_key: As in `put`. A retry must have the same operations in the same order.
             idempotency_window: As in `put`.
-            timeout: Timeout of the whole batch in seconds.
+            timeout: Timeout of the whole batch in seconds. A large batch first waits for this client's earlier
+                large batches and transactions. That wait counts only while none of them gets a result.
 
         Raises:
             BatchError: If some operations failed. The exception has all results.

@@ -9,6 +9,7 @@ from typing import Any
 from ..batch import Delete, Get, Operation, Result
 from ..conditions import ABSENT
 from ..errors import BatchError, OutcomeUnknownError, RingkvError
+from .bulk import paced
 from .call import PAUSE_SECONDS_MAX, Attempts, call, refusal
 from .effects import Sleep, Steps
 from .idempotency import Idempotency
@@ -24,6 +25,21 @@ def batch(
     atomic: bool,
     timeout: float,
     idempotency: Idempotency | None = None,
+) -> Steps[list[Result]]:
+    """Executes a batch when its turn has come."""
+
+    def execute(operations: Sequence[Operation], seconds: float) -> Steps[list[Result]]:
+        return execute_batch(nodes, operations, atomic, seconds, idempotency)
+
+    return paced(nodes, operations, timeout, idempotency, execute)
+
+
+def execute_batch(
+    nodes: Nodes,
+    operations: Sequence[Operation],
+    atomic: bool,
+    timeout: float,
+    idempotency: Idempotency | None,
 ) -> Steps[list[Result]]:
     """Executes operations, and repeats the batch until it is known what became of each.
 

@@ -39,6 +39,11 @@ class ConflictRetries:
         """Notes the start of an attempt."""
         self._round_started_at = self.nodes.clock()
 
+    def postpone(self, seconds: float) -> None:
+        """Excludes a wait behind other bulk calls from the timeout."""
+        if self._deadline is not None:
+            self._deadline += seconds
+
     def back_off(self) -> Steps[bool]:
         """Pauses after a conflict. Returns `False` instead if the timeout has expired."""
         left = self._seconds_left()

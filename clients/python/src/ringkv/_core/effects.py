@@ -9,6 +9,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from .nodes import READINESS_SECONDS
 from .overload import Extension
+from .pacer import Ticket
 from .wire import Request
 
 T = TypeVar("T")
@@ -41,6 +42,13 @@ class Queued:
 
     restarts_timeout: bool = True
     """Whether the call's timeout starts now, if this was its first attempt."""
+
+
+@dataclass(frozen=True)
+class Pace:
+    """Wait for a bulk call's turn, which lasts until the steps end: `False` after a timeout, otherwise `True`."""
+
+    ticket: Ticket
 
 
 @dataclass(frozen=True)
@@ -77,7 +85,7 @@ class Receive:
     stream: Stream
 
 
-Effect: TypeAlias = Send | Sleep | Listen | Receive
+Effect: TypeAlias = Send | Pace | Sleep | Listen | Receive
 
 # A call that returns T. What comes back for an effect is said there, and annotated where it is received.
 Steps: TypeAlias = Generator[Effect, Any, T]

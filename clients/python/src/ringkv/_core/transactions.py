@@ -22,6 +22,7 @@ from ..errors import (
 )
 from ..values import Value
 from .batches import read_result
+from .bulk import paced
 from .call import WRITE_ADVICE, call, refusal
 from .conflicts import ConflictRetries
 from .effects import Steps
@@ -37,9 +38,13 @@ TRANSACTION_ADVICE = (
 
 
 def txn(
-    nodes: Nodes, operations: Sequence[Operation], timeout: float, idempotency: Idempotency
+    nodes: Nodes,
+    operations: Sequence[Operation],
+    timeout: float,
+    idempotency: Idempotency,
+    retries: ConflictRetries | None = None,
 ) -> Steps[list[Result]]:
-    """Executes operations on any keys atomically."""
+    """Executes operations on any keys atomically. `retries` is the loop that the transaction belongs to."""
     if not operations:
         return []
     if len(operations) > OPERATIONS_MAX:
@@ -47,6 +52,20 @@ def txn(
             f"a transaction has at most {OPERATIONS_MAX} operations or keys, not {len(operations)}"
         )
         raise RefusedError(f"{message}; nothing was written", code="malformed-request")
+    ends_at = nodes.clock() + timeout
+
+    def execute(operations: Sequence[Operation], seconds: float) -> Steps[list[Result]]:
+        if retries:
+            retries.postpone(nodes.clock() + seconds - ends_at)
+        return execute_txn(nodes, operations, seconds, idempotency)
+
+    return (yield from paced(nodes, operations, timeout, idempotency, execute))
+
+
+def execute_txn(
+    nodes: Nodes, operations: Sequence[Operation], timeout: float, idempotency: Idempotency
+) -> Steps[list[Result]]:
+    """Executes a transaction whose turn has come."""
     body = json.dumps({"ops": [document_of(it, atomic=True) for it in operations]}).encode()
     is_read = all(isinstance(it, Get | Check) for it in operations)
     headers = {"Content-Type": "application/json"}
@@ -118,7 +137,8 @@ class Attempt:
         if len(keys) == 1:
             values = [value_in_answer((yield from call(nodes, key_request(Get(keys[0])), timeout)))]
         else:
-            results = yield from txn(nodes, [Get(key) for key in keys], timeout, Idempotency())
+            gets = [Get(key) for key in keys]
+            results = yield from txn(nodes, gets, timeout, Idempotency(), self.retries)
             values = [result.value for result in results]
         self._requests += 1
         for key, value in zip(keys, values, strict=True):
@@ -203,7 +223,7 @@ class Transact:
         """Commits an attempt, or only validates its reads. Returns `False` after a conflict."""
         operations, timeout = attempt.end(with_writes), self.retries.request_timeout()
         try:
-            yield from txn(self.retries.nodes, operations, timeout, Idempotency())
+            yield from txn(self.retries.nodes, operations, timeout, Idempotency(), self.retries)
         except ConditionFailedError:
             self._conflicts, self._earlier_reads = self._conflicts + 1, list(attempt.reads)
             return False

@@ -10,7 +10,7 @@ import weakref
 from collections import deque
 from typing import Any, TypeVar
 
-from .._core.effects import Listen, Queued, Receive, Send, Sleep, Steps, Stream
+from .._core.effects import Listen, Pace, Queued, Receive, Send, Sleep, Steps, Stream
 from .._core.wire import Answer, Failure
 from .._settings import Settings
 from .blocking import new_nodes
@@ -18,6 +18,7 @@ from .common import IDLE_SECONDS, SMALL_BYTES_MAX, Origin, failure_of, now, send
 from .connection import Connection
 from .limits import Limit, Limits, Turn
 from .multiplex import PART_BYTES_MAX, Multiplexer
+from .pacing import BulkQueue
 from .sockets import disconnect_inherited
 
 T = TypeVar("T")
@@ -122,6 +123,7 @@ class AsyncTransport:
             address: Pool(Origin(node, self._settings), self._connections)
             for address, node in self.nodes.by_address.items()
         }
+        self._bulk = BulkQueue()
         self._calls = Limit(CALLS_MAX)
         self._limits = Limits(CONNECTIONS_MAX)
 
@@ -143,6 +145,8 @@ class AsyncTransport:
         if (loop := asyncio.get_running_loop()) is not self._loop or os.getpid() != self._process:
             self._adopt(loop)
         calls, turn = self._calls, None
+        bulk = self._bulk
+        ticket = None
         if is_limited and not calls.try_take(1):
             await calls.wait(1)
         try:
@@ -155,6 +159,15 @@ class AsyncTransport:
                 except StopIteration as end:
                     result: T = end.value
                     return result
+                if isinstance(effect, Pace):
+                    assert ticket is None, "steps contain at most one bulk call"
+                    # Only the pacer limits a bulk call, so that it holds no slot that other calls need.
+                    if is_limited:
+                        is_limited = False
+                        calls.release(1)
+                    ticket = effect.ticket
+                    reply = await bulk.wait_async(ticket)
+                    continue
                 if not isinstance(effect, Send):
                     reply = await self._perform(effect)
                     continue
@@ -183,6 +196,8 @@ class AsyncTransport:
                     turn.end_attempt(effect, reply)
                     value_bytes = value_bytes or None
         finally:
+            if ticket:
+                bulk.finish(ticket)
             if turn:
                 turn.end()
             if is_limited:

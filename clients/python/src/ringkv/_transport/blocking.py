@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from .._core.call import ATTEMPT_SECONDS
-from .._core.effects import Listen, Queued, Receive, Send, Sleep, Steps, Stream
+from .._core.effects import Listen, Pace, Queued, Receive, Send, Sleep, Steps, Stream
 from .._core.nodes import Activity, Node, Nodes
 from .._core.retries import jittered
 from .._core.wire import Answer, Failure, Request
@@ -34,6 +34,7 @@ from .common import (
     now,
     send_once,
 )
+from .pacing import BulkQueue
 from .parser import new_parser
 from .sockets import SilenceError, abort, connect, disconnect_inherited, start_thread, track
 from .thread_limits import Permit, Semaphore, Turn
@@ -236,6 +237,7 @@ class Transport:
         self.close()
         self._connections, self._uploads = Semaphore(CONNECTIONS_MAX), Semaphore(UPLOAD_BYTES_MAX)
         self._dials = Semaphore(NEW_CONNECTIONS_MAX)
+        self._bulk = BulkQueue()
         self._main_thread = threading.main_thread().ident
         self._process = os.getpid()
 
@@ -250,6 +252,8 @@ class Transport:
             if is_limited
             else None
         )
+        bulk = self._bulk
+        ticket = None
         reply: Any = None
         try:
             while True:
@@ -258,7 +262,15 @@ class Transport:
                 except StopIteration as end:
                     result: T = end.value
                     return result
-                if not isinstance(effect, Send):
+                if isinstance(effect, Pace) and is_limited:
+                    assert ticket is None, "steps contain at most one bulk call"
+                    # Only the pacer limits a bulk call, so that it holds no permit that other calls need.
+                    turn = None
+                    ticket = effect.ticket
+                    reply = bulk.wait(ticket)
+                elif isinstance(effect, Pace):
+                    reply = True
+                elif not isinstance(effect, Send):
                     reply = self._perform(effect)
                 elif turn and not self._take_turn(effect, turn):
                     reply = Queued(restarts_timeout=False)
@@ -267,6 +279,8 @@ class Transport:
                     if turn:
                         turn.release()
         finally:
+            if ticket:
+                bulk.finish(ticket)
             if turn:
                 turn.release()
 
