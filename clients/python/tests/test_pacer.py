@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from ringkv._core.pacer import CALLS_MAX, IDLE_SECONDS, Outcome, Pacer, Ticket
+from ringkv._core.pacer import CALLS_MAX, IDLE_SECONDS, TARGET_SECONDS_MIN, Outcome, Pacer, Ticket
 
 TIMEOUT = 5.0
 
@@ -107,6 +107,17 @@ def test_the_window_shrinks_when_the_cluster_slows_down() -> None:
     assert len(simulation.gather(100)) == 100
     simulation.gather(100)
     assert simulation.in_flight_max <= 3
+
+
+def test_a_slightly_late_first_call_of_a_burst_does_not_collapse_the_window() -> None:
+    simulation = Simulation(0.02)
+    simulation.gather(100)
+    first, *_ = [simulation.enqueue() for _ in range(10)]
+
+    simulation.now += 1.1 * TARGET_SECONDS_MIN
+    first.outcome = Outcome.EXECUTED
+    simulation.pacer.finish(first, simulation.now)
+    assert simulation.pacer._window > 9000
 
 
 def test_an_old_window_is_not_trusted() -> None:

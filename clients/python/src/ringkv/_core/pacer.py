@@ -204,7 +204,9 @@ class Pacer:
         target = self._target_seconds(ticket)
         ideal = load * target / seconds
         if seconds > target:
-            self._window = min(self._window, ideal)
+            # The first call of a burst shares the cluster, and this client's CPU, with the calls after it.
+            peak_load = max(load, self._load() + ticket.cost)
+            self._window = min(self._window, peak_load * target / seconds)
         elif ideal > self._window:
             self._window = min(ideal, self._window + ticket.cost, WINDOW_MAX)
 
