@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 /// One request can use the CPUs while another waits for the disks.
 const REQUESTS_MIN: usize = 2;
+/// Requests that take this many times their target disprove the minimum size of the window.
+const SLOW_FACTOR: u32 = 3;
 /// Completions within this time share an entry of the history.
 const HISTORY_STEP: Duration = Duration::from_millis(10);
 
@@ -20,6 +22,8 @@ pub struct Window {
     requests: BTreeMap<RequestId, Request>,
     last_id: RequestId,
     units: usize,
+    /// How long the last completed work has taken.
+    last_latency: Duration,
     /// Newest first.
     history: VecDeque<Completed>,
 }
@@ -40,10 +44,14 @@ struct Completed {
 
 impl Window {
     /// Returns whether a request that starts now would take at most about `target`.
-    /// The window always has space for `units_min`.
+    /// The window has space for `units_min`, unless even that has proved far too slow.
     #[must_use]
     pub fn is_open(&self, target: Duration, units_min: usize, now: Instant) -> bool {
-        if self.requests.len() < REQUESTS_MIN || self.units < units_min {
+        let share_of_min = (SLOW_FACTOR * target).div_duration_f64(self.last_latency).min(1.0);
+        let requests_min = if share_of_min < 1.0 { 1 } else { REQUESTS_MIN };
+        if self.requests.len() < requests_min
+            || (self.units as f64) < units_min as f64 * share_of_min
+        {
             return true;
         }
 
@@ -63,9 +71,10 @@ impl Window {
     pub fn complete(&mut self, id: RequestId, units: usize, now: Instant) {
         let Some(&Request { started, target, .. }) = self.requests.get(&id) else { return };
         self.remove(id, units);
+        self.last_latency = now - started;
 
         // Requests that share log entries complete together, however long they have taken.
-        let share_in_time = target.div_duration_f64(now - started).min(1.0);
+        let share_in_time = target.div_duration_f64(self.last_latency).min(1.0);
         let units = (units as f64 * share_in_time).round() as usize;
 
         match self.history.front_mut() {

@@ -21,20 +21,20 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::yield_now;
 
-use self::cost::{Class, Size};
+use self::cost::Class;
 pub use self::cost::{Cost, Kind};
 use self::ticket::AdmittedRequest;
-pub use self::ticket::{Ticket, is_admitted, may_wait_in_outage, note_waiting};
+pub use self::ticket::{Ticket, is_admitted, may_wait_in_outage, note_election, note_waiting};
 use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
 
 /// The time that bulk work may spend in queues after its admission. Single writes share those queues.
 const BULK_DELAY: Duration = Duration::from_millis(100);
 /// A transaction takes about as long as this many commits in a row.
 const COMMITS_PER_REQUEST: u32 = 4;
-/// The target latency of small requests, and the limit for all others. Scaled with the election timeout.
+/// The longest target latency. Scaled with the election timeout.
 const TARGET_MAX: Duration = Duration::from_millis(500);
-/// The throughput that is assumed without evidence: that of a small fraction of one core.
-const UNITS_PER_MILLISECOND_MIN: usize = 15;
+/// The initial window: what a small fraction of one core completes within [`BULK_DELAY`].
+const UNITS_MIN: usize = 1500;
 /// An older request waits for a hung node or a lock. Scaled with the election timeout.
 const AGE_MAX: Duration = Duration::from_secs(2);
 
@@ -76,7 +76,7 @@ struct Lane {
 #[derive(Debug)]
 struct Waiter {
     cost: Cost,
-    target: Duration,
+    timeout: Duration,
     arrived: Instant,
     reply: oneshot::Sender<Ticket>,
 }
@@ -109,10 +109,9 @@ impl Admission {
 
     /// Waits until a request with this timeout may start. Drop the future to leave the queue.
     pub async fn admit(&self, cost: Cost, timeout: Duration) -> Ticket {
-        let target = self.0.state.lock().timing.target(cost, timeout);
         let (reply, ticket) = oneshot::channel();
 
-        let waiter = Waiter { cost, target, arrived: Instant::now(), reply };
+        let waiter = Waiter { cost, timeout, arrived: Instant::now(), reply };
         self.update(cost.class(), |lane| lane.queue.push_back(waiter));
         ticket.await.expect("a waiter is dropped only after its receiver")
     }
@@ -153,10 +152,12 @@ impl Admission {
         let age_max = scaled(AGE_MAX, state.timing.election_timeout);
         state.lanes.values_mut().for_each(|lane| lane.window.expire(age_max, now));
 
+        let timing = state.timing;
         let mut started = Vec::new();
         while let Some(lane) = self.next_lane(&mut state) {
             let waiter = lane.queue.pop_front().expect("the lane has a waiter");
-            started.push((waiter.reply, self.start(lane, waiter.cost, waiter.target)));
+            let target = timing.target(waiter.cost, waiter.timeout);
+            started.push((waiter.reply, self.start(lane, waiter.cost, target)));
         }
 
         // A ticket whose request has just left is dropped here, which takes the lock.
@@ -172,8 +173,10 @@ impl Admission {
             while lane.queue.pop_front_if(|waiter| waiter.reply.is_closed()).is_some() {}
         }
 
+        let timing = state.timing;
         let is_ready = |lane: &&mut Lane| {
-            lane.queue.front().is_some_and(|waiter| self.fits(lane, waiter.cost, waiter.target))
+            let Some(&Waiter { cost, timeout, .. }) = lane.queue.front() else { return false };
+            self.fits(lane, cost, timing.target(cost, timeout))
         };
         state.lanes.values_mut().filter(is_ready).min_by_key(|lane| lane.queue[0].arrived)
     }
@@ -181,8 +184,7 @@ impl Admission {
     fn fits(&self, lane: &Lane, cost: Cost, target: Duration) -> bool {
         // The limits on connections and streams bound the memory of small requests.
         let has_memory = cost.is_small() || lane.admitted == 0 || !self.0.memory.is_full();
-        let units_min = UNITS_PER_MILLISECOND_MIN * target.as_millis() as usize;
-        has_memory && lane.window.is_open(target, units_min, Instant::now())
+        has_memory && lane.window.is_open(target, UNITS_MIN, Instant::now())
     }
 
     fn start(&self, lane: &mut Lane, cost: Cost, target: Duration) -> Ticket {
@@ -206,11 +208,7 @@ impl Timing {
         // A request may wait for half of its timeout, and needs a margin in the other half.
         let longest = scaled(TARGET_MAX, self.election_timeout).min(timeout / 4);
 
-        match cost.class().size {
-            Size::Small => longest,
-            Size::Medium | Size::Large => {
-                longest.min(BULK_DELAY + COMMITS_PER_REQUEST * self.commit)
-            }
-        }
+        let delay = if cost.is_small() { 2 * BULK_DELAY } else { BULK_DELAY };
+        longest.min(delay + COMMITS_PER_REQUEST * self.commit)
     }
 }

@@ -55,6 +55,18 @@ async fn a_bottleneck_of_any_speed_stays_busy_and_has_a_short_queue() {
 }
 
 #[tokio::test]
+async fn very_slow_requests_run_one_at_a_time() {
+    let _clock = TestClock::idle_time();
+
+    let admission = small_node();
+    let running = fill(&admission);
+    sleep(10 * BULK_DELAY).await;
+    drop(running);
+
+    assert_eq!(fill(&admission).len(), 1);
+}
+
+#[tokio::test]
 async fn distance_is_no_overload() {
     let _clock = TestClock::idle_time();
 

@@ -11,7 +11,7 @@ use std::time::Instant;
 use retry::RequestId;
 
 use super::Admission;
-use super::cost::Class;
+use super::cost::{Class, Size};
 use crate::runtime::memory::Permit;
 
 tokio::task_local! {
@@ -93,6 +93,16 @@ pub fn note_waiting() {
     let units = part.units.swap(0, Relaxed);
     if units > 0 {
         admission.update(*class, |lane| lane.window.remove(*id, units));
+    }
+}
+
+/// Like [`note_waiting`], for a wait that will end soon. Bulk work keeps counting: all that was admitted
+/// in its place would otherwise reach the new leader at the same time.
+pub fn note_election() {
+    if let Some(Ticket(Some(part))) = Ticket::current()
+        && part.request.class.size <= Size::Small
+    {
+        note_waiting();
     }
 }
 

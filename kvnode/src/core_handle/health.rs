@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use kvcore::health::{ClusterHealth, Fitness, Sickness, Stall};
+use kvcore::health::{ClusterHealth, Fitness, Measurements, Sickness, Stall};
 use placement::NodeId;
 
 #[derive(Debug, Default)]
@@ -11,6 +11,7 @@ pub struct SharedHealth {
     verdicts: ArcSwap<ClusterHealth>,
     /// The most severe stall comes first.
     stalls: ArcSwap<Vec<Stall>>,
+    measurements: ArcSwap<Measurements>,
 }
 
 impl SharedHealth {
@@ -20,6 +21,15 @@ impl SharedHealth {
 
     pub(crate) fn set_stalls(&self, stalls: Vec<Stall>) {
         self.stalls.store(Arc::new(stalls));
+    }
+
+    pub(crate) fn set_measurements(&self, measurements: Measurements) {
+        self.measurements.store(Arc::new(measurements));
+    }
+
+    /// Returns the measurements of the last second.
+    pub fn measurements(&self) -> Measurements {
+        **self.measurements.load()
     }
 
     /// Returns the most severe stall.

@@ -1,5 +1,6 @@
 //! A node's periodic background tasks.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -240,14 +241,25 @@ fn publish_memory(memory: &Memory) {
 
 /// Tells the admission how long a commit takes on this cluster's disks and links.
 pub(super) async fn tick_admission(admission: Admission, core: CoreHandle, view: ViewHandle) {
-    loop {
-        let stats = core.stats().await;
-        let round_trip = stats.slowest_link.map(|(_, round_trip)| round_trip).unwrap_or_default();
+    /// Busier threads inflate the measurements, and the admission would then let their queues grow.
+    const TURN_WAIT_MAX: Duration = Duration::from_millis(10);
+    /// Round trips stay inflated for a few seconds.
+    const SAMPLES: usize = 6;
 
-        admission.tick(Timing {
-            commit: stats.typical_sync + round_trip,
-            election_timeout: view.scaled(ELECTION_TIMEOUT),
-        });
+    let mut round_trips = VecDeque::new();
+    let mut commit = Duration::ZERO;
+    loop {
+        let measured = core.health().measurements();
+        if measured.turn <= Some(TURN_WAIT_MAX)
+            && let Some(sync) = measured.sync
+        {
+            let round_trip = core.stats().await.slowest_link.map(|(_, round_trip)| round_trip);
+            round_trips.truncate(SAMPLES - 1);
+            round_trips.push_front(round_trip.unwrap_or_default());
+            commit = sync + round_trips.iter().min().copied().unwrap_or_default();
+        }
+
+        admission.tick(Timing { commit, election_timeout: view.scaled(ELECTION_TIMEOUT) });
         gauge!("ringkv_admission_waiting").set(admission.waiting() as f64);
 
         next_second().await;

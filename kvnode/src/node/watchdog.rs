@@ -107,6 +107,7 @@ impl Watchdog {
             sample.checks += 1;
             if sample.began.elapsed() >= SAMPLE_INTERVAL {
                 let measured = self.finish(&std::mem::replace(&mut sample, Sample::begin()));
+                self.core.health().set_measurements(measured);
                 workload = measured.workload;
                 // A blocked core would receive many outdated samples at once.
                 if findings.blocked.is_empty() && !self.disk.is_waiting_for_space() {

@@ -73,8 +73,13 @@ impl Outages {
 
     /// Returns the permit for the current request, with a payload of `bytes`, to keep waiting.
     pub fn try_wait(&self, bytes: usize) -> Option<Permit> {
+        let permit = self.waiting.try_reserve(REQUEST_BYTES + bytes)?;
+        if !admission::may_wait_in_outage() {
+            return None;
+        }
+
         admission::note_waiting();
-        self.waiting.try_reserve(REQUEST_BYTES + bytes).filter(|_| admission::may_wait_in_outage())
+        Some(permit)
     }
 }
 

@@ -97,7 +97,10 @@ impl Router {
                 if Instant::now() + backoff.ceiling() >= deadline {
                     return Err(storage_error.unwrap_or_else(|| no_leader(group)));
                 }
-                admission::note_waiting();
+                // A transfer of the leadership would have ended by now.
+                if backoff.ceiling() >= BACKOFF_MAX {
+                    admission::note_election();
+                }
                 sleep(backoff.next_delay()).await;
                 tried.clear();
                 hint = None;

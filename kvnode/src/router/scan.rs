@@ -314,7 +314,7 @@ impl Router {
                 by_node.entry(node.ok_or_else(no_leader)?).or_default().push(partition);
             }
             if needs_backoff {
-                admission::note_waiting();
+                admission::note_election();
                 sleep(backoff.next_delay()).await;
             }
             let share = share_of(range, by_node.len());

@@ -37,8 +37,10 @@ use crate::observability::journal::{Kind, Line};
 use crate::router::contents::{ContentsRequest, CutChoice};
 use crate::view::View;
 
-/// This many bytes of small records need about as much memory as one operation of a batch.
-const RESTORED_BYTES_PER_OPERATION: usize = 512;
+/// A request is admitted before it is parsed, so its records are assumed to be this small.
+const RECORD_BYTES_MIN: usize = 64;
+/// This many operations of a batch take as much memory as the records of a large request.
+const RESTORE_OPERATIONS_MAX: usize = 4000;
 
 /// Default read rate for one partition.
 const BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
@@ -173,7 +175,8 @@ pub async fn restore(
     let buffered = read(&app, &head, &mut body, RESTORE_BYTES_MAX).await.map_err(body_rejection)?;
 
     let bytes = buffered.bytes.len();
-    let cost = Cost::new(admission::Kind::Restore, bytes / RESTORED_BYTES_PER_OPERATION, bytes);
+    let operations = (bytes / RECORD_BYTES_MIN).min(RESTORE_OPERATIONS_MAX);
+    let cost = Cost::new(admission::Kind::Restore, operations, bytes);
     let ticket = app.admit(cost, received_at, deadline).await?;
 
     let records = parse_records(buffered.bytes.clone()).ok_or_else(|| {
