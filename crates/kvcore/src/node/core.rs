@@ -371,7 +371,8 @@ impl<R> Core<R> {
             parts.shard.host.end_lock_waits(&mut turn);
             // Ticks are at least one interval apart. Ticks missed during a stall are skipped.
             if now >= self.next_tick {
-                let missed = now.since(self.next_tick).as_nanos() / settings.tick.as_nanos();
+                let lateness = now.since(self.next_tick);
+                let missed = lateness.as_nanos() / settings.tick.as_nanos();
                 self.next_tick = now + settings.tick;
                 self.raft_tick_elapsed += settings.tick;
                 // `Some` if a Raft tick is due. At most one tick of the remainder carries over.
@@ -384,7 +385,7 @@ impl<R> Core<R> {
                         (self.ticks_since_heartbeat + 1) % settings.heartbeat_ticks;
                     turn.is_heartbeat_tick = self.ticks_since_heartbeat == 0;
                 }
-                parts.tick(u128::from(rest.is_some()) + burst, &mut turn);
+                parts.tick(u128::from(rest.is_some()) + burst, lateness, &mut turn);
                 let host = &parts.shard.host;
                 if host.peers.stalled(now).any(|node| node != host.node) {
                     self.election_timeout.note_stalls(parts.disk.typical_sync(now), &turn);

@@ -229,6 +229,28 @@ fn writes_continue_after_the_leader_stops_permanently() {
 }
 
 #[test]
+fn a_late_sync_is_a_disk_stall_only_if_the_thread_has_waited_for_it() {
+    let reports_stall = |turn_ms: u64| {
+        let (mut trio, leader) = with_leader(0);
+        trio.send(leader, |reply| Event::write(PARTITION, put("k", "v"), reply));
+        trio.isolated_turn(leader);
+
+        let mut effects = Vec::new();
+        for _ in 0..1200 / turn_ms {
+            trio.now = trio.now + Duration::from_millis(turn_ms);
+            effects.extend(trio.isolated_turn(leader));
+        }
+
+        effects.iter().any(|effect| {
+            matches!(effect, Effect::Send { message: PeerMessage::Heartbeat(sent), .. } if !sent.disk_ok)
+        })
+    };
+
+    assert!(reports_stall(100));
+    assert!(!reports_stall(1200));
+}
+
+#[test]
 fn leadership_is_transferred_on_request() {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, "k", "v");
