@@ -65,6 +65,36 @@ pub enum Overload {
 }
 
 impl Overload {
+    pub const ALL: &[Self] = &[
+        Self::Unspecified,
+        Self::WriteQueue,
+        Self::WriteBudget,
+        Self::PartitionQueue,
+        Self::CoreQueue,
+        Self::PeerQueue,
+        Self::DiskReads,
+        Self::Scans,
+        Self::TransactionMemory,
+        Self::Scripts,
+        Self::Backups,
+        Self::ResumingWatches,
+        Self::FlowControl,
+        Self::StalledPartition,
+        Self::ReplicaChanged,
+        Self::ReplicaBehind,
+        Self::Contention,
+        Self::Locks,
+        Self::Timeout,
+        Self::RequestBuffer,
+        Self::ResponseBuffer,
+        Self::Connections,
+        Self::StreamCalls,
+        Self::LongPolls,
+        Self::Watches,
+        Self::IdempotencyKeys,
+        Self::Admission,
+    ];
+
     /// Returns whether a queue was full of work that is making progress, so that waiting helps.
     #[must_use]
     pub const fn is_back_pressure(self) -> bool {

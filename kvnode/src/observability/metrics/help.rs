@@ -1,5 +1,6 @@
 //! Help texts for the metrics that are recorded through the `metrics` crate.
 
+use kvcore::Overload;
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge};
 
 const COUNTERS: &[(&str, &str)] = &[
@@ -217,6 +218,9 @@ pub(super) fn describe_all() {
         for &value in values {
             counter!(name, label => value).increment(0);
         }
+    }
+    for cause in Overload::ALL {
+        counter!("ringkv_overload_rejections_total", "cause" => cause.name()).increment(0);
     }
     gauge!("ringkv_copies_running", "direction" => "in").set(0);
 }
