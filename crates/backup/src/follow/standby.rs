@@ -46,7 +46,7 @@ pub(super) async fn wait_for_turn(
         if !std::mem::replace(&mut is_standing_by, true) {
             follower
                 .observer
-                .note("standing by: another follower is saving this cluster's changes");
+                .note("standing by: another archiver is saving this cluster's changes");
         }
     }
 }

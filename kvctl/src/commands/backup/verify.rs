@@ -60,7 +60,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             "some recovery points cannot be fully restored",
         )
         .with_hint(
-            "`kvctl backup ls` shows them; the follower takes a new base, and they are reported \
+            "`kvctl backup ls` shows them; the archiver takes a new base, and they are reported \
              until they are pruned",
         ));
     }
