@@ -30,7 +30,7 @@ pub(crate) use replication::heartbeats::Heartbeats;
 pub(crate) use replication::leadership::successor;
 pub(crate) use replication::learner_batches::LearnerBatches;
 pub use snapshot::TransferState;
-pub(crate) use turn::{ClusterFreeSpace, CompletedSyncs, Turn};
+pub(crate) use turn::{ClusterFreeSpace, CompletedSyncs, HeartbeatsDue, Turn};
 pub use write::expiry::EXPIRED_BYTES_MAX;
 #[cfg(test)]
 pub(crate) use write::expiry::EXPIRY_BATCH_ROWS;

@@ -54,9 +54,7 @@ pub(crate) struct Turn<'a, R> {
     /// Set during a tick if the disk is stalled and its recent syncs were slow too, as opposed to a
     /// sudden hang.
     pub is_disk_slow: bool,
-    /// Whether idle groups send their heartbeats on this tick. All periodic messages share this
-    /// tick, so that an idle node and its peers wake rarely.
-    pub is_heartbeat_tick: bool,
+    pub heartbeats_due: HeartbeatsDue,
     /// The current feature level.
     pub level: Level,
     pub incarnation: Incarnation,
@@ -122,7 +120,21 @@ impl ClusterFreeSpace {
     }
 }
 
+/// The groups whose heartbeats the core sends in this turn. raft-rs times those of the other groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HeartbeatsDue {
+    None,
+    Idle,
+    /// The thread has skipped ticks, so raft-rs's heartbeats are late too.
+    All,
+}
+
 impl<R> Turn<'_, R> {
+    /// All periodic messages share this tick, so that an idle node and its peers wake rarely.
+    pub fn is_heartbeat_tick(&self) -> bool {
+        self.heartbeats_due != HeartbeatsDue::None
+    }
+
     pub fn write(&mut self, op: WriteOp) {
         self.batch.ops.push(op);
     }

@@ -19,14 +19,15 @@ use super::host::{Host, Scope};
 use super::parts::{ControlLink, Parts};
 use super::remote::{RemoteControl, RemoteShards, ends_pause};
 use super::shard::Shard;
+use super::ticker::Ticker;
 use crate::clocks::{Clocks, ClusterClock};
 use crate::cluster::{ClusterState, RecentChanges};
 use crate::event::{Effect, Event};
 use crate::faults::Faults;
 use crate::flow::Flow;
 use crate::group::{
-    BootContext, CompletedSyncs, GroupSummary, Heartbeats, LearnerBatches, Replica, TransferState,
-    Turn,
+    BootContext, CompletedSyncs, GroupSummary, Heartbeats, HeartbeatsDue, LearnerBatches, Replica,
+    TransferState, Turn,
 };
 use crate::identity::{IdentityState, Incarnation};
 use crate::ids::{GroupId, ReplicaId};
@@ -69,11 +70,7 @@ pub struct Core<R> {
     faults: Faults,
     incarnation: Incarnation,
     last_turn: Time,
-    next_tick: Time,
-    /// The time elapsed toward the next Raft tick.
-    raft_tick_elapsed: Duration,
-    /// Raft ticks since the last heartbeat tick, on which idle groups send their heartbeats.
-    ticks_since_heartbeat: usize,
+    ticker: Ticker,
     election_timeout: ElectionTimeout,
     /// This and the following fields, except `busy_turns`, are lent to each `Turn`. The control's
     /// and the shard's replicas share them.
@@ -146,9 +143,7 @@ impl<R> Core<R> {
         Self {
             parts: Parts { link, shard, disk, gauges, group0_response: None },
             incarnation,
-            next_tick: now + settings.tick,
-            raft_tick_elapsed: Duration::ZERO,
-            ticks_since_heartbeat: 0,
+            ticker: Ticker::new(now + settings.tick),
             election_timeout: ElectionTimeout::new(settings.election_timeout),
             settings,
             faults,
@@ -172,7 +167,7 @@ impl<R> Core<R> {
         if self.parts.hosts().any(Host::is_dirty) {
             return self.last_turn;
         }
-        let next = self.next_tick.min(self.parts.shard.host.lock_deadline());
+        let next = self.ticker.next.min(self.parts.shard.host.lock_deadline());
         if self.parts.hosts().any(Host::is_transferring_leadership) {
             // A leadership transfer can time out in less than a tick.
             return next.min(self.last_turn + self.settings.leader_transfer_timeout_min);
@@ -313,7 +308,7 @@ impl<R> Core<R> {
         }
         if self.parts.is_fenced() {
             self.parts.hosts_mut().for_each(Host::stop_serving);
-            self.next_tick = now + self.settings.tick;
+            self.ticker.next = now + self.settings.tick;
         }
         Ok(())
     }
@@ -326,6 +321,9 @@ impl<R> Core<R> {
         effects: &mut Vec<Effect<R>>,
     ) -> Result<(), StoreError> {
         let Self { parts, settings, .. } = self;
+        let lateness = now.since(self.ticker.next);
+        parts.disk.note_late_turn(lateness.min(elapsed), now);
+
         let mut batch = WriteBatch { ops: Vec::with_capacity(events.len() * OPS_PER_EVENT) };
         let replicas: usize = parts.hosts().map(|host| host.replicas.count()).sum();
         let mut turn = Turn {
@@ -358,7 +356,7 @@ impl<R> Core<R> {
                 >= settings.scaled(settings.disk_stall) * 2,
             is_disk_stalled: false,
             is_disk_slow: false,
-            is_heartbeat_tick: false,
+            heartbeats_due: HeartbeatsDue::None,
         };
 
         // 1. Handle the events.
@@ -369,23 +367,12 @@ impl<R> Core<R> {
         }
         if !parts.is_fenced() {
             parts.shard.host.end_lock_waits(&mut turn);
-            // Ticks are at least one interval apart. Ticks missed during a stall are skipped.
-            if now >= self.next_tick {
-                let lateness = now.since(self.next_tick);
+            if let Some(tick) = self.ticker.tick(now, settings) {
                 let missed = lateness.as_nanos() / settings.tick.as_nanos();
-                self.next_tick = now + settings.tick;
-                self.raft_tick_elapsed += settings.tick;
-                // `Some` if a Raft tick is due. At most one tick of the remainder carries over.
-                let rest = self.raft_tick_elapsed.checked_sub(settings.raft_tick());
-                self.raft_tick_elapsed =
-                    rest.map_or(self.raft_tick_elapsed, |it| it.min(settings.tick));
                 let burst = if self.faults.tick_bursts() { missed } else { 0 };
-                if rest.is_some() {
-                    self.ticks_since_heartbeat =
-                        (self.ticks_since_heartbeat + 1) % settings.heartbeat_ticks;
-                    turn.is_heartbeat_tick = self.ticks_since_heartbeat == 0;
-                }
-                parts.tick(u128::from(rest.is_some()) + burst, lateness, &mut turn);
+                turn.heartbeats_due = tick.heartbeats;
+                parts.tick(u128::from(tick.is_raft_tick) + burst, &mut turn);
+
                 let host = &parts.shard.host;
                 if host.peers.stalled(now).any(|node| node != host.node) {
                     self.election_timeout.note_stalls(parts.disk.typical_sync(now), &turn);

@@ -15,6 +15,10 @@ const SAMPLES: usize = 5;
 /// Older samples are ignored.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(300);
 
+/// Shorter delays of a turn are ignored, and only this many delays are kept.
+const LATENESS_MIN: Duration = Duration::from_millis(10);
+const LATE_TURNS_MAX: usize = 8;
+
 /// A shard's pending syncs and recent sync latencies.
 pub(super) struct DiskMonitor<R> {
     last: SyncId,
@@ -23,6 +27,8 @@ pub(super) struct DiskMonitor<R> {
     pending: VecDeque<Pending<R>>,
     /// The end time and duration of recent syncs, newest first.
     recent: VecDeque<(Time, Duration)>,
+    /// The start time and lateness of recent late turns, newest first.
+    late_turns: VecDeque<(Time, Duration)>,
 }
 
 struct Pending<R> {
@@ -47,6 +53,7 @@ impl<R> DiskMonitor<R> {
             gauges,
             pending: VecDeque::new(),
             recent: VecDeque::new(),
+            late_turns: VecDeque::new(),
         }
     }
 
@@ -119,8 +126,20 @@ impl<R> DiskMonitor<R> {
         times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 
-    /// Returns how long the oldest pending sync of any shard has been waiting.
+    /// Records that this thread was busy or without a CPU for `lateness`, until `now`.
+    pub fn note_late_turn(&mut self, lateness: Duration, now: Time) {
+        if lateness >= LATENESS_MIN {
+            self.late_turns.truncate(LATE_TURNS_MAX - 1);
+            self.late_turns.push_front((now, lateness));
+        }
+    }
+
+    /// Returns how long the oldest pending sync of any shard has been waiting for the disk. Late turns do
+    /// not count: a sync starts only after its turn, and its end is seen only in another.
     pub fn oldest_sync_wait(&self, now: Time) -> Duration {
-        self.gauges.syncing_since().map_or(Duration::ZERO, |since| now.since(since))
+        let Some(since) = self.gauges.syncing_since() else { return Duration::ZERO };
+
+        let late = self.late_turns.iter().map(|(at, lateness)| at.since(since).min(*lateness));
+        now.since(since).saturating_sub(late.sum())
     }
 }

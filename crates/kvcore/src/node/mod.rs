@@ -23,6 +23,7 @@ mod parts;
 mod remote;
 mod route;
 mod shard;
+mod ticker;
 
 pub use self::core::{Core, CoreConfig};
 

@@ -1,7 +1,5 @@
 //! The parts of a core, and the delivery of messages between them.
 
-use std::time::Duration;
-
 use placement::NodeId;
 
 use super::control::Control;
@@ -147,14 +145,12 @@ impl<R> Parts<R> {
     }
 
     /// Advances the replicas by `ticks` Raft ticks, and does the periodic work.
-    pub fn tick(&mut self, ticks: u128, lateness: Duration, turn: &mut Turn<'_, R>) {
+    pub fn tick(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
         self.disk.share_typical_sync(turn.now);
         let stall = turn.settings.scaled(turn.settings.disk_stall);
-        // A sync starts only after its turn, so a long turn says nothing about the disk.
-        turn.is_disk_stalled =
-            self.disk.oldest_sync_wait(turn.now).saturating_sub(lateness) >= stall;
+        turn.is_disk_stalled = self.disk.oldest_sync_wait(turn.now) >= stall;
         turn.is_disk_slow = turn.is_disk_stalled && self.disk.typical_sync(turn.now) >= stall / 4;
-        turn.effects.extend(self.group0_response.take_if(|_| turn.is_heartbeat_tick));
+        turn.effects.extend(self.group0_response.take_if(|_| turn.is_heartbeat_tick()));
 
         // 1. Tick the replicas, and measure their backlog.
         match &mut self.link {
@@ -189,7 +185,7 @@ impl<R> Parts<R> {
             }
             ControlLink::Remote(control) => {
                 self.shard.tick(control.clock.unix_ms(turn.now), turn);
-                if turn.is_heartbeat_tick {
+                if turn.is_heartbeat_tick() {
                     self.gauges.set_led(self.shard.led_partitions(turn.now));
                 }
             }

@@ -247,7 +247,24 @@ fn a_late_sync_is_a_disk_stall_only_if_the_thread_has_waited_for_it() {
     };
 
     assert!(reports_stall(100));
+    assert!(!reports_stall(400));
     assert!(!reports_stall(1200));
+}
+
+#[test]
+fn a_leader_with_long_turns_sends_heartbeats_in_each() {
+    let (mut trio, leader) = with_leader(0);
+    trio.send(leader, |reply| Event::write(PARTITION, put("k", "v"), reply));
+    trio.isolated_turn(leader);
+
+    let is_heartbeat = |effect: &Effect<u64>| {
+        matches!(effect, Effect::Send { message: PeerMessage::Raft { message, .. }, .. }
+            if message.get_msg_type() == raft::eraftpb::MessageType::MsgHeartbeat)
+    };
+    for turn in 0..3 {
+        trio.now = trio.now + Duration::from_millis(500);
+        assert!(trio.isolated_turn(leader).iter().any(is_heartbeat), "turn {turn}");
+    }
 }
 
 #[test]

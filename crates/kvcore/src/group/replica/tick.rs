@@ -9,7 +9,7 @@ use raft::{INVALID_INDEX, ProgressState, StateRole};
 
 use super::Replica;
 use crate::group::read::freshness::HeartbeatTimes;
-use crate::group::turn::Turn;
+use crate::group::turn::{HeartbeatsDue, Turn};
 use crate::level::Level;
 use crate::message::GroupHeartbeat;
 use crate::time::Time;
@@ -58,6 +58,9 @@ impl<R> Replica<R> {
             return;
         }
         self.raft.raw.tick();
+        if turn.heartbeats_due == HeartbeatsDue::All {
+            self.raft.raw.ping();
+        }
         self.freshness.note_leadership(&self.raft, turn.now);
     }
 
@@ -103,7 +106,7 @@ impl<R> Replica<R> {
     /// Ticks a leader without raft-rs, and queues coalesced heartbeats. Returns `false` if raft-rs
     /// must handle the tick instead.
     pub fn tick_coalesced(&mut self, turn: &mut Turn<'_, R>) -> bool {
-        let is_due = turn.is_heartbeat_tick || !self.is_coalescing;
+        let is_due = turn.is_heartbeat_tick() || !self.is_coalescing;
         if (self.is_dirty || is_due) && !self.can_coalesce_heartbeats(turn) {
             if std::mem::take(&mut self.is_coalescing) {
                 // Send a heartbeat now, because raft-rs has not counted the ticks since the last

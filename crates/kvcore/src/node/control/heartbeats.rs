@@ -101,7 +101,7 @@ impl<R> Control<R> {
     /// for the interval.
     pub fn is_heartbeat_due(&self, turn: &Turn<'_, R>) -> bool {
         let Some(view) = &self.host.view else { return false };
-        let now = if turn.is_heartbeat_tick { turn.now + turn.settings.tick } else { turn.now };
+        let now = if turn.is_heartbeat_tick() { turn.now + turn.settings.tick } else { turn.now };
         now >= self.next_heartbeat || (self.leads_group0() && self.announced < view.revision)
     }
 

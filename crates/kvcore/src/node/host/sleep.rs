@@ -270,7 +270,7 @@ impl<R> Host<R> {
         }
         let ticks = usize::from(ticks > 0 && !self.is_evicted(self.node));
         self.wake_due(ticks, turn);
-        if !turn.is_heartbeat_tick || ticks == 0 {
+        if !turn.is_heartbeat_tick() || ticks == 0 {
             return;
         }
         self.sleep
