@@ -180,6 +180,10 @@ impl Window {
             return Comparison::Unknown;
         };
 
+        // Waiting for a CPU adds to the other latencies, both when an operation starts and when it ends.
+        let cpu_wait = self.figures.latency(Signal::Turn).filter(|_| signal != Signal::Turn);
+        let margin = margin + 2 * cpu_wait.unwrap_or_default();
+
         if own > peers * OUTLIER_FACTOR + margin && !self.figures.is_busier(peer, signal) {
             Comparison::Outlier { own, peers }
         } else {

@@ -20,6 +20,7 @@ pub(crate) struct Monitor {
     has_spell: bool,
     /// The probation after steady slowness.
     recovery: Probation,
+    is_in_maintenance: bool,
 }
 
 impl Monitor {
@@ -64,10 +65,14 @@ impl Monitor {
         }
     }
 
-    /// Forgets this node's past faults.
-    pub fn pardon_self(&mut self) {
-        self.recovery = Probation::default();
-        self.peers.pardon_self();
+    /// Forgets this node's past faults while it is in maintenance. It stays a witness of its peers.
+    pub fn note_maintenance(&mut self, is_on: bool) {
+        if is_on {
+            self.recovery = Probation::default();
+        }
+        if std::mem::replace(&mut self.is_in_maintenance, is_on) != is_on {
+            self.peers.pardon_self();
+        }
     }
 
     /// Returns the report for a heartbeat to `to`.

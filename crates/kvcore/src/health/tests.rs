@@ -16,11 +16,17 @@ struct Nodes {
     now: Time,
     /// The pairs of nodes that cannot reach each other.
     cuts: Vec<[usize; 2]>,
+    in_maintenance: Option<usize>,
 }
 
 impl Nodes {
     fn new() -> Self {
-        let mut nodes = Self { monitors: Default::default(), now: Time::ZERO, cuts: Vec::new() };
+        let mut nodes = Self {
+            monitors: Default::default(),
+            now: Time::ZERO,
+            cuts: Vec::new(),
+            in_maintenance: None,
+        };
         assert_eq!(nodes.run(10, [1, 1, 1].map(syncs)), [0; 3]);
         nodes
     }
@@ -36,6 +42,7 @@ impl Nodes {
             self.now = self.now + SECOND;
             for from in 0..3 {
                 self.monitors[from].measure(measured[from], None, |_| true, self.now);
+                self.monitors[from].note_maintenance(self.in_maintenance == Some(from));
                 sick[from] += u32::from(self.sickness(from).is_some());
                 self.send(from, false);
             }
@@ -222,6 +229,20 @@ fn a_flapping_node_stays_on_probation_until_it_is_stable_and_condemns_nobody() {
 
     nodes.run_healthy(320);
     assert_eq!(nodes.faults(), HEALTHY);
+}
+
+#[test]
+fn a_node_in_maintenance_is_a_witness() {
+    let mut nodes = Nodes { in_maintenance: Some(2), ..Nodes::new() };
+    nodes.flap(&LINKS_OF_FIRST);
+    assert_eq!(nodes.flap(&LINKS_OF_FIRST), first_has(Fault::Silence));
+}
+
+#[test]
+fn a_latency_that_a_common_lack_of_cpu_time_explains_is_healthy() {
+    let starved = |millis| Measurements { turn: Some(Duration::from_millis(40)), ..syncs(millis) };
+    assert_eq!(Nodes::new().run(20, [73, 9, 9].map(starved)), [0; 3]);
+    assert_ne!(Nodes::new().run(20, [300, 9, 9].map(starved)), [0; 3]);
 }
 
 #[test]

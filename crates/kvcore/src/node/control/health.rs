@@ -68,10 +68,11 @@ impl<R> Control<R> {
         for node in view.maintenance.iter().filter(|node| **node != local) {
             self.monitor.peers.pardon(*node);
         }
+        self.monitor.note_maintenance(view.maintenance.contains(&local));
         if view.maintenance.contains(&local) {
-            self.monitor.pardon_self();
             self.links = LinkMonitor::default();
         }
+
         let health = self.monitor.verdicts(local, turn.now);
         if health != *self.host.peers.health {
             if health.fitness(local) != self.host.peers.health.fitness(local) {
