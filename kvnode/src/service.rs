@@ -130,6 +130,11 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         false
     }
 
+    /// Returns whether the last request to this key's partition has not reached a leader.
+    fn is_failing(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     /// Reads keys that [may be grouped](KeyService::may_group), with one request to each leader. Omits
     /// the keys that need a [`KeyService::read`] of their own.
     fn read_group(&self, _keys: Vec<Bytes>, _deadline: Instant) -> BoxFuture<'_, RecordsByKey> {

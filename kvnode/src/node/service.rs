@@ -122,6 +122,10 @@ impl KeyService for NodeService {
         !self.node.limiter().covers(key)
     }
 
+    fn is_failing(&self, key: &[u8]) -> bool {
+        self.node.router().is_failing(key)
+    }
+
     fn read_group(&self, keys: Vec<Bytes>, deadline: Instant) -> BoxFuture<'_, RecordsByKey> {
         Box::pin(self.node.router().read_group(keys, deadline))
     }

@@ -128,6 +128,11 @@ impl Router {
         self.find_outage(partitions, |_| true)
     }
 
+    /// Returns whether the last request to a key's partition has failed.
+    pub(crate) fn is_failing(&self, key: &[u8]) -> bool {
+        self.view().is_some_and(|view| self.first_failing(&[view.ring.partition_of(key)]).is_some())
+    }
+
     fn find_outage(
         &self,
         partitions: &[PartitionId],

@@ -5,13 +5,16 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use futures_util::future::{try_join, try_join_all};
 use integration_tests::cluster::{Cluster, ClusterOptions, ports};
+use integration_tests::measure::key_in;
 use integration_tests::metrics;
 use integration_tests::outage::peak_resident_bytes;
 use integration_tests::redis::Redis;
 use integration_tests::shim::Shim;
+use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::{Reply, Request};
 use kvapi::batch::BatchAnswer;
 use kvapi::{Outcome, ProblemCode};
+use placement::PartitionId;
 use serde_json::json;
 
 use super::client::{Client, Protocol};
@@ -128,5 +131,57 @@ async fn excess_pipelines_wait_instead_of_failing() -> anyhow::Result<()> {
         Ok(())
     };
     try_join_all((0..200).map(pipeline)).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_of_an_unavailable_partition_leave_the_memory_to_other_batches() -> anyhow::Result<()>
+{
+    let cluster = start(5, &[]).await?;
+    cluster.node(3).kill()?;
+    cluster.node(4).kill()?;
+    let lost: Vec<PartitionId> =
+        wait_for("partitions without a majority", RESPONSE_DEADLINE, async || {
+            let availability =
+                cluster.status(0).await.map_err(|error| error.to_string())?.availability;
+            let is_settled =
+                availability.partitions_electing == 0 && !availability.without_majority.is_empty();
+            is_settled.then_some(availability.without_majority).ok_or(availability.now)
+        })
+        .await?;
+
+    let gets = |partition: PartitionId, prefix: usize| {
+        let tag = key_in(partition, cluster.partitions(), "tag");
+        let ops: Vec<_> = (0..500)
+            .map(|number| json!({"op": "get", "key": format!("{{{tag}}}{prefix}/{number}")}))
+            .collect();
+        Request::post_json("/v1/batch", &json!({ "ops": ops }))
+    };
+    let client = Client::new(Protocol::Http1, cluster.node(0).client_address())?;
+    // After this request, the node knows of the outage.
+    client.send(&gets(lost[0], 0), RESPONSE_DEADLINE).await?;
+
+    let keep_reading = async |caller| -> anyhow::Result<()> {
+        let request = gets(lost[0], caller);
+        loop {
+            client.send(&request, RESPONSE_DEADLINE).await?;
+            hold(Duration::from_secs(1)).await;
+        }
+    };
+    let read_healthy = async {
+        let healthy = (0..).map(PartitionId::new).find(|partition| !lost.contains(partition));
+        let request = gets(healthy.context("all partitions are lost")?, 0);
+        for _ in 0..40 {
+            hold(Duration::from_millis(100)).await;
+            let reply = client.send(&request, RESPONSE_DEADLINE).await?;
+            ensure!(reply.status == 200, "{reply}");
+        }
+        Ok(())
+    };
+
+    tokio::select! {
+        failed = try_join_all((0..60).map(&keep_reading)) => drop(failed?),
+        result = read_healthy => result?,
+    }
     cluster.finish()
 }

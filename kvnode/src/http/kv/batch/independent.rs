@@ -187,7 +187,25 @@ impl Batch<'_> {
         join(Box::pin(finish_found), self.execute_keys(missing)).await;
     }
 
-    async fn execute_keys(&self, keys: Vec<Vec<Operation>>) {
+    /// Executes the operations on keys of one partition.
+    async fn execute_keys(&self, mut keys: Vec<Vec<Operation>>) {
+        // One call waits for a missing leader. A call for each key would take the healthy partitions' memory.
+        let service = self.calls.app.service();
+        while let Some(operations) =
+            keys.pop_if(|operations| service.is_failing(&operations[0].write.key))
+        {
+            let index = operations[0].index;
+            Box::pin(self.execute_key(operations.into())).await;
+
+            let result = self.results.lock()[index].clone();
+            if result.problem.as_ref().is_some_and(|problem| problem.code == ProblemCode::NoLeader)
+            {
+                keys.drain(..)
+                    .flatten()
+                    .for_each(|operation| self.finish(operation, result.clone()));
+            }
+        }
+
         let _memory = self.calls.app.admission().charge(keys.len() * CALL_BYTES);
         join_all(keys.into_iter().map(|operations| self.execute_key(operations.into()))).await;
     }
