@@ -1,6 +1,6 @@
 //! Converts node reports to API responses, and collects the alarms of the whole cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvapi::admin::{Alarm, NodeInfo, NodeStage, NodeStatus, ReplicaInfo, ReplicaRole};
 use kvcore::ClusterId;
@@ -156,6 +156,9 @@ pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> V
         }));
     }
     alarms.extend(broken_links(view, nodes, reports));
+
+    let mut seen = BTreeSet::new();
+    alarms.retain(|alarm| seen.insert((alarm.code.clone(), alarm.detail.clone())));
     alarms
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use kvapi::plans::PlanPreview;
 use kvcore::faults::Hold;
 use kvcore::partition::WriteOutcome;
+use kvcore::report::AlarmReport;
 use kvcore::{GroupId, Reply};
 use kvnode::status::draft::{Draft, prepare};
 use kvnode::status::{self, preview};
@@ -144,4 +145,19 @@ fn a_review_does_not_say_that_replicas_move_from_a_dead_node_that_keeps_them() {
     let moved: Vec<_> = risks.iter().filter(|risk| risk.contains("move from")).collect();
     assert!(moved.iter().all(|risk| risk.contains("move from n1 (down)")), "{risks:?}");
     assert!(risks.iter().any(|risk| risk.contains("has to wait for n3")), "{risks:?}");
+}
+
+#[test]
+fn status_lists_an_alarm_once_if_all_nodes_raise_it() {
+    let (cluster, _) = Scenario { members: 3, dead: &[], changes: |_, _| Vec::new() }.set_up();
+    let mut reports = cluster.world.reports();
+    for report in reports.values_mut() {
+        report
+            .alarms
+            .push(AlarmReport { code: "leader-churn".to_owned(), detail: "churn".to_owned() });
+    }
+
+    let view = View::new(cluster.cluster_state());
+    let alarms = status::status(&view, Duration::ZERO, &reports, false).alarms;
+    assert_eq!(alarms.len(), 1, "{alarms:?}");
 }
