@@ -41,6 +41,7 @@ pub mod skew;
 pub mod availability;
 
 pub mod plan;
+pub mod restrictions;
 
 pub mod alternatives;
 
@@ -56,8 +57,9 @@ pub use hash::{HashSpec, PartitionBits, key_hash, key_tag, share_tag};
 pub use ids::{Epoch, NodeId, NodeName, PartitionId, Zone};
 pub use plan::{
     AffectedPartitions, CHANGES_MAX, Change, NodeMovement, PlanRejection, PlanRules, PlanWarning,
-    ReplicaFlow, RingPlan, Subject, check_protection, plan, plan_weighted,
+    ReplicaFlow, RingPlan, Subject, check_protection, plan, plan_restricted, plan_weighted,
 };
+pub use restrictions::{Hindrance, Restrictions};
 pub use ring::{NodeIndex, Owner, OwnerRole, Placement, Redundancy, Ring};
 pub use skew::Skew;
 pub use snapshot::{Checksum, RingSnapshot, SnapshotParts};

@@ -1,6 +1,6 @@
 //! Computes the ring that staged membership changes produce, with its cost and its risks.
 //!
-//! A plan is a pure function of the current ring, the changes, the rules and the frozen measurements.
+//! A plan is a pure function of the current ring, the changes, the rules, and the frozen measurements and restrictions.
 //! The order in which the changes were staged does not matter. Equal arguments give an equal plan on every machine, so
 //! [`RingPlan::digest`] identifies the plan. If two operators apply different plans to the same
 //! ring, one wins by compare-and-swap on the base epoch and the digest.
@@ -10,7 +10,7 @@
 //! 3. Reject the plan if it would lower the current redundancy or zone coverage (`protection`).
 //! 4. Count the data movement (`movement`) and collect warnings (`warning`).
 //!
-//! Disk capacity, transfer times and the transfers themselves are out of scope.
+//! Transfer times and the transfers themselves are out of scope.
 
 mod digest;
 mod movement;
@@ -31,9 +31,10 @@ use serde::{Deserialize, Serialize};
 use crate::balance::Balance;
 use crate::diff::RingDiff;
 use crate::ids::{Epoch, NodeId, Zone};
+use crate::restrictions::Restrictions;
 use crate::ring::{Redundancy, Ring};
 use crate::snapshot::{Checksum, RingSnapshot, SnapshotParts};
-use crate::tokens::TokenPolicy;
+use crate::tokens::{Goal, TokenPolicy};
 use crate::topology::{NodeSpec, ReplicationFactor, Weight};
 use crate::weighting::{Rebalance, Weighting};
 
@@ -202,6 +203,8 @@ pub struct RingPlan {
     pub flows: Vec<ReplicaFlow>,
     /// Risks that an operator should review. They do not block the plan.
     pub warnings: Vec<PlanWarning>,
+    /// The nodes that get less than their share, because they cannot receive replicas.
+    pub bypassed: Vec<NodeId>,
     /// Identifies the plan: XXH3-128 of the base ring, the changes and the next ring.
     pub digest: Checksum,
 }
@@ -233,7 +236,7 @@ pub fn plan(
     plan_weighted(base, changes, rules, &Weighting::default())
 }
 
-/// Computes the plan that applies `changes` to the current ring.
+/// Computes the plan that applies `changes` to a ring whose nodes can all receive replicas.
 ///
 /// # Errors
 /// Returns a [`PlanRejection`] that names the rule that the changes violate.
@@ -243,9 +246,25 @@ pub fn plan_weighted(
     rules: &PlanRules,
     weighting: &Weighting,
 ) -> Result<RingPlan, PlanRejection> {
+    plan_restricted(base, changes, rules, weighting, &Restrictions::default())
+}
+
+/// Computes the plan that applies `changes` to the current ring.
+///
+/// # Errors
+/// Returns a [`PlanRejection`] that names the rule that the changes violate.
+pub fn plan_restricted(
+    base: &RingSnapshot,
+    changes: &[Change],
+    rules: &PlanRules,
+    weighting: &Weighting,
+    restrictions: &Restrictions,
+) -> Result<RingPlan, PlanRejection> {
     let staged = staging::stage(base, changes)?;
+    let goal = Goal { weighting, rebalance: staged.rebalance, restrictions };
     let base_ring = Ring::new(Arc::new(base.clone()));
-    let target = Ring::new(Arc::new(target::snapshot(base, &staged, rules, weighting)?));
+    let (target, bypassed) = target::snapshot(base, &staged, rules, goal)?;
+    let target = Ring::new(Arc::new(target));
     check_protection(&base_ring, &target, &staged.removed)?;
 
     let diff = RingDiff::between(&base_ring, &target)
@@ -253,19 +272,21 @@ pub fn plan_weighted(
     if diff.is_empty() && staged.keeps_members_and_factor(base) {
         return Err(PlanRejection::NothingToDo);
     }
+
     let balance_before = Balance::of(&base_ring);
     let balance_after = Balance::of(&target);
     let redundancy_after = target.redundancy();
     let no_majority = protection::without_majority(&base_ring, &staged);
     let no_majority = no_majority.map(|partitions| PlanWarning::NoMajority { partitions });
     let mut warnings = warning::warnings(&target, &balance_after, &redundancy_after);
-    if weighting.balanced_by.union(staged.rebalance.by).bytes {
+    if goal.measures().bytes {
         // These warnings count replicas. Zones can trade replicas only if their number differs from the factor.
         let can_zones_trade =
             redundancy_after.zones_total as usize != target.owners_per_partition();
         warnings.retain(|it| !matches!(it, PlanWarning::Overloaded { .. }));
         warnings.retain(|it| !(can_zones_trade && matches!(it, PlanWarning::UnevenZones { .. })));
     }
+
     Ok(RingPlan {
         base_epoch: base.epoch(),
         nodes: movement::by_node(&base_ring, &target, &diff),
@@ -275,6 +296,7 @@ pub fn plan_weighted(
         changes: staged.changes,
         target: Arc::new(target),
         diff,
+        bypassed,
         balance_before,
         balance_after,
         redundancy_before: base_ring.redundancy(),

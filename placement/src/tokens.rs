@@ -19,7 +19,7 @@ use crate::ids::NodeId;
 use crate::snapshot::RingSnapshot;
 use crate::topology::{NodeSpec, ReplicationFactor, Topology};
 
-pub(crate) use balanced::allocate_measured;
+pub(crate) use balanced::{Detour, Goal, allocate_measured, redirect};
 
 /// Maximum number of tokens in a ring: enough for 7 replicas of 65536 partitions, or for 8738
 /// random vnodes on each of 120 nodes. It bounds the memory allocated for an unverified document.

@@ -4,40 +4,56 @@
 use std::collections::BTreeMap;
 
 use super::staging::Staged;
-use super::{PlanRejection, PlanRules};
+use super::{Change, PlanRejection, PlanRules};
 use crate::ids::NodeId;
+use crate::restrictions::Restrictions;
 use crate::snapshot::{RingSnapshot, SnapshotParts};
-use crate::tokens::{Token, TokenPolicy, allocate, allocate_measured};
+use crate::tokens::{Detour, Goal, Token, TokenPolicy, allocate, allocate_measured, redirect};
 use crate::topology::{NodeSpec, Topology};
-use crate::weighting::{BalanceBy, Weighting};
+use crate::weighting::BalanceBy;
 
-/// Returns a preview of the next ring, with an activation time of 0.
+/// Returns a preview of the next ring, with an activation time of 0, and the nodes that it bypasses.
 pub(super) fn snapshot(
     base: &RingSnapshot,
     staged: &Staged,
     rules: &PlanRules,
-    weighting: &Weighting,
-) -> Result<RingSnapshot, PlanRejection> {
+    goal: Goal<'_>,
+) -> Result<(RingSnapshot, Vec<NodeId>), PlanRejection> {
     let inherited = inherit(base, staged)?;
     let nodes: Vec<&NodeSpec> =
-        staged.topology.nodes().iter().filter(|it| it.state.receives_tokens()).collect();
-    let tokens =
-        if staged.keeps_members_and_factor(&inherited) && staged.rebalance.by == BalanceBy::COUNT {
-            inherited.tokens().collect()
-        } else if weighting.balanced_by.union(staged.rebalance.by) == BalanceBy::COUNT
-            || nodes.is_empty()
-        {
-            allocate_tokens(&inherited, staged, rules)?
-        } else if rules.policy == TokenPolicy::Balanced {
-            allocate_measured(&nodes, staged.factor, &inherited, weighting, staged.rebalance)
-        } else {
-            return Err(PlanRejection::RandomPolicy);
-        };
-    let parts = SnapshotParts {
-        replication_factor: staged.factor,
-        ..parts(base, staged.topology.clone(), tokens)
+        staged.topology.nodes().iter().filter(|node| node.state.receives_tokens()).collect();
+    let ring_of = |tokens| {
+        let parts = parts(base, staged.topology.clone(), tokens);
+        RingSnapshot::publish(
+            SnapshotParts { replication_factor: staged.factor, ..parts },
+            Some(base),
+        )
     };
-    Ok(RingSnapshot::publish(parts, Some(base))?)
+
+    let only_replaces =
+        staged.keeps_members_and_factor(&inherited) && staged.rebalance.by == BalanceBy::COUNT;
+    let tokens = if only_replaces {
+        inherited.tokens().collect()
+    } else if goal.measures() == BalanceBy::COUNT || nodes.is_empty() {
+        allocate_tokens(&inherited, staged, rules)?
+    } else if rules.policy == TokenPolicy::Balanced {
+        allocate_measured(&nodes, staged.factor, &inherited, goal)
+    } else {
+        return Err(PlanRejection::RandomPolicy);
+    };
+    let even = ring_of(tokens)?;
+
+    // Under the random policy, hashes alone place the replicas.
+    if rules.policy == TokenPolicy::Random || *goal.restrictions == Restrictions::default() {
+        return Ok((even, Vec::new()));
+    }
+
+    let named = staged.changes.iter().flat_map(Change::nodes).collect();
+    let detour = Detour { restrictions: goal.restrictions, named, lost: &staged.removed };
+    match redirect(&nodes, base, &even, goal, &detour) {
+        Some((tokens, bypassed)) => Ok((ring_of(tokens)?, bypassed)),
+        None => Ok((even, Vec::new())),
+    }
 }
 
 /// Returns the current ring with each replaced node swapped for its replacement. At this step, the

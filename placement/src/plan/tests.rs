@@ -5,6 +5,7 @@ mod min_moves;
 mod properties;
 mod rebalance;
 mod rejections;
+mod restrictions;
 mod shares;
 mod targets;
 mod warnings;

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use super::{Load, PartitionLoads, RingRules, SimulateError, theory};
 use crate::diff::RingDiff;
 use crate::ids::{NodeId, NodeName, PartitionId, Zone};
+use crate::restrictions::Restrictions;
 use crate::ring::{NodeIndex, Ring};
 use crate::snapshot::{RingSnapshot, SnapshotParts};
-use crate::tokens::{TokenPolicy, allocate_measured};
+use crate::tokens::{Goal, TokenPolicy, allocate_measured};
 use crate::topology::{NodeSpec, NodeState, Topology, Weight};
 use crate::weighting::{BalanceBy, Rebalance, Weighting};
 
@@ -99,8 +100,7 @@ impl Transition {
                     &owners,
                     replication_factor,
                     before.snapshot(),
-                    weighting,
-                    rebalance,
+                    Goal { weighting, rebalance, restrictions: &Restrictions::default() },
                 );
                 let parts = SnapshotParts {
                     partition_bits,

@@ -18,6 +18,8 @@
 //!
 //! After a rebalance, partitions are weighted by their bytes in step 2, or by their requests in step 3 ([`measured`]).
 //! Units of different sizes ([`packing`]) cannot meet quotas exactly, so a local [`search`] reassigns them.
+//!
+//! If some nodes cannot receive replicas, a last step gives their share to other nodes ([`redirect`]).
 
 mod layout;
 mod measured;
@@ -25,6 +27,7 @@ mod min_cost;
 mod packing;
 mod primaries;
 mod rebalance;
+mod redirect;
 mod replicas;
 mod search;
 
@@ -36,17 +39,37 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Token;
 use crate::hash::PartitionBits;
-use crate::ring::partition_table;
+use crate::ids::NodeId;
+use crate::restrictions::Restrictions;
+use crate::ring::{NodeIndex, partition_table};
 use crate::snapshot::RingSnapshot;
 use crate::topology::{NodeSpec, ReplicationFactor};
 use crate::weighting::{BalanceBy, Rebalance, Weighting};
 use layout::Layout;
 use measured::Measured;
+pub(crate) use redirect::Detour;
+use redirect::Redirect;
 
 /// An index into the nodes that receive tokens.
 type Node = usize;
 /// The owners of each partition.
 type Rows = Vec<Vec<Node>>;
+
+/// What a plan evens out, and within which limits.
+#[derive(Clone, Copy)]
+pub(crate) struct Goal<'a> {
+    pub weighting: &'a Weighting,
+    /// Has no measures unless a rebalance is staged.
+    pub rebalance: Rebalance,
+    pub restrictions: &'a Restrictions,
+}
+
+impl Goal<'_> {
+    /// Returns the measures that the next ring is balanced by.
+    pub fn measures(self) -> BalanceBy {
+        self.weighting.balanced_by.union(self.rebalance.by)
+    }
+}
 
 /// Returns the tokens of an assignment that is as even as possible, and as close to the previous
 /// assignment as possible.
@@ -72,46 +95,82 @@ pub(crate) fn allocate_measured(
     nodes: &[&NodeSpec],
     replication_factor: ReplicationFactor,
     previous: &RingSnapshot,
-    weighting: &Weighting,
-    rebalance: Rebalance,
+    goal: Goal<'_>,
 ) -> Vec<Token> {
+    let Goal { weighting, rebalance, .. } = goal;
     let before = owners_before(nodes, previous);
     let layout = Layout::new(nodes, before.len(), replication_factor, &before);
-    let growth = nodes.iter().map(|it| measured::growth(it, previous)).collect();
-    let measured = Measured::new(&layout, &before, growth, weighting, rebalance);
-    let BalanceBy { bytes, requests } = weighting.balanced_by.union(rebalance.by);
+    let measured = Measured::new(nodes, &layout, &before, goal).growing_from(nodes, previous);
 
-    let has_changed = replication_factor != previous.replication_factor()
+    let have_members_changed = replication_factor != previous.replication_factor()
         || !nodes.iter().copied().eq(previous.nodes());
-    let mut rows = match (bytes, has_changed) {
-        (true, _) => measured.replicas(has_changed),
-        (false, true) => replicas::assign(&layout, &before),
-        (false, false) => before.clone(),
+    let mut rows = if goal.measures().bytes {
+        measured.replicas(have_members_changed)
+    } else if have_members_changed {
+        replicas::assign(&layout, &before)
+    } else {
+        before.clone()
     };
-    let has_changed = has_changed
-        || rows.iter().zip(&before).any(|(new, old)| new.iter().any(|it| !old.contains(it)));
-    let mut primaries = match (requests, has_changed) {
-        (true, _) => measured.primaries(&rows, has_changed),
-        (false, true) => primaries::assign(&layout, &rows, &before),
-        (false, false) => before.iter().map(|row| row[0]).collect(),
-    };
+
+    let has_gain =
+        |(new, old): (&Vec<Node>, &Vec<Node>)| new.iter().any(|node| !old.contains(node));
+    let have_owners_changed = have_members_changed || rows.iter().zip(&before).any(has_gain);
+    let mut primaries = measured.primaries(&rows, have_owners_changed);
+
     // Replicas and primaries constrain each other, so a second pass can find a gain that would otherwise take another plan.
     if rebalance == (Rebalance { by: BalanceBy::BOTH, bytes_max: None }) {
         let first = ordered(&layout, rows.clone(), &primaries);
         if first != before {
-            let weighting = Weighting { balanced_by: BalanceBy::BOTH, ..weighting.clone() };
-            let second = Measured::new(
-                &layout,
-                &first,
-                vec![packing::FULL; nodes.len()],
-                &weighting,
-                rebalance,
-            );
+            let weighting = &Weighting { balanced_by: BalanceBy::BOTH, ..weighting.clone() };
+            let second = Measured::new(nodes, &layout, &first, Goal { weighting, ..goal });
             rows = second.replicas(false);
             primaries = second.primaries(&rows, rows != first);
         }
     }
+
     tokens(nodes, previous.partition_bits(), &layout, rows, &primaries)
+}
+
+/// Returns the tokens of a ring like `even` that follows the restrictions, and the nodes that it bypasses.
+/// Returns `None` if `even` follows them.
+pub(crate) fn redirect(
+    nodes: &[&NodeSpec],
+    base: &RingSnapshot,
+    even: &RingSnapshot,
+    goal: Goal<'_>,
+    detour: &Detour<'_>,
+) -> Option<(Vec<Token>, Vec<NodeId>)> {
+    let before = owners_before(nodes, base);
+    let layout = Layout::new(nodes, before.len(), even.replication_factor(), &before);
+
+    let works = |owner: &&NodeIndex| {
+        let id = base.nodes()[owner.as_usize()].id;
+        let hindrance = detour.restrictions.avoided.get(&id);
+        !detour.lost.contains(&id) && !hindrance.is_some_and(|hindrance| hindrance.stops_replicas())
+    };
+    let (table, owners) = partition_table(base);
+    let has_majority = table
+        .chunks_exact(owners)
+        .map(|row| row.iter().filter(works).count() > owners / 2)
+        .collect();
+
+    let loads = if goal.measures().bytes {
+        measured::sizes(&goal.weighting.measurements.bytes, layout.partitions)
+    } else {
+        vec![1; layout.partitions]
+    };
+
+    let even_rows = owners_before(nodes, even);
+    let redirect =
+        Redirect { nodes, layout: &layout, detour, before: &before, has_majority, loads };
+    let rows = redirect.apply(even_rows.clone());
+    if rows == even_rows {
+        return None;
+    }
+
+    let primaries = Measured::new(nodes, &layout, &even_rows, goal).primaries(&rows, true);
+    let bypassed = redirect.bypassed(&even_rows, &rows);
+    Some((tokens(nodes, base.partition_bits(), &layout, rows, &primaries), bypassed))
 }
 
 fn tokens(

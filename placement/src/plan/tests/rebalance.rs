@@ -367,3 +367,35 @@ fn raising_and_lowering_the_factor_keeps_the_gain() {
         assert!(skew < 1.1 * balanced, "seed {seed}: {balanced} -> {skew}");
     }
 }
+
+#[test]
+fn primaries_stay_within_their_band() {
+    let mut cluster = Cluster::new(initial_ring(5, 3, &equal_nodes(3, 3)), 0, &mut Random(1));
+    let busy = cluster.ring.nodes()[0].id;
+    let partitions = || cluster.ring.partition_bits().partitions();
+    let hot: Vec<_> = partitions()
+        .filter(|partition| cluster.ring.primary(*partition) == Some(busy))
+        .take(2)
+        .collect();
+    cluster.weighting.measurements.requests = partitions()
+        .map(|partition| Some(if hot.contains(&partition) { 10_000 } else { 150 }))
+        .collect();
+
+    let plan = cluster.apply(rebalance(BalanceBy::REQUESTS, None)).unwrap();
+    assert!(plan.balance_after.primaries_max_over_mean < 1.6, "{:?}", plan.balance_after);
+}
+
+#[test]
+fn a_rebalance_by_bytes_does_not_make_the_busiest_node_busier() {
+    for seed in 0..40 {
+        let mut cluster =
+            Cluster::new(initial_ring(6, 3, &equal_nodes(6, 3)), 500, &mut Random(seed));
+        let _ = cluster.apply(rebalance(BalanceBy::REQUESTS, None));
+        cluster.weighting.balanced_by = BalanceBy::COUNT;
+        let (_, before) = cluster.skews();
+
+        let _ = cluster.apply(rebalance(BalanceBy::BYTES, None));
+        let (_, after) = cluster.skews();
+        assert!(after <= 1.05 * before, "seed {seed}: {before} -> {after}");
+    }
+}

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use super::layout::Layout;
 use super::packing::{FULL, Kind, Level, PERCENT, Packing, scale};
 use super::search::{Filter, Search};
-use super::{Node, Rows};
+use super::{Goal, Node, Rows, primaries};
 use crate::snapshot::RingSnapshot;
 use crate::topology::NodeSpec;
-use crate::weighting::{Amounts, BalanceBy, Rebalance, Weighting};
+use crate::weighting::{Amounts, BalanceBy, Rebalance};
 
 /// The level that a rebalance aims for.
 const GOAL: Level = FULL + 2 * PERCENT;
@@ -19,6 +19,8 @@ const BYTES_GAINS_MIN: [Level; 2] = [5 * PERCENT / 2, 10 * PERCENT];
 const REQUESTS_GAINS_MIN: [Level; 2] = [5 * PERCENT, 15 * PERCENT];
 /// With a limit on the data, all nodes are lowered together in this many steps, so that no node uses up the limit.
 const BOUNDED_STEPS: Level = 16;
+/// Two assignments are equally good if their fullest nodes differ by no more than this.
+const EQUAL_WITHIN: Level = PERCENT;
 const ANY_MOVE: Filter<'static> = &|_, _, _| true;
 
 pub(super) struct Measured<'a> {
@@ -31,19 +33,19 @@ pub(super) struct Measured<'a> {
     rebalance: Rebalance,
     /// Each node's weight relative to its previous weight. It is highest for a node that is new to its zone.
     growth: Vec<Level>,
+    /// Whether a rebalance may move replicas to each node.
+    may_receive: Vec<bool>,
 }
 
 impl<'a> Measured<'a> {
     pub(super) fn new(
+        nodes: &[&NodeSpec],
         layout: &'a Layout,
         before: &'a Rows,
-        growth: Vec<Level>,
-        weighting: &Weighting,
-        rebalance: Rebalance,
+        goal: Goal<'_>,
     ) -> Self {
-        let sizes = |it: &Amounts| {
-            it.estimates(layout.partitions).into_iter().map(|size| size.max(1)).collect()
-        };
+        let Goal { weighting, rebalance, restrictions } = goal;
+
         Self {
             layout,
             before,
@@ -51,12 +53,20 @@ impl<'a> Measured<'a> {
                 .iter()
                 .map(|row| Vec::from_iter(row.first().copied()))
                 .collect(),
-            bytes: sizes(&weighting.measurements.bytes),
-            requests: sizes(&weighting.measurements.requests),
+            bytes: sizes(&weighting.measurements.bytes, layout.partitions),
+            requests: sizes(&weighting.measurements.requests, layout.partitions),
             balanced_by: weighting.balanced_by,
             rebalance,
-            growth,
+            growth: vec![FULL; nodes.len()],
+            may_receive: nodes
+                .iter()
+                .map(|node| !restrictions.avoided.contains_key(&node.id))
+                .collect(),
         }
+    }
+
+    pub(super) fn growing_from(self, nodes: &[&NodeSpec], previous: &RingSnapshot) -> Self {
+        Self { growth: nodes.iter().map(|node| growth(node, previous)).collect(), ..self }
     }
 
     /// Returns the owners of each partition, in any order.
@@ -69,41 +79,99 @@ impl<'a> Measured<'a> {
         if !self.rebalance.by.bytes {
             return packing.rows;
         }
+
         let moved_max = packing.moved.saturating_add(self.rebalance.bytes_max.unwrap_or(u64::MAX));
         let mut gain_min = BYTES_GAINS_MIN[usize::from(self.balanced_by.bytes)];
         if self.rebalance.by.requests {
             let mut spread = packing.clone();
             pinned = self.spread_hot_partitions(&mut spread, moved_max);
-            let primaries = |it| self.balanced_primaries(self.current_primaries(it));
-            if spread.rows != packing.rows
-                && primaries(&spread.rows)
-                    .improves_on(&primaries(&packing.rows), self.requests_gain_min())
-            {
-                (packing, gain_min) = (spread, BYTES_GAINS_MIN[0]);
+            if self.serves_requests_better(&spread.rows, &packing.rows) {
+                packing = spread;
+                gain_min = BYTES_GAINS_MIN[0];
             }
         }
-        let is_free = |partition, source, _| !pinned.contains(&(partition, source));
-        let balanced = lowered(&packing, &is_free, u64::MAX, 1);
-        if !balanced.improves_on(&packing, gain_min) {
+
+        let is_free = |partition: usize, source, target: Node| {
+            let is_open = self.may_receive[target] || self.before[partition].contains(&target);
+            is_open && !pinned.contains(&(partition, source))
+        };
+        let Some(balanced) = lowered_by(gain_min, &packing, &is_free, moved_max) else {
             return packing.rows;
+        };
+        if self.rebalance.by.requests {
+            return balanced.rows;
         }
-        if balanced.moved <= moved_max {
-            balanced.rows
-        } else {
-            lowered(&packing, &is_free, moved_max, BOUNDED_STEPS).rows
-        }
+
+        // Requests stay where they are if moving other replicas does as well.
+        let mean_rate = self.requests.iter().sum::<u64>() / self.requests.len() as u64;
+        let keeps_requests = |partition: usize, source, target| {
+            let is_busy_primary = self.requests[partition] >= mean_rate
+                && self.primaries_before[partition] == [source];
+            !is_busy_primary && is_free(partition, source, target)
+        };
+        let is_as_good = |other: &Packing<'_>| {
+            !balanced.improves_on(other, EQUAL_WITHIN)
+                && other.moved <= balanced.moved + balanced.moved / 4
+        };
+        lowered_by(gain_min, &packing, &keeps_requests, moved_max)
+            .filter(is_as_good)
+            .unwrap_or(balanced)
+            .rows
+    }
+
+    fn serves_requests_better(&self, owners: &Rows, than: &Rows) -> bool {
+        let primaries = |owners| self.balanced_primaries(self.current_primaries(owners));
+        owners != than && primaries(owners).improves_on(&primaries(than), self.requests_gain_min())
     }
 
     /// Returns the primary of each partition.
     pub(super) fn primaries(&self, owners: &Rows, have_owners_changed: bool) -> Vec<Node> {
-        let mut packing = self.current_primaries(owners);
-        if have_owners_changed || self.rebalance.by.requests {
-            let balanced = self.balanced_primaries(packing.clone());
-            if have_owners_changed || balanced.improves_on(&packing, self.requests_gain_min()) {
-                packing = balanced;
+        if self.balanced_by.union(self.rebalance.by).requests {
+            return self.primaries_by_requests(owners, have_owners_changed);
+        }
+        if !have_owners_changed {
+            return self.primaries_before.concat();
+        }
+
+        let by_count = primaries::assign(self.layout, owners, self.before);
+        let peak = self.peak_requests(by_count.iter().map(Some));
+        if !self.rebalance.by.bytes
+            || peak <= self.peak_requests(self.before.iter().map(|row| row.first()))
+        {
+            return by_count;
+        }
+
+        // A rebalance by bytes must not overload a node with requests.
+        let by_requests = self.primaries_by_requests(owners, true);
+        if self.peak_requests(by_requests.iter().map(Some)) < peak { by_requests } else { by_count }
+    }
+
+    fn primaries_by_requests(&self, owners: &Rows, have_owners_changed: bool) -> Vec<Node> {
+        let current = self.current_primaries(owners);
+        if !have_owners_changed && !self.rebalance.by.requests {
+            return current.rows.concat();
+        }
+
+        let balanced = self.balanced_primaries(current.clone());
+        let is_worthwhile =
+            have_owners_changed || balanced.improves_on(&current, self.requests_gain_min());
+        if is_worthwhile { balanced.rows.concat() } else { current.rows.concat() }
+    }
+
+    /// Returns the busiest node's requests per unit of weight, given each partition's primary.
+    fn peak_requests<'n>(&self, primaries: impl Iterator<Item = Option<&'n Node>>) -> u64 {
+        let mut loads = vec![0; self.layout.nodes()];
+        for (primary, requests) in primaries.zip(&self.requests) {
+            if let Some(&node) = primary {
+                loads[node] += requests;
             }
         }
-        packing.rows.concat()
+
+        let per_weight = loads
+            .iter()
+            .zip(&self.layout.weights)
+            .map(|(load, weight)| scale(*load, FULL, (*weight).into()));
+        per_weight.max().unwrap_or(0)
     }
 
     fn current_primaries<'p>(&'p self, owners: &'p Rows) -> Packing<'p> {
@@ -222,6 +290,7 @@ impl<'a> Measured<'a> {
             let mut primary = owners.iter().copied().find(can_serve);
             if primary.is_none() && packing.moved + self.bytes[partition] <= moved_max {
                 let targets = (0..room.len())
+                    .filter(|node| self.may_receive[*node])
                     .filter(|it| can_serve(it) && packing.count(*it) < packing.count_max(*it));
                 let emptiest = targets
                     .filter_map(|it| Some((source_for(it)?, it)))
@@ -240,9 +309,33 @@ impl<'a> Measured<'a> {
     }
 }
 
-pub(super) fn growth(node: &NodeSpec, previous: &RingSnapshot) -> Level {
+/// Returns an amount for each partition that is neither unknown nor zero.
+pub(super) fn sizes(amounts: &Amounts, partitions: usize) -> Vec<u64> {
+    amounts.estimates(partitions).into_iter().map(|size| size.max(1)).collect()
+}
+
+fn growth(node: &NodeSpec, previous: &RingSnapshot) -> Level {
     let old = previous.topology().get(node.id).filter(|it| it.zone == node.zone);
     old.map_or(Level::MAX, |it| scale(node.weight.get().into(), FULL, it.weight.get().into()))
+}
+
+/// Lowers the fullest nodes within the limit on the data, unless even an unlimited plan gains too little.
+fn lowered_by<'a>(
+    gain_min: Level,
+    start: &Packing<'a>,
+    filter: Filter<'_>,
+    moved_max: u64,
+) -> Option<Packing<'a>> {
+    let unlimited = lowered(start, filter, u64::MAX, 1);
+    if !unlimited.improves_on(start, gain_min) {
+        return None;
+    }
+
+    Some(if unlimited.moved <= moved_max {
+        unlimited
+    } else {
+        lowered(start, filter, moved_max, BOUNDED_STEPS)
+    })
 }
 
 fn lowered<'a>(

@@ -215,12 +215,9 @@ impl<'a> Packing<'a> {
         self.quota[node].div_ceil(2)
     }
 
-    /// Every replica has a fixed cost, and empty partitions will fill.
+    /// Every unit has a fixed cost, empty partitions will fill, and idle partitions will get busy.
     pub(super) fn count_max(&self, node: Node) -> usize {
-        match self.kind {
-            Kind::Replicas if !self.crowded.contains(&node) => (self.quota[node] * 3).div_ceil(2),
-            Kind::Replicas | Kind::Primaries { .. } => usize::MAX,
-        }
+        if self.crowded.contains(&node) { usize::MAX } else { (self.quota[node] * 3).div_ceil(2) }
     }
 
     /// Returns whether the fullest node of the cluster, or for replicas of any zone, was fuller by more than `gain` in `earlier`.
