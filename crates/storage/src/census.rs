@@ -1,40 +1,45 @@
-//! Estimates the number of keys and bytes in each replica.
+//! Measures the number of keys and bytes in each replica.
 //!
 //! RocksDB's own estimate includes index rows, old versions and tombstones, and an exact counter
-//! would add a read to each put. So replicas are counted by scanning them, within a bounded share
-//! of the time. A replica that has changed since its last count is estimated from the space it
-//! uses.
+//! would add a read to each put. So replicas are [counted](count) in turn, within a bounded share of the
+//! time. Between two counts, a size follows its [`trend`], or is reported as a guess.
 
 mod count;
-mod rows;
+mod tally;
+mod trend;
 
 use std::collections::HashMap;
-use std::sync::PoisonError;
+use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kvcore::{Generation, Version};
+use kvcore::Generation;
 use placement::PartitionId;
 
-use self::count::{Count, StopReason, Tally};
+use self::count::{Count, Progress, RUN_BYTES};
+use self::tally::Tally;
+pub(crate) use self::trend::WriteCounters;
+use self::trend::{Measurement, Writes};
 use super::database::Database;
 use super::keys::{self, Family, KeyRange};
 
-/// Counting uses at most `1 / TIME_SHARE` of the time.
+/// First counts use at most `1 / FIRST_TIME_SHARE` of the time, and later counts `1 / TIME_SHARE`.
+const FIRST_TIME_SHARE: u32 = 5;
 const TIME_SHARE: u32 = 50;
-/// Limits on the accumulated time budget, and on the time that one call may use.
-const BUDGET_MAX: Duration = Duration::from_secs(1);
+/// A request for the sizes may use the share of this much time in advance.
+const ADVANCE_MAX: Duration = Duration::from_secs(50);
 const CALL_MAX: Duration = Duration::from_millis(100);
-/// A key count stays valid until there has been one write per this many keys.
-const KEYS_PER_WRITE: u64 = 20;
+/// In the background, a size that is still valid is counted again only after this time.
+const REFRESH_AFTER: Duration = Duration::from_secs(60);
+/// The table bytes that one count of all replicas reads, and the least for each replica.
+const ALLOWANCE_BYTES: u64 = 1 << 30;
+const REPLICA_ALLOWANCE_MIN: u64 = 4 * RUN_BYTES;
 
 /// A replica to be measured.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CountedReplica {
     pub partition: PartitionId,
     /// The current generation.
     pub generation: Generation,
-    /// The last assigned version, which serves as a write counter.
-    pub version: Version,
 }
 
 /// The size of a replica.
@@ -49,49 +54,46 @@ pub struct ReplicaSize {
     /// Bytes that a new replica would take on disk: compressed, with unflushed writes, and without
     /// garbage.
     pub live_bytes: u64,
+    /// Whether the figures rest on a valid count. Otherwise they are guesses.
+    pub is_measured: bool,
 }
 
 /// Completed counts, and the count in progress.
 #[derive(Debug, Default)]
 pub(super) struct Census {
-    counts: HashMap<PartitionId, Counted>,
-    counting: Option<(CountedReplica, Count)>,
-    /// The partition whose count was started last.
-    last: Option<PartitionId>,
-    /// An exponentially weighted sum of recent counts, and of the space that their replicas used.
-    sample: (Tally, u64),
+    counts: HashMap<CountedReplica, Counted>,
+    counting: Option<Counting>,
+    /// Whether the blob files hold much more than the counts explain. Samples have then missed large values.
+    has_missed_blobs: bool,
     /// When the time spent counting will have been paid back.
     paid_at: Option<Instant>,
     /// RocksDB's super version number when the blobs were last measured.
     super_version: u64,
 }
 
-/// A completed count, with the space usage at that time.
 #[derive(Clone, Copy, Debug)]
 struct Counted {
+    /// `None` if the count has failed. Reads and scrubs report the corruption.
+    measurement: Option<Measurement>,
+    at: Instant,
+    is_sampled: bool,
+    /// How often the allowance was doubled to find missed blobs.
+    doublings: u32,
+}
+
+#[derive(Debug)]
+struct Counting {
     replica: CountedReplica,
-    tally: Tally,
-    tables: u64,
-    shared: Shared,
+    count: Count,
+    writes: Writes,
+    doublings: u32,
 }
 
-/// The space that RocksDB reports only for all replicas together.
-#[derive(Clone, Copy, Debug)]
-struct Shared {
-    blobs: u64,
-    memory: u64,
-    /// The sum of the replicas' versions.
-    writes: u64,
-}
-
-/// Space usage, including garbage. The vectors are in replica order.
-struct Usage {
-    tables: Vec<u64>,
-    /// Tables and a share of the blobs.
-    on_disk: Vec<u64>,
-    /// `on_disk` plus a share of the memtables.
-    space: Vec<u64>,
-    shared: Shared,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Occasion {
+    Background,
+    /// A caller is waiting for the sizes.
+    Request,
 }
 
 impl Database {
@@ -122,186 +124,213 @@ impl Database {
 
     /// Estimates the bytes of a replica's keys and records from existing counts, without scanning.
     pub(super) fn estimated_bytes(&self, replica: &CountedReplica) -> u64 {
-        let space = self.bytes_on_disk(replica.partition, replica.generation);
-        let census = self.inner.census.lock().unwrap_or_else(PoisonError::into_inner);
-        census.estimate(replica, space, census.sample).1
+        let measurement = self.census().measurement(replica);
+
+        match measurement {
+            Some(measurement) => {
+                measurement.estimate(self.written_by_partition().of(replica.partition)).bytes
+            }
+            None => self.bytes_on_disk(replica.partition, replica.generation),
+        }
     }
 
-    /// Returns the sizes of `replicas`, which must be sorted by partition. Scans for at most 100
-    /// ms, unless the disk is slow.
+    /// Counts for up to 100 ms if a count of any of the node's `replicas` is due. Returns the time until
+    /// counting may continue, or `None` if nothing is due.
+    #[must_use]
+    pub fn count_replicas(&self, replicas: &[CountedReplica]) -> Option<Duration> {
+        let mut census = self.census();
+        census.count(self, replicas, Occasion::Background);
+        census.paid_at?.checked_duration_since(Instant::now())
+    }
+
+    /// Returns the sizes of the node's `replicas`. Counts for up to 100 ms, unless the disk is slow.
     #[must_use]
     pub fn replica_sizes(&self, replicas: &[CountedReplica]) -> Vec<ReplicaSize> {
-        let mut census = self.inner.census.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut census = self.census();
         // The compactor also measures the blobs, but not while it is blocked in a compaction.
         let files = self.property(Family::Data, "rocksdb.current-super-version-number");
         if std::mem::replace(&mut census.super_version, files) != files {
             self.measure_blobs();
         }
-        let usage = self.usage(replicas);
-        census.count(self, replicas, &usage);
-        let sample = census.sample(self, replicas, &usage);
-        let live = census.live_bytes(replicas, &usage);
-        let size = |(index, replica): (usize, &CountedReplica)| {
-            let (keys, bytes) = census.estimate(replica, usage.space[index], sample);
-            // A few writes can add many bytes.
-            let bytes = if census.is_current(replica) { bytes } else { bytes.max(live[index]) };
-            let system = keys::data_range(replica.partition, replica.generation.system());
-            let live_bytes = live[index] + self.table_bytes(Family::Data, &system);
-            ReplicaSize { keys, bytes, bytes_on_disk: usage.on_disk[index], live_bytes }
+        census.count(self, replicas, Occasion::Request);
+
+        let tables_of = |partition, generation| {
+            self.table_bytes(Family::Data, &keys::data_range(partition, generation))
         };
-        replicas.iter().enumerate().map(size).collect()
+        let tables: Vec<u64> = replicas
+            .iter()
+            .map(|replica| tables_of(replica.partition, replica.generation))
+            .collect();
+        let all_tables = tables.iter().sum();
+        let counters = self.written_by_partition();
+        let counted = census.total(&counters);
+
+        let size = |(replica, tables): (&CountedReplica, u64)| {
+            let writes = counters.of(replica.partition);
+            let bytes_on_disk = tables + scale(self.blob_bytes().live(), tables, all_tables);
+            let Tally { keys, bytes, stored, .. } = match census.measurement(replica) {
+                Some(measurement) => measurement.estimate(writes),
+                None => guess(bytes_on_disk, counted),
+            };
+
+            let live_bytes = stored + tables_of(replica.partition, replica.generation.system());
+            ReplicaSize {
+                keys,
+                bytes,
+                bytes_on_disk,
+                live_bytes,
+                is_measured: census.is_valid(replica, writes),
+            }
+        };
+        replicas.iter().zip(tables).map(size).collect()
     }
 
-    fn usage(&self, replicas: &[CountedReplica]) -> Usage {
-        let tables = replicas.iter().map(|replica| {
-            self.table_bytes(Family::Data, &keys::data_range(replica.partition, replica.generation))
-        });
-        let tables: Vec<u64> = tables.collect();
-        let (blobs, all_tables) = (self.blob_bytes().live(), tables.iter().sum());
-        let memory = self.memtable_bytes(Family::Data);
-        let writes = replicas.iter().fold(0, |sum, it| it.version.get().saturating_add(sum));
-        let on_disk: Vec<u64> =
-            tables.iter().map(|it| it + scale(blobs, *it, all_tables)).collect();
-        let in_memory = replicas.iter().map(|it| scale(memory, it.version.get(), writes));
-        let space = in_memory.zip(&on_disk).map(|(one, other)| one + other).collect();
-        Usage { tables, on_disk, space, shared: Shared { blobs, memory, writes } }
+    fn census(&self) -> MutexGuard<'_, Census> {
+        self.inner.census.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Census {
-    fn is_current(&self, replica: &CountedReplica) -> bool {
-        self.counts.get(&replica.partition).is_some_and(|it| it.replica == *replica)
+    fn measurement(&self, replica: &CountedReplica) -> Option<Measurement> {
+        self.counts.get(replica)?.measurement
     }
 
-    /// Counts the changed replicas round-robin until the time budget is used up.
-    fn count(&mut self, database: &Database, replicas: &[CountedReplica], usage: &Usage) {
+    fn is_valid(&self, replica: &CountedReplica, writes: Writes) -> bool {
+        self.measurement(replica).is_some_and(|measurement| measurement.is_valid(writes))
+            && !self.needs_larger_sample(replica)
+    }
+
+    fn needs_larger_sample(&self, replica: &CountedReplica) -> bool {
+        self.has_missed_blobs && self.counts.get(replica).is_some_and(|counted| counted.is_sampled)
+    }
+
+    fn total(&self, counters: &WriteCounters) -> Tally {
+        let estimate = |(replica, counted): (&CountedReplica, &Counted)| {
+            Some(counted.measurement?.estimate(counters.of(replica.partition)))
+        };
+        self.counts.iter().filter_map(estimate).fold(Tally::default(), Tally::plus)
+    }
+
+    /// Counts the replicas that are due, until the time is used up.
+    fn count(&mut self, database: &Database, replicas: &[CountedReplica], occasion: Occasion) {
+        self.forget_others(replicas);
+
         let started = Instant::now();
-        let paid_at = self.paid_at.unwrap_or(started).max(started);
-        let until =
-            started + BUDGET_MAX.saturating_sub((paid_at - started) / TIME_SHARE).min(CALL_MAX);
-        self.counts.retain(|_, counted| index_of(replicas, &counted.replica).is_some());
-        let next = replicas.partition_point(|it| Some(it.partition) <= self.last);
-        let resumed = self.counting.as_ref().and_then(|(it, _)| index_of(replicas, it));
-        if resumed.is_none() {
-            self.counting = None;
+        let paid_at_max =
+            if occasion == Occasion::Request { started + ADVANCE_MAX } else { started };
+        if self.paid_at > Some(paid_at_max) {
+            return;
         }
-        let first = resumed.unwrap_or(next);
-        for index in (first..replicas.len()).chain(0..first) {
-            let replica = replicas[index];
-            if Instant::now() >= until {
-                break;
-            } else if self.is_current(&replica) && self.counting.is_none() {
-                continue;
-            }
-            let (replica, mut count) = self.counting.take().unwrap_or_else(|| {
-                (replica, Count::new(keys::data_range(replica.partition, replica.generation)))
-            });
-            self.last = Some(replica.partition);
-            match count.run(database, until) {
-                StopReason::OutOfTime => self.counting = Some((replica, count)),
-                StopReason::Finished => {
-                    let (tally, tables, shared) = (count.tally, usage.tables[index], usage.shared);
-                    self.counts
-                        .insert(replica.partition, Counted { replica, tally, tables, shared });
-                    let blend = |sum: &mut u64, new: u64| *sum = *sum - *sum / 8 + new;
-                    let (sample, sampled) = &mut self.sample;
-                    blend(&mut sample.keys, tally.keys);
-                    blend(&mut sample.bytes, tally.bytes);
-                    blend(&mut sample.stored, tally.stored);
-                    blend(sampled, usage.space[index]);
-                }
-                // Corruption is reported by reads and scrubs.
-                StopReason::Failed => {}
-            }
+
+        let counters = database.written_by_partition();
+        let mut due = self.due(replicas, &counters, occasion).into_iter();
+        let allowance = (ALLOWANCE_BYTES / replicas.len().max(1) as u64).max(REPLICA_ALLOWANCE_MIN);
+        while started.elapsed() < CALL_MAX
+            && let Some(counting) = self
+                .counting
+                .take()
+                .or_else(|| Some(self.begin(database, due.next()?, &counters, allowance)))
+        {
+            self.resume(database, counting, started + CALL_MAX);
         }
-        self.paid_at = Some(paid_at + started.elapsed() * TIME_SHARE);
+
+        // Garbage that no compaction has met yet explains a smaller difference.
+        let total = self.total(&counters);
+        let missed_bytes = database.blob_bytes().live().saturating_sub(total.in_blobs);
+        self.has_missed_blobs =
+            self.counts.len() == replicas.len() && missed_bytes > total.stored / 2;
     }
 
-    /// Returns a tally and the space it corresponds to. Uses the count in progress if it covers
-    /// more space than the completed ones.
-    fn sample(
+    fn forget_others(&mut self, replicas: &[CountedReplica]) {
+        self.counting.take_if(|counting| !replicas.contains(&counting.replica));
+
+        let kept =
+            replicas.iter().filter_map(|replica| Some((*replica, *self.counts.get(replica)?)));
+        if kept.clone().count() < self.counts.len() {
+            self.counts = kept.collect();
+        }
+    }
+
+    /// Returns the replicas to count: first those without a valid size, and the oldest counts first.
+    fn due(
+        &self,
+        replicas: &[CountedReplica],
+        counters: &WriteCounters,
+        occasion: Occasion,
+    ) -> Vec<CountedReplica> {
+        let is_valid =
+            |replica: &CountedReplica| self.is_valid(replica, counters.of(replica.partition));
+        let is_due = |replica: &CountedReplica| {
+            let Some(counted) = self.counts.get(replica) else { return true };
+            let may_refresh =
+                || occasion == Occasion::Request || counted.at.elapsed() >= REFRESH_AFTER;
+
+            match counted.measurement {
+                Some(last) if last.writes == counters.of(replica.partition) => {
+                    self.needs_larger_sample(replica)
+                }
+                Some(_) => !is_valid(replica) || may_refresh(),
+                None => may_refresh(),
+            }
+        };
+
+        let mut due: Vec<CountedReplica> = replicas.iter().copied().filter(is_due).collect();
+        due.retain(|replica| {
+            self.counting.as_ref().is_none_or(|counting| counting.replica != *replica)
+        });
+        due.sort_by_cached_key(|replica| {
+            // A valid size waits longer, but not forever.
+            let delay = if is_valid(replica) { REFRESH_AFTER } else { Duration::ZERO };
+            self.counts.get(replica).map(|counted| counted.at + delay)
+        });
+        due
+    }
+
+    fn begin(
         &self,
         database: &Database,
-        replicas: &[CountedReplica],
-        usage: &Usage,
-    ) -> (Tally, u64) {
-        let partial = self.counting.as_ref().and_then(|(replica, count)| {
-            let index = index_of(replicas, replica)?;
-            let from = keys::data_prefix(replica.partition, replica.generation).to_vec();
-            let to = count.rest.from.clone();
-            let done = database.table_bytes(Family::Data, &KeyRange { from, to });
-            Some((count.tally, scale(usage.space[index], done, usage.tables[index])))
-        });
-        partial.filter(|(_, space)| *space > self.sample.1).unwrap_or(self.sample)
+        replica: CountedReplica,
+        counters: &WriteCounters,
+        allowance: u64,
+    ) -> Counting {
+        let doublings = self.counts.get(&replica).map_or(0, |counted| counted.doublings);
+        let doublings = doublings + u32::from(self.needs_larger_sample(&replica));
+
+        let range = keys::data_range(replica.partition, replica.generation);
+        let count = Count::new(database, range, allowance << doublings);
+        Counting { replica, count, writes: counters.of(replica.partition), doublings }
     }
 
-    /// Estimates a replica's key count and uncompressed bytes.
-    fn estimate(&self, replica: &CountedReplica, space: u64, sample: (Tally, u64)) -> (u64, u64) {
-        let counted = self.counts.get(&replica.partition);
-        let (version, tally) =
-            counted.map_or((0, Tally::default()), |it| (it.replica.version.get(), it.tally));
-        let writes = replica.version.get().abs_diff(version);
-        if writes <= tally.keys / KEYS_PER_WRITE {
-            return (tally.keys, tally.bytes);
-        }
-        let (Tally { keys, bytes, .. }, sampled) = sample;
-        // A write adds or removes one key at most.
-        let (least, most) = (tally.keys.saturating_sub(writes), tally.keys.saturating_add(writes));
-        let bytes = if sampled == 0 { space } else { scale(bytes, space, sampled) };
-        (scale(keys, space, sampled).clamp(least, most), bytes)
-    }
+    fn resume(&mut self, database: &Database, mut counting: Counting, until: Instant) {
+        let Counting { replica, writes, doublings, .. } = counting;
+        let share = if self.counts.contains_key(&replica) { TIME_SHARE } else { FIRST_TIME_SHARE };
 
-    /// Estimates the compressed size of each replica's records.
-    ///
-    /// A counted replica gets its count plus its share of the growth since then. An uncounted
-    /// replica gets its table bytes plus a share of the memtables and of the blobs that no count
-    /// accounts for.
-    fn live_bytes(&self, replicas: &[CountedReplica], usage: &Usage) -> Vec<u64> {
-        let now = usage.shared;
-        let partial = self.counting.as_ref().map(|(it, count)| (it.partition, count.tally));
-        let ratio = match partial {
-            Some((_, tally)) if tally.bytes > self.sample.0.bytes => tally,
-            Some(_) | None => self.sample.0,
-        };
-        let flushed = |memory: u64| match ratio.stored {
-            0 => memory,
-            stored => scale(memory, stored, ratio.bytes).min(memory),
-        };
-        let found: u64 = self.counts.values().map(|it| it.tally.in_blobs).sum();
-        // The keys of large values can take less than a block, which RocksDB reports as no space.
-        let weight = |tables: u64| tables + 1;
-        let uncounted = replicas.iter().zip(&usage.tables);
-        let uncounted = uncounted.filter(|(it, _)| !self.counts.contains_key(&it.partition));
-        let weights: u64 = uncounted.map(|(_, tables)| weight(*tables)).sum();
-        let estimate = |(replica, &tables): (&CountedReplica, &u64)| {
-            let version = replica.version.get();
-            let Some(counted) = self.counts.get(&replica.partition) else {
-                let blobs = scale(now.blobs.saturating_sub(found), weight(tables), weights);
-                let memory = scale(flushed(now.memory), version, now.writes);
-                let seen = partial.filter(|(partition, _)| *partition == replica.partition);
-                return (tables + blobs + memory).max(seen.map_or(0, |(_, tally)| tally.stored));
-            };
-            let writes = version.abs_diff(counted.replica.version.get());
-            if writes == 0 {
-                return counted.tally.stored;
+        let started = Instant::now();
+        let progress = counting.count.resume(database, until);
+        // A hung disk must not use up hours of the budget.
+        let cost = started.elapsed().min(10 * CALL_MAX) * share;
+        self.paid_at = Some(self.paid_at.unwrap_or(started).max(started) + cost);
+
+        let measurement = match progress {
+            Progress::Finished(tally) => {
+                Some(self.measurement(&replica).unwrap_or_default().updated(tally, writes))
             }
-            let all_writes = now.writes.saturating_sub(counted.shared.writes).max(writes);
-            let share = |it: Shared| scale(it.blobs + flushed(it.memory), writes, all_writes);
-            let growth =
-                (tables + share(now)).saturating_sub(counted.tables + share(counted.shared));
-            counted.tally.stored + growth
+            Progress::Failed => None,
+            Progress::OutOfTime => {
+                self.counting = Some(counting);
+                return;
+            }
         };
-        let live: Vec<u64> = replicas.iter().zip(&usage.tables).map(estimate).collect();
-        // An unusual sample or a deletion must not make the live data larger than all data.
-        let total = usage.tables.iter().sum::<u64>() + now.blobs + now.memory;
-        let estimated = live.iter().sum::<u64>().max(total);
-        live.into_iter().map(|bytes| scale(bytes, total, estimated)).collect()
+        let is_sampled = counting.count.is_sampled();
+        self.counts
+            .insert(replica, Counted { measurement, at: Instant::now(), is_sampled, doublings });
     }
 }
 
-fn index_of(replicas: &[CountedReplica], wanted: &CountedReplica) -> Option<usize> {
-    let index = replicas.binary_search_by_key(&wanted.partition, |it| it.partition).ok()?;
-    (replicas[index].generation == wanted.generation).then_some(index)
+/// Guesses the size of a replica that has not been counted, from its files and the other replicas.
+fn guess(bytes_on_disk: u64, counted: Tally) -> Tally {
+    let similar = counted.scaled(bytes_on_disk, counted.stored);
+    Tally { bytes: similar.bytes.max(bytes_on_disk), stored: bytes_on_disk, ..similar }
 }
 
 /// Returns `value * part / whole`, or 0 if `whole` is 0.

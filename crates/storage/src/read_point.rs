@@ -263,7 +263,7 @@ pub(super) fn set_deadline(options: &mut ReadOptions, deadline: Instant) {
 
 /// Converts a deadline to RocksDB's representation: wall clock microseconds.
 #[expect(unsafe_code, reason = "the standard library reads the wall clock by another call")]
-pub(super) fn deadline_micros(deadline: Instant) -> u64 {
+fn deadline_micros(deadline: Instant) -> u64 {
     // RocksDB compares the deadline with `gettimeofday`. If a preloaded library shifts time, other
     // calls may return a different time.
     let mut now = libc::timeval { tv_sec: 0, tv_usec: 0 };

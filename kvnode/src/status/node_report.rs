@@ -158,7 +158,6 @@ impl Reporter {
             Some(CountedReplica {
                 partition: it.group.partition()?,
                 generation: it.generation,
-                version: it.state.version,
             })
         };
         let counted: Vec<_> = summaries.iter().filter_map(counted).collect();

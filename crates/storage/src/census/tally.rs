@@ -1,18 +1,10 @@
-//! Counts one replica: its keys, their bytes, and the size of the table files that a snapshot of it
+//! Adds up rows: their number, their bytes, and the size of the table files that a snapshot of them
 //! would produce.
 //!
-//! Every key is visited, but only samples are compressed or read from blob files. Each sample
-//! represents the rows up to the next sample.
+//! Only samples are compressed or read from blob files. Each sample represents the rows up to the next.
 
 use std::ffi::{c_char, c_int};
-use std::time::{Duration, Instant};
 
-use rocksdb::ReadOptions;
-
-use super::super::database::Database;
-use super::super::keys::{DATA_PREFIX_BYTES, Family, KeyRange};
-use super::super::read_point::set_deadline;
-use super::rows::Rows;
 use super::scale;
 
 /// Small rows are compressed together, in blocks as large as those of table files.
@@ -24,8 +16,6 @@ const BLOCK_OVERHEAD_BYTES: u64 = 40;
 /// The maximum distance between samples. A prime, so that it does not align with a pattern in the
 /// keys.
 const STRIDE_MAX: u64 = 17;
-/// How far a single step may overrun the deadline, for example in a long run of tombstones.
-const OVERRUN_MAX: Duration = Duration::from_millis(100);
 
 /// The result of a count.
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,20 +29,33 @@ pub(super) struct Tally {
     pub in_blobs: u64,
 }
 
-/// Why a count has stopped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StopReason {
-    Finished,
-    OutOfTime,
-    Failed,
+impl Tally {
+    pub fn plus(self, other: Self) -> Self {
+        self.combine(other, u64::saturating_add)
+    }
+
+    pub fn minus(self, other: Self) -> Self {
+        self.combine(other, u64::saturating_sub)
+    }
+
+    pub fn scaled(self, part: u64, whole: u64) -> Self {
+        self.combine(self, |amount, _| scale(amount, part, whole))
+    }
+
+    fn combine(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self {
+        Self {
+            keys: combine(self.keys, other.keys),
+            bytes: combine(self.bytes, other.bytes),
+            stored: combine(self.stored, other.stored),
+            in_blobs: combine(self.in_blobs, other.in_blobs),
+        }
+    }
 }
 
-/// A count in progress.
-#[derive(Debug)]
-pub(super) struct Count {
-    /// The range that remains to be counted.
-    pub rest: KeyRange,
-    pub tally: Tally,
+/// The tally of consecutive rows.
+#[derive(Debug, Default)]
+pub(super) struct Tallier {
+    tally: Tally,
     blocks: Sampler,
     large: Sampler,
     /// Bytes of the keys and records in the current block.
@@ -72,56 +75,34 @@ struct Sampler {
     stored: u64,
 }
 
-impl Count {
-    pub fn new(range: KeyRange) -> Self {
-        Self {
-            rest: range,
-            tally: Tally::default(),
-            blocks: Sampler::default(),
-            large: Sampler::default(),
-            block_bytes: 0,
-            block: Vec::new(),
-            last_key: Vec::new(),
+impl Tallier {
+    /// Adds a row whose record is in a table file or a memtable.
+    pub fn add(&mut self, key: &[u8], record: &[u8]) {
+        self.tally.keys += 1;
+        if record.len() < LARGE_BYTES_MIN {
+            return self.add_small(key, record);
         }
+
+        let bytes = record.len() as u64;
+        if self.large.is_due() {
+            self.large.sample(bytes, compressed_bytes(record));
+        }
+        self.tally.bytes += key.len() as u64 + bytes;
+        self.tally.stored += key.len() as u64 + self.large.advance(bytes) + BLOCK_OVERHEAD_BYTES;
     }
 
-    /// Counts until the end of the range or the deadline `until`.
-    pub fn run(&mut self, database: &Database, until: Instant) -> StopReason {
-        let range = KeyRange { from: self.rest.from.clone(), to: self.rest.to.clone() };
-        let mut rows = Rows::new(database, &range, until + OVERRUN_MAX);
-        let mut options = ReadOptions::default();
-        options.fill_cache(false);
-        set_deadline(&mut options, until + OVERRUN_MAX);
-        let (db, family) = (&database.inner.db, database.family(Family::Data));
-        while let Some((stored_key, record)) = rows.current() {
-            if Instant::now() >= until {
-                self.rest.from = stored_key.to_vec();
-                return StopReason::OutOfTime;
-            }
-            let (key, before) = (&stored_key[DATA_PREFIX_BYTES..], self.tally.stored);
-            match record {
-                Some(record) if record.len() < LARGE_BYTES_MIN => self.add_small(key, record),
-                None if self.large.is_due() => {
-                    match db.get_pinned_cf_opt(family, stored_key, &options) {
-                        Ok(blob) => self.add_large(key, blob.as_deref()),
-                        Err(_) => return StopReason::Failed,
-                    }
-                }
-                Some(_) | None => self.add_large(key, record),
-            }
-            if record.is_none() {
-                self.tally.in_blobs += self.tally.stored - before;
-            }
-            self.tally.keys += 1;
-            rows.advance();
-        }
-        if rows.has_failed() {
-            return StopReason::Failed;
-        }
+    /// Adds a row whose record of `bytes` takes `stored` bytes in a blob file.
+    pub fn add_blob(&mut self, key: &[u8], bytes: u64, stored: u64) {
+        let stored = key.len() as u64 + stored + BLOCK_OVERHEAD_BYTES;
+        let row = Tally { keys: 1, bytes: key.len() as u64 + bytes, stored, in_blobs: stored };
+        self.tally = self.tally.plus(row);
+    }
+
+    pub fn finish(mut self) -> Tally {
         self.end_block();
         // Filters use ten bits per key.
         self.tally.stored += self.tally.keys * 10 / 8;
-        StopReason::Finished
+        self.tally
     }
 
     fn add_small(&mut self, key: &[u8], record: &[u8]) {
@@ -154,16 +135,6 @@ impl Count {
             self.last_key.clear();
         }
         self.tally.stored += self.blocks.advance(bytes) + BLOCK_OVERHEAD_BYTES;
-    }
-
-    /// Adds a large record. A record that was not read is assumed to match the last sample.
-    fn add_large(&mut self, key: &[u8], record: Option<&[u8]>) {
-        if let Some(record) = record.filter(|_| self.large.is_due()) {
-            self.large.sample(record.len() as u64, compressed_bytes(record));
-        }
-        let bytes = record.map_or(self.large.bytes, |record| record.len() as u64);
-        self.tally.bytes += key.len() as u64 + bytes;
-        self.tally.stored += key.len() as u64 + self.large.advance(bytes) + BLOCK_OVERHEAD_BYTES;
     }
 }
 

@@ -14,7 +14,7 @@ struct rocksdb_column_family_handle_t {
 
 // As `RawVersion` in inspect.rs.
 struct ringkv_version_t {
-  const char* key;
+  const char *key, *value;
   size_t key_bytes;
   uint64_t sequence, value_bytes, blob_bytes;
   bool is_tombstone;
@@ -22,11 +22,12 @@ struct ringkv_version_t {
 
 // Follows GetAllKeyVersions in RocksDB's utilities/debug.cc, which copies all values and fills the block cache.
 extern "C" bool ringkv_visit_versions(rocksdb_t* db, rocksdb_column_family_handle_t* family, const char* from,
-                                      size_t from_bytes, void* state, bool (*visit)(void*, const ringkv_version_t*)) {
+                                      size_t from_bytes, bool with_deleted_ranges, void* state,
+                                      bool (*visit)(void*, const ringkv_version_t*)) {
   using namespace rocksdb;
   ReadOptions options;
   options.fill_cache = false;
-  options.ignore_range_deletions = true;
+  options.ignore_range_deletions = with_deleted_ranges;
   Arena arena;
   ScopedArenaPtr<InternalIterator> rows(
       static_cast<DBImpl*>(db->rep->GetRootDB())->NewInternalIterator(options, &arena, kMaxSequenceNumber, family->rep));
@@ -38,7 +39,7 @@ extern "C" bool ringkv_visit_versions(rocksdb_t* db, rocksdb_column_family_handl
     if (!ParseInternalKey(rows->key(), &key, false).ok()) return false;
     bool is_blob = key.type == kTypeBlobIndex;
     if (is_blob && !blob.DecodeFrom(rows->value()).ok()) return false;
-    ringkv_version_t version{key.user_key.data(),  key.user_key.size(),       key.sequence,
+    ringkv_version_t version{key.user_key.data(), rows->value().data(), key.user_key.size(), key.sequence,
                              rows->value().size(), is_blob ? blob.size() : 0, !is_blob && key.type != kTypeValue};
     if (!visit(state, &version)) break;
   }

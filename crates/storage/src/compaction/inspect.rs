@@ -14,8 +14,10 @@ use crate::keys::Family;
 
 /// One version of a key, in a memtable or a table file.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct KeyVersion<'a> {
+pub(crate) struct KeyVersion<'a> {
     pub key: &'a [u8],
+    /// The value, or its blob reference.
+    pub value: &'a [u8],
     pub sequence: u64,
     /// Uncompressed bytes of the key and of the value or its blob reference.
     pub table_bytes: u64,
@@ -23,9 +25,17 @@ pub(super) struct KeyVersion<'a> {
     pub is_tombstone: bool,
 }
 
+/// What to do with the versions that a range deletion covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DeletedRanges {
+    Visit,
+    Skip,
+}
+
 #[repr(C)]
 struct RawVersion {
     key: *const u8,
+    value: *const u8,
     key_bytes: usize,
     sequence: u64,
     value_bytes: u64,
@@ -41,6 +51,7 @@ unsafe extern "C" {
         family: *mut ffi::rocksdb_column_family_handle_t,
         from: *const u8,
         from_bytes: usize,
+        with_deleted_ranges: bool,
         state: *mut c_void,
         visit: unsafe extern "C" fn(*mut c_void, *const RawVersion) -> bool,
     ) -> bool;
@@ -53,19 +64,25 @@ unsafe extern "C" {
 }
 
 /// Visits versions starting at key `from`, newest first within each key, while `visit` returns
-/// true. Includes versions covered by a range deletion, and reads no blobs. Returns false if a
-/// table file is unreadable.
-pub(super) fn visit_versions(database: &Database, from: &[u8], mut visit: Visitor<'_>) -> bool {
+/// true. Reads no blobs. Returns false if a table file is unreadable.
+pub(crate) fn visit_versions(
+    database: &Database,
+    from: &[u8],
+    deleted_ranges: DeletedRanges,
+    mut visit: Visitor<'_>,
+) -> bool {
     unsafe extern "C" fn call(state: *mut c_void, raw: *const RawVersion) -> bool {
-        // SAFETY: `state` is the visitor that is passed below, and the version and its key are
+        // SAFETY: `state` is the visitor that is passed below, and the version and its bytes are
         // valid during this call.
-        let (visit, raw, key) = unsafe {
+        let (visit, raw, key, value) = unsafe {
             let raw = &*raw;
             let key = std::slice::from_raw_parts(raw.key, raw.key_bytes);
-            (&mut *state.cast::<Visitor<'_>>(), raw, key)
+            let value = std::slice::from_raw_parts(raw.value, raw.value_bytes as usize);
+            (&mut *state.cast::<Visitor<'_>>(), raw, key, value)
         };
         visit(KeyVersion {
             key,
+            value,
             sequence: raw.sequence,
             table_bytes: key.len() as u64 + raw.value_bytes,
             blob_bytes: raw.blob_bytes,
@@ -80,6 +97,7 @@ pub(super) fn visit_versions(database: &Database, from: &[u8], mut visit: Visito
             database.family(Family::Data).inner(),
             from.as_ptr(),
             from.len(),
+            deleted_ranges == DeletedRanges::Visit,
             (&raw mut visit).cast(),
             call,
         )

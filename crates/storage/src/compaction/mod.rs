@@ -10,7 +10,7 @@ mod blob_gc;
 mod compactor;
 mod conditions;
 mod deletions;
-mod inspect;
+pub(crate) mod inspect;
 mod log;
 mod rate;
 mod survey;
@@ -23,6 +23,7 @@ use kvcore::storage::{WriteBatch, WriteOp};
 use librocksdb_sys as ffi;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, BottommostLevelCompaction};
 
+use super::census::WriteCounters;
 use super::database::Database;
 use super::keys::{Family, KeyRange};
 use super::options::BLOB_BYTES_MIN;
@@ -73,6 +74,7 @@ struct Work {
     uncompacted: Deletions,
     unflushed: Deletions,
     written: Written,
+    written_by_partition: WriteCounters,
     /// Blob files hold garbage of which RocksDB has no record.
     has_hidden_garbage: bool,
     requested: CompactionProgress,
@@ -137,6 +139,7 @@ impl Database {
     pub(super) fn record_written(&self, batch: &WriteBatch) {
         let (mut work, mut deleted) = (self.compaction_work(), 0);
         for op in &batch.ops {
+            work.written_by_partition.record(op);
             match op {
                 WriteOp::PutRecord { record, .. } => {
                     let bytes = record.len() as u64;
@@ -235,6 +238,10 @@ impl Database {
 
     pub(crate) fn written(&self) -> Written {
         self.compaction_work().written
+    }
+
+    pub(crate) fn written_by_partition(&self) -> WriteCounters {
+        self.compaction_work().written_by_partition.clone()
     }
 
     fn is_stopping(&self) -> bool {

@@ -13,7 +13,7 @@ use kvcore::Generation;
 use placement::PartitionId;
 
 use super::conditions::{Load, Space};
-use super::inspect::{self, KeyVersion};
+use super::inspect::{self, DeletedRanges, KeyVersion};
 use super::slice_bytes;
 use crate::database::Database;
 use crate::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
@@ -219,22 +219,23 @@ impl Pass {
         let (tally, current) = (&mut self.tally, &self.current);
         let stop_at = tally.scanned + BATCH_BYTES;
         let (mut key, mut newer, mut is_swept, mut next) = (Vec::<u8>::new(), None, false, None);
-        let is_readable = inspect::visit_versions(database, &self.next, &mut |version| {
-            if version.key != key.as_slice() {
-                if tally.scanned >= stop_at {
-                    next = Some(version.key.to_vec());
-                    return false;
+        let is_readable =
+            inspect::visit_versions(database, &self.next, DeletedRanges::Visit, &mut |version| {
+                if version.key != key.as_slice() {
+                    if tally.scanned >= stop_at {
+                        next = Some(version.key.to_vec());
+                        return false;
+                    }
+                    if version.key.get(..DATA_PREFIX_BYTES) != key.get(..DATA_PREFIX_BYTES) {
+                        is_swept = has_been_swept(database, current, version.key);
+                    }
+                    key.clear();
+                    key.extend_from_slice(version.key);
+                    newer = None;
                 }
-                if version.key.get(..DATA_PREFIX_BYTES) != key.get(..DATA_PREFIX_BYTES) {
-                    is_swept = has_been_swept(database, current, version.key);
-                }
-                key.clear();
-                key.extend_from_slice(version.key);
-                newer = None;
-            }
-            tally.add(version, newer.replace(version.sequence), is_swept, pins);
-            true
-        });
+                tally.add(version, newer.replace(version.sequence), is_swept, pins);
+                true
+            });
         if !is_readable {
             // A compaction must not hit the corruption. Reads and scrubs report it.
             return (None, true);

@@ -121,8 +121,7 @@ impl Snapshots {
     pub fn open(&self, group: GroupId, node: NodeId) -> Result<BuiltSnapshot, BuildError> {
         let (source, mut built) = self.source(group, node, true)?;
         let (partition, generation) = (source.partition, source.generation);
-        let replica =
-            CountedReplica { partition, generation, version: built.manifest.state.version };
+        let replica = CountedReplica { partition, generation };
         built.manifest.bytes = self.database.estimated_bytes(&replica);
         lock(&self.open).insert(source.id, Arc::new(Mutex::new(source)));
         Ok(built)

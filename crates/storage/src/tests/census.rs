@@ -3,16 +3,15 @@
 use std::time::{Duration, Instant};
 
 use kvcore::storage::WriteOp;
-use kvcore::{Generation, GroupId, Level, Version};
+use kvcore::{Generation, GroupId, Level};
 use placement::PartitionId;
 
 use super::support::*;
 use crate::{CountedReplica, ReplicaSize};
 
-fn size(fixture: &Fixture, generation: u64, version: u64) -> ReplicaSize {
-    let (generation, version) = (Generation(generation), Version(version));
-    fixture.database.replica_sizes(&[CountedReplica { partition: PARTITION, generation, version }])
-        [0]
+fn size(fixture: &Fixture, generation: u64) -> ReplicaSize {
+    let replica = CountedReplica { partition: PARTITION, generation: Generation(generation) };
+    fixture.database.replica_sizes(&[replica])[0]
 }
 
 #[test]
@@ -22,50 +21,72 @@ fn only_current_user_keys_are_counted() {
     for generation in [1, 1, 1, 2, Generation(1).system().get()] {
         fixture.write(keys().map(|key| put(generation, &key, value.clone())).collect());
     }
-    let ReplicaSize { keys: counted, bytes, .. } = size(&fixture, 1, 300);
+    let ReplicaSize { keys: counted, bytes, .. } = size(&fixture, 1);
     assert_eq!((counted, bytes), (100, 100 * (4 + value.len() as u64)));
     fixture.flush();
     fixture.write(keys().take(70).map(|key| delete(1, &key)).collect());
-    assert_eq!(size(&fixture, 1, 370).keys, 30);
+    assert_eq!(size(&fixture, 1).keys, 30);
     assert_eq!(
-        size(&fixture, 3, 370),
-        ReplicaSize::default(),
+        size(&fixture, 3),
+        ReplicaSize { is_measured: true, ..ReplicaSize::default() },
         "a snapshot replaced the generation"
     );
 }
 
 #[test]
-fn a_replica_that_takes_too_long_to_count_is_estimated_from_its_first_part() {
-    const KEYS: u32 = 400_000;
-    let mut fixture = Fixture::new();
-    let value = record(1, b"value");
-    fixture.write((0..KEYS).map(|it| put(1, &it.to_be_bytes(), value.clone())).collect());
+fn a_sample_finds_a_few_large_values_among_many_small_ones() {
+    const KEYS: u32 = 200_000;
+    const LARGE: std::ops::Range<u32> = 1 << 31..(1 << 31) + 200;
+
+    for (small_keys, large_bytes) in
+        [(0..KEYS, 100), (0..KEYS, 100_000), (LARGE.start - KEYS / 3..LARGE.end + KEYS, 100_000)]
+    {
+        let mut fixture = with_blob_files();
+        let row = |key: u32, bytes| put_in(0, key, &varied_bytes(key.into(), bytes));
+        fixture.write(small_keys.map(|key| row(key, 40)).collect());
+        fixture.write(LARGE.map(|key| row(key, large_bytes)).collect());
+        fixture.flush();
+
+        // With so many replicas, each gets an allowance of 1 MiB.
+        let fixture = fixture.reopen().0;
+        await_live(&fixture, 1024, |live| {
+            let on_disk = fixture.database.data_bytes_on_disk();
+            live[0].abs_diff(on_disk) < on_disk / 10
+        });
+    }
+}
+
+#[test]
+fn large_values_that_a_sample_has_missed_leave_the_size_unknown() {
+    let mut fixture = with_blob_files();
+    let bytes = |key| if (77_000..77_300).contains(&key) { 100_000 } else { 40 };
+    fixture.write(
+        (0..200_000).map(|key| put_in(0, key, &varied_bytes(key.into(), bytes(key)))).collect(),
+    );
     fixture.flush();
-    // Each call continues the count, and on a busy machine a call may make no progress.
-    let estimates = [(); 5].map(|()| size(&fixture, 1, 2 * u64::from(KEYS)).keys);
-    let estimate = estimates[4];
-    assert!(estimate.abs_diff(KEYS.into()) < u64::from(KEYS) / 5, "{estimate}");
+
+    await_live(&fixture.reopen().0, 1024, |live| {
+        assert!(live[0] > 30_000_000, "{} bytes count as measured", live[0]);
+        true
+    });
 }
 
 const MIB: u64 = 1 << 20;
 
-/// Waits until the live bytes of partitions `0..versions.len()` pass `check`. On a busy machine, a
-/// single call may make no progress.
-fn await_live(fixture: &Fixture, versions: &[u64], check: impl Fn(&[u64]) -> bool) {
-    let replica = |(number, version): (u32, &u64)| CountedReplica {
-        partition: PartitionId::new(number),
-        generation: Generation(1),
-        version: Version(*version),
-    };
-    let replicas: Vec<_> = (0_u32..).zip(versions).map(replica).collect();
+/// Waits until the first `partitions` are measured, and their live bytes pass `check`.
+fn await_live(fixture: &Fixture, partitions: u32, check: impl Fn(&[u64]) -> bool) {
+    let replica =
+        |number| CountedReplica { partition: PartitionId::new(number), generation: Generation(1) };
+    let replicas: Vec<_> = (0..partitions).map(replica).collect();
+
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         let sizes = fixture.database.replica_sizes(&replicas);
         let live: Vec<u64> = sizes.iter().map(|size| size.live_bytes).collect();
-        if check(&live) {
+        if sizes.iter().all(|size| size.is_measured) && check(&live) {
             return;
         }
-        assert!(Instant::now() < deadline, "{sizes:?}");
+        assert!(Instant::now() < deadline, "{:?}", &sizes[..2]);
         std::thread::yield_now();
     }
 }
@@ -103,9 +124,9 @@ fn live_bytes_are_compressed_before_and_after_a_flush() {
     fixture.write((0..4000).map(|key| put_in(0, key, &value(key, 1000))).collect());
     fixture.write((0..40).map(|key| put_in(1, key, &value(key, 100_000))).collect());
     let is_right = |live: &[u64]| live.iter().all(|it| (350_000..700_000).contains(it));
-    await_live(&fixture, &[4000, 40], is_right);
+    await_live(&fixture, 2, is_right);
     fixture.flush();
-    await_live(&fixture.reopen().0, &[4000, 40], is_right);
+    await_live(&fixture.reopen().0, 2, is_right);
 }
 
 #[test]
@@ -121,10 +142,8 @@ fn large_values_count_for_their_own_partition_after_a_start_until_they_are_overw
     fixture.flush();
     assert!(fixture.database.has_blobs());
     let mut fixture = fixture.reopen().0;
-    await_live(&fixture, &[2000, 2064], |live| {
-        live[0] < MIB && (7 * MIB..9 * MIB).contains(&live[1])
-    });
+    await_live(&fixture, 2, |live| live[0] < MIB && (7 * MIB..9 * MIB).contains(&live[1]));
     // No compaction has seen the garbage.
     fixture.write((0..64).map(|key| put_in(1, key, b"small")).collect());
-    await_live(&fixture, &[2000, 2128], |live| live[0] < MIB && live[1] < MIB);
+    await_live(&fixture, 2, |live| live[0] < MIB && live[1] < MIB);
 }
