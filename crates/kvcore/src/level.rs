@@ -189,6 +189,10 @@ impl Level {
     pub const MULTI_KEY_SERIES: Self = Self(17);
     /// Nodes report each other's repeated faults, and the packet loss between them.
     pub const FLAKY_NODES: Self = Self(17);
+    /// Plans avoid nodes that cannot receive replicas, and a blocked repair can be superseded.
+    pub const RESTRICTED_PLANS: Self = Self(17);
+    /// Nodes report which sizes and rates are unknown, and which reads need no leader.
+    pub const QUALIFIED_MEASUREMENTS: Self = Self(17);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::OVERLOAD_CAUSES;

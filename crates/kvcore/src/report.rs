@@ -1,7 +1,6 @@
 //! A node's report on itself, its disk and its replicas, for status pages, plans and metrics.
 //!
-//! Sizes and key counts are estimates. The only decision based on them is whether a plan fits on a
-//! disk.
+//! Sizes and key counts are estimates. Plans use only the sizes that have been measured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -73,8 +72,26 @@ pub struct NodeReport {
     #[serde(with = "Since::<16>")]
     pub downtimes: BTreeMap<NodeId, Downtime>,
     /// The requests per 1,000 seconds that each busy replica served, averaged over the last minute.
+    /// From feature level 17, it has only the requests that the replica served as the leader.
     #[serde(with = "Since::<16>")]
     pub minute_rates: BTreeMap<PartitionId, u64>,
+    /// Like `minute_rates`, for the reads that need no leader.
+    #[serde(with = "Since::<17>")]
+    pub replica_reads: BTreeMap<PartitionId, ReplicaReads>,
+    /// Whether the node has been counting requests for less than a minute.
+    #[serde(with = "Since::<17>")]
+    pub has_partial_rates: bool,
+    /// The replicas whose sizes are only guesses.
+    #[serde(with = "Since::<17>")]
+    pub unmeasured: BTreeSet<PartitionId>,
+}
+
+/// Reads per 1,000 seconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaReads {
+    /// Linearizable reads that the replica served as a follower.
+    pub follower: u64,
+    pub stale: u64,
 }
 
 /// What the reporting node knows about a node that is down. Times are in Unix milliseconds.
@@ -86,6 +103,12 @@ pub struct Downtime {
 }
 
 impl NodeReport {
+    /// Returns the bytes that the node can receive, if it has measured its disk.
+    #[must_use]
+    pub fn free_bytes(&self) -> Option<u64> {
+        (self.disk_total > 0).then(|| self.disk_available.saturating_sub(self.disk_reserve))
+    }
+
     /// Returns what is stalled. The state of the replicas may then be outdated.
     #[must_use]
     pub fn stall(&self) -> Option<Stall> {

@@ -55,14 +55,32 @@ pub struct LocalReplica {
 /// The requests on a replica. Each counter is a single atomic, because every request updates one.
 #[derive(Debug, Default)]
 struct Activity {
-    /// Reads served by this replica.
-    reads: AtomicU64,
+    /// Reads served by this replica, for each [`ReadKind`].
+    reads: [AtomicU64; 3],
     /// Client writes accepted while this node was the leader.
     writes: AtomicU64,
     /// Reads currently waiting for the leader's response.
     waiting: AtomicU64,
     /// Wakes the reads that wait for a lock.
     unlocked: Arc<Notify>,
+}
+
+/// In which role a replica has served a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadKind {
+    Leader,
+    /// A linearizable read at the leader's read index.
+    Follower,
+    Stale,
+}
+
+/// Counts or rates of a replica's requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Requests {
+    pub leader_reads: u64,
+    pub follower_reads: u64,
+    pub stale_reads: u64,
+    pub writes: u64,
 }
 
 /// A guard that counts a read as waiting for the leader's response.
@@ -92,13 +110,19 @@ impl LocalReplica {
 
     /// Returns the number of reads served and writes accepted since the replica was created.
     #[must_use]
-    pub fn request_counts(&self) -> (u64, u64) {
-        let Activity { reads, writes, .. } = &*self.activity;
-        (reads.load(Ordering::Relaxed), writes.load(Ordering::Relaxed))
+    pub fn request_counts(&self) -> Requests {
+        let reads = |kind: ReadKind| self.activity.reads[kind as usize].load(Ordering::Relaxed);
+
+        Requests {
+            leader_reads: reads(ReadKind::Leader),
+            follower_reads: reads(ReadKind::Follower),
+            stale_reads: reads(ReadKind::Stale),
+            writes: self.activity.writes.load(Ordering::Relaxed),
+        }
     }
 
-    pub(crate) fn note_read(&self) {
-        self.activity.reads.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn note_read(&self, kind: ReadKind) {
+        self.activity.reads[kind as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts a read as waiting for the leader until the returned guard is dropped.

@@ -362,6 +362,7 @@ impl Node {
             local.view().clone(),
         ));
         tasks.spawn(housekeeping::await_readiness(Arc::clone(&router)));
+        tasks.spawn(reporter.clone().count_replicas());
         tasks.spawn(run_housekeeping(Arc::clone(&router), reporter.clone(), snapshots));
         if let Some(timeout) = config.stall_timeout {
             tasks.spawn(stalled_exit::exit_if_stalled(reporter.clone(), timeout));

@@ -10,6 +10,7 @@ use kvcore::{LogIndex, Rejection};
 use placement::{NodeId, PartitionId};
 
 use super::store::LocalStore;
+use crate::core_handle::groups::ReadKind;
 use crate::runtime::clock;
 
 impl LocalStore {
@@ -52,6 +53,6 @@ impl LocalStore {
         let replica = self.replica(partition).filter(|_| !self.closing.load(Ordering::Acquire))?;
         let record = serve::read_as_follower(self, partition, key, index).await?;
         self.counters.follower.increment(1);
-        Some(self.finish_read(&replica, key, record))
+        Some(self.finish_read(&replica, ReadKind::Follower, key, record))
     }
 }

@@ -18,7 +18,7 @@ use storage::{CacheLookup, StorageError};
 use super::sizes::check_key;
 use super::staleness::StalenessBound;
 use super::store::LocalStore;
-use crate::core_handle::groups::LocalReplica;
+use crate::core_handle::groups::{LocalReplica, ReadKind};
 use crate::runtime::clock;
 
 /// The response to a read.
@@ -44,6 +44,13 @@ enum FastRead {
 /// Returns the record unless it has expired at the partition time `clock_ms`.
 fn live_at(clock_ms: u64, record: Option<Bytes>) -> Option<Bytes> {
     record.filter(|record| expires_ms(record) > clock_ms)
+}
+
+fn kind_of(consistency: Consistency) -> ReadKind {
+    match consistency {
+        Consistency::Linearizable => ReadKind::Leader,
+        Consistency::Stale => ReadKind::Stale,
+    }
 }
 
 impl LocalStore {
@@ -73,8 +80,8 @@ impl LocalStore {
             }
         };
         let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
-        let record =
-            self.finish_read(&self.replica(partition).ok_or_else(no_replica)?, key, record);
+        let replica = self.replica(partition).ok_or_else(no_replica)?;
+        let record = self.finish_read(&replica, kind_of(consistency), key, record);
         Ok(ReadResponse { record, staleness_ms })
     }
 
@@ -87,7 +94,10 @@ impl LocalStore {
     ) -> Result<ReadResponse, Rejection> {
         let replica = self.replica_to_read(partition, key)?;
         let record = serve::read_key(self, partition, key, Instant::now(), deadline).await?;
-        Ok(ReadResponse { record: self.finish_read(&replica, key, record), staleness_ms: None })
+        Ok(ReadResponse {
+            record: self.finish_read(&replica, ReadKind::Leader, key, record),
+            staleness_ms: None,
+        })
     }
 
     /// Reads a key's record without blocking. Returns `None` if the read needs the core or the
@@ -131,7 +141,7 @@ impl LocalStore {
                     }
                 };
                 Some(Ok(ReadResponse {
-                    record: self.finish_read(&replica, key, record),
+                    record: self.finish_read(&replica, kind_of(consistency), key, record),
                     staleness_ms,
                 }))
             }
@@ -156,10 +166,11 @@ impl LocalStore {
     pub(crate) fn finish_read(
         &self,
         replica: &LocalReplica,
+        kind: ReadKind,
         key: &[u8],
         record: Option<Bytes>,
     ) -> Option<Bytes> {
-        replica.note_read();
+        replica.note_read(kind);
         self.core.pacer().note_request();
         self.hot_keys.note_read(key, record.as_ref().map_or(0, Bytes::len));
         record.map(|record| replica.gate.offset().encoded_to_wall(record))

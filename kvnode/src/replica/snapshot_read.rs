@@ -22,7 +22,7 @@ use tokio::time::timeout_at;
 
 use super::sizes::check_key;
 use super::store::LocalStore;
-use crate::core_handle::groups::LocalReplica;
+use crate::core_handle::groups::{LocalReplica, ReadKind};
 use crate::runtime::clock;
 
 /// A larger read runs on a blocking thread, and takes enough permits for the largest response.
@@ -85,7 +85,7 @@ impl LocalStore {
 
     fn count_reads(&self, replica: &LocalReplica, requests: &[KeyRequest], reads: &[KeyRead]) {
         for (request, read) in requests.iter().zip(reads) {
-            replica.note_read();
+            replica.note_read(ReadKind::Leader);
             self.core.pacer().note_request();
             self.hot_keys.note_read(&request.key, read.record.as_ref().map_or(0, |it| it.len()));
         }

@@ -11,15 +11,17 @@ use kvcore::event::Alarm;
 use kvcore::group::{GroupSummary, Role};
 use kvcore::health::{Sickness, Signal, Stall};
 use kvcore::message::FreeSpace;
-use kvcore::report::{AlarmReport, Downtime, NodeReport, NodeStats, RaftReport, ReplicaReport};
+use kvcore::report::{
+    AlarmReport, Downtime, NodeReport, NodeStats, RaftReport, ReplicaReads, ReplicaReport,
+};
 use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
 use storage::{CountedReplica, Database, DiskGuard, DiskSpace, ReplicaSize};
 use tokio::time::timeout;
 
-use super::rates::RequestSamples;
+use super::rates::{MINUTE, RECENT, RequestSamples};
 use crate::core_handle::CoreHandle;
-use crate::core_handle::groups::GroupTable;
+use crate::core_handle::groups::{GroupTable, Requests};
 use crate::identity::local::LocalNode;
 use crate::observability::alarms::{AlarmCondition, Alarms, format_partitions};
 use crate::observability::rejections;
@@ -100,12 +102,10 @@ impl Reporter {
     /// Samples the request counts of all replicas. Call it about once per second.
     pub(crate) fn note_requests(&self) {
         let groups = self.parts.groups.load();
-        let count =
-            |(group, _, replica): (GroupId, _, &crate::core_handle::groups::LocalReplica)| {
-                let (reads, writes) = replica.request_counts();
-                group.partition().map(|partition| (partition, reads, writes))
-            };
-        let counts = groups.local().filter_map(count).collect();
+        let counts = groups
+            .local()
+            .filter_map(|(group, _, replica)| Some((group.partition()?, replica.request_counts())))
+            .collect();
         self.samples().add(Instant::now(), counts);
     }
 
@@ -130,12 +130,12 @@ impl Reporter {
         for summary in blocked.filter(|it| it.role == Role::Leader) {
             (summary.role, summary.leader) = (Role::Follower, None);
         }
-        let summaries = Arc::new(summaries);
+
         let mut measured = pin!(async {
-            let (reporter, summaries) = (self.clone(), Arc::clone(&summaries));
+            let reporter = self.clone();
             let guard = Arc::clone(&self.measuring).lock_owned().await;
             let measure = move || {
-                reporter.measure_disk(&summaries);
+                reporter.measure_disk();
                 drop(guard);
             };
             // This fails only if the runtime is shutting down, which also ends the caller.
@@ -152,15 +152,37 @@ impl Reporter {
         self.build_report(&summaries, stats)
     }
 
-    /// May block on disk reads.
-    fn measure_disk(&self, summaries: &[GroupSummary]) {
-        let counted = |it: &GroupSummary| {
+    /// Counts the replicas' keys and bytes in the background, so that plans find them measured.
+    pub(crate) async fn count_replicas(self) {
+        const PAUSE_MIN: Duration = Duration::from_millis(400);
+
+        loop {
+            let reporter = self.clone();
+            let count =
+                move || reporter.parts.database.count_replicas(&reporter.counted_replicas());
+
+            match tokio::task::spawn_blocking(count).await {
+                Ok(Some(pause)) => tokio::time::sleep(pause.max(PAUSE_MIN)).await,
+                Ok(None) => clock::next_second().await,
+                Err(_interrupted) => return,
+            }
+        }
+    }
+
+    fn counted_replicas(&self) -> Vec<CountedReplica> {
+        let groups = self.parts.groups.load();
+        let replicas = groups.local().filter_map(|(group, _, replica)| {
             Some(CountedReplica {
-                partition: it.group.partition()?,
-                generation: it.generation,
+                partition: group.partition()?,
+                generation: replica.gate.generation(),
             })
-        };
-        let counted: Vec<_> = summaries.iter().filter_map(counted).collect();
+        });
+        replicas.collect()
+    }
+
+    /// May block on disk reads.
+    fn measure_disk(&self) {
+        let counted = self.counted_replicas();
         let sizes =
             counted.iter().map(|it| it.partition).zip(self.parts.database.replica_sizes(&counted));
         self.disk_usage.store(Arc::new(DiskUsage {
@@ -197,11 +219,18 @@ impl Reporter {
         let cluster_group = summaries.iter().find(|it| it.group == GroupId::CLUSTER);
         let view = node.view();
         let level = view.with(|view| view.map_or(Level::INITIAL, |view| view.state.level));
+
         let (replicas, sizes) = self.replicas(summaries, level);
         let data_bytes = sizes.iter().map(|size| size.bytes_on_disk).sum();
         let live = replicas.iter().zip(&sizes).map(|(it, size)| (it.partition, size.live_bytes));
         let live_bytes =
             if level >= Level::FAILURE_ISOLATION { live.collect() } else { BTreeMap::new() };
+        let guessed = replicas
+            .iter()
+            .zip(&sizes)
+            .filter(|(_, size)| level >= Level::QUALIFIED_MEASUREMENTS && !size.is_measured);
+        let unmeasured = guessed.map(|(replica, _)| replica.partition).collect();
+
         let view_age = view.age().unwrap_or_default();
         let (settings, downtimes) = match level >= Level::SETTINGS_REPORTS {
             true => {
@@ -209,6 +238,7 @@ impl Reporter {
             }
             false => Default::default(),
         };
+
         NodeReport {
             disk_available: space.map_or(0, |space| space.available),
             disk_total: space.map_or(0, |space| space.total),
@@ -235,13 +265,38 @@ impl Reporter {
             live_bytes,
             settings,
             downtimes,
-            minute_rates: if level >= Level::POLICY_PLANS {
-                self.samples().minute_rates()
-            } else {
-                BTreeMap::new()
-            },
+            unmeasured,
             sickness: self.parts.core.health().sickness().filter(|_| level >= Level::NODE_HEALTH),
+            ..self.minute_rates(level)
         }
+    }
+
+    /// Returns a report that has only the rates for plans.
+    fn minute_rates(&self, level: Level) -> NodeReport {
+        let mut report = NodeReport::default();
+        if level < Level::POLICY_PLANS {
+            return report;
+        }
+
+        let samples = self.samples();
+        let is_qualified = level >= Level::QUALIFIED_MEASUREMENTS;
+        report.has_partial_rates = is_qualified && !samples.covers(MINUTE);
+
+        for (partition, Requests { leader_reads, follower_reads, stale_reads, writes }) in
+            samples.rates(MINUTE)
+        {
+            let mut rate = leader_reads + writes;
+            if !is_qualified {
+                rate += follower_reads + stale_reads;
+            } else if follower_reads + stale_reads > 0 {
+                report.replica_reads.insert(
+                    partition,
+                    ReplicaReads { follower: follower_reads, stale: stale_reads },
+                );
+            }
+            report.minute_rates.insert(partition, rate);
+        }
+        report
     }
 
     pub(super) fn active_alarms(&self, summaries: &[GroupSummary]) -> Vec<AlarmReport> {
@@ -327,7 +382,7 @@ impl Reporter {
         summaries: &[GroupSummary],
         level: Level,
     ) -> (Vec<ReplicaReport>, Vec<ReplicaSize>) {
-        let rates = self.samples().recent_rates();
+        let rates = self.samples().rates(RECENT);
         let mut local: Vec<_> = summaries
             .iter()
             .filter_map(|summary| Some((summary.group.partition()?, summary)))
@@ -337,9 +392,15 @@ impl Reporter {
         let sizes: Vec<_> =
             local.iter().map(|(it, _)| usage.sizes.get(it).copied().unwrap_or_default()).collect();
         let replicas = local.iter().zip(&sizes).map(|(&(partition, summary), size)| {
-            let (millireads, milliwrites) = rates.get(&partition).copied().unwrap_or_default();
-            let (raft, keys, bytes) = (RaftReport::of(summary, level), size.keys, size.bytes);
-            ReplicaReport { partition, raft, keys, bytes, millireads, milliwrites }
+            let rates = rates.get(&partition).copied().unwrap_or_default();
+            ReplicaReport {
+                partition,
+                raft: RaftReport::of(summary, level),
+                keys: size.keys,
+                bytes: size.bytes,
+                millireads: rates.leader_reads + rates.follower_reads + rates.stale_reads,
+                milliwrites: rates.writes,
+            }
         });
         let replicas = replicas.collect();
         (replicas, sizes)

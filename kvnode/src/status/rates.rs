@@ -5,120 +5,133 @@ use std::time::{Duration, Instant};
 
 use placement::PartitionId;
 
-/// Number of request count samples from which rates are computed. Housekeeping takes one per
-/// second.
-const SAMPLES_MAX: usize = 10;
-/// Rates for plans come from samples this far apart, which cover about a minute.
-const MINUTE_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-const MINUTE_SAMPLES_MAX: usize = 12;
+use crate::core_handle::groups::Requests;
+
+/// The periods of the rates that are displayed, and of those that plans use.
+pub(super) const RECENT: Duration = Duration::from_secs(9);
+pub(super) const MINUTE: Duration = Duration::from_secs(60);
+/// Intervals that are not recent anymore are merged up to this length, to save memory.
+const MERGED_LENGTH: Duration = Duration::from_secs(5);
+
+type ByPartition = BTreeMap<PartitionId, Requests>;
 
 #[derive(Debug, Default)]
 pub(super) struct RequestSamples {
-    recent: VecDeque<Sample>,
-    minute: VecDeque<Sample>,
+    /// The time and the counters of the last sample.
+    last: Option<(Instant, ByPartition)>,
+    /// Newest first. A replica's requests stay here after the replica has been removed.
+    intervals: VecDeque<Interval>,
 }
 
-/// The numbers of reads and writes that each replica had served at one instant.
-#[derive(Clone, Debug)]
-struct Sample {
-    at: Instant,
-    counts: Vec<(PartitionId, u64, u64)>,
+#[derive(Debug)]
+struct Interval {
+    length: Duration,
+    requests: ByPartition,
 }
 
 impl RequestSamples {
-    pub fn add(&mut self, at: Instant, counts: Vec<(PartitionId, u64, u64)>) {
-        let sample = Sample { at, counts };
-        if self
-            .minute
-            .back()
-            .is_none_or(|last| at.duration_since(last.at) >= MINUTE_SAMPLE_INTERVAL)
-        {
-            self.minute.push_back(sample.clone());
+    pub fn add(&mut self, at: Instant, counters: ByPartition) {
+        if let Some((last_at, last)) = &self.last {
+            // A recreated replica counts from 0 again.
+            let increase = |(partition, now): (&PartitionId, &Requests)| {
+                let before = last.get(partition).copied().unwrap_or_default();
+                (*now != before).then(|| (*partition, combine(*now, before, u64::saturating_sub)))
+            };
+            let requests = counters.iter().filter_map(increase).collect();
+            self.intervals.push_front(Interval { length: at - *last_at, requests });
         }
-        self.recent.push_back(sample);
-        for (samples, count_max) in
-            [(&mut self.recent, SAMPLES_MAX), (&mut self.minute, MINUTE_SAMPLES_MAX)]
+        self.last = Some((at, counters));
+
+        let recent = self.within(RECENT).count();
+        if self.intervals.get(recent + 1).is_some_and(|older| older.length < MERGED_LENGTH)
+            && let Some(newer) = self.intervals.remove(recent)
         {
-            samples.drain(..samples.len().saturating_sub(count_max));
+            self.intervals[recent].add(&newer);
         }
+        self.intervals.truncate(self.within(MINUTE).count());
     }
 
-    /// Returns each partition's reads and writes per second, in thousandths.
-    pub fn recent_rates(&self) -> BTreeMap<PartitionId, (u64, u64)> {
-        self.rates_since(self.recent.front())
+    /// Returns whether the samples reach back this far.
+    pub fn covers(&self, period: Duration) -> bool {
+        self.intervals.iter().map(|interval| interval.length).sum::<Duration>() >= period
     }
 
-    /// Returns the requests per second of each busy partition, in thousandths.
-    pub fn minute_rates(&self) -> BTreeMap<PartitionId, u64> {
-        let rates = self.rates_since(self.minute.front()).into_iter();
-        rates
-            .map(|(it, (reads, writes))| (it, reads.saturating_add(writes)))
-            .filter(|(_, rate)| *rate > 0)
-            .collect()
+    /// Returns the requests per 1,000 seconds of each busy partition, averaged over about `period`.
+    pub fn rates(&self, period: Duration) -> ByPartition {
+        let mut all = Interval { length: Duration::ZERO, requests: ByPartition::new() };
+        self.within(period).for_each(|interval| all.add(interval));
+
+        let millis = super::millis(all.length).max(1);
+        for requests in all.requests.values_mut() {
+            *requests =
+                combine(*requests, *requests, |count, _| count.saturating_mul(1_000_000) / millis);
+        }
+        all.requests
     }
 
-    fn rates_since(&self, first: Option<&Sample>) -> BTreeMap<PartitionId, (u64, u64)> {
-        first
-            .zip(self.recent.back())
-            .map(|(first, last)| rates_between(first, last))
-            .unwrap_or_default()
+    fn within(&self, period: Duration) -> impl Iterator<Item = &Interval> {
+        let mut covered = Duration::ZERO;
+        self.intervals.iter().take_while(move |interval| {
+            let is_needed = covered < period;
+            covered += interval.length;
+            is_needed
+        })
     }
 }
 
-fn rates_between(first: &Sample, last: &Sample) -> BTreeMap<PartitionId, (u64, u64)> {
-    let millis = u64::try_from(last.at.duration_since(first.at).as_millis()).unwrap_or(u64::MAX);
-    if millis == 0 {
-        return BTreeMap::new();
+impl Interval {
+    fn add(&mut self, other: &Self) {
+        self.length += other.length;
+        for (partition, requests) in &other.requests {
+            let sum = self.requests.entry(*partition).or_default();
+            *sum = combine(*sum, *requests, u64::saturating_add);
+        }
     }
-    let before: BTreeMap<_, _> = first
-        .counts
-        .iter()
-        .map(|(partition, reads, writes)| (*partition, (*reads, *writes)))
-        .collect();
-    // A recreated replica counts from 0 again.
-    let rate = |now: u64, then: u64| now.saturating_sub(then).saturating_mul(1_000_000) / millis;
-    let of = |(partition, reads, writes): &(PartitionId, u64, u64)| {
-        let then = before.get(partition).copied().unwrap_or_default();
-        (*partition, (rate(*reads, then.0), rate(*writes, then.1)))
-    };
-    last.counts.iter().map(of).collect()
+}
+
+fn combine(one: Requests, other: Requests, combine: impl Fn(u64, u64) -> u64) -> Requests {
+    Requests {
+        leader_reads: combine(one.leader_reads, other.leader_reads),
+        follower_reads: combine(one.follower_reads, other.follower_reads),
+        stale_reads: combine(one.stale_reads, other.stale_reads),
+        writes: combine(one.writes, other.writes),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn rates_are_computed_between_samples_and_never_negative() {
+    const PARTITION: PartitionId = PartitionId::new(1);
+
+    /// Takes one sample per second of a replica's write counter, if the replica exists.
+    fn sampled(seconds: u64, writes_at: impl Fn(u64) -> Option<u64>) -> RequestSamples {
         let start = Instant::now();
-        let partition = PartitionId::new;
-        let sample = |seconds, counts| Sample { at: start + Duration::from_secs(seconds), counts };
-        let first = sample(0, vec![(partition(1), 100, 10), (partition(2), 500, 50)]);
-        let last =
-            sample(4, vec![(partition(1), 300, 11), (partition(2), 4, 0), (partition(3), 8, 4)]);
-        let rates = rates_between(&first, &last);
-        assert_eq!(rates[&partition(1)], (50_000, 250));
-        assert_eq!(rates[&partition(2)], (0, 0), "the replica was recreated between the samples");
-        assert_eq!(rates[&partition(3)], (2000, 1000));
-        assert!(rates_between(&first, &first).is_empty());
+        let mut samples = RequestSamples::default();
+
+        for second in 0..=seconds {
+            let counters = writes_at(second)
+                .map(|writes| (PARTITION, Requests { writes, ..Requests::default() }));
+            samples.add(start + Duration::from_secs(second), counters.into_iter().collect());
+        }
+        samples
     }
 
     #[test]
-    fn a_burst_counts_for_a_minute() {
-        let (start, partition, mut samples) =
-            (Instant::now(), PartitionId::new(1), RequestSamples::default());
-        for second in 0..=65 {
-            samples.add(
-                start + Duration::from_secs(second),
-                vec![(partition, second.min(1) * 500, 0)],
-            );
-            if second == 50 {
-                assert_eq!(
-                    (samples.minute_rates()[&partition], samples.recent_rates()[&partition]),
-                    (10_000, (0, 0))
-                );
-            }
-        }
-        assert!(samples.minute_rates().is_empty());
+    fn a_recreated_replica_has_no_negative_rate() {
+        let samples = sampled(4, |second| Some([500, 504, 0, 2, 4][second as usize]));
+        assert_eq!(samples.rates(RECENT)[&PARTITION].writes, 2000);
+    }
+
+    #[test]
+    fn a_burst_counts_for_a_minute_even_if_its_replica_is_removed() {
+        let burst = |second| (second < 2).then_some(second * 500);
+
+        let early = sampled(50, burst);
+        assert_eq!(early.rates(MINUTE)[&PARTITION].writes, 10_000);
+        assert!(early.rates(RECENT).is_empty() && !early.covers(MINUTE));
+
+        let late = sampled(66, burst);
+        assert!(late.rates(MINUTE).is_empty() && late.covers(MINUTE));
     }
 }
