@@ -30,7 +30,7 @@ pub async fn partitions_of(
     Ok(ring.partition_bits().partitions().filter_map(|it| Some((it, ring.role(it, id)?))).collect())
 }
 
-/// Adds data to a node's partitions, and waits until a rebalance would help. The node must share its zone.
+/// Adds data to a node's partitions, and waits until the skew shows. The node must share its zone.
 pub async fn overfill(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
     let stored = cluster.client().ask::<Usage>(USAGE_PATH).await?.bytes;
     let values = usize::try_from(BYTES_MIN.max(stored * 2 / 3))? / VALUE_BYTES;
@@ -49,7 +49,7 @@ pub async fn overfill(cluster: &Cluster, node: &str) -> anyhow::Result<()> {
             )
             .await?;
     }
-    wait_balance(cluster, "a skew", |it| it.would_rebalance_help).await
+    wait_balance(cluster, "a skew", |report| report.bytes_max_over_mean > Some(1.2)).await
 }
 
 pub async fn wait_balance(

@@ -2,6 +2,9 @@
 //!
 //! The advice comes from the planner itself, so do not call these functions on an async thread.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -12,18 +15,21 @@ use kvcore::cluster::is_repair;
 use kvcore::decisions::survey::Survey;
 use kvcore::report::Reports;
 use placement::{
-    BalanceBy, Change, NodeId, Rebalance, Ring, RingPlan, Skew, TokenPolicy, Weighting,
+    Amounts, BalanceBy, Change, NodeId, Rebalance, Ring, RingPlan, Skew, TokenPolicy, Weighting,
     plan_weighted,
 };
 
 use super::measurements;
-use super::plans::name_of;
+use super::plans::{name_of, with_names};
+use super::traffic::{Traffic, UnknownRates};
 use crate::observability::hot_keys::{HottestKeys, aggregate};
 use crate::view::View;
 
 /// The planner is consulted above the first ratio, and a skew that remains is explained above the second.
 const UNEVEN: f64 = 1.05;
 const SKEWED: f64 = 1.2;
+/// A node that exceeds its share by fewer bytes is not worth a rebalance.
+const EXCESS_BYTES_MIN: u64 = 64 << 20;
 const MEASURES: [&str; 2] = ["bytes", "requests"];
 
 /// The skew of each of the [`MEASURES`], if it has enough load.
@@ -43,98 +49,126 @@ pub fn report(
     reports: &Reports,
     hot_keys: &BTreeMap<NodeId, HottestKeys>,
 ) -> (BalanceReport, Option<Bytes>) {
-    let (state, current) = (&view.state, measurements::current(view, reports));
-    let analysis = Analysis {
-        view,
-        by: measurements::significant(view, &current),
-        weighting: measurements::refreshed(
-            view,
-            reports,
-            &[Change::Rebalance(Rebalance { by: BalanceBy::BOTH, bytes_max: None })],
-        ),
+    let state = &view.state;
+    let weighting = Weighting {
+        balanced_by: state.weighting.balanced_by,
+        measurements: measurements::current(view, reports),
     };
+    let analysis = Analysis::new(view, reports, weighting);
+    let current = &analysis.weighting.measurements;
+
     let leaders = Survey { state, reports, is_live: |node| reports.contains_key(&node) }.leaders();
     let [bytes, by_primaries] = analysis.skews(&view.ring);
     let requests =
-        by_primaries.and(Skew::of(&view.ring, &current.requests, |it| leaders.get(&it).copied()));
-    let figure = |skew: Option<Skew>| {
-        skew.map(|it| format!("{:.2} ({})", it.max_over_mean, name_of(view, it.node)))
-    };
-    let mut sentences = vec![
-        figures(view, [bytes, requests].map(figure))
-            .unwrap_or("too little data and traffic to measure".to_owned()),
-    ];
+        Skew::of(&view.ring, &current.requests, |partition| leaders.get(&partition).copied());
 
     let mut report = BalanceReport::default();
-    let is_settled = state.draft.is_empty() && !state.plans.iter().any(|it| it.is_in_progress());
-    match state.replicas.len() - current.bytes.known().count() {
-        0 if is_settled && view.ring.nodes().iter().all(|it| reports.contains_key(&it.id)) => {
-            let (gain, causes) = analysis.advice(&view.ring);
-            report.would_rebalance_help = gain.is_some();
-            sentences.extend(
-                gain.map(|it| format!("`kvctl rebalance` would reach {it}"))
-                    .into_iter()
-                    .chain(causes),
-            );
-        }
-        0 => {}
-        unknown => sentences.push(format!("partitions of unknown size: {unknown}")),
+    report.bytes_max_over_mean = bytes.map(|skew| skew.max_over_mean);
+    report.requests_max_over_mean = requests.map(|skew| skew.max_over_mean);
+    report.balanced_by.extend(state.weighting.balanced_by.bytes.then_some(Measure::Bytes));
+    report.balanced_by.extend(state.weighting.balanced_by.requests.then_some(Measure::Requests));
+
+    let figure = |skew: Skew| format!("{:.2} ({})", skew.max_over_mean, name_of(view, skew.node));
+    let mut sentences = Vec::from_iter(figures(view, [bytes.map(figure), requests.map(figure)]));
+
+    let is_settled = state.draft.is_empty()
+        && !state.plans.iter().any(|plan| plan.is_in_progress())
+        && view.ring.nodes().iter().all(|node| reports.contains_key(&node.id));
+    let unknown_sizes = measurements::unknown(view, &current.bytes);
+    if unknown_sizes > 0 {
+        sentences.push(format!("partitions of unknown size: {unknown_sizes}"));
+    } else if is_settled {
+        let Advice { gain, causes } = analysis.advice(&view.ring);
+        report.would_rebalance_help = gain.is_some();
+        sentences.extend(gain.map(|gain| format!("`kvctl rebalance` would reach {gain}")));
+        sentences.extend(causes);
     }
-    if requests
-        .zip(by_primaries)
-        .is_some_and(|(actual, planned)| actual.max_over_mean > SKEWED * planned.max_over_mean)
+
+    if let (Some(actual), Some(planned)) = (requests, by_primaries)
+        && actual.max_over_mean > SKEWED * planned.max_over_mean
     {
         sentences.push("some partitions are not led by their primaries now".to_owned());
     }
-    let hot_key = requests.filter(|it| it.max_over_mean > SKEWED).and_then(|skew| {
-        let partition_rate = current.requests.get(skew.largest.get() as usize)? as f64 / 1000.0;
-        let hottest = [
-            aggregate(hot_keys.values(), |it| &it.reads, 1),
-            aggregate(hot_keys.values(), |it| &it.writes, 1),
-        ];
-        let mut hottest = hottest.into_iter().flatten().filter(|_| is_one_partition(&skew));
-        hottest.find(|(key, rate)| {
-            view.ring.partition_of(key) == skew.largest && 2.0 * rate.min > partition_rate
-        })
-    });
-    let BalanceBy { bytes: by_bytes, requests: by_requests } = state.weighting.balanced_by;
-    report.balanced_by = by_bytes
-        .then_some(Measure::Bytes)
-        .into_iter()
-        .chain(by_requests.then_some(Measure::Requests))
-        .collect();
-    [report.bytes_max_over_mean, report.requests_max_over_mean] =
-        [bytes, requests].map(|it| Some(it?.max_over_mean));
+    match analysis.traffic {
+        Err(UnknownRates::Light) if sentences.is_empty() => {
+            sentences.push("too little data and traffic to measure".to_owned())
+        }
+        Err(reason) => sentences.push(only_bytes(view, reason)),
+        Ok(_) => {}
+    }
+
     report.detail = sentences.join("; ");
-    (report, hot_key.map(|(key, _)| key))
+    (report, requests.and_then(|skew| hot_key(view, skew, &current.requests, hot_keys)))
+}
+
+/// Returns the key that alone overloads the busiest node.
+fn hot_key(
+    view: &View,
+    skew: Skew,
+    rates: &Amounts,
+    hot_keys: &BTreeMap<NodeId, HottestKeys>,
+) -> Option<Bytes> {
+    if skew.max_over_mean <= SKEWED || !is_one_partition(&skew) {
+        return None;
+    }
+
+    let partition_rate = rates.get(skew.largest.as_usize())? as f64 / 1000.0;
+    let most_read = aggregate(hot_keys.values(), |keys| &keys.reads, 1);
+    let most_written = aggregate(hot_keys.values(), |keys| &keys.writes, 1);
+
+    let mut hottest = most_read.into_iter().chain(most_written);
+    let (key, _) = hottest.find(|(key, rate)| {
+        view.ring.partition_of(key) == skew.largest && 2.0 * rate.min > partition_rate
+    })?;
+    Some(key)
+}
+
+fn only_bytes(view: &View, reason: UnknownRates) -> String {
+    format!("only bytes count, not requests: {}", with_names(&reason, view))
 }
 
 /// Reviews a plan by these measurements.
-pub(super) fn review(view: &View, plan: &RingPlan, mut weighting: Weighting) -> Review {
+pub(super) fn review(
+    view: &View,
+    reports: &Reports,
+    plan: &RingPlan,
+    mut weighting: Weighting,
+) -> Review {
     weighting.balanced_by = view.state.balanced_by_after(&plan.changes);
-    let analysis =
-        Analysis { view, by: measurements::significant(view, &weighting.measurements), weighting };
-    let (before, after) = (analysis.skews(&view.ring), analysis.skews(&plan.target));
-    let change = |it: usize| {
-        Some(format!("{:.2} -> {:.2}", before[it]?.max_over_mean, after[it]?.max_over_mean))
+    let analysis = Analysis::new(view, reports, weighting);
+    let before = analysis.skews(&view.ring);
+    let after = analysis.skews(&plan.target);
+    let rebalance = plan.changes.iter().find_map(Change::rebalance);
+
+    let mut warnings = Vec::new();
+    let are_all_up = view.ring.nodes().iter().all(|node| !view.state.is_down(node.id));
+    let stays_skewed = after.iter().flatten().any(|skew| skew.max_over_mean > SKEWED);
+    if are_all_up && stays_skewed && !is_repair(&plan.changes) {
+        let Advice { gain, causes } = analysis.advice(&plan.target);
+        let remedy = if rebalance.is_some() {
+            "a further `kvctl rebalance`"
+        } else {
+            "staging `kvctl rebalance` too"
+        };
+        warnings.extend(gain.map(|gain| format!("{remedy} would reach {gain}")));
+        warnings.extend(causes);
+    }
+
+    let change = |measure: usize| {
+        Some(format!(
+            "{:.2} -> {:.2}",
+            before[measure]?.max_over_mean, after[measure]?.max_over_mean
+        ))
     };
-    let mut sentences = Vec::new();
-    let are_all_up = view.ring.nodes().iter().all(|it| !view.state.is_down(it.id));
-    if are_all_up
-        && !is_repair(&plan.changes)
-        && after.iter().flatten().any(|it| it.max_over_mean > SKEWED)
+    let mut sentences = Vec::from_iter(figures(view, [0, 1].map(change)));
+    if let Err(reason) = analysis.traffic
+        && rebalance.is_some_and(|rebalance| !rebalance.by.requests)
     {
-        let (gain, causes) = analysis.advice(&plan.target);
-        let is_staged = plan.changes.iter().any(|it| it.rebalance().is_some());
-        let remedy =
-            if is_staged { "a further `kvctl rebalance`" } else { "staging `kvctl rebalance` too" };
-        sentences
-            .extend(gain.map(|it| format!("{remedy} would reach {it}")).into_iter().chain(causes));
+        sentences.push(only_bytes(view, reason));
     }
-    Review {
-        figures: figures(view, [0, 1].map(change)),
-        warning: (!sentences.is_empty()).then(|| sentences.join("; ")),
-    }
+
+    let joined = |sentences: Vec<String>| (!sentences.is_empty()).then(|| sentences.join("; "));
+    Review { figures: joined(sentences), warning: joined(warnings) }
 }
 
 struct Analysis<'a> {
@@ -142,9 +176,24 @@ struct Analysis<'a> {
     /// The measures that have enough load.
     by: BalanceBy,
     weighting: Weighting,
+    /// The requests that a rebalance would go by now.
+    traffic: Result<Traffic, UnknownRates>,
 }
 
-impl Analysis<'_> {
+#[derive(Default)]
+struct Advice {
+    /// The figures that a rebalance would reach, if it helps.
+    gain: Option<String>,
+    /// The causes of the skew that remains.
+    causes: Vec<String>,
+}
+
+impl<'a> Analysis<'a> {
+    fn new(view: &'a View, reports: &Reports, weighting: Weighting) -> Self {
+        let by = measurements::significant(view, &weighting.measurements);
+        Self { view, by, weighting, traffic: measurements::typical_traffic(view, reports) }
+    }
+
     fn skews(&self, ring: &Ring) -> Skews {
         let measured = &self.weighting.measurements;
         [
@@ -153,55 +202,104 @@ impl Analysis<'_> {
         ]
     }
 
-    /// Returns the figures that a rebalance would reach if it helps, and the causes of the skew that remains.
-    fn advice(&self, ring: &Ring) -> (Option<String>, Vec<String>) {
-        let (state, now) = (&self.view.state, self.skews(ring));
-        if now.iter().flatten().all(|it| it.max_over_mean <= UNEVEN) {
-            return (None, Vec::new());
+    /// Returns the measures whose skew is large enough to matter, and that a rebalance would go by.
+    fn worth_balancing(&self, ring: &Ring, [bytes, requests]: Skews) -> BalanceBy {
+        let stored = measurements::total(&self.weighting.measurements.bytes)
+            * ring.owners_per_partition() as u64;
+        let mean_bytes = stored as f64 / ring.nodes().len() as f64;
+        let is_uneven = |skew: &Skew| skew.max_over_mean > UNEVEN;
+
+        BalanceBy {
+            bytes: bytes.filter(is_uneven).is_some_and(|skew| {
+                (skew.max_over_mean - 1.0) * mean_bytes >= EXCESS_BYTES_MIN as f64
+            }),
+            requests: requests.as_ref().is_some_and(is_uneven)
+                && self
+                    .traffic
+                    .as_ref()
+                    .is_ok_and(|traffic| !measurements::would_overload(self.view, traffic)),
         }
-        let is_available =
-            state.level >= Level::POLICY_PLANS && state.settings.policy == TokenPolicy::Balanced;
-        let rebalance = Change::Rebalance(Rebalance { by: self.by, bytes_max: None });
-        let (gain, best) = match plan_weighted(
+    }
+
+    fn advice(&self, ring: &Ring) -> Advice {
+        let now = self.skews(ring);
+        let worthwhile = self.worth_balancing(ring, now);
+        if worthwhile == BalanceBy::COUNT {
+            return Advice::default();
+        }
+
+        // The command would even out the bytes too, but only a gain that matters is a reason to run it.
+        let as_commanded = BalanceBy { bytes: self.by.bytes, ..worthwhile };
+        let mut best = self.rebalanced(ring, worthwhile);
+        if best.is_some() && as_commanded != worthwhile {
+            best = self.rebalanced(ring, as_commanded);
+        }
+
+        let gain = best.and_then(|best| describe_gain(now, best));
+        let [bytes, requests] = best.unwrap_or(now);
+        let remaining =
+            [bytes.filter(|_| worthwhile.bytes), requests.filter(|_| worthwhile.requests)];
+        let causes = MEASURES
+            .into_iter()
+            .zip(remaining)
+            .filter_map(|(measure, skew)| self.cause(measure, skew?, gain.is_some()));
+        Advice { causes: causes.collect(), gain }
+    }
+
+    fn can_rebalance(&self) -> bool {
+        let state = &self.view.state;
+        state.level >= Level::POLICY_PLANS && state.settings.policy == TokenPolicy::Balanced
+    }
+
+    fn rebalanced(&self, ring: &Ring, by: BalanceBy) -> Option<Skews> {
+        let rebalance =
+            self.can_rebalance().then_some(Change::Rebalance(Rebalance { by, bytes_max: None }))?;
+        let plan = plan_weighted(
             ring.snapshot(),
             &[rebalance],
-            &state.settings.rules(),
+            &self.view.state.settings.rules(),
             &self.weighting,
-        ) {
-            Ok(plan) if is_available => {
-                let best = self.skews(&plan.target);
-                let is_lower =
-                    |(now, best): (&Skew, &Skew)| best.max_over_mean < 0.99 * now.max_over_mean;
-                let gain = match now.iter().flatten().zip(best.iter().flatten()).any(is_lower) {
-                    true => listed(best.map(|it| Some(format!("{:.2}", it?.max_over_mean)))),
-                    false => Some("a more even load within a zone".to_owned()),
-                };
-                (gain, best)
-            }
-            Ok(_) | Err(_) => (None, now),
-        };
-        let (has, verdict, rest) = if gain.is_some() {
-            ("would then have", "helps further", "remaining skew")
+        );
+        Some(self.skews(&plan.ok()?.target))
+    }
+
+    /// Explains a skew that no plan reduces.
+    fn cause(&self, measure: &str, skew: Skew, is_after_rebalance: bool) -> Option<String> {
+        if skew.max_over_mean <= SKEWED {
+            return None;
+        }
+        if !is_one_partition(&skew) {
+            let rest = if is_after_rebalance { "remaining skew" } else { "skew" };
+            return self.can_rebalance().then(|| {
+                format!("the zones and the partitions cause most of the {rest} in {measure}")
+            });
+        }
+
+        let has = if is_after_rebalance { "would then have" } else { "has" };
+        let verdict = if skew.largest_share * SKEWED < 1.0 {
+            "and no plan can split it"
+        } else if is_after_rebalance {
+            "so no plan helps further"
         } else {
-            ("has", "helps", "skew")
+            "so no plan helps"
         };
-        let cause = |(measure, skew): (&str, Option<Skew>)| {
-            let skew = skew.filter(|it| it.max_over_mean > SKEWED)?;
-            let (partition, node, percent) =
-                (skew.largest, name_of(self.view, skew.node), 100.0 * skew.largest_share);
-            match is_one_partition(&skew) {
-                true if skew.largest_share * SKEWED < 1.0 => Some(format!(
-                    "partition {partition} alone {has} {percent:.0}% of the {measure} on {node}, and no plan can split it"
-                )),
-                true => Some(format!(
-                    "partition {partition} alone {has} {percent:.0}% of the {measure} on {node}, so no plan {verdict}"
-                )),
-                false => is_available.then(|| {
-                    format!("the zones and the partitions cause most of the {rest} in {measure}")
-                }),
-            }
-        };
-        (gain, MEASURES.into_iter().zip(best).filter_map(cause).collect())
+
+        let node = name_of(self.view, skew.node);
+        let percent = 100.0 * skew.largest_share;
+        Some(format!(
+            "partition {} alone {has} {percent:.0}% of the {measure} on {node}, {verdict}",
+            skew.largest
+        ))
+    }
+}
+
+fn describe_gain(now: Skews, best: Skews) -> Option<String> {
+    let is_lower = |(now, best): (&Skew, &Skew)| best.max_over_mean < 0.99 * now.max_over_mean;
+
+    if now.iter().flatten().zip(best.iter().flatten()).any(is_lower) {
+        listed(best.map(|skew| Some(format!("{:.2}", skew?.max_over_mean))))
+    } else {
+        Some("a more even load within a zone".to_owned())
     }
 }
 

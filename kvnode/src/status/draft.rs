@@ -152,7 +152,7 @@ pub fn prepare_with(
             let measurements = is_weighted.then(|| weighting.measurements.clone());
             Ok(Prepared {
                 balance: match basis {
-                    Basis::Frozen => balance::review(view, &plan, weighting),
+                    Basis::Frozen => balance::review(view, &reports, &plan, weighting),
                     Basis::Fresh => balance::Review::default(),
                 },
                 plan,

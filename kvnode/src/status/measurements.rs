@@ -1,77 +1,88 @@
 //! Derives the size and the request rate of each partition from the nodes' reports.
 
-use kvcore::Level;
-use kvcore::report::{RaftRole, Reports};
-use placement::{Amounts, BalanceBy, Change, Measurements, Weighting};
+use kvcore::report::Reports;
+use placement::{Amounts, BalanceBy, Change, Measurements, Rebalance, Weighting, plan_weighted};
 
-use super::sizes::sizes_on_disk;
+use super::sizes;
+use super::traffic::{Traffic, UnknownRates};
 use crate::view::View;
 
-/// With less load than this for each node, differences are chance, and do no harm.
+/// With less data than this for each node, differences are chance.
 const BYTES_MIN: u64 = 128 << 10;
-const MILLIREQUESTS_MIN: u64 = 5_000;
 
-/// A size is unknown unless an owner reports it, and a rate unless the leader does.
+/// Returns what the nodes have measured. Everything else is unknown.
 #[must_use]
 pub fn current(view: &View, reports: &Reports) -> Measurements {
-    let count = view.ring.partition_bits().count() as usize;
-    let (mut bytes, mut rates, mut is_led) =
-        (vec![None; count], vec![0_u64; count], vec![false; count]);
-    for (node, report) in reports {
-        for (replica, size) in
-            sizes_on_disk(report).filter(|(it, _)| (it.partition.get() as usize) < count)
-        {
-            let (partition, raft) = (replica.partition.get() as usize, &replica.raft);
-            if raft.applied > 0
-                && !raft.is_set_aside
-                && view.owners(replica.partition).any(|it| it == *node)
-            {
-                bytes[partition] = bytes[partition].max(Some(size));
-            }
-            // Every replica counts, because the leader may have changed meanwhile.
-            rates[partition] =
-                rates[partition].saturating_add(match view.state.level >= Level::POLICY_PLANS {
-                    true => report.minute_rates.get(&replica.partition).copied().unwrap_or(0),
-                    false => replica.millireads.saturating_add(replica.milliwrites),
-                });
-            is_led[partition] |= raft.role == RaftRole::Leader;
-        }
-    }
-    let requests = rates.into_iter().zip(is_led).map(|(rate, is_led)| is_led.then_some(rate));
-    Measurements { bytes: bytes.into_iter().collect(), requests: requests.collect() }
+    let requests = Traffic::of(view, reports).map(|traffic| traffic.movable());
+    Measurements { bytes: sizes::measured(view, reports), requests: requests.unwrap_or_default() }
 }
 
-/// Returns the measures that have enough load to compare nodes by.
+/// Returns the measures that nodes can be compared by.
 #[must_use]
-pub fn significant(view: &View, measurements: &Measurements) -> BalanceBy {
-    let per_node = |it: &Amounts| total(it) / view.ring.nodes().len().max(1) as u64;
+pub fn significant(view: &View, Measurements { bytes, requests }: &Measurements) -> BalanceBy {
+    let bytes_min = BYTES_MIN * view.ring.nodes().len() as u64;
+
     BalanceBy {
-        bytes: per_node(&measurements.bytes) >= BYTES_MIN,
-        requests: per_node(&measurements.requests) >= MILLIREQUESTS_MIN,
+        bytes: unknown(view, bytes) == 0 && total(bytes) >= bytes_min,
+        requests: unknown(view, requests) == 0,
     }
+}
+
+/// Returns the number of partitions whose amount is unknown.
+#[must_use]
+pub fn unknown(view: &View, amounts: &Amounts) -> usize {
+    view.state.replicas.len().saturating_sub(amounts.known().count())
+}
+
+/// Returns the current traffic, unless this is a quiet hour that no plan should be fitted to.
+pub fn typical_traffic(view: &View, reports: &Reports) -> Result<Traffic, UnknownRates> {
+    let traffic = Traffic::of(view, reports)?;
+    let frozen = &view.state.weighting.measurements.requests;
+
+    if total(&traffic.movable()) < total(frozen) / 2 {
+        Err(UnknownRates::Quiet)
+    } else {
+        Ok(traffic)
+    }
+}
+
+/// Returns whether even primaries would make the busiest node busier, given the reads that stay where
+/// they are. This is slow on a large ring.
+#[must_use]
+pub fn would_overload(view: &View, traffic: &Traffic) -> bool {
+    let mut weighting = view.state.weighting.clone();
+    weighting.measurements.requests = traffic.movable();
+
+    let rebalance = Change::Rebalance(Rebalance { by: BalanceBy::REQUESTS, bytes_max: None });
+    let plan =
+        plan_weighted(&view.state.ring, &[rebalance], &view.state.settings.rules(), &weighting);
+    plan.is_ok_and(|plan| traffic.peak(&plan.target) > traffic.peak(&view.ring))
 }
 
 /// Updates the frozen measurements for these changes. Much lower rates replace the earlier rates only for a rebalance by
 /// requests, so that a join at night suits the day.
 #[must_use]
 pub fn refreshed(view: &View, reports: &Reports, changes: &[Change]) -> Weighting {
-    let (mut fresh, frozen) = (current(view, reports), &view.state.weighting);
-    let is_requested = changes.iter().filter_map(Change::rebalance).any(|it| it.by.requests);
-    let is_quiet = total(&fresh.requests) < total(&frozen.measurements.requests) / 2;
-    if !significant(view, &fresh).requests || (is_quiet && !is_requested) {
+    let frozen = &view.state.weighting;
+    let is_requested =
+        changes.iter().filter_map(Change::rebalance).any(|rebalance| rebalance.by.requests);
+
+    let mut fresh = current(view, reports);
+    if !is_requested && typical_traffic(view, reports).is_err() {
         fresh.requests = Amounts::default();
     }
     Weighting { balanced_by: frozen.balanced_by, measurements: fresh.or(&frozen.measurements) }
 }
 
-fn total(amounts: &Amounts) -> u64 {
+pub(super) fn total(amounts: &Amounts) -> u64 {
     amounts.known().fold(0, u64::saturating_add)
 }
 
 #[cfg(test)]
 mod tests {
+    use kvcore::Level;
     use kvcore::cluster::ClusterState;
-    use placement::Rebalance;
+    use kvcore::report::RaftRole;
 
     use super::*;
     use crate::http::tests::fake::{first_view, reports};

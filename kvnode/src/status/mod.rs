@@ -24,6 +24,7 @@ mod risks;
 pub mod sizes;
 pub(crate) mod stalls;
 mod timing;
+pub mod traffic;
 pub mod warnings;
 pub mod words;
 mod zones;

@@ -1,14 +1,15 @@
 //! Computes the bytes that a change moves, and whether they fit on the disks.
 //!
 //! Sizes are on-disk sizes: compressed, and without garbage. They come from the replicas that
-//! respond, so a dead node's data is measured on the other nodes.
+//! respond, so a dead node's data is measured on the other nodes. A size that no replica has measured
+//! is shown, but never keeps a plan from starting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvapi::plans::DiskRoom;
 use kvcore::report::{NodeReport, ReplicaReport, Reports};
 use migration::readable_bytes;
-use placement::{Change, NodeId, PartitionId, RingPlan};
+use placement::{Amounts, Change, NodeId, PartitionId, RingPlan};
 use thiserror::Error;
 
 use crate::view::View;
@@ -39,6 +40,8 @@ pub struct Sizes {
     pub shortage: Option<Shortage>,
     /// Nodes that did not report, so the sizes may be too low.
     pub unresponsive: Vec<NodeId>,
+    /// The number of moving partitions whose sizes are guesses.
+    pub unmeasured: usize,
 }
 
 /// The effect of a plan on one node.
@@ -54,24 +57,36 @@ pub struct NodeSizes {
     pub disk: Option<DiskRoom>,
 }
 
-/// The size of each partition, taken from its largest replica.
+/// The size of each partition.
 #[derive(Debug)]
 struct Partitions(BTreeMap<PartitionId, PartitionSize>);
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct PartitionSize {
+    is_measured: bool,
     on_disk: u64,
     uncompressed: u64,
 }
 
+/// Returns the size of one replica of each partition, where it has been measured.
+pub(super) fn measured(view: &View, reports: &Reports) -> Amounts {
+    let partitions = Partitions::new(view, reports);
+    view.ring
+        .partition_bits()
+        .partitions()
+        .map(|partition| partitions.measured(partition))
+        .collect()
+}
+
 impl Sizes {
     pub(super) fn new(view: &View, plan: &RingPlan, reports: &Reports) -> Self {
-        let partitions = Partitions::new(reports);
+        let partitions = Partitions::new(view, reports);
         let held = partitions.held(view);
         let mut nodes: BTreeMap<NodeId, NodeSizes> = BTreeMap::new();
         for (node, bytes) in held {
             nodes.entry(node).or_default().before = bytes;
         }
+
         let mut received: BTreeMap<NodeId, BTreeSet<PartitionId>> = BTreeMap::new();
         for difference in &plan.diff.partitions {
             let size = partitions.get(difference.partition);
@@ -85,6 +100,7 @@ impl Sizes {
                 sizes.lost = sizes.lost.saturating_add(size.on_disk);
             }
         }
+
         let mut shortage = None;
         for (node, report) in reports.iter().filter(|(_, report)| report.disk_total > 0) {
             let needed = received.get(node).map_or(0, |it| partitions.needed(report, it));
@@ -96,6 +112,7 @@ impl Sizes {
                 total: report.disk_total,
             });
         }
+
         let is_lost = |node: NodeId| plan.changes.iter().any(|it| it.lost() == Some(node));
         let is_unresponsive = |node: &NodeId| {
             view.state.nodes.contains_key(node) && !reports.contains_key(node) && !is_lost(*node)
@@ -104,11 +121,18 @@ impl Sizes {
         let owners = view.ring.nodes().iter().map(|node| node.id);
         let unresponsive: BTreeSet<NodeId> =
             touched.chain(owners).filter(is_unresponsive).collect();
-        let snapshots =
-            received.values().flatten().map(|it| (*it, partitions.get(*it).uncompressed));
+
+        let moving: BTreeSet<PartitionId> = received.into_values().flatten().collect();
         Self {
             nodes,
-            snapshots: snapshots.collect(),
+            snapshots: moving
+                .iter()
+                .map(|partition| (*partition, partitions.get(*partition).uncompressed))
+                .collect(),
+            unmeasured: moving
+                .iter()
+                .filter(|partition| partitions.measured(**partition).is_none())
+                .count(),
             partitions,
             shortage,
             unresponsive: unresponsive.into_iter().collect(),
@@ -139,14 +163,14 @@ impl Sizes {
 
 impl Shortage {
     fn of(node: NodeId, report: &NodeReport, needed: u64) -> Option<Self> {
-        let available = report.disk_available.saturating_sub(report.disk_reserve);
-        (report.disk_total > 0 && needed > available).then_some(Self { node, needed, available })
+        let available = report.free_bytes()?;
+        (needed > available).then_some(Self { node, needed, available })
     }
 
     /// Returns the shortages of all nodes that could not take over the replicas of `old`.
     #[must_use]
     pub fn of_replacing(view: &View, reports: &Reports, old: NodeId) -> Vec<Self> {
-        let partitions = Partitions::new(reports);
+        let partitions = Partitions::new(view, reports);
         let all = view.ring.partition_bits().partitions();
         let owned: BTreeSet<PartitionId> =
             all.filter(|it| view.owners(*it).any(|owner| owner == old)).collect();
@@ -165,7 +189,7 @@ impl Shortage {
         if spares.is_empty() {
             return None;
         }
-        let fullest = Partitions::new(reports).held(view).into_values().max()?;
+        let fullest = Partitions::new(view, reports).held(view).into_values().max()?;
         let specs: Vec<_> = spares.iter().filter_map(|node| view.state.spec(*node)).collect();
         specs.iter().find_map(|spec| {
             let needed = fullest.saturating_mul(u64::from(spec.weight.get()));
@@ -178,14 +202,34 @@ impl Shortage {
 }
 
 impl Partitions {
-    fn new(reports: &Reports) -> Self {
-        let mut sizes: BTreeMap<PartitionId, PartitionSize> = BTreeMap::new();
-        for (replica, on_disk) in reports.values().flat_map(sizes_on_disk) {
-            let size = sizes.entry(replica.partition).or_default();
-            size.on_disk = size.on_disk.max(on_disk);
-            size.uncompressed = size.uncompressed.max(replica.bytes);
+    fn new(view: &View, reports: &Reports) -> Self {
+        let mut reported: BTreeMap<PartitionId, Vec<PartitionSize>> = BTreeMap::new();
+        for (node, report) in reports {
+            for (ReplicaReport { partition, raft, bytes, .. }, on_disk) in sizes_on_disk(report) {
+                let is_owner =
+                    view.state.replicas_of(*partition).iter().any(|owner| owner.node == *node);
+                let is_complete = is_owner && raft.applied > 0 && !raft.is_set_aside;
+                let is_measured = is_complete && !report.unmeasured.contains(partition);
+                reported.entry(*partition).or_default().push(PartitionSize {
+                    is_measured,
+                    on_disk,
+                    uncompressed: *bytes,
+                });
+            }
         }
-        Self(sizes)
+
+        // The median of the measurements, or else the largest guess.
+        let choose = |(partition, mut sizes): (PartitionId, Vec<PartitionSize>)| {
+            sizes.sort_unstable();
+            let guesses = sizes.partition_point(|size| !size.is_measured);
+            (partition, sizes[guesses.midpoint(sizes.len()).min(sizes.len() - 1)])
+        };
+        Self(reported.into_iter().map(choose).collect())
+    }
+
+    fn measured(&self, partition: PartitionId) -> Option<u64> {
+        let size = self.get(partition);
+        size.is_measured.then_some(size.on_disk)
     }
 
     fn get(&self, partition: PartitionId) -> PartitionSize {
@@ -208,7 +252,7 @@ impl Partitions {
     /// some of them from an earlier plan.
     fn needed(&self, report: &NodeReport, partitions: &BTreeSet<PartitionId>) -> u64 {
         let present = sizes_on_disk(report).filter(|(it, _)| partitions.contains(&it.partition));
-        let all = sum(partitions.iter().map(|it| self.get(*it).on_disk));
+        let all = sum(partitions.iter().filter_map(|partition| self.measured(*partition)));
         all.saturating_sub(sum(present.map(|(_, bytes)| bytes)))
     }
 }
