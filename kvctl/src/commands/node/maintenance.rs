@@ -2,6 +2,7 @@
 
 use kvapi::ClusterStatus;
 use kvapi::upkeep::{MAINTENANCE_PATH, MaintenanceAnswer, MaintenanceRequest};
+use placement::NodeName;
 
 use crate::commands::status::has_alarm;
 use crate::exit::{Exit, Failure};
@@ -46,7 +47,17 @@ pub async fn set(
         }
         response => response?,
     };
+
     warnings(&before, &request).iter().for_each(|it| output::note(&format!("warning: {it}")));
+    // The command has waited for replicas that were catching up, so the earlier status may be outdated.
+    if request.on
+        && before.availability.stopped_by_node.contains_key(&request.node)
+        && let Some(warning) =
+            outage_warning(client.status().await.as_ref().unwrap_or(&before), &request.node)
+    {
+        output::note(&format!("warning: {warning}"));
+    }
+
     if globals.output == Format::Json {
         return output::json(&response);
     }
@@ -71,6 +82,13 @@ pub async fn set(
     }
 }
 
+fn outage_warning(status: &ClusterStatus, node: &NodeName) -> Option<String> {
+    let partitions = output::count(*status.availability.stopped_by_node.get(node)?, "partition");
+    Some(format!(
+        "{partitions} will be unavailable while {node} is stopped, because no majority remains without it"
+    ))
+}
+
 fn warnings(
     before: &ClusterStatus,
     MaintenanceRequest { node, on }: &MaintenanceRequest,
@@ -82,6 +100,7 @@ fn warnings(
             format!("{sick} is degraded, so requests may be slow while {node} is in maintenance")
         })
         .collect();
+
     let voters = &before.group0.voters;
     let running: Vec<_> =
         voters.iter().filter(|it| !before.availability.nodes_down.contains(it)).collect();
@@ -95,6 +114,7 @@ fn warnings(
              stopped, no plan or repair can run"
         ));
     }
+
     warnings.extend(match (on, before.maintenance.contains(node)) {
         (true, true) => Some(format!(
             "{node} was already in maintenance: `kvctl events --node {node}` shows who started it"
