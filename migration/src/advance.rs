@@ -73,6 +73,8 @@ pub struct AdvanceContext<'a> {
     pub staying: &'a [Member],
     /// The nodes that are down or evicted.
     pub down: &'a BTreeSet<NodeId>,
+    /// The nodes whose disks are too full to accept entries.
+    pub full: &'a BTreeSet<NodeId>,
     /// Whether the grace period of the move's plan is over.
     pub grace_over: bool,
     /// The current time, in Unix milliseconds.
@@ -338,6 +340,7 @@ fn obstacle(
     if let Some(reason) = mismatch(observed).filter(|_| step == Step::Serving) {
         return Some(reason);
     }
+
     let is_down = |node: &NodeId| context.down.contains(node);
     let needs_target = |gain: &Member| match step {
         Step::Copying | Step::CatchingUp | Step::Verified => true,
@@ -349,11 +352,15 @@ fn obstacle(
         if is_down(&gain.node) {
             return Some(Obstacle::TargetDown(gain.node));
         }
+        if context.full.contains(&gain.node) {
+            return Some(Obstacle::TargetDiskFull(gain.node));
+        }
         let is_transferring = step == Step::Copying || mv.is_transferred_late();
         if let Some(reason) = transfer_obstacle(gain, observed).filter(|_| is_transferring) {
             return Some(reason);
         }
     }
+
     // Verification, the swap and retirement all wait for every remaining owner.
     let needs_voters = step >= Step::CatchingUp;
     let witness = mv.witness().filter(|_| step == Step::CatchingUp);
@@ -361,6 +368,14 @@ fn obstacle(
     if let Some(owner) = staying.find(is_down).filter(|_| needs_voters) {
         return Some(Obstacle::VoterDown(owner));
     }
+
+    let needs_entries = matches!(step, Step::Copying | Step::CatchingUp | Step::Swapping);
+    if needs_entries
+        && let Some(owner) = context.staying.iter().find(|owner| context.full.contains(&owner.node))
+    {
+        return Some(Obstacle::VoterDiskFull(owner.node));
+    }
+
     match (step, mv.lose) {
         (Step::Retiring, Some(lose)) if is_down(&lose.node) && !mv.is_old_node_lost => {
             Some(Obstacle::OldOwnerDown(lose.node))

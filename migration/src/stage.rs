@@ -101,6 +101,9 @@ pub enum Obstacle {
     },
     #[error("a majority of the partition's replicas is down")]
     NoMajority,
+    /// A remaining voter accepts no entries. Requires feature level 17.
+    #[error("the disk of the remaining voter {0} is full")]
+    VoterDiskFull(NodeId),
 }
 
 /// The reason why a move was aborted. Only unpublished moves can abort.

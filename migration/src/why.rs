@@ -121,6 +121,14 @@ fn blocked(
             let command = format!("free space on {node}{or_cancel}");
             (format!("the disk of the target {node} is full"), Some(command))
         }
+        Obstacle::VoterDiskFull(node) => {
+            let node = name(*node);
+            let command = format!("free space on {node}");
+            (
+                format!("the replica on {node} cannot catch up, because its disk is full"),
+                Some(command),
+            )
+        }
         Obstacle::TransferTooSlow(node, times) => {
             let reason = format!(
                 "the transfer to {0} fell behind new writes and restarted {times} times: {0} was \

@@ -109,8 +109,8 @@ impl PlanPreview {
     pub fn ended_plans(&self) -> Vec<String> {
         let cancelled = self.cancels.map(|plan| {
             format!(
-                "Plan {plan} is running and will be cancelled. Its changes to the dead node are \
-                 dropped. Its other changes will be staged again. A rebalance or rollback is dropped."
+                "Plan {plan} is running and will be cancelled. Its changes to dead nodes are \
+                 superseded. Any other changes will be staged again. A rebalance or rollback is dropped."
             )
         });
         let ended = self.ends_rollback_of.map(|plan| {

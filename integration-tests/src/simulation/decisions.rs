@@ -4,19 +4,21 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kvcore::GroupId;
-use kvcore::cluster::{ClusterCommand, ClusterState, PlanProposal};
-use kvcore::decisions::eviction::Eviction;
+use kvcore::cluster::{self, ClusterCommand, ClusterOutcome, ClusterState, PlanProposal};
+use kvcore::decisions::eviction::{Attempt, Eviction};
 use kvcore::decisions::readiness::{self, LocalGroup};
 use kvcore::decisions::recovery::{Findings, findings};
+use kvcore::decisions::targets;
+use kvcore::message::FreeSpace;
 use kvcore::report::{NodeReport, RaftReport, ReplicaReport, Reports};
 use migration::PlanKind;
+use placement::{Amounts, plan_restricted};
 
 use super::profile::MILLIS;
 use super::world::World;
 
 impl World {
-    /// Advances a node's eviction timers and, on group 0's leader, acts on them. Runs without an
-    /// operator evict no nodes.
+    /// Advances a node's eviction timers and, on group 0's leader, acts on them.
     pub(super) fn check_evictions(&mut self, number: usize) {
         let Some(view) = self.view_of(number) else { return };
         let leads = self.leader(GroupId::CLUSTER) == Some(number);
@@ -24,23 +26,48 @@ impl World {
         let now = node.clock.local(self.now);
         let Some(timers) = node.process.as_mut().map(|it| &mut it.eviction) else { return };
         timers.observe(&view, Duration::ZERO, now);
-        if !leads || self.setup.profile.operator_interval.is_empty() || self.is_healing {
+
+        let evicts = self.setup.has_repairs || !self.setup.profile.operator_interval.is_empty();
+        if !leads || !evicts || self.is_healing {
             return;
         }
         let (outdated, eviction) = (timers.outdated_voters(&view, now), timers.decide(&view, now));
         if let Some(without) = outdated {
             self.send_command(number, ClusterCommand::ChooseGroup0 { without });
         }
-        if let Eviction::Due(changes) = eviction
-            && let Ok(plan) = view.compute_plan(&changes)
-        {
+
+        let Eviction::Due(attempts) = eviction else { return };
+        for attempt in attempts {
+            let Some(command) = self.repair_command(&view, &attempt) else { continue };
             self.counters.automatic_evictions += 1;
-            let repair = PlanProposal {
-                kind: PlanKind::Repair,
-                ..PlanProposal::of(&plan, self.now / MILLIS)
-            };
-            self.send_command(number, ClusterCommand::Apply(Box::new(repair)));
+            self.send_command(number, command.clone());
+
+            // A node would wait for this outcome.
+            let outcome = cluster::apply(&mut ClusterState::clone(&view), view.revision, command);
+            if let ClusterOutcome::Planned(_) = outcome {
+                return;
+            }
         }
+    }
+
+    fn repair_command(&self, view: &ClusterState, attempt: &Attempt) -> Option<ClusterCommand> {
+        let changes = attempt.changes();
+        let restrictions =
+            targets::restrictions(view, &self.reports(), changes, Amounts::default());
+        let plan = plan_restricted(
+            &view.ring,
+            changes,
+            &view.settings.rules(),
+            &view.weighting,
+            &restrictions,
+        )
+        .ok()?;
+        if let Attempt::Detour(_) = attempt {
+            targets::check_detour(view, &plan, &restrictions).ok()?;
+        }
+
+        let proposal = PlanProposal::of(&plan, self.now / MILLIS);
+        Some(ClusterCommand::Apply(Box::new(PlanProposal { kind: PlanKind::Repair, ..proposal })))
     }
 
     /// Returns the findings of a recovery if only the nodes in `responding` respond.
@@ -57,10 +84,20 @@ impl World {
     }
 
     fn report_of(&self, number: usize) -> Option<NodeReport> {
-        let core = &self.nodes[number].process.as_ref()?.core;
+        const RESERVE_BYTES: u64 = 1 << 30;
+
+        let process = self.nodes[number].process.as_ref()?;
+        let core = &process.core;
         let view = core.view()?;
         let mut report = NodeReport {
             disk_ok: true,
+            disk_available: match process.free_space {
+                FreeSpace::Enough => 90 * RESERVE_BYTES,
+                FreeSpace::Low => RESERVE_BYTES - 1,
+                FreeSpace::Full => 0,
+            },
+            disk_total: 100 * RESERVE_BYTES,
+            disk_reserve: RESERVE_BYTES,
             epoch: view.epoch(),
             revision: view.revision.get(),
             stats: core.stats(self.nodes[number].clock.local(self.now)),

@@ -59,7 +59,8 @@ pub fn bootstrap_cluster(setup: &Setup) -> Arc<ClusterState> {
     let factor = if setup.has_policy_plans && setup.keys.is_multiple_of(2) { 5 } else { 3 };
     let options = BootstrapOptions {
         partition_bits: PartitionBits::new(setup.partition_bits).expect("few partitions"),
-        replication_factor: ReplicationFactor::new(factor).expect("it is in range"),
+        replication_factor: ReplicationFactor::new(setup.factor.unwrap_or(factor))
+            .expect("it is in range"),
         vnodes_per_node: 4,
         policy: TokenPolicy::Balanced,
         election_timeout_ms: None,

@@ -99,6 +99,7 @@ impl World {
             admitted_peers: BTreeMap::new(),
             clock,
             eviction: Default::default(),
+            free_space: Default::default(),
             gates: BTreeMap::new(),
             sync_ends: self.now,
             syncs: Default::default(),

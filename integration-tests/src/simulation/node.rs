@@ -85,6 +85,7 @@ pub struct Process {
     pub clock: Arc<ClusterClock>,
     /// Tracks how long other nodes have been down.
     pub eviction: EvictionTimers,
+    pub free_space: kvcore::message::FreeSpace,
     /// The read gate of each replica.
     pub gates: BTreeMap<GroupId, Arc<ReadGate>>,
     /// The time at which the last requested sync completes.

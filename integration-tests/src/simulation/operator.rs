@@ -279,7 +279,7 @@ impl World {
         changes: &[Change],
         kind: CommandKind,
     ) -> bool {
-        match view.compute_plan(changes) {
+        match view.compute_plan(&view.with_blocked_repair(changes, &BTreeSet::new())) {
             // Skip the plan: with fewer than three owners, one of them lost, a group would have no
             // majority.
             Ok(plan)
@@ -498,7 +498,11 @@ impl World {
             leader,
             view,
             &second,
-            if is_repair(&second) { CommandKind::Apply } else { race },
+            if is_repair(&second) || view.blocked_repair().is_some() {
+                CommandKind::Apply
+            } else {
+                race
+            },
         );
     }
 

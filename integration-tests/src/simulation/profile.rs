@@ -428,6 +428,10 @@ pub struct Setup {
     pub shards: Range<u64>,
     /// Whether the operator also rebalances, and changes the replication factor.
     pub has_policy_plans: bool,
+    /// The initial replication factor, if the test chooses it.
+    pub factor: Option<u8>,
+    /// Whether dead nodes are evicted even without an operator.
+    pub has_repairs: bool,
 }
 
 impl Setup {
@@ -453,6 +457,8 @@ impl Setup {
             level: initial_level(seed),
             shards: 1..2,
             has_policy_plans: false,
+            factor: None,
+            has_repairs: false,
         }
     }
 

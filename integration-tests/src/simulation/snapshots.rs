@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use kvcore::message::TransferFailure;
+use kvcore::message::{FreeSpace, TransferFailure};
 use kvcore::partition::RecordMap;
 use kvcore::snapshot::{BuiltSnapshot, SnapshotManifest};
 use kvcore::{Event, Generation, GroupId, SnapshotId};
@@ -105,6 +105,7 @@ impl World {
         let Some(mut incoming) = process.incoming_snapshots.remove(&(group, generation)) else {
             return;
         };
+        let has_space = process.free_space == FreeSpace::Enough;
         let partition = group.partition().expect("group 0 carries its state in the message");
         let source = self.address_of(number, incoming.manifest.source);
         let reachable = source.filter(|source| {
@@ -116,6 +117,7 @@ impl World {
             self.nodes[source].disk.snapshot_files.get(&incoming.manifest.id).cloned()
         });
         let event = match (reachable, file) {
+            _ if !has_space => Some(Err(TransferFailure::DiskFull)),
             (Some(source), Some(file)) => {
                 let bytes = bytes_until(&incoming, incoming.chunks + 1);
                 let to = self.nodes[number].id;

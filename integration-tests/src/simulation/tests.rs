@@ -9,6 +9,7 @@ mod leadership;
 mod membership;
 mod policy;
 mod recovery;
+mod repairs;
 mod reviews;
 mod seeds;
 mod shards;

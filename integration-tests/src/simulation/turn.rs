@@ -26,6 +26,10 @@ impl World {
     /// Queues an event for the core's next turn.
     pub fn deliver(&mut self, node: usize, event: Event<u64>) {
         let Some(process) = &mut self.nodes[node].process else { return };
+        if let Event::FreeSpace(free_space) = event {
+            process.free_space = free_space;
+        }
+
         let mut notified = Vec::new();
         process.core.shards.route(event, |shard, event| {
             process.core.thread(shard).inbox.push(event);

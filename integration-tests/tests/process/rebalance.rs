@@ -18,19 +18,29 @@ async fn start(nodes: usize) -> anyhow::Result<Cluster> {
     Cluster::start(ClusterOptions { nodes, partitions: 64, ..ClusterOptions::default() }).await
 }
 
-/// Runs `work` while a client keeps reading these keys.
+/// Runs `work` while a client keeps reading these keys, once their rates are known.
 async fn while_reading(
     cluster: &Cluster,
     keys: &[String],
     work: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
+    let client = cluster.routing_client(Duration::from_secs(10)).await?;
+    let get = async |key: &String| client.get(key.as_bytes(), kvapi::GetOptions::default()).await;
     let read = async {
-        for key in keys.iter().cycle() {
-            cluster.client().get(key.as_bytes(), kvapi::GetOptions::default()).await?;
-            hold(Duration::from_millis(1)).await;
+        loop {
+            futures_util::future::try_join_all(keys.iter().cycle().take(36).map(&get)).await?;
+            hold(Duration::from_millis(30)).await;
         }
-        anyhow::bail!("there are no keys")
     };
+    let work = async {
+        eventually(cluster, "status", 0, "has been running for less than a minute").await?;
+        expect(cluster, "rebalance --by requests", 4, "less than a minute").await?;
+        expect(cluster, "rebalance --now --yes", 0, "only bytes count").await?;
+
+        hold(Duration::from_secs(55)).await;
+        work.await
+    };
+
     tokio::select! {
         result = work => result,
         result = read => result,
@@ -51,13 +61,13 @@ async fn bytes_are_evened_out_as_reviewed_and_later_plans_keep_the_gain() -> any
         &cluster,
         &[
             ("status", 0, "bytes 2.00 (n1)"),
-            ("check", 0, "WARN balance"),
+            // A few MiB do not matter.
+            ("check", 0, "PASS balance"),
             ("simulate change --rebalance --from-cluster", 0, "bytes 2.00 -> 1.0"),
             ("rebalance --by bytes --max-data 1KiB", 0, "nothing to do within 1"),
         ],
     )
     .await?;
-    ensure!(get_text(&cluster, "/ui/").await?.contains("kvctl rebalance"));
     ensure!(at_once(&cluster, ["rebalance --by bytes"; 2]).await? == [0, 4]);
     expect(&cluster, "plan show", 0, "bytes 2.00 -> 1.0").await?;
     let digest =
@@ -110,6 +120,9 @@ async fn busy_partitions_get_other_leaders_until_the_rollback() -> anyhow::Resul
             "requests 3.00 (n1) over one minute; `kvctl rebalance` would reach",
         )
         .await?;
+        expect(&cluster, "check", 0, "WARN balance").await?;
+        ensure!(get_text(&cluster, "/ui/").await?.contains("kvctl rebalance"));
+
         expect(&cluster, "rebalance --by requests --now --yes", 0, "0 replicas to move").await?;
         wait_balance(&cluster, "even requests", |it| {
             it.requests_max_over_mean.is_some_and(|it| it < 1.1)

@@ -9,10 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvcore::GroupId;
-use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, PlanProposal};
-use kvcore::decisions::eviction::{Eviction, EvictionTimers};
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection};
+use kvcore::decisions::eviction::{Attempt, Eviction, EvictionTimers};
 use kvcore::report::{Downtime, Reports};
-use migration::PlanKind;
 use placement::{Change, NodeId};
 
 use crate::core_handle::groups::GroupTable;
@@ -21,7 +20,7 @@ use crate::observability::journal::{Journal, Kind};
 use crate::router::Router;
 use crate::runtime::clock;
 use crate::status::advice::{IGNORE_DISK_SPACE, disk_space_advice};
-use crate::status::draft::{DraftRejection, prepare};
+use crate::status::draft::{DraftRejection, RepairRejection, prepare_repair};
 use crate::status::millis;
 use crate::status::node_report::Reporter;
 use crate::status::plans::{name_of, with_names};
@@ -53,7 +52,8 @@ struct EvictionFailure {
 impl Evictor {
     /// Checks for due evictions every second, until the node stops.
     pub async fn run(self) {
-        let (mut timers, mut failure) = (EvictionTimers::default(), None);
+        let mut timers = EvictionTimers::default();
+        let mut failure = None;
         let mut epoch = self.view.epoch();
         loop {
             clock::next_second().await;
@@ -62,20 +62,24 @@ impl Evictor {
                 // The reason and the advice applied to the previous ring.
                 failure = None;
             }
+
             let now = clock::now();
             timers.observe(&view.state, self.view.age().unwrap_or_default(), now);
             self.reporter.note_downtimes(self.downtimes(&view, &timers));
+
             let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
             if !group0.is_some_and(|group| group.is_leader) {
                 failure = None;
                 self.alarms.set_condition(AlarmCondition::Unrepaired, None);
                 continue;
             }
+
             if let Some(without) = timers.outdated_voters(&view.state, now) {
                 let command = ClusterCommand::ChooseGroup0 { without };
                 // A failure is retried a second later.
                 let _ = self.router.cluster(command, Instant::now() + RESPONSE_TIMEOUT).await;
             }
+
             failure = match timers.decide(&view.state, now) {
                 Eviction::None => None,
                 Eviction::RetryLater => failure,
@@ -84,15 +88,7 @@ impl Evictor {
                     reason: obstacle.to_string(),
                     shortages: Vec::new(),
                 }),
-                Eviction::Due(changes) => {
-                    let nodes: BTreeSet<NodeId> = changes.iter().filter_map(Change::lost).collect();
-                    let reports = self.reporter.all(&view, Instant::now() + RESPONSE_TIMEOUT).await;
-                    let shortages_of =
-                        |node: &NodeId| Shortage::of_replacing(&view, &reports, *node);
-                    let shortages: Vec<Shortage> = nodes.iter().flat_map(shortages_of).collect();
-                    let reason = self.evict(&view, changes, reports).await.err();
-                    reason.map(|reason| EvictionFailure { nodes, reason, shortages })
-                }
+                Eviction::Due(attempts) => self.try_in_order(&view, attempts).await,
             };
             self.update_alarm(&view, failure.as_ref());
         }
@@ -118,26 +114,53 @@ impl Evictor {
         .collect()
     }
 
+    /// Starts the first repair that the rules accept. Otherwise returns why the first attempt has failed.
+    async fn try_in_order(
+        &self,
+        view: &Arc<View>,
+        attempts: Vec<Attempt>,
+    ) -> Option<EvictionFailure> {
+        let reports = self.reporter.all(view, Instant::now() + RESPONSE_TIMEOUT).await;
+
+        let mut first_failure = None;
+        for attempt in attempts {
+            let nodes: BTreeSet<NodeId> =
+                attempt.changes().iter().filter_map(Change::lost).collect();
+            let Err(reason) = self.evict(view, attempt, reports.clone()).await else { return None };
+
+            let shortages = nodes
+                .iter()
+                .flat_map(|node| Shortage::of_replacing(view, &reports, *node))
+                .collect();
+            first_failure.get_or_insert(EvictionFailure { nodes, reason, shortages });
+        }
+        first_failure
+    }
+
     /// Applies a plan that rebuilds the dead nodes' replicas on other nodes.
     async fn evict(
         &self,
         view: &Arc<View>,
-        changes: Vec<Change>,
+        attempt: Attempt,
         reports: Reports,
     ) -> Result<(), String> {
         let computed = {
             let view = Arc::clone(view);
-            tokio::task::spawn_blocking(move || prepare(&view, &changes, reports)).await
+            tokio::task::spawn_blocking(move || {
+                prepare_repair(&view, &attempt, reports, clock::wall_ms())
+            })
+            .await
         };
-        let prepared =
+        let command =
             computed.map_err(|error| error.to_string())?.map_err(|rejection| match rejection {
                 // Automatic repair has no flag to override the rule.
-                DraftRejection::DiskSpace(shortage) => shortage.to_string(),
-                rejection => explain(view, rejection.rule(), rejection.to_string()),
+                RepairRejection::Draft(DraftRejection::DiskSpace(shortage)) => shortage.to_string(),
+                RepairRejection::Draft(rejection) => {
+                    explain(view, rejection.rule(), rejection.to_string())
+                }
+                RepairRejection::Blocked(obstacle) => obstacle.to_string(),
             })?;
-        let proposal = prepared.proposal(view.state.level, clock::wall_ms());
-        let proposal = PlanProposal { kind: PlanKind::Repair, ..proposal };
-        let command = ClusterCommand::Apply(Box::new(proposal));
+
         match self.router.cluster(command, Instant::now() + RESPONSE_TIMEOUT).await {
             Ok(ClusterOutcome::Rejected(ClusterRejection::Unprotected { rule, reason })) => {
                 Err(explain(view, &rule, reason))
@@ -192,6 +215,11 @@ impl Evictor {
             None if is_evicted => {
                 format!("Join a spare with `kvctl join {spare} --now`. {blocked}")
             }
+            // A replacement could not copy anything either.
+            None if view.ring.owners_per_partition() < 3 => format!("Restart {names}. {blocked}"),
+            None if nodes.len() > 1 && state.blocked_repair().is_some() => format!(
+                "Restart them, or evict them and add a spare: `kvctl join {spare} --now`. {blocked}"
+            ),
             None if nodes.len() > 1 => format!("Restart or replace them. {blocked}"),
             None => format!(
                 "Restart it, or replace it with a spare in the same zone: `kvctl replace {names} \

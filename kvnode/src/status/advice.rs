@@ -132,6 +132,15 @@ fn fix_slowness(timing: &TimingStatus) -> Option<String> {
     Some(format!("{}: fix that, or run `{}`", timing.slow.first()?, timing.recommended_command()?))
 }
 
+/// Says what a replacement does to the unpublished plan.
+fn cancellation(plan: &migration::Plan) -> String {
+    if plan.lost().next().is_some() {
+        format!(", which supersedes plan {} and evicts its dead nodes too", plan.id)
+    } else {
+        format!(", which cancels plan {} and stages its changes again", plan.id)
+    }
+}
+
 /// Advice for nodes that are down, unless they are being evicted. It has high priority because such
 /// nodes block other steps.
 fn restart(
@@ -157,9 +166,7 @@ fn restart(
         nodes.iter().filter(is_missing).partition(|node| has_successor(node));
     let clear = if view.state.draft.is_empty() { "" } else { "`kvctl plan clear` and " };
     let moving = view.state.plans.iter().find(|plan| plan.is_moving());
-    let cancels =
-        moving.map(|it| format!(", which cancels plan {} and stages its changes again", it.id));
-    let cancels = cancels.unwrap_or_default();
+    let cancels = moving.map(cancellation).unwrap_or_default();
     let replace = |name| format!("{clear}`kvctl replace {name} --now`{cancels}");
     // A replacement would cancel the drain and keep a node that the operator wants to remove.
     let is_draining =

@@ -3,15 +3,19 @@
 use std::sync::Arc;
 
 use kvcore::Level;
-use kvcore::cluster::PlanProposal;
-use kvcore::decisions::links;
+use kvcore::cluster::{ClusterCommand, PlanProposal};
+use kvcore::decisions::eviction::{Attempt, RepairObstacle, changes_of_draft};
+use kvcore::decisions::{links, targets};
 use kvcore::report::Reports;
-use placement::{BalanceBy, Change, Measurements, NodeId, PlanRejection, RingPlan, Weighting};
+use migration::PlanKind;
+use placement::{
+    BalanceBy, Change, Measurements, NodeId, PlanRejection, Restrictions, RingPlan, Weighting,
+};
 use thiserror::Error;
 
 use super::health_summary::is_displaced;
 use super::sizes::{Shortage, Sizes};
-use super::{balance, measurements};
+use super::{balance, measurements, sizes};
 use crate::view::View;
 
 /// The name of the rule that a plan must fit on the disks.
@@ -26,7 +30,7 @@ pub enum DiskRule {
     Ignore,
 }
 
-/// The measurements that a plan is computed from.
+/// The measurements and restrictions that a plan is computed from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Basis {
     /// Those from when a change was last staged, so that a review and its plan agree.
@@ -89,11 +93,30 @@ pub struct Prepared {
     pub reports: Reports,
     /// The measurements that the plan depends on, if it does.
     pub measurements: Option<Measurements>,
+    pub restrictions: Restrictions,
     /// Empty with [`Basis::Fresh`], since nobody reviews that plan.
     pub balance: balance::Review,
 }
 
 impl Prepared {
+    /// Returns the command that adds `changes` to the draft, and freezes the inputs of this plan.
+    #[must_use]
+    pub fn into_staging(self, level: Level, changes: Vec<Change>) -> ClusterCommand {
+        let Self { measurements, restrictions, .. } = self;
+        if level >= Level::RESTRICTED_PLANS {
+            return ClusterCommand::StageRestricted {
+                changes,
+                measurements,
+                restrictions: Box::new(restrictions),
+            };
+        }
+
+        match measurements {
+            Some(measurements) => ClusterCommand::StageMeasured { changes, measurements },
+            None => ClusterCommand::StageAll(changes),
+        }
+    }
+
     /// Returns the proposal that starts the plan.
     #[must_use]
     pub fn proposal(&self, level: Level, at_ms: u64) -> PlanProposal {
@@ -123,43 +146,90 @@ pub fn prepare_with(
     disk_rule: DiskRule,
     basis: Basis,
 ) -> Result<Prepared, DraftRejection> {
-    for node in draft.iter().filter_map(Change::lost) {
+    let changes = changes_of_draft(&view.state, draft, &reports);
+    prepare_changes(view, &changes, reports, disk_rule, basis)
+}
+
+/// Why an automatic repair has no plan.
+#[derive(Clone, Debug, Error)]
+pub enum RepairRejection {
+    #[error(transparent)]
+    Draft(#[from] DraftRejection),
+    #[error(transparent)]
+    Blocked(#[from] RepairObstacle),
+}
+
+/// Returns the command that starts an automatic repair. This is as slow as [`prepare`].
+pub fn prepare_repair(
+    view: &View,
+    attempt: &Attempt,
+    reports: Reports,
+    at_ms: u64,
+) -> Result<ClusterCommand, RepairRejection> {
+    let prepared =
+        prepare_changes(view, attempt.changes(), reports, DiskRule::Enforce, Basis::Fresh)?;
+    if let Attempt::Detour(_) = attempt {
+        targets::check_detour(&view.state, &prepared.plan, &prepared.restrictions)?;
+    }
+
+    let proposal = prepared.proposal(view.state.level, at_ms);
+    Ok(ClusterCommand::Apply(Box::new(PlanProposal { kind: PlanKind::Repair, ..proposal })))
+}
+
+fn prepare_changes(
+    view: &View,
+    changes: &[Change],
+    reports: Reports,
+    disk_rule: DiskRule,
+    basis: Basis,
+) -> Result<Prepared, DraftRejection> {
+    let state = &view.state;
+    for node in changes.iter().filter_map(Change::lost) {
         if let Some(witness) = links::witness(&reports, node) {
             return Err(DraftRejection::StillAlive { node, witness });
         }
     }
-    let rules = view.state.settings.rules();
-    let is_weighted = view.state.balanced_by_after(draft) != BalanceBy::COUNT;
+
+    let is_weighted = state.balanced_by_after(changes) != BalanceBy::COUNT;
     let weighting = match basis {
         _ if !is_weighted => Weighting {
             measurements: measurements::current(view, &reports),
             ..Weighting::default()
         },
-        Basis::Frozen => view.state.weighting.clone(),
-        Basis::Fresh => measurements::refreshed(view, &reports, draft),
+        Basis::Frozen => state.weighting.clone(),
+        Basis::Fresh => measurements::refreshed(view, &reports, changes),
     };
-    let plan = placement::plan_weighted(&view.state.ring, draft, &rules, &weighting)?;
-    let is_new = |node: NodeId| view.state.ring.topology().get(node).is_none();
+    let restrictions = match basis {
+        Basis::Frozen => state.restrictions.clone(),
+        Basis::Fresh => {
+            let disks = if disk_rule == DiskRule::Enforce { &reports } else { &Reports::new() };
+            targets::restrictions(state, disks, changes, sizes::measured(view, &reports))
+        }
+    };
+    let plan = placement::plan_restricted(
+        &state.ring,
+        changes,
+        &state.settings.rules(),
+        &weighting,
+        &restrictions,
+    )?;
+
+    let is_new = |node: NodeId| state.ring.topology().get(node).is_none();
     for node in plan.nodes.iter().map(|movement| movement.node) {
-        if is_new(node) && view.state.is_down(node) && is_displaced(&reports, node) {
+        if is_new(node) && state.is_down(node) && is_displaced(&reports, node) {
             return Err(DraftRejection::Displaced { node });
         }
     }
+
     let sizes = Sizes::new(view, &plan, &reports);
-    match (sizes.shortage, disk_rule) {
-        (Some(shortage), DiskRule::Enforce) => Err(DraftRejection::DiskSpace(shortage)),
-        (None, _) | (_, DiskRule::Ignore) => {
-            let measurements = is_weighted.then(|| weighting.measurements.clone());
-            Ok(Prepared {
-                balance: match basis {
-                    Basis::Frozen => balance::review(view, &reports, &plan, weighting),
-                    Basis::Fresh => balance::Review::default(),
-                },
-                plan,
-                sizes,
-                reports,
-                measurements,
-            })
-        }
+    if let Some(shortage) = sizes.shortage.filter(|_| disk_rule == DiskRule::Enforce) {
+        return Err(DraftRejection::DiskSpace(shortage));
     }
+
+    let measurements = is_weighted.then(|| weighting.measurements.clone());
+    let balance = match basis {
+        Basis::Frozen => balance::review(view, &reports, &plan, weighting),
+        Basis::Fresh => balance::Review::default(),
+    };
+    Ok(Prepared { plan, sizes, reports, measurements, restrictions, balance })
 }

@@ -14,7 +14,7 @@ use migration::{
     Gate, Move, MoveId, Obstacle, Phase, Plan, PlanId, PlanKind, Remedy, Signals, Stage, Step,
     transferred_bytes,
 };
-use placement::{Change, NodeId, PartitionId, Rebalance};
+use placement::{Change, NodeId, NodeName, PartitionId, Rebalance};
 
 use super::preconditions::{
     can_cancel, can_remove, can_replace, can_roll_back, can_undo_join, must_join_again,
@@ -30,8 +30,7 @@ const CAUSE_PARTITIONS_MAX: usize = 8;
 /// share a name, a suffix tells them apart.
 pub fn name_of(view: &View, node: NodeId) -> String {
     let state = &view.state;
-    let left = || state.departed.get(&node).map(|departure| &departure.name);
-    let Some(name) = view.name_of(node).or_else(left) else { return node.to_string() };
+    let Some(name) = plain_name(view, node) else { return node.to_string() };
     let holder = state.node_named(name).map(|record| record.registration.id);
     if state.predecessor(node).is_some() {
         format!("{name} (new)")
@@ -40,6 +39,10 @@ pub fn name_of(view: &View, node: NodeId) -> String {
     } else {
         name.to_string()
     }
+}
+
+fn plain_name(view: &View, node: NodeId) -> Option<&NodeName> {
+    view.name_of(node).or_else(|| Some(&view.state.departed.get(&node)?.name))
 }
 
 /// Formats the voters of group 0, in parentheses.
@@ -71,6 +74,12 @@ pub fn change(view: &View, change: &Change) -> String {
         Change::Drain(node) => format!("drain {}", name_of(view, *node)),
         Change::Remove(node) if is_pending_eviction => {
             format!("remove the evicted {}", name_of(view, *node))
+        }
+        Change::ReplaceLost { old, new }
+            if plain_name(view, *old).is_some_and(|name| *name != new.name) =>
+        {
+            let state = if is_pending_eviction { "evicted" } else { "dead" };
+            format!("replace the {state} {} with {}", name_of(view, *old), new.name)
         }
         Change::ReplaceLost { old: _, new } if is_pending_eviction => {
             format!("replace the evicted {0} with the new {0}", new.name)
@@ -199,6 +208,11 @@ pub fn grace_ends_at(view: &View, plan: &Plan) -> Option<u64> {
     let is_kept = (plan.has_old_replicas() || plan.policy.is_some())
         && !plan.is_grace_over(grace_ms, clock::wall_ms());
     is_kept.then(|| at_ms.saturating_add(grace_ms))
+}
+
+/// Returns the plan that `end-grace` refers to by default. A later repair has no grace period.
+pub fn last_in_grace(view: &View) -> Option<&Plan> {
+    view.state.plans.iter().rfind(|plan| grace_ends_at(view, plan).is_some())
 }
 
 /// The plan that the status reports on. A plan that is in progress comes before a newer one that
@@ -441,7 +455,7 @@ pub fn why_move(view: &View, plan: &Plan, mv: &Move) -> migration::Explanation {
     let is_possible = |way| match way {
         Remedy::Cancel => can_cancel(plan),
         Remedy::Rollback => can_roll_back(view, plan),
-        Remedy::Remove(node) => can_remove(view, node),
+        Remedy::Remove(node) => can_remove(view, node) && !view.state.maintenance.contains(&node),
     };
     let rate = view.state.settings.transfer_rate(&plan.changes);
     // A move is recorded as blocked only after it has started.

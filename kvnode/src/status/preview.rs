@@ -6,7 +6,7 @@ use kvcore::cluster;
 use kvcore::decisions::survey::Tolerance;
 use migration::PlanId;
 use placement::{
-    Balance, Change, NodeId, NodeMovement, PlanWarning, Ring, RingPlan, check_protection,
+    Balance, Change, Hindrance, NodeId, NodeMovement, PlanWarning, Ring, RingPlan, check_protection,
 };
 
 use super::draft::{DISK_SPACE, Draft, Prepared};
@@ -15,7 +15,7 @@ use super::plans::{change, name_of, with_names};
 use super::preconditions::can_roll_back;
 use super::risks::Risks;
 use super::sizes::{NodeSizes, Sizes};
-use super::words::sorted;
+use super::words::{all_of, count, sorted};
 use crate::runtime::clock;
 use crate::view::View;
 
@@ -40,6 +40,7 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
     let mut nodes: Vec<NodeChange> =
         plan.nodes.iter().map(|node| node_change(view, sizes, node)).collect();
     nodes.sort_by(|left, right| (&left.zone, &left.node).cmp(&(&right.zone, &right.node)));
+
     let warning =
         |it: &PlanWarning| Remark { code: it.code().to_owned(), detail: with_names(it, view) };
     let new_zones = super::zones::created_by(view, plan)
@@ -51,6 +52,9 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
     });
     let skew =
         prepared.balance.warning.clone().map(|detail| Remark { code: "skew".to_owned(), detail });
+    let voters =
+        cluster::voter_count(plan.target.nodes().len(), view.state.settings.group0_voters());
+
     PlanPreview {
         base_epoch: plan.base_epoch,
         digest: plan.digest.to_string(),
@@ -63,11 +67,14 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
         seconds_at_throttle: durations.map(|it| it.expected_ms.div_ceil(1000)),
         nodes,
         before: achieved(&plan.balance_before, &risks.outlook.before),
-        after: achieved(&plan.balance_after, &risks.outlook.after),
+        after: achieved_after(plan, &risks),
         warnings: new_zones
             .chain(plan.warnings.iter().map(warning))
             .chain(shortage)
-            .chain(few_voters(view, &plan.target))
+            .chain(unknown_sizes(sizes))
+            .chain(supersedes_repair(view, plan))
+            .chain(bypassed_nodes(view, prepared))
+            .chain(few_voters(view, voters, &plan.target))
             .chain(no_rollback(view, plan))
             .chain(skew)
             .collect(),
@@ -91,15 +98,60 @@ fn no_rollback(view: &View, plan: &RingPlan) -> Option<Remark> {
     Some(Remark { code: "no-rollback".to_owned(), detail })
 }
 
-pub(super) fn few_voters(view: &View, ring: &Ring) -> Option<Remark> {
-    let (voters, replicas) =
-        (view.state.settings.group0_voters() as usize, ring.owners_per_partition());
-    let advice = if voters < 5 {
+fn unknown_sizes(sizes: &Sizes) -> Option<Remark> {
+    (sizes.unmeasured > 0).then(|| Remark {
+        code: "unknown-sizes".to_owned(),
+        detail: format!(
+            "no size has been measured yet for {}, so the data to move is a guess, and may not fit",
+            count(sizes.unmeasured as u64, "partition")
+        ),
+    })
+}
+
+/// Names the nodes that get less than their share, and says how the balance returns.
+fn bypassed_nodes(view: &View, prepared: &Prepared) -> Option<Remark> {
+    let describe = |node: &NodeId| {
+        let hindrance = prepared.restrictions.avoided.get(node).unwrap_or(&Hindrance::NoSpace);
+        format!("{} ({hindrance})", name_of(view, *node))
+    };
+    let nodes = sorted(prepared.plan.bypassed.iter().map(describe));
+
+    (!nodes.is_empty()).then(|| Remark {
+        code: "bypassed-nodes".to_owned(),
+        detail: format!(
+            "other nodes take replicas in place of {}; when that is resolved, `kvctl rebalance` evens out any skew that matters",
+            all_of(nodes)
+        ),
+    })
+}
+
+/// Names the changes that a plan inherits from the blocked repair.
+fn supersedes_repair(view: &View, plan: &RingPlan) -> Option<Remark> {
+    let repair = view.state.blocked_repair()?.id;
+    let inherited = plan.changes.iter().filter(|planned| !view.state.draft.contains(planned));
+    let inherited = sorted(inherited.map(|inherited| change(view, inherited)));
+
+    (!inherited.is_empty()).then(|| Remark {
+        code: "supersedes-repair".to_owned(),
+        detail: format!(
+            "this plan supersedes the blocked repair (plan {repair}), so it will {}. It evicts dead nodes for good, and cannot be rolled back",
+            all_of(inherited)
+        ),
+    })
+}
+
+/// Warns if the membership service, with this many voters, tolerates fewer failures than the data.
+pub(super) fn few_voters(view: &View, voters: usize, ring: &Ring) -> Option<Remark> {
+    let replicas = ring.owners_per_partition();
+    let advice = if voters >= 5 {
+        "; five voters are the maximum"
+    } else if view.state.settings.group0_voters() < 5 {
         ": run `kvctl settings --membership-voters 5`"
     } else {
-        "; five voters are the maximum"
+        "; it gets five voters once five nodes are up"
     };
-    (voters < replicas).then(|| Remark {
+
+    (voters.max(3) < replicas).then(|| Remark {
         code: "few-membership-voters".to_owned(),
         detail: format!(
             "the membership service has {voters} voters for data with {replicas} replicas, so failures that \
@@ -118,8 +170,9 @@ fn rollback_candidate(view: &View) -> Option<PlanId> {
 
 /// Returns the unpublished plan that `plan` would cancel. Repairs take priority over other plans.
 fn cancelled_by(view: &View, plan: &RingPlan) -> Option<PlanId> {
-    let moving = view.state.plans.iter().find(|plan| plan.is_moving())?;
-    cluster::is_repair(&plan.changes).then_some(moving.id)
+    let moving = view.state.moving_plan()?;
+    (cluster::is_repair(&plan.changes) || view.state.blocked_repair().is_some())
+        .then_some(moving.id)
 }
 
 /// Returns the transfers by source and target.
@@ -157,6 +210,23 @@ fn node_change(view: &View, sizes: &Sizes, node: &NodeMovement) -> NodeChange {
         bytes_after: before.saturating_add(gained).saturating_sub(lost),
         bytes_gained: gained,
         disk,
+    }
+}
+
+/// A lowering waits for the nodes that are down, so their replicas count afterwards.
+fn achieved_after(plan: &RingPlan, risks: &Risks<'_>) -> Achieved {
+    let live = achieved(&plan.balance_after, &risks.outlook.after);
+    if !risks.is_lowered() {
+        return live;
+    }
+
+    let redundancy = &plan.redundancy_after;
+    Achieved {
+        copies: redundancy.owners_per_partition.into(),
+        zones_covered_min: redundancy.zones_covered_min.into(),
+        survives_node_loss: redundancy.survives_node_loss,
+        survives_zone_loss: redundancy.survives_zone_loss,
+        ..live
     }
 }
 

@@ -1,12 +1,12 @@
 //! Describes the effect of failures during a plan. Every sentence is computed from the replicas
 //! that respond, and the simulator injects the failures that the sentences call harmless.
 
-use kvcore::cluster;
 use kvcore::decisions::survey::{PlanImpact, Survey};
 use kvcore::report::Reports;
 use placement::{Availability, NodeId, RingPlan};
 
 use super::draft::Prepared;
+use super::health_summary::is_displaced;
 use super::plans::name_of;
 use super::words::{all_of, any_of, count, sorted};
 use crate::view::View;
@@ -36,6 +36,7 @@ impl<'a> Risks<'a> {
     pub fn sentences(&self) -> Vec<String> {
         [
             self.failures(),
+            Vec::from_iter(self.lost_disks()),
             self.missing_nodes(),
             self.sick_nodes(),
             self.targets(),
@@ -56,6 +57,52 @@ impl<'a> Risks<'a> {
         }))
     }
 
+    pub fn is_lowered(&self) -> bool {
+        self.plan.redundancy_after.replication_factor
+            < self.plan.redundancy_before.replication_factor
+    }
+
+    /// Below three replicas, a node that is lost costs much more than a node that is down.
+    fn lost_disks(&self) -> Option<String> {
+        let if_lost = match self.plan.target.owners_per_partition() {
+            1 => "their data is lost too, and only a backup restores it",
+            2 => "they stay unavailable until you run `kvctl recover`",
+            _ => return None,
+        };
+
+        self.is_lowered().then(|| format!(
+            "afterwards, a node's partitions are unavailable while it is down; if its disk is lost, {if_lost}"
+        ))
+    }
+
+    /// Describes the nodes that the plan waits for, and what to do about those that cannot return.
+    fn awaited(&self, nodes: Vec<NodeId>) -> Vec<String> {
+        let is_lost = |node: &NodeId| {
+            self.view.state.successor(*node).is_some() || is_displaced(self.reports, *node)
+        };
+        let (lost, down): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(is_lost);
+
+        let mut risks = Vec::new();
+        if !down.is_empty() {
+            let advice = if self.is_lowered() {
+                "; if a node is lost, run `kvctl plan clear`, and remove or replace it first"
+            } else {
+                ""
+            };
+            risks.push(format!(
+                "the plan has to wait for {} (currently down){advice}",
+                all_of(self.names(down))
+            ));
+        }
+        if !lost.is_empty() {
+            risks.push(format!(
+                "the plan has to wait for {} (lost), so remove or replace that first",
+                all_of(self.names(lost))
+            ));
+        }
+        risks
+    }
+
     fn sick_nodes(&self) -> Vec<String> {
         let sentence = |node: NodeId| {
             let sickness = self.reports.get(&node)?.sickness?;
@@ -69,7 +116,10 @@ impl<'a> Risks<'a> {
         let unavailable = before.availability.without_leader;
         let mut risks = Vec::new();
         if unavailable > 0 {
-            risks.push(format!("already unavailable: {}", count(unavailable, "partition")));
+            risks.push(format!(
+                "already unavailable: {}; no plan can copy a partition until its majority is back",
+                count(unavailable, "partition")
+            ));
         }
         match during.stopped_by_node.values().max() {
             Some(most) => risks.push(format!(
@@ -100,10 +150,11 @@ impl<'a> Risks<'a> {
             risks.push(format!(
                 "replicas that move from {names} (down) are copied from other nodes"
             ));
-            if !cluster::is_repair(&self.plan.changes) {
+            if self.plan.changes.iter().all(|change| change.lost().is_none()) {
                 risks.push(format!("a rollback is possible only if {names} can be restarted"));
             }
         }
+
         // The new ring is published only when every owner of each moved partition is up and
         // current.
         let (mut down, mut set_aside) = (Vec::new(), Vec::new());
@@ -114,10 +165,8 @@ impl<'a> Risks<'a> {
             .iter()
             .filter(|it| !it.gained.is_empty() || !it.lost.is_empty())
         {
-            let is_lowered = self.plan.redundancy_after.replication_factor
-                < self.plan.redundancy_before.replication_factor;
             let is_compared = |node: &NodeId| {
-                is_lowered && self.plan.changes.iter().all(|it| it.lost() != Some(*node))
+                self.is_lowered() && self.plan.changes.iter().all(|it| it.lost() != Some(*node))
             };
             for node in self
                 .plan
@@ -134,12 +183,8 @@ impl<'a> Risks<'a> {
                 }
             }
         }
-        if !down.is_empty() {
-            risks.push(format!(
-                "the plan has to wait for {} (currently down)",
-                all_of(self.names(down))
-            ));
-        }
+
+        risks.extend(self.awaited(down));
         if !set_aside.is_empty() {
             risks.push(format!(
                 "the plan has to wait until the replicas that are set aside on {} are repaired: see `kvctl status`",

@@ -26,9 +26,10 @@ const LISTED_MAX: usize = 5;
 
 #[must_use]
 pub fn find(view: &View, reports: &Reports, now_ms: u64) -> Vec<Warning> {
-    let voters = super::preview::few_voters(view, &view.ring).filter(|_| {
-        view.ring.owners_per_partition() >= 5 && view.state.settings.group0_voters() < 5
-    });
+    let voters = membership_voters(view, reports);
+    let is_short = view.ring.owners_per_partition() >= 5 && voters < 5;
+    let voters = super::preview::few_voters(view, voters, &view.ring).filter(|_| is_short);
+
     let by_check = [
         ("nodes", nodes(view, reports, now_ms)),
         ("zones", zones::suspicious(view)),
@@ -41,6 +42,13 @@ pub fn find(view: &View, reports: &Reports, now_ms: u64) -> Vec<Warning> {
         shortened(details, "more like these").into_iter().map(|it| Warning::new(check, it))
     });
     warnings.into_iter().flatten().collect()
+}
+
+/// Returns the number of voters that group 0 has now. Chosen voters count once they have joined.
+fn membership_voters(view: &View, reports: &Reports) -> usize {
+    let replicas = reports.values().filter_map(|report| report.cluster_group.as_ref());
+    let newest = replicas.max_by_key(|replica| replica.applied);
+    newest.map_or(view.state.group0.len(), |replica| replica.voters.len())
 }
 
 /// Returns the tokens that will expire or have just expired, with their expiry times.

@@ -132,6 +132,7 @@ impl Harness {
         let staying = self.staying();
         let grace_over = self.plan.is_grace_over(u64::MAX, self.now_ms);
         let context = AdvanceContext {
+            full: &[].into(),
             owners: &self.owners,
             staying: &staying,
             down: &self.down,

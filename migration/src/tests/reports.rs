@@ -30,7 +30,14 @@ fn a_comparison_verifies_a_move_only_if_it_is_recent_and_covers_all_required_rep
     let mut observed = Harness::new(&[1, 2, 3, 4], &[]).observed;
     let owners = [1, 2, 3].map(member);
     let (staying, down) = (&owners[..2], &BTreeSet::new());
-    let context = AdvanceContext { owners: &owners, staying, down, grace_over: false, now_ms: 0 };
+    let context = AdvanceContext {
+        owners: &owners,
+        staying,
+        down,
+        full: &[].into(),
+        grace_over: false,
+        now_ms: 0,
+    };
     let mut mv = Move::new(PartitionId::new(0), Some(member(4)), Some(member(3)), 0);
     mv.stage = Stage::Running(Step::CatchingUp);
     for (watermark, changed_at, compared, verifies) in [
@@ -60,8 +67,14 @@ fn progress_resets_when_a_transfer_restarts_but_not_under_a_new_leader() {
     observed.voters.retain(|it| *it != member(4).replica);
     let owners = [1, 2, 3].map(member);
     let (staying, down) = (&owners[..2], &BTreeSet::new());
-    let context =
-        AdvanceContext { owners: &owners, staying, down, grace_over: false, now_ms: 5000 };
+    let context = AdvanceContext {
+        owners: &owners,
+        staying,
+        down,
+        full: &[].into(),
+        grace_over: false,
+        now_ms: 5000,
+    };
     let mut mv = Move::new(PartitionId::new(0), Some(member(4)), Some(member(3)), 0);
     mv.stage = Stage::Running(Step::Copying);
     (mv.progress.bytes_done, mv.progress.bytes_total) = (500, 700);

@@ -25,7 +25,14 @@ fn catching_up(earlier_gate: Option<EarlierGate>) -> (Move, Observed) {
 fn decide(mv: &Move, observed: &Observed) -> (Advance, bool) {
     let owners = [1, 2, 3].map(member);
     let (staying, down) = (&owners[..2], &BTreeSet::new());
-    let context = AdvanceContext { owners: &owners, staying, down, grace_over: false, now_ms: 0 };
+    let context = AdvanceContext {
+        owners: &owners,
+        staying,
+        down,
+        full: &[].into(),
+        grace_over: false,
+        now_ms: 0,
+    };
     (next_advance(mv, observed, &context), verification_wanted(mv, observed, &owners, staying))
 }
 

@@ -19,6 +19,15 @@ use crate::level::Level;
 /// A move, the step that it is expected to be in, and the update to log.
 pub type NextAdvance = (MoveId, Option<Step>, Advance);
 
+/// The nodes that block moves.
+#[derive(Clone, Debug, Default)]
+pub struct Unavailable {
+    /// Down or evicted.
+    pub down: BTreeSet<NodeId>,
+    /// Too full to accept entries.
+    pub full: BTreeSet<NodeId>,
+}
+
 impl ClusterState {
     /// Returns the nodes that are down or evicted.
     #[must_use]
@@ -34,7 +43,7 @@ impl ClusterState {
 pub fn advances<'a>(
     state: &'a ClusterState,
     plan: &'a Plan,
-    down: &'a BTreeSet<NodeId>,
+    Unavailable { down, full }: &'a Unavailable,
     now_ms: u64,
     reports: impl Fn(PartitionId) -> Option<&'a Observed>,
 ) -> impl Iterator<Item = (MoveId, &'a Move, Advance)> {
@@ -49,7 +58,7 @@ pub fn advances<'a>(
         let staying = leaving.staying(owners);
         let is_reused = mv.lose.is_some_and(|lose| targets.contains(&lose.replica));
         let grace_over = grace_over && !is_reused;
-        let context = AdvanceContext { owners, staying: &staying, down, grace_over, now_ms };
+        let context = AdvanceContext { owners, staying: &staying, down, full, grace_over, now_ms };
         Some((id, mv, next_advance(mv, observed, &context)))
     })
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use placement::NodeId;
+use placement::{NodeId, Restrictions};
 
 use super::command::{ClusterCommand, ClusterOutcome, ClusterRejection};
 use super::idempotent::IdempotentCommand;
@@ -93,8 +93,17 @@ fn change_plans(
             plans::stage_changes(state, changes)
                 .inspect(|_| state.weighting.measurements = measurements)
         }
+        ClusterCommand::StageRestricted { changes, measurements, restrictions } => {
+            plans::stage_changes(state, changes)?;
+            state.restrictions = *restrictions;
+            if let Some(measurements) = measurements {
+                state.weighting.measurements = measurements;
+            }
+            Ok(ClusterOutcome::Done)
+        }
         ClusterCommand::ClearDraft => {
             state.draft.clear();
+            state.restrictions = Restrictions::default();
             Ok(ClusterOutcome::Done)
         }
         ClusterCommand::Apply(proposal) => plans::apply_proposal(state, *proposal),

@@ -144,6 +144,7 @@ pub fn bootstrap_state(bootstrap: &BootstrapSpec) -> Result<ClusterState, Bootst
         recent_outcomes: RecentOutcomes::default(),
         last_backup_ms: None,
         last_point_ms: None,
+        restrictions: placement::Restrictions::default(),
         weighting: placement::Weighting::default(),
     })
 }

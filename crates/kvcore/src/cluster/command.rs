@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use migration::{Advance, MoveId, PlanId, PlanKind, ReplicaId, Signals, Step};
 use placement::{
-    Change, Checksum, Epoch, Measurements, NodeId, PartitionId, RingPlan, Subject, Token, Topology,
+    Change, Checksum, Epoch, Measurements, NodeId, PartitionId, Restrictions, RingPlan, Subject,
+    Token, Topology,
 };
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -155,6 +156,12 @@ pub enum ClusterCommand {
         changes: Vec<Change>,
         measurements: Measurements,
     },
+    /// Like [`ClusterCommand::StageMeasured`], and also freezes the restrictions.
+    StageRestricted {
+        changes: Vec<Change>,
+        measurements: Option<Measurements>,
+        restrictions: Box<Restrictions>,
+    },
 }
 
 impl ClusterCommand {
@@ -187,6 +194,7 @@ impl ClusterCommand {
             | Self::SetMaintenance { .. }
             | Self::BeginMaintenance { .. }
             | Self::StageMeasured { .. }
+            | Self::StageRestricted { .. }
             | Self::ChooseGroup0 { .. }
             | Self::SetRateLimit { .. }
             | Self::SetUpAccess { .. }
@@ -215,6 +223,7 @@ impl ClusterCommand {
             Self::Stage(change) => level_of(std::slice::from_ref(change)),
             Self::StageAll(changes) => level_of(changes),
             Self::StageMeasured { .. } => Level::POLICY_PLANS,
+            Self::StageRestricted { .. } => Level::RESTRICTED_PLANS,
             Self::Apply(proposal) if proposal.may_lower_factor => Level::POLICY_PLANS,
             Self::Apply(proposal) if proposal.kind == PlanKind::Repair => {
                 level_of(&proposal.changes).max(Level::REPAIRS)

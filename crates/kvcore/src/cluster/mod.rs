@@ -21,6 +21,7 @@ mod node_state;
 mod plans;
 mod rate_limits;
 mod recovery;
+mod repairs;
 mod rules;
 mod settings;
 mod state;
@@ -29,8 +30,8 @@ mod voters;
 
 pub use access_tokens::{AccessToken, AccessTokenId, AccessTokens, Scopes};
 pub use advances::{
-    NextAdvance, abort_obsolete_repair, advances, are_replicas_caught_up, is_comparison_wanted,
-    stuck_moves,
+    NextAdvance, Unavailable, abort_obsolete_repair, advances, are_replicas_caught_up,
+    is_comparison_wanted, stuck_moves,
 };
 pub use apply::apply;
 pub use bootstrap::{
@@ -47,6 +48,7 @@ pub use rate_limits::{RateLimit, RateLimits};
 pub use recovery::{
     Continuation, Recovery, RecoveryOrigin, RecoveryProposal, Survivor, recover_cluster_state,
 };
+pub(crate) use repairs::replacement_in;
 pub use rules::{is_repair, returned_node};
 pub use settings::{ClusterSettings, SettingsChange, TransferLimits};
 pub use state::{
@@ -55,6 +57,7 @@ pub use state::{
 };
 pub use survivors::{SurvivingReplica, history_of, is_part_of, newest_state};
 pub(crate) use voters::group0_without;
+pub use voters::voter_count;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -77,7 +77,7 @@ pub(super) fn unprotected(rejection: &PlanRejection) -> ClusterRejection {
 }
 
 /// Checks that an automatic repair evicts at most one more node, and does not start during another
-/// repair unless that repair is stalled. A repair of nodes that a recovery already evicted is
+/// repair unless that repair is stalled or blocked. A repair of nodes that a recovery already evicted is
 /// exempt.
 pub(super) fn check_single_eviction(
     state: &ClusterState,
@@ -86,15 +86,24 @@ pub(super) fn check_single_eviction(
     if changes.iter().all(|change| change.lost().is_some_and(|node| state.is_evicted(node))) {
         return Ok(());
     }
+
     let mut earlier = BTreeSet::new();
     if let Some(plan) = state.repair_in_progress() {
-        if state.stalling_nodes(plan).next().is_none() {
+        if state.stalling_nodes(plan).next().is_none() && state.blocked_repair().is_none() {
             return Err(ClusterRejection::PlanInProgress { plan: plan.id });
         }
         earlier.extend(plan.lost());
     }
+    earlier.extend(state.blocked_repair().into_iter().flat_map(Plan::lost));
+
+    // The repair may need the nodes that an operator is adding.
+    let mut evictions = changes.to_vec();
+    if let Some(plan) = state.moving_plan().filter(|_| state.level >= Level::RESTRICTED_PLANS) {
+        evictions.retain(|change| state.live_joins(plan).all(|join| join != *change));
+    }
+
     let further = changes.iter().filter_map(Change::lost).filter(|node| !earlier.contains(node));
-    if is_repair(changes) && further.count() <= 1 {
+    if is_repair(&evictions) && further.count() <= 1 {
         return Ok(());
     }
     Err(ClusterRejection::IllegalRing { reason: "a repair must evict exactly one node".to_owned() })

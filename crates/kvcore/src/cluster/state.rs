@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use migration::{Desired, Member, Move, Phase, Plan, PlanId, ReplicaId, Step};
 use placement::{
-    Change, Checksum, Epoch, NodeId, NodeName, PartitionId, ReplicationFactor, RingSnapshot,
-    SnapshotError, Weight, Weighting, Zone,
+    Change, Checksum, Epoch, NodeId, NodeName, PartitionId, ReplicationFactor, Restrictions,
+    RingSnapshot, SnapshotError, Weight, Weighting, Zone,
 };
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -136,6 +136,9 @@ pub struct ClusterState {
     /// Like `last_backup_ms`, for the recovery points of continuous backups.
     #[serde(with = "Since::<16>")]
     pub last_point_ms: Option<u64>,
+    /// The nodes that could not receive replicas when a change was last staged.
+    #[serde(with = "Since::<17>")]
+    pub restrictions: Restrictions,
 }
 
 /// The record of a node that left the cluster.

@@ -14,7 +14,8 @@ use crate::level::Level;
 
 /// Returns the number of voters for a cluster of this size. The number is odd, and is 1 for fewer
 /// than three nodes.
-fn voter_count(nodes: usize, voters: u32) -> usize {
+#[must_use]
+pub fn voter_count(nodes: usize, voters: u32) -> usize {
     match nodes {
         0 => 0,
         1 | 2 => 1,

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use migration::Plan;
-use placement::{Change, NodeId, Zone};
+use migration::{AbortReason, Member, Phase, Plan, PlanKind};
+use placement::{Change, Hindrance, NodeId, PartitionId, Zone};
 use thiserror::Error;
 
-use crate::cluster::{ClusterState, group0_without};
+use crate::cluster::{ClusterState, group0_without, replacement_in};
 use crate::level::Level;
+use crate::report::{NodeReport, Reports};
 use crate::time::Time;
 
 /// A view of this age resets the timers, because nodes may have come back unnoticed. No election of
@@ -26,6 +27,8 @@ pub struct EvictionTimers {
     unplanned_since: BTreeMap<NodeId, Time>,
     /// The nodes whose whole zone was down at the last observation.
     in_zone_outage: BTreeSet<NodeId>,
+    /// Since when each node's full disk has been blocking a repair.
+    full_since: BTreeMap<NodeId, Time>,
     not_before: Time,
 }
 
@@ -38,8 +41,26 @@ pub enum Eviction {
     RetryLater,
     /// These nodes are overdue, but cannot be evicted.
     Blocked(BTreeSet<NodeId>, RepairObstacle),
-    /// A repair plan with these changes should be applied.
-    Due(Vec<Change>),
+    /// The first of these plans that the rules accept should be applied.
+    Due(Vec<Attempt>),
+}
+
+/// A repair plan to try.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Attempt {
+    /// Evicts one more node.
+    Evict(Vec<Change>),
+    /// Starts the blocked repair again with other targets. Check the plan with
+    /// [`check_detour`](super::targets::check_detour).
+    Detour(Vec<Change>),
+}
+
+impl Attempt {
+    #[must_use]
+    pub fn changes(&self) -> &[Change] {
+        let (Self::Evict(changes) | Self::Detour(changes)) = self;
+        changes
+    }
 }
 
 impl EvictionTimers {
@@ -57,6 +78,10 @@ impl EvictionTimers {
         }
         track(&mut self.down_since, state, now, is_down);
         track(&mut self.unplanned_since, state, now, is_unplanned);
+
+        let blockers = state.blocked_repair().map(|plan| state.blockers(plan)).unwrap_or_default();
+        let is_full = |node: &NodeId| blockers.get(node).is_some_and(|why| *why != Hindrance::Down);
+        track(&mut self.full_since, state, now, is_full);
     }
 
     /// Returns when the repair delay of a node began, if it is running.
@@ -68,20 +93,47 @@ impl EvictionTimers {
     /// Decides which nodes to evict. If a live node has registered under an evicted node's name, it
     /// replaces that node. Otherwise the replicas are spread over the remaining nodes.
     pub fn decide(&mut self, state: &ClusterState, now: Time) -> Eviction {
-        let successor = |old| state.successor(old).filter(|new| !state.is_down(*new));
-        let change = |old| match successor(old).and_then(|new| state.spec(new)) {
-            Some(new) => Change::ReplaceLost { old, new },
-            None => Change::Remove(old),
-        };
+        let mut attempts = Vec::new();
+        let mut otherwise = Eviction::None;
         match overdue(state, &durations(&self.unplanned_since, now)) {
-            None => Eviction::None,
-            Some((nodes, Err(obstacle))) => Eviction::Blocked(nodes, obstacle),
-            Some((_, Ok(()))) if now < self.not_before => Eviction::RetryLater,
-            Some((nodes, Ok(()))) => {
-                self.not_before = now + RETRY_PAUSE;
-                Eviction::Due(nodes.into_iter().map(change).collect())
-            }
+            None => {}
+            Some((nodes, Err(obstacle))) => otherwise = Eviction::Blocked(nodes, obstacle),
+            Some((nodes, Ok(()))) => attempts.push(Attempt::Evict(repair_changes(state, &nodes))),
         }
+
+        if let Some(repair) =
+            state.blocked_repair().filter(|plan| self.has_waited_enough(state, plan, now))
+        {
+            attempts.push(Attempt::Detour(repair_changes(state, &repair.lost().collect())));
+        }
+
+        if attempts.is_empty() {
+            return otherwise;
+        }
+        if now < self.not_before {
+            return Eviction::RetryLater;
+        }
+
+        self.not_before = now + RETRY_PAUSE;
+        Eviction::Due(attempts)
+    }
+
+    /// Returns whether a node has blocked a repair for the repair delay. The delay doubles with each
+    /// restart, so that flapping nodes cannot keep the repair from finishing.
+    fn has_waited_enough(&self, state: &ClusterState, repair: &Plan, now: Time) -> bool {
+        let Some(delay) = state.settings.repair_after().filter(|_| !repair.paused) else {
+            return false;
+        };
+
+        let is_earlier_attempt = |plan: &&Plan| {
+            matches!(plan.phase, Phase::Aborted { reason: AbortReason::Superseded(_), .. })
+                && plan.lost().eq(repair.lost())
+        };
+        let earlier = state.plans.iter().rev().skip(1).take_while(is_earlier_attempt);
+        let delay = earlier.fold(delay, |delay, _| delay.saturating_mul(2));
+
+        let since = |node| self.down_since.get(&node).or(self.full_since.get(&node));
+        state.blockers(repair).into_keys().filter_map(since).any(|since| now.since(*since) >= delay)
     }
 
     /// Returns the nodes to exclude if group 0's voters should be chosen again, or `None` if no
@@ -89,6 +141,54 @@ impl EvictionTimers {
     #[must_use]
     pub fn outdated_voters(&self, state: &ClusterState, now: Time) -> Option<BTreeSet<NodeId>> {
         outdated_group0(state, &durations(&self.down_since, now))
+    }
+}
+
+/// Returns the changes of a repair that evicts these nodes. It keeps the joins of the plan that it
+/// supersedes if they are part of a repair, or if it would otherwise have too few nodes.
+fn repair_changes(state: &ClusterState, lost: &BTreeSet<NodeId>) -> Vec<Change> {
+    let mut changes: Vec<Change> = lost.iter().map(|node| state.eviction_of(*node)).collect();
+
+    if let Some(plan) = state.moving_plan().filter(|_| state.level >= Level::RESTRICTED_PLANS) {
+        let is_needed = !leaves_enough_nodes(state, &changes) && state.is_blocked(plan);
+        if is_needed || plan.lost().next().is_some() {
+            changes.extend(state.live_joins(plan));
+        }
+    }
+    changes
+}
+
+fn leaves_enough_nodes(state: &ClusterState, changes: &[Change]) -> bool {
+    let joining = changes.iter().filter(|change| matches!(change, Change::Join(_))).count();
+    let leaving = changes
+        .iter()
+        .filter(|change| matches!(change, Change::Remove(_) | Change::Drain(_)))
+        .count();
+
+    state.ring.nodes().len() + joining >= state.ring.replication_factor().as_usize() + leaving
+}
+
+/// Returns the changes of an operator's plan. If it supersedes a blocked repair, it also evicts the overdue
+/// nodes that block the repair, provided that enough nodes remain.
+#[must_use]
+pub fn changes_of_draft(state: &ClusterState, draft: &[Change], reports: &Reports) -> Vec<Change> {
+    let Some(repair) = state.blocked_repair() else { return draft.to_vec() };
+
+    let is_overdue = |node: &NodeId| {
+        let downtime = |report: &NodeReport| {
+            let since_ms = report.downtimes.get(node)?.unplanned_since_ms?;
+            Some(Duration::from_millis(report.unix_ms.saturating_sub(since_ms)))
+        };
+        let downtime = reports.values().filter_map(downtime).max();
+        repair_delay(state, *node).is_some_and(|delay| downtime >= Some(delay))
+    };
+    let overdue = state.stalling_nodes(repair).filter(is_overdue).collect();
+
+    let changes = state.with_blocked_repair(draft, &overdue);
+    if leaves_enough_nodes(state, &changes) {
+        changes
+    } else {
+        state.with_blocked_repair(draft, &BTreeSet::new())
     }
 }
 
@@ -120,6 +220,8 @@ pub enum RepairObstacle {
         "with fewer than three replicas, a partition cannot be rebuilt without the node's data; if that is lost, run `kvctl recover`"
     )]
     TooFewReplicas,
+    #[error("it needs {0}, which is {1}")]
+    NoAlternative(NodeId, Hindrance),
 }
 
 /// Returns the members that are due for eviction, if any, and the obstacle that prevents it, if
@@ -143,23 +245,48 @@ pub fn overdue(
             return Some((evicted, Ok(())));
         }
     }
+
     let after = state.settings.repair_after().filter(|_| state.level >= Level::REPAIRS)?;
     let is_overdue = |node: &NodeId| {
         state.is_down(*node)
             && !state.maintenance.contains(node)
             && down_for.get(node).is_some_and(|it| *it >= after)
     };
-    let (mut nodes, candidates): (BTreeSet<NodeId>, Vec<NodeId>) = match state.repair_in_progress()
-    {
+
+    let repair = state.repair_in_progress();
+    let mut nodes: BTreeSet<NodeId> = repair.into_iter().flat_map(Plan::lost).collect();
+    let candidates: Vec<NodeId> = match repair {
         None if !evicted.is_empty() => return None,
-        Some(plan) => (plan.lost().collect(), state.stalling_nodes(plan).collect()),
-        None => (BTreeSet::new(), state.ring.nodes().iter().map(|node| node.id).collect()),
+        // An operator is waiting for this plan. The next repair can follow it.
+        Some(plan) if plan.kind == PlanKind::Changes && is_progressing(state, plan) => return None,
+        Some(plan) => state.stalling_nodes(plan).collect(),
+        None => state
+            .ring
+            .nodes()
+            .iter()
+            .map(|node| node.id)
+            .filter(|node| !is_being_replaced(state, *node))
+            .collect(),
     };
+
     let node =
         candidates.into_iter().filter(is_overdue).max_by_key(|node| (down_for[node], *node))?;
     // A replacement that has died is not in the ring yet.
     nodes.extend(state.ring.topology().get(node).map(|member| member.id));
     Some((nodes, obstacle(state, node).map_or(Ok(()), Err)))
+}
+
+fn is_being_replaced(state: &ClusterState, node: NodeId) -> bool {
+    state
+        .moving_plan()
+        .is_some_and(|plan| replacement_in(plan, node).is_some() && is_progressing(state, plan))
+}
+
+fn is_progressing(state: &ClusterState, plan: &Plan) -> bool {
+    state.level >= Level::RESTRICTED_PLANS
+        && !plan.paused
+        && state.settings.transfer_rate(&plan.changes) > 0
+        && !state.is_blocked(plan)
 }
 
 /// Returns after how much downtime the cluster tries to evict a node, or `None` if it would not try.
@@ -174,12 +301,10 @@ pub fn repair_delay(state: &ClusterState, node: NodeId) -> Option<Duration> {
 
 fn obstacle(state: &ClusterState, node: NodeId) -> Option<RepairObstacle> {
     let zone = &state.ring.topology().get(node)?.zone;
-    // A plan that lowers the factor still has the old voters, and needs the eviction to finish.
-    let is_settled = state.plans.iter().flat_map(|plan| &plan.moves).all(|mv| mv.stage.is_ended());
-    let has_partitions = state.ring.tokens().any(|token| token.node == node);
-    if state.ring.replication_factor().get() < 3 && is_settled && has_partitions {
+    if state.ring.replication_factor().get() < 3 && !can_rebuild_without(state, node) {
         return Some(RepairObstacle::TooFewReplicas);
     }
+
     let in_zone: Vec<_> = state.ring.nodes().iter().filter(|other| other.zone == *zone).collect();
     // If the zone has only one node, the placement rules decide whether the other nodes can replace
     // it.
@@ -187,21 +312,50 @@ fn obstacle(state: &ClusterState, node: NodeId) -> Option<RepairObstacle> {
     is_down.then(|| RepairObstacle::ZoneDown(zone.clone()))
 }
 
+/// Returns whether a node owns nothing, or a partition whose other voters form a majority. Below three
+/// replicas, that holds only until a plan has swapped the voters.
+fn can_rebuild_without(state: &ClusterState, node: NodeId) -> bool {
+    let is_owner = |partition: PartitionId| {
+        state.replicas_of(partition).iter().any(|owner| owner.node == node)
+    };
+    let has_majority = |voters: &[Member]| {
+        voters.iter().filter(|voter| voter.node != node).count() > voters.len() / 2
+    };
+
+    let mut owned = state.all_voters().filter(|(partition, _)| is_owner(*partition)).peekable();
+    owned.peek().is_none() || owned.any(|(_, voters)| has_majority(&voters))
+}
+
 /// Returns the nodes to exclude if group 0's voters should be chosen again, or `None` if no change
-/// is due. A change is due if a voter has been down for too long, or if other nodes are spread
-/// better over zones.
+/// is due. A change is due if a voter has been down for too long, if other nodes are spread
+/// better over zones, or if the number of voters differs from the setting.
 pub(crate) fn outdated_group0(
     state: &ClusterState,
     down_for: &BTreeMap<NodeId, Duration>,
 ) -> Option<BTreeSet<NodeId>> {
-    let after = state.settings.repair_after().filter(|_| state.level >= Level::REPAIRS)?;
-    let excluded = down_for.iter().filter(|(node, it)| **it >= after && state.is_down(**node));
+    if state.level < Level::REPAIRS || !state.group0_former.is_empty() {
+        return None;
+    }
+
+    let after = state.settings.repair_after().unwrap_or(Duration::MAX);
+    let excluded =
+        down_for.iter().filter(|(node, downtime)| **downtime >= after && state.is_down(**node));
     let evicted = state.group0.iter().map(|it| it.node).filter(|node| state.is_evicted(*node));
     let excluded: BTreeSet<NodeId> = excluded.map(|(node, _)| *node).chain(evicted).collect();
-    let chosen = group0_without(state, &excluded);
+
     let votes = |node: &NodeId| state.group0.iter().any(|member| member.node == *node);
-    let is_unchanged = chosen.len() == state.group0.len() && chosen.iter().all(votes);
-    (!is_unchanged && state.group0_former.is_empty()).then_some(excluded)
+    let changes_voters = |excluded: &BTreeSet<NodeId>| {
+        let chosen = group0_without(state, excluded);
+        chosen.len() != state.group0.len() || !chosen.iter().all(votes)
+    };
+    if changes_voters(&excluded) {
+        return Some(excluded);
+    }
+
+    // There may be enough live nodes to replace one voter. A node in maintenance is likelier to return.
+    let voter =
+        excluded.into_iter().filter(votes).min_by_key(|node| state.maintenance.contains(node))?;
+    Some(BTreeSet::from([voter])).filter(changes_voters)
 }
 
 #[cfg(test)]
@@ -209,6 +363,25 @@ mod tests {
     use super::*;
     use crate::cluster::Health;
     use crate::cluster::tests::bootstrapped;
+
+    #[test]
+    fn the_only_live_candidate_replaces_one_of_two_voters_that_are_down() {
+        let (mut state, id) = (bootstrapped(&["a", "b", "c", "a", "b", "c"]), NodeId::from_u128);
+        state.level = Level::REPAIRS;
+        state.settings.group0_voters = Some(5);
+        let replica = state.group0[0].replica;
+        state.group0.extend([5, 6].map(|node| Member { replica, node: id(node) }));
+
+        state.maintenance.insert(id(5));
+        for node in [5, 6] {
+            state.nodes.get_mut(&id(node)).unwrap().health = Health::Down;
+        }
+        let down_for = BTreeMap::from([5, 6].map(|node| (id(node), Duration::MAX)));
+        assert_eq!(outdated_group0(&state, &down_for), Some(BTreeSet::from([id(6)])));
+
+        state.group0[4].node = id(4);
+        assert_eq!(outdated_group0(&state, &down_for), None);
+    }
 
     #[test]
     fn the_repair_delay_starts_over_when_a_zone_begins_to_return() {
@@ -228,6 +401,9 @@ mod tests {
         assert!(matches!(decide(&state, 2), Eviction::Blocked(..)));
         state.nodes.get_mut(&id(1)).unwrap().health = Health::Up;
         assert_eq!(decide(&state, 3), Eviction::None);
-        assert_eq!(decide(&state, 4), Eviction::Due(vec![Change::Remove(id(4))]));
+        assert_eq!(
+            decide(&state, 4),
+            Eviction::Due(vec![Attempt::Evict(vec![Change::Remove(id(4))])])
+        );
     }
 }

@@ -11,6 +11,7 @@ pub mod readiness;
 pub mod recovery;
 pub mod stalled_exit;
 pub mod survey;
+pub mod targets;
 
 #[cfg(test)]
 mod tests;

@@ -74,7 +74,7 @@ fn eviction(observations: &[(u64, Health, u64)]) -> Eviction {
 
 #[test]
 fn downtime_counts_from_the_latest_failure() {
-    let due = Eviction::Due(vec![Change::Remove(node(2))]);
+    let due = Eviction::Due(vec![super::eviction::Attempt::Evict(vec![Change::Remove(node(2))])]);
     let mut observations =
         vec![(0, Health::Down, 0), (1, Health::Up, 0), (2, Health::Down, 0), (11, Health::Down, 0)];
     assert_eq!(eviction(&observations), Eviction::None);

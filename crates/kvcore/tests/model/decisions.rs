@@ -37,6 +37,7 @@ impl MoveModel {
         let reports = |_| optimistic_report.as_ref().or(observed);
         let stuck = cluster.without_majority();
         let (mut moves, mut publications) = (Vec::new(), Vec::new());
+        let unavailable = kvcore::cluster::Unavailable { down: down.clone(), full: [].into() };
         for plan in cluster.plans.iter().filter(|plan| !plan.is_over()) {
             if let Some(abort) = abort_obsolete_repair(cluster, plan) {
                 moves.insert(0, abort);
@@ -44,7 +45,7 @@ impl MoveModel {
             }
             let admitted = admit(plan, Budget { moves_per_node: 1 }, |_| Vec::new()).into_iter();
             moves.extend(admitted.map(|(id, admit)| (id, Some(Step::Pending), Advance::to(admit))));
-            for (id, mv, advance) in advances(cluster, plan, &down, now_ms, reports) {
+            for (id, mv, advance) in advances(cluster, plan, &unavailable, now_ms, reports) {
                 let advance = self.unchecked_advance(plan, mv, advance);
                 if !advance.is_empty() {
                     moves.push((id, mv.stage.step(), advance));

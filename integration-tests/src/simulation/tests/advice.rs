@@ -5,14 +5,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvapi::plans::ChangeRequest;
+use kvapi::plans::{ChangeRequest, PlanAction};
 use kvcore::cluster::{
     self, ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, Health, PlanProposal,
     Registration, SettingsChange, rollback_proposal,
 };
 use kvcore::report::Reports;
 use kvcore::{GroupId, Revision};
-use kvnode::control::commands::{CommandError, to_stage};
+use kvnode::control::commands::{CommandError, default_plan, to_stage};
 use kvnode::http::server::problem::command_rejection;
 use kvnode::status::{self, draft::prepare};
 use kvnode::view::View;
@@ -120,7 +120,9 @@ impl Trial {
                 return self.execute(ClusterCommand::Pause { plan: current?, paused: false });
             }
             ["migrate", "end-grace"] => {
-                return self.execute(ClusterCommand::EndGrace { plan: current? });
+                let plan =
+                    default_plan(&self.view(), PlanAction::EndGrace).ok_or(CommandError::NoPlan)?;
+                return self.execute(ClusterCommand::EndGrace { plan });
             }
             ["migrate", "rollback"] => {
                 let rollback = rollback_proposal(&self.state, current?, at_ms)?;

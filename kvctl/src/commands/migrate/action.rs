@@ -99,7 +99,7 @@ fn fit_hint(action: PlanAction, failure: Failure) -> Failure {
 
 /// Returns a warning if a rollback would wait for nodes that are down.
 async fn old_owners_down(client: &Client, id: Option<u64>) -> Result<Option<String>, Failure> {
-    let plan = target_plan(client, id).await?;
+    let plan = target_plan(client, PlanAction::Rollback, id).await?;
     if plan.phase != PlanPhase::Published {
         return Ok(None);
     }
@@ -137,7 +137,7 @@ async fn confirmed(
     if action != PlanAction::Rollback {
         require_confirmable(&generic_prompt, false)?;
     }
-    let plan = target_plan(&globals.client(), id).await?;
+    let plan = target_plan(&globals.client(), action, id).await?;
     check_phase(action, &plan)?;
     if action == PlanAction::Rollback && (!plan.can_roll_back || !rollback_flag(&plan).is_empty()) {
         check_rollback(&globals.client(), plan.id, query).await?;
@@ -148,17 +148,24 @@ async fn confirmed(
 }
 
 /// Returns the plan that an action applies to. As on the server, the default is the last unfinished
-/// plan, or else the last plan.
-async fn target_plan(client: &Client, id: Option<u64>) -> Result<PlanRecord, Failure> {
-    if id.is_none() {
-        let migrations: Migrations = client.ask(MIGRATIONS_PATH).await?;
-        let is_open =
-            |it: &PlanRecord| matches!(it.phase, PlanPhase::Moving | PlanPhase::Published);
-        if let Some(plan) = migrations.plans.into_iter().find(is_open) {
-            return Ok(plan);
-        }
+/// plan, or else the last plan. `end-grace` passes over an automatic repair, which has no grace period.
+async fn target_plan(
+    client: &Client,
+    action: PlanAction,
+    id: Option<u64>,
+) -> Result<PlanRecord, Failure> {
+    if id.is_some() {
+        return find(client, id).await;
     }
-    find(client, id).await
+
+    let plans = client.ask::<Migrations>(MIGRATIONS_PATH).await?.plans;
+    let is_open =
+        |plan: &&PlanRecord| matches!(plan.phase, PlanPhase::Moving | PlanPhase::Published);
+    let Some(current) = plans.iter().find(is_open) else { return find(client, None).await };
+
+    let skips_repair = action == PlanAction::EndGrace && current.kind == "automatic repair";
+    let in_grace = plans.iter().find(|plan| skips_repair && plan.grace_ends_at.is_some());
+    Ok(in_grace.unwrap_or(current).clone())
 }
 
 /// Fails before the prompt if the cluster would reject the action in the plan's phase.

@@ -284,7 +284,7 @@ fn print_end(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure>
             note(if plan.can_roll_back {
                 &rollback
             } else {
-                "A rollback is not possible. If a node is down, `kvctl status` shows what to do about it."
+                "A rollback is not possible now. If a node is down, `kvctl status` shows what to do about it."
             });
         }
     }

@@ -7,19 +7,15 @@ use kvapi::plans::ChangeRequest;
 use kvcore::cluster::{ClusterCommand, ClusterRejection, returned_node};
 use kvcore::report::Reports;
 use migration::PlanId;
-use placement::{
-    Amounts, BalanceBy, Change, Epoch, NodeId, NodeName, NodeSpec, PlanRejection, Rebalance,
-    ReplicationFactor, Subject, TokenPolicy, Weight,
-};
+use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, ReplicationFactor, Weight};
 use tokio::time::timeout_at;
 
 use super::membership::{VISIBLE_TIMEOUT, current_view, submit, wait_until_visible};
-use super::{CommandError, REPORT_TIMEOUT, propose, resolve_name};
+use super::{CommandError, REPORT_TIMEOUT, propose, resolve_dead_name, resolve_name};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 use crate::service::AdminService;
 use crate::status::draft::{Basis, DiskRule, Draft, DraftRejection, Prepared, prepare_with};
-use crate::status::measurements;
 use crate::view::View;
 
 /// Returns the staged changes and the resulting plan. A draft that yields no valid plan is not an
@@ -123,61 +119,8 @@ pub async fn stage_factor(
     .await
 }
 
-/// Stages a rebalance by those of the requested measures that have enough load.
-pub async fn stage_rebalance(
-    service: &dyn AdminService,
-    rebalance: Rebalance,
-    rule: DiskRule,
-    deadline: Instant,
-) -> Result<(), CommandError> {
-    let view = current_view(service).await?;
-    let state = &view.state;
-    if state.settings.policy == TokenPolicy::Random {
-        return Err(DraftRejection::from(PlanRejection::RandomPolicy).into());
-    }
-    if state.draft.iter().any(|it| it.rebalance().is_some()) {
-        return Err(ClusterRejection::SubjectStaged { subject: Subject::Balance }.into());
-    }
-    if let Some(plan) = state.plans.iter().find(|it| it.is_in_progress()) {
-        return Err(ClusterRejection::PlanInProgress { plan: plan.id }.into());
-    }
-    let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
-    if let Some(silent) = view.ring.nodes().iter().find(|it| !reports.contains_key(&it.id)) {
-        return Err(CommandError::Unmeasured {
-            reason: format!("{} does not respond", silent.name),
-        });
-    }
-    let current = measurements::current(&view, &reports);
-    let significant = measurements::significant(&view, &current);
-    let by = BalanceBy {
-        bytes: rebalance.by.bytes && significant.bytes,
-        requests: rebalance.by.requests && significant.requests,
-    };
-    let unknown = |amounts: &Amounts, is_used: bool| {
-        (0..state.replicas.len()).find(|it| is_used && amounts.get(*it).is_none())
-    };
-    if let Some(partition) =
-        unknown(&current.bytes, rebalance.by.bytes).or(unknown(&current.requests, by.requests))
-    {
-        return Err(CommandError::Unmeasured {
-            reason: format!("partition {partition} has no leader that reports them"),
-        });
-    }
-    if by == BalanceBy::COUNT {
-        return Err(DraftRejection::from(PlanRejection::NothingToDo).into());
-    }
-    add_to_draft(
-        service,
-        (view, reports),
-        vec![Change::Rebalance(Rebalance { by, ..rebalance })],
-        rule,
-        deadline,
-    )
-    .await
-}
-
-/// Stages changes if the draft then yields a valid plan, and freezes the measurements that the plan depends on.
-async fn add_to_draft(
+/// Stages changes if the draft then yields a valid plan, and freezes what the plan depends on.
+pub(super) async fn add_to_draft(
     service: &dyn AdminService,
     (view, reports): (Arc<View>, Reports),
     changes: Vec<Change>,
@@ -185,13 +128,9 @@ async fn add_to_draft(
     deadline: Instant,
 ) -> Result<(), CommandError> {
     let draft = view.state.draft.iter().chain(&changes).cloned().collect();
-    let command =
-        match prepared_with(&view, draft, reports, rule, Basis::Fresh).await??.measurements {
-            Some(measurements) => {
-                ClusterCommand::StageMeasured { changes: changes.clone(), measurements }
-            }
-            None => ClusterCommand::StageAll(changes.clone()),
-        };
+    let prepared = prepared_with(&view, draft, reports, rule, Basis::Fresh).await??;
+
+    let command = prepared.into_staging(view.state.level, changes.clone());
     submit(service, command, deadline).await?;
     wait_until_visible(service, |state| changes.iter().all(|change| state.draft.contains(change)))
         .await;
@@ -306,7 +245,7 @@ fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError
             Change::Join(spec(view, view.state.restarted_empty(id).unwrap_or(id))?)
         }
         ChangeRequest::Drain { node } => Change::Drain(resolve_name(view, node)?),
-        ChangeRequest::Remove { node } => Change::Remove(resolve_name(view, node)?),
+        ChangeRequest::Remove { node } => Change::Remove(resolve_dead_name(view, node)?),
         ChangeRequest::Replace { old, new } if old == new => replace_lost(view, old)?,
         ChangeRequest::Replace { old, new } => {
             let (old, new) = (resolve_name(view, old)?, resolve_name(view, new)?);

@@ -7,6 +7,7 @@ mod draft;
 mod error;
 mod maintenance;
 mod membership;
+mod rebalance;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,21 +18,23 @@ use kvcore::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, Health, PlanProposal,
     SettingsChange, rollback_proposal,
 };
-use migration::{Phase, PlanId};
+use migration::{Phase, PlanId, PlanKind};
 use placement::{NodeId, NodeName};
 use tokio::time::sleep;
 
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 use crate::service::AdminService;
+use crate::status::plans::last_in_grace;
 use crate::view::View;
 
-pub use draft::{apply, clear, draft, draft_in, stage, stage_factor, stage_rebalance, to_stage};
+pub use draft::{apply, clear, draft, draft_in, stage, stage_factor, to_stage};
 pub use error::CommandError;
 pub use maintenance::{MaintenanceChange, set_maintenance};
 use membership::confirmed_view;
 pub use membership::{current_view, newest_view};
 pub(crate) use membership::{submit, wait_until_visible};
+pub use rebalance::stage_rebalance;
 
 /// Timeout for collecting the reports of other nodes.
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,7 +53,11 @@ pub async fn evict(
     deadline: Instant,
 ) -> Result<(), CommandError> {
     let view = current_view(service).await?;
-    let node = resolve_name(&view, name)?;
+    let node = resolve_dead_name(&view, name)?;
+    if view.node(node).is_none() {
+        return Ok(());
+    }
+
     submit(service, ClusterCommand::Evict(node), deadline).await?;
     wait_until_visible(service, |state| !state.nodes.contains_key(&node)).await;
     Ok(())
@@ -73,8 +80,8 @@ pub async fn apply_action(
         // A stale view could have a different latest plan.
         None => confirmed_view(service, deadline).await?,
     };
-    let current = || view.state.current_plan().map(|plan| plan.id);
-    let plan = plan.or_else(current).ok_or(CommandError::NoPlan)?;
+    let plan = plan.or_else(|| default_plan(&view, action)).ok_or(CommandError::NoPlan)?;
+
     let at_ms = clock::wall_ms();
     let was_published =
         view.state.plan(plan).is_some_and(|it| matches!(it.phase, Phase::Published { .. }));
@@ -89,6 +96,7 @@ pub async fn apply_action(
         let phase = published.phase.name().to_owned();
         return Err(ClusterRejection::WrongPhase { plan, phase }.into());
     }
+
     let command = match action {
         PlanAction::Pause => ClusterCommand::Pause { plan, paused: true },
         PlanAction::Resume => ClusterCommand::Pause { plan, paused: false },
@@ -112,6 +120,16 @@ pub async fn apply_action(
         }
         outcome => outcome.map(|_| plan),
     }
+}
+
+/// Returns the plan that an action applies to if the operator names none.
+#[must_use]
+pub fn default_plan(view: &View, action: PlanAction) -> Option<PlanId> {
+    let current = view.state.current_plan()?;
+    // A rollback in progress still needs the old replicas of the plan that it undoes.
+    let skips_repair = action == PlanAction::EndGrace && current.kind == PlanKind::Repair;
+
+    Some(last_in_grace(view).filter(|_| skips_repair).unwrap_or(current).id)
 }
 
 /// Checks that the cluster would accept a rollback now. Changes nothing.
@@ -245,4 +263,14 @@ fn resolve_name(view: &View, name: &NodeName) -> Result<NodeId, CommandError> {
     let record = view.state.node_named(name);
     let id = record.map(|record| record.registration.id);
     id.ok_or_else(|| CommandError::NoSuchNode { name: name.clone() })
+}
+
+/// Like [`resolve_name`], but also finds a node that a plan has evicted. Removing it again does no harm.
+fn resolve_dead_name(view: &View, name: &NodeName) -> Result<NodeId, CommandError> {
+    resolve_name(view, name).or_else(|error| {
+        let mut departed = view.state.departed.iter();
+        let evicted =
+            departed.find(|(_, departure)| departure.is_evicted && departure.name == *name);
+        evicted.map(|(node, _)| *node).ok_or(error)
+    })
 }

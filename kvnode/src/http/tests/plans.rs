@@ -158,7 +158,7 @@ fn apply_request(draft: &Value) -> Value {
 fn replica(number: u32, role: RaftRole, bytes: u64) -> ReplicaReport {
     ReplicaReport {
         partition: PartitionId::new(number),
-        raft: RaftReport { role, ..RaftReport::default() },
+        raft: RaftReport { role, applied: 1, ..RaftReport::default() },
         keys: bytes / 100,
         bytes,
         millireads: 2500,
@@ -362,8 +362,12 @@ fn report_sizes(operator: &Operator, spare: u128, change: impl Fn(&mut NodeRepor
     if source.replicas.is_empty() {
         *source = report(1 << 30, RaftRole::Leader);
     }
-    source.replicas.iter_mut().for_each(|it| it.bytes = 1 << 20);
-    change(source);
+
+    for source in reported.values_mut().filter(|report| !report.replicas.is_empty()) {
+        source.replicas.iter_mut().for_each(|replica| replica.bytes = 1 << 20);
+        change(source);
+    }
+
     let spare = reported.entry(NodeId::from_u128(spare)).or_default();
     (spare.disk_available, spare.disk_reserve, spare.disk_total) = (4 << 20, 1 << 20, 1 << 30);
 }

@@ -98,9 +98,10 @@ impl Kind {
     pub(super) fn effects_of(command: &ClusterCommand) -> &'static [Self] {
         use ClusterCommand as Command;
         match command {
-            Command::Stage(_) | Command::StageAll(_) | Command::StageMeasured { .. } => {
-                &[Self::ChangeStaged]
-            }
+            Command::Stage(_)
+            | Command::StageAll(_)
+            | Command::StageMeasured { .. }
+            | Command::StageRestricted { .. } => &[Self::ChangeStaged],
             Command::ClearDraft => &[Self::ChangesCleared],
             Command::Apply(_) => &[Self::PlanApplied, Self::PlanAborted, Self::PlanGraceEnded],
             Command::Cancel { .. } => &[Self::PlanAborted],

@@ -330,6 +330,7 @@ fn cause(reason: &Obstacle) -> (Option<NodeId>, &'static str) {
         Obstacle::VoterDown(node) => (node, "voter down"),
         Obstacle::OldOwnerDown(node) => (node, "old owner down"),
         Obstacle::TargetDiskFull(node) => (node, "disk full"),
+        Obstacle::VoterDiskFull(node) => (node, "voter disk full"),
         Obstacle::TransferTooSlow(node, _) => (node, "transfer too slow"),
         Obstacle::TransferFailing(node, _) => (node, "transfer failing"),
         Obstacle::Mismatch { node, range: _ } => (node, "mismatch"),

@@ -22,6 +22,8 @@ const BURST_SECONDS: f64 = 0.03;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time for leaderships to move, and for the clients to learn of it.
 const SETTLE: Duration = Duration::from_secs(8);
+/// Nodes know their request rates after a minute.
+const MEASURING: Duration = Duration::from_secs(55);
 const GAIN_MIN: f64 = 1.5;
 
 pub fn run(run: &mut Run) -> Result<()> {
@@ -46,6 +48,8 @@ fn before_and_after(run: &Run) -> Result<(f64, f64)> {
     let hot: Vec<_> = hot.map(|it| vec![it]).collect();
     let load = Load { keys: hot.len() as u64, key_sets: Some(hot.into()), ..all };
     run.session.preload(&cluster, &load)?;
+    run.session.load(&cluster, &load, Schedule::Closed(MEASURING))?;
+
     let before = gets_per_second(run, &cluster, &load)?;
     cluster.kvctl(&["rebalance", "--by", "requests", "--now", "--yes"])?;
     Ok((before, gets_per_second(run, &cluster, &load)?))

@@ -1,6 +1,6 @@
 //! Derives the moves of a new plan.
 
-use migration::{Member, Move, ReplicaId, Step};
+use migration::{AbortReason, Member, Move, PlanId, ReplicaId, Stage, Step};
 use placement::{NodeId, PartitionDiff, PartitionId};
 
 use crate::cluster::state::ClusterState;
@@ -10,6 +10,7 @@ use crate::level::Level;
 /// zone if possible, and otherwise in owner order.
 pub(super) fn moves_of(
     state: &mut ClusterState,
+    plan: PlanId,
     partition: &PartitionDiff,
     lost_nodes: &[NodeId],
     now_ms: u64,
@@ -24,18 +25,26 @@ pub(super) fn moves_of(
     let zone = |state: &ClusterState, node: NodeId| {
         state.nodes.get(&node).map(|record| record.registration.zone.clone())
     };
+
     let mut moves = Vec::new();
     for node in &partition.gained {
         let same_zone = lost.iter().position(|it| zone(state, it.node) == zone(state, *node));
         let lose = same_zone.map(|index| lost.remove(index));
-        moves.push(match reusable_replica(state, number, *node) {
-            Some(gain) => Move::back_to(number, gain, lose, now_ms),
-            None => {
-                let gain = Member { replica: allocate_replica_id(state), node: *node };
-                Move::new(number, Some(gain), lose, now_ms)
+
+        moves.push(if let Some(gain) = reusable_replica(state, number, *node) {
+            Move::back_to(number, gain, lose, now_ms)
+        } else if let Some(superseded) = superseded_move(state, plan, number, *node) {
+            let gain = superseded.residue.take().expect("the move was found by its residue");
+            Move {
+                progress: superseded.progress.clone(),
+                ..Move::back_to(number, gain, lose, now_ms)
             }
+        } else {
+            let gain = Member { replica: allocate_replica_id(state), node: *node };
+            Move::new(number, Some(gain), lose, now_ms)
         });
     }
+
     for mv in moves.iter_mut().filter(|mv| mv.lose.is_none()) {
         if !lost.is_empty() {
             mv.lose = Some(lost.remove(0));
@@ -67,6 +76,25 @@ fn reusable_replica(state: &ClusterState, partition: PartitionId, node: NodeId) 
     let reusable =
         |mv: &Move| still_replicating(mv).or(mv.replica_to_destroy().filter(is_sole_survivor));
     moves.find_map(|mv| reusable(mv).filter(|member| member.node == node))
+}
+
+/// Returns the move to `node` that `plan` is superseding. The same command aborts that move and creates
+/// `plan`, so no node has seen a state that lets it destroy the new replica.
+fn superseded_move(
+    state: &mut ClusterState,
+    plan: PlanId,
+    partition: PartitionId,
+    node: NodeId,
+) -> Option<&mut Move> {
+    if state.level < Level::RESTRICTED_PLANS {
+        return None;
+    }
+
+    state.plans.iter_mut().flat_map(|earlier| &mut earlier.moves).find(|mv| {
+        mv.partition == partition
+            && mv.stage == Stage::Aborted(AbortReason::Superseded(plan))
+            && mv.is_on(node)
+    })
 }
 
 pub(crate) fn allocate_replica_id(state: &mut ClusterState) -> ReplicaId {

@@ -8,9 +8,15 @@ use crate::cluster::rules::unprotected;
 use crate::cluster::state::ClusterState;
 
 impl ClusterState {
-    /// Computes the plan for these changes from the frozen measurements, so that every node gets the same plan.
+    /// Computes the plan for these changes from the frozen inputs, so that every node gets the same plan.
     pub fn compute_plan(&self, changes: &[Change]) -> Result<RingPlan, PlanRejection> {
-        placement::plan_weighted(&self.ring, changes, &self.settings.rules(), &self.weighting)
+        placement::plan_restricted(
+            &self.ring,
+            changes,
+            &self.settings.rules(),
+            &self.weighting,
+            &self.restrictions,
+        )
     }
 
     /// Returns the measures that the ring is balanced by after these changes.

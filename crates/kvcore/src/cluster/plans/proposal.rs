@@ -1,9 +1,10 @@
 //! Checks a proposal, and creates its plan.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use migration::{Phase, Plan, PlanId, PlanKind, Stage, Step};
-use placement::{Change, NodeId, Ring, RingDiff};
+use placement::{Change, NodeId, PartitionId, Restrictions, Ring, RingDiff};
 
 use super::Applied;
 use super::draft::{is_same_draft, restage_for_repair, supersede_moving};
@@ -27,7 +28,7 @@ const ENDED_PLANS_KEPT: usize = 8;
 pub(crate) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -> Applied {
     // Nothing but the safety rules may hold up a repair, and an earlier release may have left an irregular state.
     if state.level < Level::POLICY_PLANS
-        || is_repair(&proposal.changes)
+        || supersedes(state, &proposal)
         || state.check_plans().is_err()
     {
         return create_plan(state, proposal);
@@ -41,30 +42,57 @@ pub(crate) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -
     Ok(outcome)
 }
 
+/// Returns whether a proposal takes the place of the unpublished plan, instead of waiting for it.
+fn supersedes(state: &ClusterState, proposal: &PlanProposal) -> bool {
+    let evicts = |node| proposal.changes.iter().any(|change| change.lost() == Some(node));
+
+    is_repair(&proposal.changes)
+        || (proposal.kind == PlanKind::Repair && state.level >= Level::RESTRICTED_PLANS)
+        || state.blocked_repair().is_some_and(|repair| repair.lost().all(evicts))
+}
+
+/// Checks that an operator's proposal has the staged changes, and no others but a blocked repair's.
+fn check_draft(state: &ClusterState, proposal: &PlanProposal) -> Result<(), ClusterRejection> {
+    if proposal.kind != PlanKind::Changes || is_same_draft(&proposal.changes, &state.draft) {
+        return Ok(());
+    }
+
+    let lost = proposal.changes.iter().filter_map(Change::lost).collect();
+    let extended = state.with_blocked_repair(&state.draft, &lost);
+    if is_same_draft(&proposal.changes, &extended) {
+        Ok(())
+    } else {
+        Err(ClusterRejection::StaleDraft)
+    }
+}
+
 fn create_plan(state: &mut ClusterState, proposal: PlanProposal) -> Applied {
     if proposal.base_epoch != state.epoch() {
-        let (base, epoch) = (proposal.base_epoch, state.epoch());
-        return Err(ClusterRejection::StaleEpoch { base, epoch });
+        return Err(ClusterRejection::StaleEpoch {
+            base: proposal.base_epoch,
+            epoch: state.epoch(),
+        });
     }
-    if matches!(proposal.kind, PlanKind::Changes) && !is_same_draft(&proposal.changes, &state.draft)
-    {
-        return Err(ClusterRejection::StaleDraft);
-    }
-    let only_evicts = is_repair(&proposal.changes);
+
+    let supersedes = supersedes(state, &proposal);
     // An operator's plan may also only evict nodes, but `PlanKind::Repair` is always automatic.
     let is_automatic = proposal.kind == PlanKind::Repair;
+
+    check_draft(state, &proposal)?;
     check_lost_nodes_are_down(state, &proposal.changes)?;
     if is_automatic {
         check_single_eviction(state, &proposal.changes)?;
     }
-    check_no_plan_in_progress(state, &proposal, only_evicts)?;
+    check_no_plan_in_progress(state, &proposal, supersedes)?;
     check_nodes(state, &proposal.topology)?;
+
     let illegal = |reason: String| ClusterRejection::IllegalRing { reason };
     let policy = policy_change(state, &proposal)?;
     let target = next_ring(state, &proposal.topology, &proposal.tokens, policy, proposal.at_ms)
         .map_err(|error| illegal(error.to_string()))?;
     let base = Ring::new(Arc::new(state.ring.clone()));
     let target = Ring::new(Arc::new(target));
+
     // An operator may accept fewer replicas when nodes are lost. An automatic repair must restore
     // all replicas, except those on nodes that are already evicted.
     let accepted_losses: Vec<Change> = proposal
@@ -78,7 +106,7 @@ fn create_plan(state: &mut ClusterState, proposal: PlanProposal) -> Applied {
 
     let id = state.next_plan;
     state.next_plan = PlanId(id.get() + 1);
-    let restaged = if only_evicts { supersede_moving(state, id, &proposal) } else { Vec::new() };
+    let restaged = if supersedes { supersede_moving(state, id, &proposal) } else { Vec::new() };
     let mut plan = Plan {
         id,
         kind: proposal.kind,
@@ -97,23 +125,15 @@ fn create_plan(state: &mut ClusterState, proposal: PlanProposal) -> Applied {
         signals: None,
         policy,
     };
-    let lost: Vec<NodeId> = plan.lost().collect();
-    for partition in &diff.partitions {
-        plan.moves.extend(moves_of(state, partition, &lost, proposal.at_ms));
-    }
-    for mv in &mut plan.moves {
-        mv.compares_old_replica = policy.is_some_and(|it| it.after.factor < it.before.factor);
-        if mv.gain.is_some() && mv.stage == Stage::Running(Step::Pending) {
-            mv.progress.bytes_total =
-                proposal.snapshot_bytes.get(&mv.partition).copied().unwrap_or(0);
-        }
-    }
+    add_moves(state, &mut plan, &diff, &proposal.snapshot_bytes);
     inherit_gates(state, &mut plan);
+
     for earlier in &mut state.plans {
         // An operator's plan ends earlier grace periods. A rollback spares the plan that it undoes:
         // until the rollback is published, another rollback may need the old replicas.
         earlier.grace_ended |= !is_automatic && plan.kind != PlanKind::Rollback(earlier.id);
     }
+
     let changes = plan.changes.clone();
     match is_automatic {
         true => restage_for_repair(state, restaged, &changes),
@@ -122,26 +142,52 @@ fn create_plan(state: &mut ClusterState, proposal: PlanProposal) -> Applied {
     state.plans.push(plan);
     deregister_unused_replacements(state, &changes);
     prune_old_plans(state);
+
+    // The changes that stay staged need a new review anyway.
+    let is_restricted = state.level >= Level::RESTRICTED_PLANS && !state.draft.is_empty();
+    state.restrictions =
+        if is_restricted { state.known_restrictions(&[]) } else { Restrictions::default() };
     Ok(ClusterOutcome::Planned(id))
+}
+
+fn add_moves(
+    state: &mut ClusterState,
+    plan: &mut Plan,
+    diff: &RingDiff,
+    snapshot_bytes: &BTreeMap<PartitionId, u64>,
+) {
+    let lost: Vec<NodeId> = plan.lost().collect();
+    for partition in &diff.partitions {
+        plan.moves.extend(moves_of(state, plan.id, partition, &lost, plan.applied_at_ms));
+    }
+
+    let lowers_factor =
+        plan.policy.is_some_and(|policy| policy.after.factor < policy.before.factor);
+    for mv in &mut plan.moves {
+        mv.compares_old_replica = lowers_factor;
+        if mv.gain.is_some() && mv.stage == Stage::Running(Step::Pending) {
+            mv.progress.bytes_total = snapshot_bytes.get(&mv.partition).copied().unwrap_or(0);
+        }
+    }
 }
 
 fn is_already_evicted(state: &ClusterState, change: &Change) -> bool {
     change.lost().is_some_and(|node| state.is_evicted(node))
 }
 
-/// Rejects a proposal while another plan is not serving yet, unless the proposal is a repair. Also
+/// Rejects a proposal while another plan is not serving yet, unless the proposal supersedes it. Also
 /// checks that a rollback undoes the current, serving plan.
 fn check_no_plan_in_progress(
     state: &ClusterState,
     proposal: &PlanProposal,
-    only_evicts: bool,
+    supersedes: bool,
 ) -> Result<(), ClusterRejection> {
     for plan in &state.plans {
         let done = plan.is_over()
             || plan.is_serving()
             || matches!(plan.phase, Phase::Aborted { .. })
             || has_only_evicted_nodes(state, plan);
-        if !done && !only_evicts {
+        if !done && !supersedes {
             return Err(ClusterRejection::PlanInProgress { plan: plan.id });
         }
     }

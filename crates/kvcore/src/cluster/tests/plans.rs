@@ -1,5 +1,6 @@
 //! Tests of plan commands: priorities between plans, rejections, and reuse of replicas.
 
+mod blocked_repairs;
 mod malformed;
 mod names;
 mod policy;
@@ -30,7 +31,7 @@ impl Log {
     /// Creates a cluster with this many initial nodes in zones a, b and c, and one spare in each
     /// zone.
     fn new(initial_nodes: usize) -> Self {
-        let zones = ["a", "b", "c", "a", "b", "c"];
+        let zones = ["a", "b", "c", "a", "b", "c", "a"];
         let mut log = Self { state: bootstrapped(&zones[..initial_nodes]), index: 1 };
         for (number, zone) in (11..).zip(["a", "b", "c"]) {
             assert_eq!(log.submit(ClusterCommand::Register(registration(number, zone))), done());

@@ -14,13 +14,14 @@ use migration::{
 use placement::{NodeId, PartitionId};
 
 use crate::cluster::{
-    ClusterCommand, ClusterState, Health, NextAdvance, abort_obsolete_repair, advances,
-    are_replicas_caught_up, has_only_evicted_nodes, stuck_moves,
+    ClusterCommand, ClusterState, Health, NextAdvance, Unavailable, abort_obsolete_repair,
+    advances, are_replicas_caught_up, has_only_evicted_nodes, stuck_moves,
 };
 use crate::faults::Hold;
 use crate::group::Turn;
 use crate::ids::{GroupId, Revision, Term};
-use crate::message::{GroupReport, LedPartitions};
+use crate::level::Level;
+use crate::message::{FreeSpace, GroupReport, LedPartitions};
 use crate::node::host::Host;
 use crate::time::Time;
 
@@ -118,7 +119,7 @@ impl<R> Evaluation<'_, R> {
         at_ms: u64,
         turn: &Turn<'_, R>,
     ) -> Vec<ClusterCommand> {
-        let down = state.down_or_evicted();
+        let unavailable = self.unavailable(state);
         let stuck = state.without_majority();
         let mut commands = Vec::new();
         let mut moves: Advances = Vec::new();
@@ -128,10 +129,10 @@ impl<R> Evaluation<'_, R> {
                 continue;
             }
             moves.extend(self.admissions(state, plan));
-            moves.extend(self.advances(state, plan, &down, at_ms, turn));
+            moves.extend(self.advances(state, plan, &unavailable, at_ms, turn));
             let reports = |partition| self.fresh_report(partition, turn);
             moves.extend(stuck_moves(state, plan, &stuck, reports));
-            if self.is_publishable(state, plan, &down, turn) {
+            if self.is_publishable(state, plan, &unavailable.down, turn) {
                 let base_epoch = plan.base_epoch;
                 commands.push(ClusterCommand::Publish { plan: plan.id, base_epoch, at_ms });
             }
@@ -145,6 +146,17 @@ impl<R> Evaluation<'_, R> {
             commands.push(ClusterCommand::RetireGroup0 { epoch: state.epoch() });
         }
         commands
+    }
+
+    fn unavailable(&self, state: &ClusterState) -> Unavailable {
+        let is_full = |node: &NodeId| {
+            state.level >= Level::RESTRICTED_PLANS
+                && !state.is_down(*node)
+                && self.host.peers.free_space.of(*node) == FreeSpace::Full
+        };
+        let full = state.nodes.keys().copied().filter(is_full).collect();
+
+        Unavailable { down: state.down_or_evicted(), full }
     }
 
     fn admissions(&self, state: &ClusterState, plan: &Plan) -> Advances {
@@ -170,12 +182,12 @@ impl<R> Evaluation<'_, R> {
         &self,
         state: &ClusterState,
         plan: &Plan,
-        down: &BTreeSet<NodeId>,
+        unavailable: &Unavailable,
         now_ms: u64,
         turn: &Turn<'_, R>,
     ) -> Advances {
         let reports = |partition| self.fresh_report(partition, turn);
-        let open = advances(state, plan, down, now_ms, reports);
+        let open = advances(state, plan, unavailable, now_ms, reports);
         let reported = open.filter_map(|(id, mv, mut advance)| {
             self.inject_faults(mv, &mut advance, turn);
             if self.is_step_held(mv, &advance) {
