@@ -21,10 +21,12 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::yield_now;
 
-use self::cost::Class;
+use self::cost::{Class, Size};
 pub use self::cost::{Cost, Kind};
 use self::ticket::AdmittedRequest;
-pub use self::ticket::{Ticket, is_admitted, may_wait_in_outage, note_election, note_waiting};
+pub use self::ticket::{
+    Ticket, is_admitted, may_wait_in_outage, note_election, note_waiting, time_allowed,
+};
 use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
 
 /// The time that bulk work may spend in queues after its admission. Single writes share those queues.
@@ -37,6 +39,8 @@ const TARGET_MAX: Duration = Duration::from_millis(500);
 const UNITS_MIN: usize = 1500;
 /// An older request waits for a hung node or a lock. Scaled with the election timeout.
 const AGE_MAX: Duration = Duration::from_secs(2);
+/// How long a lane remembers its slowest request.
+const LATENCY_MEMORY: Duration = Duration::from_secs(10);
 
 /// Cheap to clone.
 #[derive(Clone, Debug)]
@@ -71,6 +75,8 @@ struct Lane {
     window: Window,
     /// The number of requests that hold memory, whether or not the window counts them.
     admitted: usize,
+    /// When the slowest recent bulk work was completed, and its latency.
+    slowest: Option<(Instant, Duration)>,
 }
 
 #[derive(Debug)]
@@ -104,7 +110,7 @@ impl Admission {
         let lane = state.lanes.entry(cost.class()).or_default();
 
         let may_start = lane.queue.is_empty() && self.fits(lane, cost, target);
-        may_start.then(|| self.start(lane, cost, target))
+        may_start.then(|| self.start(lane, cost, target, timeout))
     }
 
     /// Waits until a request with this timeout may start. Drop the future to leave the queue.
@@ -150,14 +156,15 @@ impl Admission {
 
         let now = Instant::now();
         let age_max = scaled(AGE_MAX, state.timing.election_timeout);
-        state.lanes.values_mut().for_each(|lane| lane.window.expire(age_max, now));
+        state.lanes.values_mut().for_each(|lane| lane.expire(age_max, now));
 
         let timing = state.timing;
         let mut started = Vec::new();
         while let Some(lane) = self.next_lane(&mut state) {
             let waiter = lane.queue.pop_front().expect("the lane has a waiter");
             let target = timing.target(waiter.cost, waiter.timeout);
-            started.push((waiter.reply, self.start(lane, waiter.cost, target)));
+            let time_left = waiter.timeout.saturating_sub(now - waiter.arrived);
+            started.push((waiter.reply, self.start(lane, waiter.cost, target, time_left)));
         }
 
         // A ticket whose request has just left is dropped here, which takes the lock.
@@ -184,21 +191,57 @@ impl Admission {
     fn fits(&self, lane: &Lane, cost: Cost, target: Duration) -> bool {
         // The limits on connections and streams bound the memory of small requests.
         let has_memory = cost.is_small() || lane.admitted == 0 || !self.0.memory.is_full();
-        has_memory && lane.window.is_open(target, UNITS_MIN, Instant::now())
+
+        let now = Instant::now();
+        let units_min = if lane.latency_max(now) > AGE_MAX / 2 { 0 } else { UNITS_MIN };
+        has_memory && lane.window.is_open(target, units_min, now)
     }
 
-    fn start(&self, lane: &mut Lane, cost: Cost, target: Duration) -> Ticket {
+    fn start(&self, lane: &mut Lane, cost: Cost, target: Duration, time_left: Duration) -> Ticket {
+        let started = Instant::now();
         lane.admitted += 1;
-        let id = lane.window.start(cost.units(), target, Instant::now());
+        let id = lane.window.start(cost.units(), target, started);
 
         let request = AdmittedRequest {
             admission: self.clone(),
             class: cost.class(),
             id,
+            started,
+            time_left,
+            time_allowed: lane.time_allowed(started),
             memory: self.charge(cost.memory_bytes()),
             outage_memory: OnceLock::new(),
         };
         Ticket::new(Arc::new(request), cost.units())
+    }
+}
+
+impl Lane {
+    fn complete(&mut self, request: &AdmittedRequest, units: usize, now: Instant) {
+        self.window.complete(request.id, units, now);
+
+        // A request that runs until its deadline may have done no work at all.
+        let latency = now - request.started;
+        let is_in_time = latency < request.time_left / 10 * 9;
+        if request.class.size > Size::Small && is_in_time && latency > self.latency_max(now) {
+            self.slowest = Some((now, latency));
+        }
+    }
+
+    fn latency_max(&self, now: Instant) -> Duration {
+        let recent = self.slowest.filter(|(at, _)| now - *at < LATENCY_MEMORY);
+        recent.map_or(Duration::ZERO, |(_, latency)| latency)
+    }
+
+    /// Returns how long a request may take before it is more likely stuck than slow.
+    fn time_allowed(&self, now: Instant) -> Duration {
+        3 * self.latency_max(now)
+    }
+
+    /// Stops counting stuck requests. Slow requests must keep counting, or their replacements would
+    /// make them slower still.
+    fn expire(&mut self, age_max: Duration, now: Instant) {
+        self.window.expire(age_max.max(self.time_allowed(now)), now);
     }
 }
 

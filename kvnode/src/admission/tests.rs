@@ -111,6 +111,27 @@ async fn requests_for_a_sick_partition_leave_the_window_and_keep_a_share_of_the_
 }
 
 #[tokio::test]
+async fn slow_requests_are_not_taken_for_stuck_ones() {
+    let _clock = TestClock::idle_time();
+
+    for (latency, is_stuck) in [(AGE_MAX * 3 / 2, false), (TIMEOUT, true)] {
+        let admission = small_node();
+        let first = fill(&admission);
+        sleep(latency).await;
+        admission.tick(LOCAL);
+        drop(first);
+
+        let running = fill(&admission);
+        let allowed = running[0].run(async { time_allowed() }).await;
+        assert_eq!(allowed < latency, is_stuck, "{allowed:?}");
+
+        sleep(AGE_MAX * 3 / 2).await;
+        admission.tick(LOCAL);
+        assert_eq!(admission.try_admit(batch(), TIMEOUT).is_some(), is_stuck, "{latency:?}");
+    }
+}
+
+#[tokio::test]
 async fn stuck_requests_stop_counting_until_they_fill_the_memory() {
     let _clock = TestClock::idle_time();
 

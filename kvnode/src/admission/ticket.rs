@@ -6,7 +6,7 @@
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use retry::RequestId;
 
@@ -33,6 +33,10 @@ pub(super) struct AdmittedRequest {
     pub admission: Admission,
     pub class: Class,
     pub id: RequestId,
+    pub started: Instant,
+    /// The time from the start to the deadline.
+    pub time_left: Duration,
+    pub time_allowed: Duration,
     pub memory: Permit,
     /// Set once the request meets an unavailable partition. `None` if it may not wait for that.
     pub outage_memory: OnceLock<Option<Permit>>,
@@ -84,6 +88,14 @@ pub fn is_admitted() -> bool {
     Ticket::current().is_some()
 }
 
+/// Returns how long the current request's calls may take under the present load. An earlier retry would
+/// only repeat work that is still queued.
+#[must_use]
+pub fn time_allowed() -> Duration {
+    let Some(Ticket(Some(part))) = Ticket::current() else { return Duration::ZERO };
+    part.request.time_allowed
+}
+
 /// Takes the current request out of its window, because it waits for a leader or a lock, and delays no
 /// other work. It keeps its memory.
 pub fn note_waiting() {
@@ -117,11 +129,11 @@ pub fn may_wait_in_outage() -> bool {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        let AdmittedRequest { admission, class, id, .. } = &*self.request;
+        let AdmittedRequest { admission, class, .. } = &*self.request;
 
         let units = *self.units.get_mut();
         if units > 0 {
-            admission.update(*class, |lane| lane.window.complete(*id, units, Instant::now()));
+            admission.update(*class, |lane| lane.complete(&self.request, units, Instant::now()));
         }
     }
 }

@@ -69,7 +69,8 @@ impl Router {
         let mut hint = None;
         let mut backoff = BACKOFF;
         let mut storage_error = None;
-        let mut attempt_timeout = self.node.view().scaled(ATTEMPT_TIMEOUT);
+        let mut attempt_timeout =
+            self.node.view().scaled(ATTEMPT_TIMEOUT).max(admission::time_allowed());
         let mut has_timed_out_before = false;
         let mut leader_change_deadline = None;
         let mut capacity_deadline = None;
