@@ -20,6 +20,8 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 /// How long [`execute_with_retries`] retries one request. Twice this is the default window of a
 /// random idempotency key.
 const RETRY_TIME: Duration = Duration::from_secs(30);
+/// An overloaded cluster is making progress, so a request waits much longer for its turn.
+const OVERLOAD_RETRY_TIME: Duration = Duration::from_secs(600);
 
 /// Creates an operation on `key`.
 pub fn op(kind: OpKind, key: &[u8]) -> BatchOp {
@@ -34,8 +36,10 @@ pub async fn execute(client: &Client, ops: Vec<BatchOp>) -> Result<(), ClientErr
     Ok(())
 }
 
-/// Like [`execute`], but retries each request for 30 seconds while the cluster is slow, overloaded
-/// or without a leader. It does not wait for a cluster that cannot be reached at all.
+/// Like [`execute`], but retries each request for 30 seconds while the cluster is slow or without a
+/// leader, and for ten minutes while it is overloaded.
+///
+/// It does not wait for a cluster that cannot be reached at all.
 pub async fn execute_with_retries(client: &Client, ops: Vec<BatchOp>) -> Result<(), ClientError> {
     for request in requests(ops) {
         request.send_with_retries(client).await?;
@@ -112,8 +116,18 @@ impl Request {
             if !is_unknown && !is_restarting && !is_temporary(&error) {
                 return Err(error);
             }
-            if started.elapsed() >= RETRY_TIME {
+
+            let is_overloaded =
+                error.problem().is_some_and(|problem| problem.code == ProblemCode::Overloaded);
+            let retry_time =
+                if is_overloaded && unknown.is_none() { OVERLOAD_RETRY_TIME } else { RETRY_TIME };
+            if started.elapsed() >= retry_time {
                 return Err(unknown.unwrap_or(error));
+            }
+
+            if is_overloaded {
+                // An attempt with little time left would be abandoned soon after its start.
+                keyed = keyed.with_deadline(RETRY_TIME.max(keyed.deadline()));
             }
             if is_unknown {
                 unknown = Some(error);

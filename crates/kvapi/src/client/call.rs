@@ -258,6 +258,10 @@ impl Client {
         let options = &self.shared.options;
         match call.target {
             Target::Key(_) if call.uri.path() != CONTENTS_PATH => options.read_attempt_timeout,
+            // An overloaded node starts a request after up to half of its timeout.
+            _ if self.shared.pacer.has_seen_overload() => {
+                options.read_attempt_timeout.max(self.deadline / 4 * 3)
+            }
             Target::Key(_) | Target::Any | Target::Node(_) => {
                 options.read_attempt_timeout.max(self.deadline / 2)
             }
@@ -274,6 +278,10 @@ impl Client {
         action: RetryAction,
         state: &mut CallState,
     ) -> Option<Duration> {
+        if problem.code == ProblemCode::Overloaded {
+            self.shared.pacer.note_overload();
+        }
+
         match action {
             RetryAction::SameNode(wait) => Some(wait),
             RetryAction::OtherNode(wait) => {

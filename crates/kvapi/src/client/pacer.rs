@@ -16,6 +16,8 @@ use crate::{ClientError, Problem, ProblemCode};
 const UNPACED_OPERATIONS_MAX: usize = 200;
 /// The longest time that a call should take once it has started.
 const TARGET_MAX: Duration = Duration::from_secs(1);
+/// How long a rejection counts as a sign of queues on the nodes.
+const OVERLOAD_MEMORY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
@@ -23,6 +25,7 @@ pub(super) struct Pacer {
     queue: tokio::sync::Mutex<()>,
     window: Mutex<Window>,
     completed_at: Mutex<Option<Instant>>,
+    overloaded_at: Mutex<Option<Instant>>,
     released: Notify,
 }
 
@@ -57,6 +60,14 @@ impl Pacer {
             let completed_at = *self.completed_at.lock();
             waits_since = completed_at.filter(|at| *at > waits_since).ok_or_else(not_sent)?;
         }
+    }
+
+    pub fn note_overload(&self) {
+        *self.overloaded_at.lock() = Some(Instant::now());
+    }
+
+    pub fn has_seen_overload(&self) -> bool {
+        self.overloaded_at.lock().is_some_and(|at| at.elapsed() < OVERLOAD_MEMORY)
     }
 
     async fn wait_for_turn(&self, units: usize, target: Duration) -> RequestId {

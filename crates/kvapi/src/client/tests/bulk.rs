@@ -3,7 +3,7 @@
 use super::*;
 use crate::batch::{BatchAnswer, BatchOp, OpKind, OpResult};
 use crate::bulk::{execute_with_retries, op};
-use crate::headers::IDEMPOTENCY_KEY;
+use crate::headers::{IDEMPOTENCY_KEY, KV_TIMEOUT_MS};
 
 /// Builds the response to a batch of one operation, which fails with `code` if there is one.
 fn result(code: Option<ProblemCode>) -> Reply {
@@ -53,4 +53,32 @@ async fn an_older_cluster_gets_no_idempotency_key() {
         false => result(None),
     });
     write(&node).await.expect("the write is sent without a key");
+}
+
+#[tokio::test]
+async fn a_write_waits_longer_after_an_overload() {
+    let node = MockNode::start("n1").await;
+    node.reply(|_, before| result((before == 0).then_some(ProblemCode::Overloaded)));
+    write(&node).await.expect("the second attempt succeeds");
+
+    let requests = node.requests();
+    let timeout = requests[1].headers[KV_TIMEOUT_MS].to_str().expect("it is text");
+    assert!(timeout.parse::<u64>().is_ok_and(|millis| millis > 20_000), "{timeout}");
+}
+
+#[tokio::test]
+async fn a_batch_that_is_queued_on_an_overloaded_node_is_not_sent_again() {
+    let node = MockNode::start("n1").await;
+    node.reply(|_, before| match (before, result(None)) {
+        (0, _) => Reply::Respond(problem(ProblemCode::Overloaded)),
+        (2, Reply::Respond(response)) => Reply::AtDeadline(response),
+        (_, reply) => reply,
+    });
+    let client = Client::new(&[node.address.parse().expect("an endpoint")], options())
+        .with_deadline(Duration::from_secs(4));
+
+    for _ in 0..2 {
+        execute_with_retries(&client, vec![op(OpKind::Delete, KEY)]).await.expect("it succeeds");
+    }
+    assert_eq!(node.requests().len(), 3);
 }
