@@ -56,6 +56,10 @@ pub struct Settings {
     /// for the next turn. Rows can be far larger than their entries: a short command may rewrite a
     /// long value, and a tiny row has a fixed overhead.
     pub turn_bytes_max: usize,
+    /// Once the operations that a turn has applied and the rows that they have changed add up to this,
+    /// all partitions wait for the next turn. Even on a fraction of a core, a turn is then much shorter
+    /// than the election timeout.
+    pub turn_work_max: usize,
     /// The maximum bytes of values that all partitions together prefetch for unapplied entries. The
     /// rows for a partition's next entry are always read.
     pub prefetch_bytes_max: usize,
@@ -132,6 +136,7 @@ impl Default for Settings {
             reads_per_group_max: 4096,
             entry_bytes_max: 1 << 20,
             turn_bytes_max: 16 << 20,
+            turn_work_max: 2048,
             prefetch_bytes_max: 32 << 20,
             unapplied_bytes_max: 64 << 20,
             log_memory_bytes: 256 << 20,

@@ -31,6 +31,8 @@ pub(crate) struct Turn<'a, R> {
     pub batch: &'a mut WriteBatch,
     /// The memory used by the rows in the batch.
     pub record_bytes: usize,
+    /// The work that counts against [`Settings::turn_work_max`].
+    pub applied_work: usize,
     /// The value bytes that each partition may prefetch.
     pub prefetch_bytes: usize,
     /// The bytes of applied entries that each group may keep in memory.
@@ -130,6 +132,10 @@ pub(crate) enum HeartbeatsDue {
 }
 
 impl<R> Turn<'_, R> {
+    pub fn has_reached_work_limit(&self) -> bool {
+        self.applied_work >= self.settings.turn_work_max
+    }
+
     /// All periodic messages share this tick, so that an idle node and its peers wake rarely.
     pub fn is_heartbeat_tick(&self) -> bool {
         self.heartbeats_due != HeartbeatsDue::None

@@ -332,6 +332,7 @@ impl<R> Core<R> {
             faults: self.faults,
             batch: &mut batch,
             record_bytes: 0,
+            applied_work: 0,
             prefetch_bytes: settings.prefetch_bytes_max / replicas.max(1),
             log_cache_bytes: (settings.log_memory_bytes
                 / LOG_CACHE_DIVISOR

@@ -10,6 +10,7 @@ mod lost_majority;
 mod prefetch;
 mod reads;
 mod truncation;
+mod work_limit;
 
 use std::sync::Arc;
 use std::time::Duration;

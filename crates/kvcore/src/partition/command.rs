@@ -204,6 +204,13 @@ impl Command {
         stored.map(|key| (key, true)).chain(writes)
     }
 
+    /// Returns the number of keys or rows that the command lists, and at least one.
+    #[must_use]
+    pub fn operations(&self) -> usize {
+        let expired = if let Self::Expire { due } = self { due.len() } else { 0 };
+        (self.keys().count() + expired).max(1)
+    }
+
     /// Returns the approximate bytes that applying the command stores. The writes of a prepare are
     /// stored twice: in the intent, and then in the records.
     #[must_use]

@@ -90,11 +90,13 @@ impl StateMachine {
         self.committed.iter().map(|entry| ENTRY_BYTES + entry.data.len() as u64).sum()
     }
 
-    /// Returns whether this group must stop applying for this turn: the turn has reached its byte
-    /// limit, and the group has changed at least one row in it.
+    /// Returns whether this group must stop applying for this turn. The byte limit lets each group
+    /// apply one entry.
     pub fn is_turn_budget_spent<R>(&self, turn: &Turn<'_, R>) -> bool {
         let MachineKind::Partition { overlay } = &self.kind else { return false };
-        turn.record_bytes >= turn.settings.turn_bytes_max && !overlay.is_empty()
+
+        let has_reached_byte_limit = turn.record_bytes >= turn.settings.turn_bytes_max;
+        turn.has_reached_work_limit() || (has_reached_byte_limit && !overlay.is_empty())
     }
 
     /// Applies the commands of an entry atomically. If a row that they need is unavailable, none of
@@ -145,6 +147,9 @@ impl StateMachine {
                     .map_err(|error| undecodable(entry, &error))?;
                 let partition =
                     raft.group.partition().expect("only partitions have a partition state machine");
+                turn.applied_work +=
+                    payload.commands.iter().map(Command::operations).sum::<usize>();
+
                 let record_bytes = turn.record_bytes;
                 let mut state = raft.raw.store().progress.state;
                 let (version, last_ticket) = (state.version, state.transactions.last_ticket);

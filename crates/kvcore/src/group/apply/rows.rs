@@ -180,6 +180,8 @@ impl<R, S: Store> TurnRecords<'_, '_, R, S> {
     }
 
     fn change(&mut self, kind: RowKind, key: Bytes, value: Option<Bytes>) {
+        self.turn.applied_work += 1;
+
         let entry = self.overlay.entry;
         self.turn.record_bytes += value.as_ref().map_or(0, Bytes::len);
         let before = self.overlay.rows(kind).insert(key.clone(), Row { value, entry });

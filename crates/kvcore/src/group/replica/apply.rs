@@ -26,7 +26,7 @@ impl<R> Replica<R> {
         self.verifier.is_paused_for_digest() || self.cut.is_some()
     }
 
-    /// Applies committed entries until a digest or a cut, the turn's byte limit or a row that is not
+    /// Applies committed entries until a digest or a cut, the turn's limits or a row that is not
     /// in memory. The rest waits for a later turn.
     pub(super) fn apply<S: Store>(
         &mut self,

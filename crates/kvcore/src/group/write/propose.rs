@@ -20,7 +20,9 @@ use crate::level::Level;
 use crate::message::FreeSpace;
 use crate::overload::Overload;
 use crate::partition::transaction::TransactionCommand;
-use crate::partition::{Command, Condition, EntryPayload, EntryTime, SpaceNeed, WriteOutcome};
+use crate::partition::{
+    Command, Condition, EntryPayload, EntryTime, Limits, SpaceNeed, WriteOutcome,
+};
 use crate::rejection::Rejection;
 use crate::time::Time;
 
@@ -300,14 +302,19 @@ impl<R> Proposer<R> {
                 let ahead_ms =
                     ahead_ms + raft.log().progress.state.clock_ms.saturating_sub(clock_ms);
                 let mut bytes = 0;
+                let mut operations = 0;
                 while let Some((command, reply)) = self.waiting.commands.pop_front() {
                     let GroupCommand::Partition(mut command) = command else { continue };
-                    let size = command.size();
-                    if bytes + size > bytes_max && !payload.commands.is_empty() {
+                    bytes += command.size();
+                    operations += command.operations();
+
+                    // An entry is applied in one turn, so it takes no more work than the largest batch.
+                    let is_full = bytes > bytes_max || operations > Limits::BATCH_MAX;
+                    if is_full && !payload.commands.is_empty() {
                         self.waiting.commands.push_front((GroupCommand::Partition(command), reply));
                         break;
                     }
-                    bytes += size;
+
                     // A blocked command comes from the log, where its time is already shifted.
                     if reply.as_ref().is_none_or(|waiter| !waiter.was_blocked) {
                         command.shift_received_time(ahead_ms);

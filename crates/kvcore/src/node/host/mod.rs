@@ -14,6 +14,7 @@ mod sleep;
 mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use placement::NodeId;
@@ -84,6 +85,8 @@ pub(super) struct Host<R> {
     /// Groups that need to be driven. Once driven, a group is in `driven` until the turn ends.
     dirty: BTreeSet<GroupId>,
     driven: Vec<GroupId>,
+    /// The last group that has used up a turn's work limit.
+    driven_last: GroupId,
     ticks: u32,
     /// Groups that got their periodic check in this tick.
     checked: Vec<GroupId>,
@@ -123,6 +126,7 @@ impl<R> Host<R> {
             unapplied: BTreeSet::new(),
             dirty: BTreeSet::new(),
             driven: Vec::new(),
+            driven_last: GroupId::CLUSTER,
             ticks: 0,
             checked: Vec::new(),
             logger: origin.logger.clone(),
@@ -366,17 +370,26 @@ impl<R> Host<R> {
         }
     }
 
-    /// Drives each dirty group once.
+    /// Drives each dirty group once. The order rotates, so that a turn's work limit starves no group.
     ///
     /// # Errors
     ///
     /// Any error is fatal: the node must stop.
     pub fn drive<S: Store>(&mut self, turn: &mut Turn<'_, R>, store: &S) -> Result<(), StoreError> {
-        for group in std::mem::take(&mut self.dirty) {
+        let dirty = std::mem::take(&mut self.dirty);
+        let first = dirty.range((Bound::Excluded(self.driven_last), Bound::Unbounded));
+
+        for &group in first.chain(dirty.range(..=self.driven_last)) {
             let Some(replica) = self.replicas.get_mut(group) else { continue };
+
+            let could_apply = !turn.has_reached_work_limit();
             if replica.drive(turn, store)? {
                 self.dirty.insert(group);
             }
+            if could_apply && turn.has_reached_work_limit() {
+                self.driven_last = group;
+            }
+
             self.fetches.queue_wanted(&replica.raft);
             self.driven.push(group);
         }
