@@ -22,8 +22,8 @@ use crate::time::Time;
 
 /// The rows that one command removes without credit. That is about a millisecond of work.
 pub(crate) const EXPIRY_BATCH_ROWS: usize = 128;
-/// The credit that a new row earns. It exceeds one so that a backlog drains.
-const CREDIT_PER_ROW: usize = 2;
+/// The credit that a hundred new rows earn. A backlog drains, but takes little from busy clients.
+const CREDIT_PERCENT: usize = 125;
 /// The most credit that one command uses.
 const CREDIT_MAX: usize = 8192;
 /// The maximum bytes of row keys in one command.
@@ -46,7 +46,7 @@ pub(crate) struct ExpiryTracker {
     found_ms: u64,
     /// When the search in progress started. Stays set until the rows that it found are removed.
     in_progress_since: Option<Time>,
-    /// The rows that the next command may remove beyond its batches.
+    /// The rows that writes have earned for the next command.
     credit: usize,
     /// How long the first row that the last search left behind had been due.
     lag_ms: u64,
@@ -63,7 +63,7 @@ impl ExpiryTracker {
     /// Records that an entry at `clock_ms` has written this many expiring rows.
     pub fn note_written(&mut self, rows: usize, clock_ms: u64) {
         if self.next_ms() <= clock_ms {
-            self.credit = (self.credit + CREDIT_PER_ROW * rows).min(CREDIT_MAX);
+            self.credit = (self.credit + (rows * CREDIT_PERCENT).div_ceil(100)).min(CREDIT_MAX);
         }
     }
 
@@ -138,12 +138,12 @@ impl ExpiryTracker {
         self.is_late(raft.partition_ms(turn))
     }
 
-    /// Requests a search for this many batches of expired rows, and for those that writes have earned.
+    /// Requests a search for this many batches of expired rows, or for more if writes have earned that.
     pub fn start_search<R>(&mut self, raft: &RaftGroup, batches: usize, turn: &mut Turn<'_, R>) {
         self.note_search_started(turn.now);
         let (group, generation) = (raft.group, raft.log().record.generation);
         let (from_ms, through_ms) = (self.removed_ms, raft.partition_ms(turn));
-        let rows_max = batches * EXPIRY_BATCH_ROWS + std::mem::take(&mut self.credit);
+        let rows_max = std::mem::take(&mut self.credit).max(batches * EXPIRY_BATCH_ROWS);
         turn.effects.push(Effect::FindExpired { group, generation, from_ms, through_ms, rows_max });
     }
 
