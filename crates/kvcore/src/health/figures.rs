@@ -78,6 +78,15 @@ impl Figures {
         self.micros[signal as usize].map(|it| Duration::from_micros(it.into()))
     }
 
+    /// Whether a peer waits for its CPU too, and gets hardly more of it. Background work then decides
+    /// who waits longest.
+    fn is_saturated_like(&self, peer: &Self) -> bool {
+        let own_cpu = u64::from(self.workload.cpu_percent);
+        let peer_cpu = u64::from(peer.workload.cpu_percent);
+
+        peer.latency(Signal::Turn) > Some(Signal::Turn.margin()) && own_cpu * 5 > peer_cpu * 4
+    }
+
     /// Whether this node does enough more work than a peer to explain a higher latency. The latency
     /// would then follow the leaderships.
     fn is_busier(&self, peer: &Self, signal: Signal) -> bool {
@@ -91,7 +100,7 @@ impl Figures {
             || match signal {
                 Signal::Sync => has_read_queue,
                 Signal::Read => has_read_queue || exceeds(|it| it.cpu_percent, 150),
-                Signal::Turn => exceeds(|it| it.cpu_percent, 100),
+                Signal::Turn => exceeds(|it| it.cpu_percent, 100) || self.is_saturated_like(peer),
                 Signal::Link => exceeds(|it| it.led_kib, 150) || exceeds(|it| it.cpu_percent, 150),
             }
     }
