@@ -119,8 +119,11 @@ impl Request {
 
             let is_overloaded =
                 error.problem().is_some_and(|problem| problem.code == ProblemCode::Overloaded);
-            let retry_time =
-                if is_overloaded && unknown.is_none() { OVERLOAD_RETRY_TIME } else { RETRY_TIME };
+            let retry_time = if is_overloaded || client.has_seen_overload() {
+                OVERLOAD_RETRY_TIME
+            } else {
+                RETRY_TIME
+            };
             if started.elapsed() >= retry_time {
                 return Err(unknown.unwrap_or(error));
             }

@@ -161,9 +161,9 @@ impl Admission {
         let timing = state.timing;
         let mut started = Vec::new();
         while let Some(lane) = self.next_lane(&mut state) {
-            let waiter = lane.queue.pop_front().expect("the lane has a waiter");
+            let waiter = lane.take_waiter(now).expect("the lane has a waiter");
             let target = timing.target(waiter.cost, waiter.timeout);
-            let time_left = waiter.timeout.saturating_sub(now - waiter.arrived);
+            let time_left = waiter.time_left(now);
             started.push((waiter.reply, self.start(lane, waiter.cost, target, time_left)));
         }
 
@@ -216,7 +216,32 @@ impl Admission {
     }
 }
 
+impl Waiter {
+    fn time_left(&self, now: Instant) -> Duration {
+        self.timeout.saturating_sub(now - self.arrived)
+    }
+
+    fn can_finish(&self, latency: Duration, now: Instant) -> bool {
+        // Only a pipelined command stays for more than half of its timeout, which starts with its admission.
+        let has_no_deadline = now - self.arrived > self.timeout / 3 * 2;
+        has_no_deadline || self.time_left(now) >= 2 * latency
+    }
+}
+
 impl Lane {
+    /// Takes the oldest waiter that can finish in time, or else the one with the most time. The others
+    /// are rejected as not applied, instead of ending with unknown outcomes.
+    fn take_waiter(&mut self, now: Instant) -> Option<Waiter> {
+        let latency = self.latency_max(now);
+        let waiters =
+            || self.queue.iter().enumerate().filter(|(_, waiter)| !waiter.reply.is_closed());
+
+        let chosen = waiters()
+            .find(|(_, waiter)| waiter.can_finish(latency, now))
+            .or_else(|| waiters().max_by_key(|(_, waiter)| waiter.time_left(now)));
+        self.queue.remove(chosen.map_or(0, |(index, _)| index))
+    }
+
     fn complete(&mut self, request: &AdmittedRequest, units: usize, now: Instant) {
         self.window.complete(request.id, units, now);
 

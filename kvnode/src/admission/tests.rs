@@ -67,6 +67,24 @@ async fn very_slow_requests_run_one_at_a_time() {
 }
 
 #[tokio::test]
+async fn a_request_that_would_miss_its_deadline_is_passed_over() {
+    let _clock = TestClock::idle_time();
+    let admission = small_node();
+    let running = fill(&admission);
+
+    let mut older = Box::pin(admission.admit(batch(), TIMEOUT));
+    assert!((&mut older).now_or_never().is_none());
+    sleep(Duration::from_millis(1900)).await;
+    let mut newer = Box::pin(admission.admit(batch(), TIMEOUT));
+    assert!((&mut newer).now_or_never().is_none());
+
+    drop(running);
+
+    let admitted = newer.now_or_never();
+    assert!(admitted.is_some() && older.now_or_never().is_none());
+}
+
+#[tokio::test]
 async fn distance_is_no_overload() {
     let _clock = TestClock::idle_time();
 

@@ -251,6 +251,11 @@ impl Client {
         self.refresh_after_failure();
     }
 
+    /// Returns whether a node has recently rejected a request as overloaded.
+    pub(crate) fn has_seen_overload(&self) -> bool {
+        self.shared.pacer.has_seen_overload()
+    }
+
     /// Returns the silence that ends an attempt. Requests without a key
     /// get more time, because the node queries other nodes and waits for unresponsive ones. So do
     /// restores, which are large.
@@ -259,7 +264,7 @@ impl Client {
         match call.target {
             Target::Key(_) if call.uri.path() != CONTENTS_PATH => options.read_attempt_timeout,
             // An overloaded node starts a request after up to half of its timeout.
-            _ if self.shared.pacer.has_seen_overload() => {
+            _ if self.has_seen_overload() => {
                 options.read_attempt_timeout.max(self.deadline / 4 * 3)
             }
             Target::Key(_) | Target::Any | Target::Node(_) => {
