@@ -181,3 +181,34 @@ async fn a_lowering_waits_for_a_node_in_maintenance_and_counts_its_replicas() ->
     eventually(&cluster, "migrate why", 0, "start n3 if it is down").await?;
     cluster.finish()
 }
+
+mod from_ba342b4 {
+    use integration_tests::cluster::{find_binary, released_binary};
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn digests_match_after_a_repair_under_load_in_a_mixed_cluster() -> anyhow::Result<()> {
+        let binary = Some(released_binary("kvnode", "ba342b4")?);
+        let cluster =
+            with_three_in_a_zone(ClusterOptions { binary, ..ClusterOptions::default() }).await?;
+        for node in [0, 1] {
+            cluster.node(node).terminate(READY_DEADLINE).await?;
+            cluster.node(node).set_binary(&find_binary("kvnode", "KVNODE")?);
+            cluster.restart(node).await?;
+        }
+
+        let ledger = Arc::new(Ledger::default());
+        let load = Load::start(&cluster.addresses()[..3], &LoadOptions::light(), &ledger);
+        ledger.wait_acknowledged(200).await?;
+
+        cluster.node(N4).kill()?;
+        wait_plan(&cluster, "the repair", 1, PLAN_DEADLINE, PlanRecord::is_serving).await?;
+        wait_check(&cluster, PLAN_DEADLINE).await?;
+        expect(&cluster, "scrub", 0, "").await?;
+
+        load.stop().await?;
+        ledger.check_through(&cluster.addresses(), 0).await?;
+        cluster.finish()
+    }
+}
