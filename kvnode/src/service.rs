@@ -313,6 +313,9 @@ pub trait AdminService: KeyService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<tokio::sync::mpsc::Receiver<Bytes>, RequestError>>;
 
+    /// Makes all partitions stop recording their changes for continuous backups.
+    fn stop_recording(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>>;
+
     /// Takes a cut for a backup. Returns `None` if the request is conditional and no cut is needed.
     /// Needs feature level 15.
     fn take_cut(

@@ -2,15 +2,35 @@
 //!
 //! For each partition, the response has one line of JSON ([`ChangesHead`]), followed by records, tombstones and a trailer
 //! in the encoding of [contents](crate::contents). A key may be repeated. A request also makes its partitions record their
-//! changes for at least ten more minutes.
+//! changes for about another day, or below feature level 17 for at least ten minutes.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// Path of the changes endpoint.
 pub const CHANGES_PATH: &str = "/v1/admin/changes";
+/// Path of [`Recording`]. Since feature level 17.
+pub const RECORDING_PATH: &str = "/v1/admin/recording";
+/// Path for stopping the recording. Since feature level 17.
+pub const STOP_RECORDING_PATH: &str = "/v1/admin/recording/stop";
 /// The most partitions in one request.
 pub const PARTITIONS_MAX: usize = 256;
+
+/// The partitions that record their changes for a continuous backup, among those that can be reached.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Recording {
+    /// The number of these partitions.
+    pub partitions: u32,
+    /// When the first of them stops, unless its changes are read before that. In Unix milliseconds.
+    pub until_ms: Option<u64>,
+}
+
+/// The body of a request to stop the recording.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct StopRecordingRequest {}
 
 /// A request for changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -193,6 +193,9 @@ impl Level {
     pub const RESTRICTED_PLANS: Self = Self(17);
     /// Nodes report which sizes and rates are unknown, and which reads need no leader.
     pub const QUALIFIED_MEASUREMENTS: Self = Self(17);
+    /// Partitions record changes for an absent archiver for a day. Nodes report that, and an operator can
+    /// stop it.
+    pub const LONG_RECORDING: Self = Self(17);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::OVERLOAD_CAUSES;

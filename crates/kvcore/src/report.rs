@@ -254,6 +254,9 @@ pub struct RaftReport {
     /// What the partition's moves have long been waiting for. Only a leader reports it.
     #[serde(with = "Since::<16>")]
     pub stalled_on: Option<migration::Awaited>,
+    /// Until when the partition records its changes for a continuous backup, in unix milliseconds.
+    #[serde(with = "Since::<17>")]
+    pub recording_until_ms: Option<u64>,
 }
 
 impl RaftReport {
@@ -277,6 +280,9 @@ impl RaftReport {
             replicas.iter().filter_map(|replica| configuration.node_of(*replica)).collect()
         };
         let known = |value: u64| if level >= Level::DETAILED_REPORTS { value } else { 0 };
+        let recording_until_ms =
+            summary.state.events.recording_until_ms().filter(|_| level >= Level::LONG_RECORDING);
+
         Self {
             role: summary.role.into(),
             leader: summary.leader,
@@ -296,6 +302,7 @@ impl RaftReport {
             is_set_aside: summary.is_set_aside,
             clock_offset: summary.state.offset,
             stalled_on: summary.stalled_on.filter(|_| level >= Level::STALL_REPORTS),
+            recording_until_ms: recording_until_ms.map(|time| summary.state.offset.to_wall(time)),
         }
     }
 }

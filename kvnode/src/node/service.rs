@@ -317,6 +317,10 @@ impl AdminService for NodeService {
         Box::pin(async move { self.node.router().restore(above, records, deadline).await })
     }
 
+    fn stop_recording(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move { self.node.router().stop_recording(deadline).await })
+    }
+
     fn set_read_only(
         &self,
         millis: u64,

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use kvcore::log_summary::{Anchor, AppliedLog};
 use kvcore::partition::{Command, EventAvailability, KeyEvent};
@@ -27,8 +27,10 @@ use crate::rpc::events::{
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
 
-/// How long events are retained after a retention request.
-const RETENTION_PERIOD: Duration = Duration::from_secs(15 * 60);
+/// How long events are retained after a watch has requested them.
+const WATCH_RETENTION_MS: u64 = 15 * 60 * 1000;
+/// The same for a continuous backup, whose events keep to a byte budget. Losing them costs a new base.
+const BACKUP_RETENTION_MS: u64 = 24 * 3600 * 1000;
 /// Maximum events per partition in one page.
 const PARTITION_EVENTS_MAX: usize = 1000;
 /// Events read between two checks of the page size: 200 KiB with the longest keys.
@@ -102,8 +104,7 @@ impl LocalStore {
         deadline: Instant,
     ) -> Result<Retention, Rejection> {
         let (reply, receiver) = ReplyTo::task(None);
-        let millis =
-            u64::try_from(RETENTION_PERIOD.as_millis()).expect("the retention period fits in u64");
+        let millis = if is_for_backup { self.backup_retention_ms() } else { WATCH_RETENTION_MS };
         let with_touches = self.has_level(Level::TOUCH_EVENTS);
         let bytes_max = match is_for_backup && self.has_level(Level::CONTINUOUS_BACKUPS) {
             true => self.core.cuts().event_budget(self.groups.load().local().count()),
@@ -129,6 +130,11 @@ impl LocalStore {
             replica.ok_or(Rejection::NoReplica { epoch: self.view.epoch() })?;
         let log = AppliedLog { last: progress.applied, term_ranges: record.term_ranges };
         Ok(Retention { log: Some(log), ..retention })
+    }
+
+    /// Returns how long a partition records its changes after a continuous backup has read them.
+    pub fn backup_retention_ms(&self) -> u64 {
+        if self.has_level(Level::LONG_RECORDING) { BACKUP_RETENTION_MS } else { WATCH_RETENTION_MS }
     }
 
     /// Whether the cluster has reached a feature level.

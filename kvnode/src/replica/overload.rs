@@ -87,7 +87,7 @@ impl LocalStore {
                 Command::Restore { records, above: _ } => {
                     Ok(records.iter().any(|record| is_misplaced(&record.key)))
                 }
-                Command::SetReadOnly { .. } => Ok(false),
+                Command::SetReadOnly { .. } | Command::StopRecording => Ok(false),
                 Command::Series(_) => {
                     Ok(key.is_none() || command.keys().any(|key| is_misplaced(key)))
                 }

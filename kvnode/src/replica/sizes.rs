@@ -70,6 +70,7 @@ pub(crate) fn check_command(
         Command::Expire { .. }
         | Command::Tick
         | Command::KeepEvents { .. }
+        | Command::StopRecording
         | Command::TrimEvents
         | Command::SetReadOnly { .. }
         | Command::Truncate { .. }

@@ -10,10 +10,12 @@ use std::time::Instant;
 use backup_format::ContentDigest;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt};
 use kvapi::changes::{ChangesHead, ChangesStatus};
 use kvcore::log_summary::AppliedLog;
 use kvcore::partition::transaction::CutId;
-use kvcore::partition::{ChangeCursor, Continuity, PartitionState, Record};
+use kvcore::partition::{ChangeCursor, Command, Continuity, PartitionState, Record};
+use kvcore::transaction::driver::Cluster;
 use kvcore::{Generation, GroupId, Overload, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
@@ -32,8 +34,9 @@ use crate::runtime::memory::Purpose;
 
 /// Maximum concurrent requests. They do not wait for the readers of whole partitions.
 pub(super) const READERS_MAX: usize = 4;
-/// The retention of events is renewed once less than this is left.
-const RETENTION_MS_MIN: u64 = 13 * 60 * 1000;
+/// How often the retention of events is renewed, which also adapts their budget to the free disk space.
+const RENEWAL_INTERVAL_MS: u64 = 2 * 60 * 1000;
+const CONCURRENT_STOPS_MAX: usize = 256;
 const EVENTS_PER_STEP: usize = 256;
 /// The memory for sorting keys and removing duplicates.
 const KEY_BYTES_MAX: usize = 4 << 20;
@@ -96,12 +99,27 @@ impl Router {
             .map_err(|error| RequestError::Storage { reason: error.to_string() })
     }
 
+    /// Makes all partitions stop recording their changes for continuous backups.
+    ///
+    /// # Errors
+    /// Returns the first error. The other partitions have stopped.
+    pub async fn stop_recording(&self, deadline: Instant) -> Result<(), RequestError> {
+        let view = self.view().ok_or(RequestError::NotInitialised)?;
+
+        let stop = |partition| Cluster::send(self, partition, Command::StopRecording, deadline);
+        let requests = stream::iter(view.ring.partition_bits().partitions().map(stop));
+        let results: Vec<_> = requests.buffer_unordered(CONCURRENT_STOPS_MAX).collect().await;
+
+        results.into_iter().try_for_each(|result| result.map(drop))
+    }
+
     async fn due_for_renewal(
         &self,
         mut partitions: BTreeSet<PartitionId>,
     ) -> Result<BTreeSet<PartitionId>, RequestError> {
-        let (database, until_ms) =
-            (self.store.database.clone(), self.clock_ms() + RETENTION_MS_MIN);
+        let database = self.store.database.clone();
+        let until_ms = self.clock_ms() + self.store.backup_retention_ms() - RENEWAL_INTERVAL_MS;
+
         let is_due = move |state: PartitionState| {
             !state.events.have_touches() || state.offset.to_wall(state.events.end_ms()) < until_ms
         };

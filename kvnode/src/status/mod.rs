@@ -37,6 +37,7 @@ use kvapi::admin::{
     ClusterStatus, GroupZeroStatus, InitAnswer, NodeStage, NodeStatus, RedundancyStatus,
     RingHistory, RingHistoryEntry, Usage,
 };
+use kvapi::changes::Recording;
 use kvapi::upkeep::UpgradeStatus;
 use kvapi::{Directory, DirectoryNode, Health, LeaderHint, LocateAnswer, OwnerHint, RingDocument};
 use kvcore::cluster::{ClusterState, NodeRecord, node_state};
@@ -257,6 +258,21 @@ fn redis_rejected(reports: &Reports) -> BTreeMap<String, u64> {
         *sum = sum.saturating_add(*count);
     }
     sums
+}
+
+/// Describes the partitions whose leaders report that they record changes for a continuous backup.
+#[must_use]
+pub fn recording(reports: &Reports) -> Recording {
+    let replicas = reports.values().flat_map(|report| &report.replicas);
+    let ends_ms: BTreeMap<_, _> = replicas
+        .filter(|replica| replica.raft.role == RaftRole::Leader)
+        .filter_map(|replica| Some((replica.partition, replica.raft.recording_until_ms?)))
+        .collect();
+
+    let mut recording = Recording::default();
+    recording.partitions = ends_ms.len() as u32;
+    recording.until_ms = ends_ms.into_values().min();
+    recording
 }
 
 /// Returns when read-only mode ends, in Unix milliseconds, for each partition whose leader reports that mode.

@@ -106,6 +106,11 @@ pub fn apply<R: Records>(
             events::trim(state, records);
             Ok(WriteOutcome::EventsTrimmed)
         }
+        Command::StopRecording => {
+            state.events.stop_recording();
+            events::trim(state, records);
+            Ok(WriteOutcome::EventsTrimmed)
+        }
         Command::Restore { above, records: restored } => restore(state, records, above, restored),
         Command::SetReadOnly { millis } => {
             state.read_only_until_ms = match millis {

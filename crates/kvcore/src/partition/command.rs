@@ -150,6 +150,8 @@ pub enum Command {
     SetReadOnly { millis: u64 },
     /// A step of a transaction, or of a backup's cut. Since feature level 15.
     Transaction(TransactionCommand),
+    /// Retains events only for as long as watches need them. Since feature level 17.
+    StopRecording,
 }
 
 /// A record from a backup.
@@ -183,6 +185,7 @@ impl Command {
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
+            | Self::StopRecording
             | Self::TrimEvents
             | Self::SetReadOnly { .. } => None,
         }
@@ -245,6 +248,7 @@ impl Command {
             | Self::RecordComparison { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
+            | Self::StopRecording
             | Self::TrimEvents
             | Self::SetReadOnly { .. } => OVERHEAD,
         }
@@ -266,6 +270,7 @@ impl Command {
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
+            | Self::StopRecording
             | Self::TrimEvents
             | Self::Restore { .. }
             | Self::SetReadOnly { .. } => &[],
@@ -297,7 +302,8 @@ impl Command {
         let writes = self.writes();
         let all_have_keys =
             !writes.is_empty() && writes.iter().all(|write| write.idempotency_key.is_some());
-        all_have_keys || matches!(self, Self::Restore { .. } | Self::SetReadOnly { .. })
+        all_have_keys
+            || matches!(self, Self::Restore { .. } | Self::SetReadOnly { .. } | Self::StopRecording)
     }
 
     /// Returns whether this is a client command that may change a key.
@@ -315,6 +321,7 @@ impl Command {
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
+            | Self::StopRecording
             | Self::TrimEvents
             | Self::SetReadOnly { .. } => false,
         }
@@ -345,6 +352,7 @@ impl Command {
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
+            | Self::StopRecording
             | Self::TrimEvents
             | Self::Restore { .. }
             | Self::SetReadOnly { .. } => {}
@@ -367,6 +375,7 @@ impl Command {
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
+            | Self::StopRecording
             | Self::TrimEvents
             | Self::Restore { .. }
             | Self::SetReadOnly { .. } => return,
@@ -398,6 +407,7 @@ impl Command {
             | Self::RecordComparison { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
+            | Self::StopRecording
             | Self::TrimEvents
             | Self::SetReadOnly { .. } => None,
         }
@@ -426,6 +436,7 @@ impl Command {
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
+            | Self::StopRecording
             | Self::TrimEvents
             | Self::Restore { .. }
             | Self::SetReadOnly { .. } => true,
@@ -481,6 +492,7 @@ impl Command {
             Self::SetReadOnly { .. } | Self::Restore { .. } => Level::BACKUPS_AND_MIRRORS,
             Self::KeepEvents { .. } | Self::TrimEvents => Level::WATCHES_AND_TOKENS,
             Self::Series(_) => Level::WRITE_SERIES,
+            Self::StopRecording => Level::LONG_RECORDING,
         }
     }
 }

@@ -137,6 +137,20 @@ impl Events {
         }
     }
 
+    /// Returns until when changes are recorded for a continuous backup, in partition time.
+    #[must_use]
+    pub fn recording_until_ms(&self) -> Option<u64> {
+        self.budget.map(|_| self.until_ms)
+    }
+
+    /// Shortens the retention to what watches have requested.
+    pub(super) fn stop_recording(&mut self) {
+        if let Some(budget) = self.budget.take() {
+            // Zero would switch the retention off without removing the events.
+            self.until_ms = budget.watched_until_ms.max(1);
+        }
+    }
+
     /// Returns the numeric fields, for the digest and for validation.
     pub(super) fn numbers(&self) -> [u64; 3] {
         [self.until_ms, self.after.get(), self.removed.get()]

@@ -137,6 +137,7 @@ impl Forecast {
             | Command::RecordComparison { .. }
             | Command::Tick
             | Command::TrimEvents
+            | Command::StopRecording
             | Command::SetReadOnly { .. } => {}
         }
     }

@@ -32,7 +32,7 @@ use crate::view::View;
 
 /// Timeout for collecting reports from other nodes. This is the delay that a hung node causes; a
 /// dead node causes none.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pauses before partitions without a leader are checked again. A leadership transfer takes a sync
 /// and a round trip.
 const RECHECKS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(200)];

@@ -14,6 +14,7 @@ pub(crate) mod maintenance;
 pub(crate) mod plans;
 pub(crate) mod probes;
 pub(crate) mod rate_limits;
+pub(crate) mod recording;
 pub(crate) mod recovery;
 pub(crate) mod scrub;
 pub(crate) mod tokens;

@@ -31,7 +31,7 @@ use super::problem::{method_not_allowed, no_such_path};
 use crate::frontend::auth::Permission;
 use crate::http::admin::{
     backup, balance, changes, cluster, compaction, cuts, events, hot_keys, last_backup,
-    maintenance, plans, probes, rate_limits, recovery, scrub, tokens, ui,
+    maintenance, plans, probes, rate_limits, recording, recovery, scrub, tokens, ui,
 };
 use crate::http::kv::{batch, keys, multiplex, ring, scan, txn, watch};
 use constraints::{constrain, constrain_bodies};
@@ -119,6 +119,8 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(compaction::compaction_status, compaction::start_compaction))
         .routes(routes!(backup::contents, backup::restore))
         .routes(routes!(changes::read_changes))
+        .routes(routes!(recording::recording))
+        .routes(routes!(recording::stop_recording))
         .routes(routes!(cuts::take_cut))
         .routes(routes!(cuts::renew_cut))
         .routes(routes!(cuts::release_cut))

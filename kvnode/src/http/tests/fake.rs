@@ -514,6 +514,14 @@ impl AdminService for FakeNode {
         })
     }
 
+    fn stop_recording(&self, _: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            let Store { state, rows } = &mut *self.store.lock().unwrap();
+            rows.apply(state, Command::StopRecording);
+            Ok(())
+        })
+    }
+
     fn set_read_only(
         &self,
         millis: u64,

@@ -251,3 +251,33 @@ fn the_events_of_a_backup_keep_to_their_budget_unless_a_watch_needs_them() {
     partition.state.advance_clock(2000);
     assert!(rows_after(&mut partition, 200) <= 20);
 }
+
+#[test]
+fn stopping_the_recording_keeps_what_a_watch_has_requested() {
+    const RECORD: Command =
+        Command::KeepEvents { millis: 9000, with_touches: true, bytes_max: 20_000 };
+    const WATCH: Command = Command::KeepEvents { millis: 1000, with_touches: true, bytes_max: 0 };
+
+    for (commands, end_ms, rows) in [
+        (vec![RECORD], u64::MAX, 0),
+        (vec![RECORD, WATCH], 1100, 1),
+        (vec![WATCH, RECORD], 1100, 1),
+    ] {
+        let mut partition = Partition::default();
+        partition.state.advance_clock(100);
+        commands.into_iter().for_each(|command| drop(partition.apply(command)));
+        partition.apply(Command::Put {
+            key: "k".into(),
+            value: Bytes::new(),
+            content_type: None,
+            condition: Condition::Always,
+        });
+        assert_eq!(partition.state.events.recording_until_ms(), Some(9100));
+
+        partition.apply(Command::StopRecording);
+
+        assert_eq!(partition.state.events.recording_until_ms(), None);
+        assert_eq!(partition.state.events.end_ms(), end_ms);
+        assert_eq!(partition.rows.system.len(), rows);
+    }
+}

@@ -32,6 +32,7 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
         1 => Just(Command::Delete { key: Bytes::from_static(b"0"), condition: Condition::Always }),
         1 => any::<bool>()
             .prop_map(|with_touches| Command::KeepEvents { millis: 100, with_touches, bytes_max: 100 * u64::from(with_touches) }),
+        1 => proptest::strategy::Just(Command::StopRecording),
         1 => (0..3_u64).prop_map(|millis| Command::SetReadOnly { millis }),
         1 => Just(Command::TrimEvents),
         1 => Just(Command::Tick),
