@@ -54,6 +54,15 @@ pub fn note(line: &str) {
     terminal::print(line);
 }
 
+/// Quotes a path for a suggested command, if necessary.
+pub fn shell_word(path: &std::path::Path) -> String {
+    let text = path.to_string_lossy();
+    match text.bytes().all(|it| it.is_ascii_alphanumeric() || b"/._-:".contains(&it)) {
+        true => text.into_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
 /// Maximum width of wrapped text, even on a wider terminal.
 const WIDTH: usize = 80;
 /// The column at which the text of an entry starts.

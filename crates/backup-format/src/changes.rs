@@ -32,7 +32,7 @@ pub struct Point {
     pub began_ms: u64,
     /// It has no write that was sent after this time.
     pub ended_ms: u64,
-    /// The shortest interval that the follower could sustain.
+    /// The shortest interval that the archiver could sustain.
     pub interval_ms_min: u64,
     pub span: SpanStart,
     /// `None` until a base backup has finished.
@@ -46,6 +46,13 @@ pub struct Point {
     /// The runs that precede those in the change file itself, oldest first.
     pub parts: Vec<PartRef>,
     pub images: Vec<Image>,
+    /// The previous point's sum, or else a random number, plus the [fingerprints](PartName::fingerprint)
+    /// of all parts of this point. Two sums show whether a listing has all parts between their points.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parts_sum: Option<u64>,
+    /// Whether the target lets one archiver overwrite the change file of another.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_overwritten: bool,
 }
 
 /// A period in which the cluster has lost no write. Only versions of the same history can be compared.
@@ -83,6 +90,13 @@ pub struct PartRef {
     pub id: ChunkId,
     pub partitions: Vec<u32>,
     pub records: u64,
+}
+
+/// What a listing shows of a part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PartName {
+    pub number: u64,
+    pub id: ChunkId,
 }
 
 /// All records of a partition.
@@ -232,7 +246,19 @@ impl RunBuffer {
     }
 }
 
+impl PartName {
+    #[must_use]
+    pub fn fingerprint(self) -> u64 {
+        self.id.fingerprint() ^ self.number
+    }
+}
+
 impl PartRef {
+    #[must_use]
+    pub fn name(&self) -> PartName {
+        PartName { number: self.number, id: self.id }
+    }
+
     /// Verifies that `file` is this part, and returns its runs, oldest first.
     pub fn unpack(&self, file: &[u8], naming: Naming) -> Result<Vec<Run>, ChunkError> {
         Run::decode_all(ChunkFile::decompress(self.id, file, PART_MAGIC, naming)?)
@@ -251,7 +277,13 @@ impl ChangeFile {
         else {
             return Err(ChunkError::Format);
         };
-        let point = serde_json::from_slice(point).map_err(|_| ChunkError::Format)?;
+
+        let point: Point = serde_json::from_slice(point).map_err(|_| ChunkError::Format)?;
+        let after = point.base.as_ref().map_or(0, |base| base.after);
+        if after.max(point.span.number) > point.number {
+            return Err(ChunkError::Format);
+        }
+
         Ok(Self {
             checksum,
             point,

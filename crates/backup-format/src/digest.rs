@@ -29,8 +29,8 @@ impl ContentDigest {
 
     /// Adds all the records that `other` covers.
     pub fn merge(&mut self, other: &Self) {
-        self.records += other.records;
-        self.bytes += other.bytes;
+        self.records = self.records.wrapping_add(other.records);
+        self.bytes = self.bytes.wrapping_add(other.bytes);
         self.sum.0 = self.sum.0.wrapping_add(other.sum.0);
     }
 }

@@ -248,6 +248,9 @@ impl Manifest {
         if self.ranges.iter().any(|range| range.chunks.is_empty()) {
             return Err("a range has no chunk");
         }
+        if self.pages.iter().any(|page| u32::try_from(page.count).is_err()) {
+            return Err("a page has too many ranges");
+        }
         let spans = self
             .pages
             .iter()

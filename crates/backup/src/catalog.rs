@@ -10,6 +10,7 @@ use kvapi::moment::{utc, utc_millis};
 
 use crate::Error;
 use crate::chain::Chain;
+use crate::decisions::order::Stamp;
 use crate::health::State;
 use crate::target::{Target, TargetFile};
 use crate::tasks::run_blocking;
@@ -64,6 +65,24 @@ impl Backup {
         })
     }
 
+    /// Returns whether this state was saved before another state of the same cluster.
+    pub fn precedes(&self, other: &Self) -> bool {
+        match (&self.changes, &other.changes) {
+            (Some(own), Some(other)) => own.point.number < other.point.number,
+            _ => self.times_ms() < other.times_ms(),
+        }
+    }
+
+    /// Returns whether this is a recovery point on another backup than its own base.
+    pub(crate) fn has_explicit_base(&self) -> bool {
+        let own_base = self.changes.as_ref().and_then(|changes| changes.point.base.as_ref());
+        own_base.is_some_and(|base| base.name != self.name)
+    }
+
+    pub(crate) fn chain(&self) -> Chain {
+        Chain { target: self.target.clone(), cluster: self.manifest.cluster.clone() }
+    }
+
     /// Returns the partitions that may lack acknowledged writes.
     pub fn stale_partitions(&self) -> Vec<u32> {
         self.changes.as_ref().map_or_else(
@@ -92,7 +111,6 @@ pub async fn exists(target: &Target, name: &str) -> Result<bool, Error> {
 
 /// Returns the manifest files, oldest first, with the names of their backups.
 pub async fn manifests(target: &Target) -> Result<Vec<TargetFile>, Error> {
-    let second_of = |unix_ms| utc(unix_ms).replace(['-', ':'], "");
     let mut found = Vec::new();
     for file in target.list(MANIFESTS).await? {
         let Some(name) = file.name.strip_suffix(".json").map(str::to_owned) else { continue };
@@ -177,21 +195,51 @@ pub async fn resolve(
     name: Option<&str>,
     cluster: Option<&str>,
 ) -> Result<String, Error> {
-    let found = manifests(target)
-        .await?
-        .into_iter()
-        .map(|it| it.name)
-        .filter(|it| name.is_none_or(|name| it == name));
-    let (own, others): (Vec<_>, Vec<_>) =
-        found.partition(|it| cluster.is_some_and(|id| is_of_cluster(it, id)));
-    let mut found = if own.is_empty() { others } else { own };
-    let newest = found.pop().ok_or_else(|| not_found(target, name))?;
-    if found.iter().any(|other| cluster_in(other) != cluster_in(&newest)) {
+    let mut found = manifests(target).await?;
+    found.retain(|file| name.is_none_or(|name| file.name == name));
+
+    let is_own = |file: &TargetFile| cluster.is_some_and(|id| is_of_cluster(&file.name, id));
+    if found.iter().any(is_own) {
+        found.retain(is_own);
+    }
+
+    let newest = found.last().ok_or_else(|| not_found(target, name))?;
+    if found.iter().any(|other| cluster_in(&other.name) != cluster_in(&newest.name)) {
         let message =
             format!("{target} contains backups of several clusters: specify a backup name");
         return Err(Error::invalid(message).with_hint(format!("kvctl backup ls {target}")));
     }
-    Ok(newest)
+
+    // The cluster's clock may have been wrong.
+    let last_written = found.iter().max_by_key(|file| file.modified_ms).unwrap_or(newest);
+    if last_written != newest
+        && let Some(Ok(one)) = load(target, &last_written.name).await?
+        && let Some(Ok(other)) = load(target, &newest.name).await?
+        && stamp(&one, last_written).is_newer_than(&stamp(&other, newest))
+    {
+        return Ok(last_written.name.clone());
+    }
+    Ok(newest.name.clone())
+}
+
+pub fn stamp(manifest: &Manifest, file: &TargetFile) -> Stamp {
+    Stamp {
+        began_ms: plausible_time(manifest, file),
+        written_ms: file.modified_ms,
+        versions: manifest.partitions.iter().map(|partition| partition.version).collect(),
+    }
+}
+
+/// Returns whether the listing alone shows that both clocks put a backup before `stamp`.
+pub fn is_listed_before(file: &TargetFile, stamp: &Stamp) -> bool {
+    let has_earlier_name =
+        cluster_in(&file.name).is_some() && file.name < second_of(stamp.began_ms);
+    has_earlier_name && file.modified_ms < stamp.written_ms
+}
+
+/// Formats a time like the start of a backup's name.
+fn second_of(unix_ms: u64) -> String {
+    utc(unix_ms).replace(['-', ':'], "")
 }
 
 /// Returns this cluster's newest backup that was complete, or else its newest backup. Falls back to a backup of another

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use backup_format::changes::{Base, ChangeFile, PartRef, PartitionProgress, Point, Run, RunBuffer};
+use backup_format::changes::{
+    Base, ChangeFile, PartName, PartRef, PartitionProgress, Point, Run, RunBuffer,
+};
 use backup_format::layout::{CHANGES, is_hex};
 use backup_format::{ChunkError, Manifest};
 
@@ -49,13 +51,15 @@ impl Chain {
         format!("{}{PRUNED}{first}", self.path(last))
     }
 
-    fn part_path(&self, PartRef { number, id, .. }: &PartRef) -> String {
+    pub fn part_path(&self, PartName { number, id }: PartName) -> String {
         format!("{CHANGES}/{}/parts/{number:0NUMBER_DIGITS$}-{id}", self.cluster)
     }
 
     pub async fn list(&self) -> Result<Listing, Error> {
-        let (mut files, mut damaged, mut pruned) =
-            (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+        let mut files = BTreeMap::new();
+        let mut damaged = BTreeSet::new();
+        let mut pruned = BTreeMap::new();
+
         for file in self.target.list(&format!("{CHANGES}/{}", self.cluster)).await? {
             match split_number(&file.name) {
                 Some((number, "")) => files.extend([(number, file)]),
@@ -69,15 +73,21 @@ impl Chain {
         Ok(Listing { chain: self.clone(), files, damaged, pruned })
     }
 
-    /// Returns the number, path and size of each part.
-    pub async fn list_parts(&self) -> Result<Vec<(u64, String, u64)>, Error> {
-        let directory = format!("{CHANGES}/{}/parts", self.cluster);
-        let parts = self.target.list(&directory).await?.into_iter().filter_map(|file| {
+    /// Returns the size of each part.
+    pub async fn list_parts(&self) -> Result<BTreeMap<PartName, u64>, Error> {
+        let files = self.target.list(&format!("{CHANGES}/{}/parts", self.cluster)).await?;
+
+        let parts = files.into_iter().filter_map(|file| {
             let (number, rest) = split_number(&file.name)?;
-            is_hex(rest.strip_prefix('-')?, 64)
-                .then(|| (number, format!("{directory}/{}", file.name), file.bytes))
+            let id = rest.strip_prefix('-')?.parse().ok()?;
+            Some((PartName { number, id }, file.bytes))
         });
         Ok(parts.collect())
+    }
+
+    /// Tells all commands that a point, and the later points on its base, cannot be restored.
+    pub async fn mark_damaged(&self, number: u64) -> Result<(), Error> {
+        self.target.write(&(self.path(number) + DAMAGED), bytes::Bytes::new()).await
     }
 
     pub async fn read(&self, number: u64) -> Result<Result<ChangeFile, String>, Error> {
@@ -90,13 +100,13 @@ impl Chain {
 
     pub async fn read_part(&self, part: PartRef) -> Result<Result<Vec<Run>, String>, Error> {
         let naming = self.target.naming();
-        self.decode(&self.part_path(&part), move |file| part.unpack(file, naming)).await
+        self.decode(&self.part_path(part.name()), move |file| part.unpack(file, naming)).await
     }
 
     pub async fn write_part(&self, number: u64, runs: RunBuffer) -> Result<PartRef, Error> {
         let naming = self.target.naming();
         let (part, bytes) = run_blocking(move || runs.into_part(number, naming)).await?;
-        self.target.write(&self.part_path(&part), bytes).await.map(|()| part)
+        self.target.write(&self.part_path(part.name()), bytes).await.map(|()| part)
     }
 
     pub fn progress(&self, file: &ChangeFile) -> Result<Vec<PartitionProgress>, Error> {
@@ -139,6 +149,11 @@ impl Listing {
         !self.files.contains_key(&number) || self.damaged.contains(&number)
     }
 
+    /// Returns when a file was written. The next file stands in for a missing file.
+    pub fn written_ms(&self, number: u64) -> u64 {
+        self.files.range(number..).next().map_or(u64::MAX, |(_, file)| file.modified_ms)
+    }
+
     /// Returns the newest readable file with a lower number.
     pub async fn before(&self, end: u64) -> Result<Option<ChangeFile>, Error> {
         for (number, _) in self.files.range(..end).rev() {
@@ -151,17 +166,19 @@ impl Listing {
 
     /// Returns the last point of each span that has not been pruned, oldest first and without its parts.
     pub async fn spans(&self) -> Result<Vec<Point>, Error> {
-        let (mut spans, mut end) = (Vec::new(), u64::MAX);
+        let mut spans = Vec::new();
+        let mut end = u64::MAX;
+
         while let Some(ChangeFile { point, .. }) = self.before(end).await? {
+            end = point.span.number;
+
             let is_pruned =
                 self.pruned.range(point.number..).any(|(_, first)| *first <= point.number);
-            end = point.span.number.min(point.number);
-            spans.extend((!is_pruned).then(|| Point {
-                parts: Vec::new(),
-                images: Vec::new(),
-                ..point
-            }));
+            if !is_pruned {
+                spans.push(Point { parts: Vec::new(), images: Vec::new(), ..point });
+            }
         }
+
         spans.reverse();
         Ok(spans)
     }

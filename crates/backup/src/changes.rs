@@ -2,6 +2,7 @@
 //!
 //! Whatever protects a backup from prunes also protects the points that build on it.
 
+pub(crate) mod inspect;
 mod load;
 mod recovery_point;
 pub(crate) mod retention;
@@ -9,5 +10,5 @@ mod timeline;
 pub(crate) mod verify;
 
 pub(crate) use load::load_overlay;
-pub use recovery_point::{PointRequest, newest_point_ms};
+pub use recovery_point::{IncompletePoints, PointRequest, newest_point_ms};
 pub use timeline::{Period, PeriodState, periods};

@@ -66,6 +66,11 @@ impl Contents {
         Ok(Self { units, overlay: Some(Arc::new(overlay)), records_lost, ..plain })
     }
 
+    /// Returns the temporary space that this many concurrent reads need.
+    pub fn temp_bytes(&self, reads: usize) -> u64 {
+        self.overlay.as_ref().map_or(0, |overlay| overlay.merge_bytes(reads))
+    }
+
     /// Reads some of the units.
     pub fn read(&self, units: ops::Range<usize>, concurrency: usize) -> Ranges<Piece> {
         let Backup { target, manifest, .. } = &self.backup;

@@ -64,11 +64,11 @@ impl fmt::Display for Damage {
 impl From<Loss> for Error {
     fn from(Loss { damage, records, .. }: Loss) -> Self {
         if damage.is_denied {
-            return Self::other(damage.to_string())
-                .with_hint("check this user's permissions, or pass --skip-damaged");
+            return Self::damaged(damage.to_string(), "check this user's permissions");
         }
-        Self::other(format!("the backup is damaged ({records} records affected): {damage}"))
-            .with_hint("pass --skip-damaged to use the other records, or find an intact backup with `kvctl backup verify`")
+
+        let message = format!("the backup is damaged ({records} records affected): {damage}");
+        Self::damaged(message, "find an intact backup with `kvctl backup verify`")
     }
 }
 

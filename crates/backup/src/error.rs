@@ -12,6 +12,8 @@ pub struct Error {
     pub(crate) hint: Option<String>,
     pub(crate) fallback_hint: Option<&'static str>,
     pub(crate) target_fault: Option<TargetFault>,
+    /// Whether the operation could continue if it were allowed to skip damaged files.
+    pub(crate) is_skippable: bool,
 }
 
 /// A failure of a target that callers can work around.
@@ -36,6 +38,12 @@ impl Error {
         self,
         request_hint: impl FnOnce(ClientError) -> Option<String>,
     ) -> Option<String> {
+        if self.is_skippable {
+            return self
+                .hint
+                .map(|hint| format!("{hint}, or pass --skip-damaged to use the other records"));
+        }
+
         let specific = self.hint.or_else(|| request_hint(*self.cause?));
         specific.or(self.fallback_hint.map(str::to_owned))
     }
@@ -48,6 +56,7 @@ impl Error {
             hint: None,
             fallback_hint: None,
             target_fault: None,
+            is_skippable: false,
         }
     }
 
@@ -61,6 +70,15 @@ impl Error {
 
     pub(crate) fn other(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Other, message)
+    }
+
+    pub(crate) fn damaged(message: impl Into<String>, hint: &str) -> Self {
+        Self { is_skippable: true, ..Self::other(message).with_hint(hint) }
+    }
+
+    /// Withdraws the advice to skip damaged files, for an operation that needs all records.
+    pub(crate) fn unskippable(self) -> Self {
+        Self { is_skippable: false, ..self }
     }
 
     pub(crate) fn with_hint(self, hint: impl Into<String>) -> Self {

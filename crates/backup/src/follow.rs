@@ -1,11 +1,13 @@
 //! Saves a cluster's changes as a recovery point in each interval.
 //!
-//! All state is in the newest change file. Creating the next file decides between several followers, and the others stand
-//! by. A follower holds no lock in the target, and the cluster keeps nothing for it but a bounded number of events.
+//! All state is in the newest change file. Creating the next file decides between several archivers, and the others stand
+//! by. An archiver holds no lock in the target, and the cluster keeps nothing for it but a bounded number of events.
 
 mod bases;
 mod draft;
 mod full_reads;
+mod links;
+mod reading;
 mod schedule;
 mod session;
 mod standby;
@@ -21,6 +23,7 @@ use tokio::time::sleep;
 use crate::create::cut::CutKeeper;
 use crate::{Consistency, Error, Observer, Source, Target};
 use full_reads::FullReads;
+use links::LinkChecker;
 use session::{Session, Step};
 
 /// How many incomplete points a single run saves before it fails.
@@ -48,14 +51,15 @@ pub struct Saved {
 }
 
 /// What outlives a [`Session`], and must be released at the end.
-struct Follower<'a> {
+struct Archiver<'a> {
     source: Source,
     target: &'a Target,
     options: FollowOptions,
     observer: &'a Arc<dyn Observer>,
     cuts: CutKeeper,
     full_reads: FullReads,
-    /// A new follower takes over immediately, because its predecessor has usually stopped.
+    links: LinkChecker,
+    /// A new archiver takes over immediately, because its predecessor has usually stopped.
     was_displaced: bool,
 }
 
@@ -70,72 +74,89 @@ pub async fn follow<T>(
     let consistency = if options.is_instant { Consistency::Instant } else { Consistency::Atomic };
     let cuts = CutKeeper::new(&source, consistency, observer);
     let full_reads = FullReads::new(options.interval, observer);
-    let mut follower =
-        Follower { source, target, options, observer, cuts, full_reads, was_displaced: false };
+    let mut archiver = Archiver {
+        source,
+        target,
+        options,
+        observer,
+        cuts,
+        full_reads,
+        links: LinkChecker::default(),
+        was_displaced: false,
+    };
+
     let ended = tokio::select! {
         biased;
         output = cancelled => Ok(Some(output)),
-        ended = Box::pin(follower.run(on_saved)) => ended.map(|()| None),
+        ended = Box::pin(archiver.run(on_saved)) => ended.map(|()| None),
     };
-    tokio::join!(follower.cuts.release(), follower.full_reads.cancel());
+    tokio::join!(archiver.cuts.release(), archiver.full_reads.cancel());
     ended
 }
 
-impl Follower<'_> {
+impl Archiver<'_> {
     async fn run(&mut self, on_saved: impl Fn(&Saved)) -> Result<(), Error> {
         // At the start, the likely cause of a failure is a wrong endpoint.
         self.source.client.refresh().await?;
+
+        let FollowOptions { interval, is_once, .. } = self.options;
         let mut session = None;
-        let mut backoff =
-            Backoff::new(Duration::from_secs(1).min(self.options.interval), self.options.interval);
-        let (mut has_saved, mut incomplete) = (false, 0);
+        let mut backoff = Backoff::new(Duration::from_secs(1).min(interval), interval);
+        let mut has_saved = false;
+        let mut attempts = 0;
+
         loop {
-            match self.step(&mut session).await {
-                Ok(None) => {}
-                Ok(Some(saved)) => {
-                    on_saved(&saved);
-                    backoff.reset();
-                    has_saved = true;
-                    incomplete += usize::from(!self.full_reads.is_running());
-                    if self.options.is_once && saved.point.is_complete() {
-                        return Ok(());
-                    } else if self.options.is_once && incomplete == ONCE_ATTEMPTS_MAX {
-                        return Err(Error::new(
-                            ErrorKind::Unavailable,
-                            "the recovery point is incomplete",
-                        )
-                        .with_hint("kvctl status"));
-                    }
-                }
-                Err(error) if self.options.is_once || is_fatal(&error, has_saved) => {
-                    return Err(error);
-                }
+            let saved = match self.step(&mut session).await {
+                Ok(Some(saved)) => saved,
+                Ok(None) => continue,
+                Err(error) if is_once || is_fatal(&error, has_saved) => return Err(error),
                 Err(error) => {
                     self.observer
                         .note(&format!("warning: cannot save a recovery point, retrying: {error}"));
                     self.cuts.release().await;
                     session.iter_mut().for_each(Session::discard_draft);
                     sleep(backoff.next_delay()).await;
+                    continue;
                 }
+            };
+
+            on_saved(&saved);
+            backoff.reset();
+            has_saved = true;
+            if is_once && saved.point.is_complete() {
+                return Ok(());
+            }
+
+            attempts += usize::from(!self.full_reads.is_running());
+            if is_once && attempts == ONCE_ATTEMPTS_MAX {
+                let error = Error::new(ErrorKind::Unavailable, "the recovery point is incomplete");
+                return Err(error.with_hint("kvctl status"));
             }
         }
     }
 
     async fn step(&mut self, current: &mut Option<Session>) -> Result<Option<Saved>, Error> {
+        let observer = self.observer;
         let session = match current {
             Some(session) => session,
-            None => current.insert(Session::open(self).await?),
+            None => {
+                self.links.start(self.target, observer.as_ref()).await?;
+                current.insert(Session::open(self).await?)
+            }
         };
-        let (observer, limit) = (self.observer, self.options.interval + STALL);
+
+        let limit = self.options.interval + STALL;
         let step = tokio::select! {
             step = session.step(self) => step?,
             never = report_stall(observer.as_ref(), limit) => match never {},
         };
+
         match step {
             Step::Saved(saved) => return Ok(Some(*saved)),
             Step::Continue => {}
             Step::Displaced => {
-                (*current, self.was_displaced) = (None, true);
+                *current = None;
+                self.was_displaced = true;
                 self.full_reads.cancel_images().await;
             }
             Step::OtherHistory => {

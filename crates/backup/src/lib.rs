@@ -12,6 +12,7 @@
 //!   the target's.
 //! - Nothing is printed. Messages and progress go to an [`Observer`].
 
+mod decisions;
 mod error;
 mod source;
 mod target;
@@ -43,9 +44,10 @@ mod verify;
 mod tests;
 
 pub use catalog::{Backup, RecoveryPoint};
-pub use changes::{Period, PeriodState, PointRequest, newest_point_ms, periods};
+pub use changes::{IncompletePoints, Period, PeriodState, PointRequest, newest_point_ms, periods};
 pub use create::job::files::{UnfinishedJob, unfinished_jobs};
 pub use create::{Consistency, CreateOptions, Created, Finished, Job, create};
+pub use decisions::resume::{RestoreRequest, UnfinishedRestore};
 pub use error::Error;
 pub use follow::{FollowOptions, Saved, follow};
 pub use health::{Health, State, Verdict};

@@ -22,6 +22,8 @@ const LOADED_BYTES_MAX: u64 = 1 << 20;
 pub struct Entry {
     pub name: String,
     pub(crate) file: TargetFile,
+    /// The sum of the partitions' versions.
+    pub(crate) versions_total: u128,
     /// The manifest without its ranges, pages and up-to-date partitions, or the reason why it cannot be read.
     pub manifest: Result<Manifest, String>,
     /// `None` in a quick listing, if the backup has no current verdict.
@@ -64,8 +66,20 @@ pub async fn describe(
         {
             return Ok(None);
         }
-        let (manifest, is_kept) = (manifest.map(summary), kept.contains(&name));
-        Ok::<_, Error>(Some(Entry { name, file, manifest, health, verdict, is_kept }))
+
+        let partitions = manifest.iter().flat_map(|manifest| &manifest.partitions);
+        let versions_total = partitions.map(|partition| u128::from(partition.version)).sum();
+        let manifest = manifest.map(summary);
+        let is_kept = kept.contains(&name);
+        Ok::<_, Error>(Some(Entry {
+            name,
+            file,
+            versions_total,
+            manifest,
+            health,
+            verdict,
+            is_kept,
+        }))
     };
     let entries: Vec<_> =
         stream::iter(files).map(describe).buffered(concurrency as usize).try_collect().await?;

@@ -13,12 +13,14 @@ use serde::Serialize;
 use crate::catalog::{self, Backup};
 use crate::health::State;
 use crate::lock::{Lock, LockInfo, LockKind, POLL_BACKOFF, locks};
-use crate::target::Target;
+use crate::target::{Target, TargetFile};
 use crate::{Error, Observer};
 
 /// The directory of empty files named `BACKUP`, or `BACKUP.restore-CLUSTER`.
 const KEPT: &str = "kept";
 const RESTORE_INFIX: &str = ".restore-";
+/// A pin of `BACKUP.changes` protects all change files of that backup's cluster.
+const CHANGES_SUFFIX: &str = ".changes";
 /// How long after its last start an interrupted restore protects its backup.
 const RESUME_WINDOW_MS: u64 = 7 * 24 * 3600 * 1000;
 
@@ -40,6 +42,7 @@ pub struct Reader {
     pub(crate) target: Target,
     pub(crate) observer: Arc<dyn Observer>,
     lock: Lock,
+    changes_lock: Lock,
     clock: OnceLock<RemoteClock>,
     warning: Once,
 }
@@ -51,9 +54,15 @@ impl Reader {
             target: target.clone(),
             observer: Arc::clone(observer),
             lock,
+            changes_lock: Lock::new(target, LockKind::Read, observer),
             clock: OnceLock::new(),
             warning: Once::new(),
         }
+    }
+
+    /// Returns the name of the backup that [`Reader::open`] would use.
+    pub async fn find(&self, name: Option<&str>) -> Result<String, Error> {
+        catalog::resolve(&self.target, name, None).await
     }
 
     /// Opens the backup with this name, or the newest backup. `cluster` chooses among the backups of several clusters.
@@ -102,6 +111,12 @@ impl Reader {
         Ok(())
     }
 
+    /// Protects the change files after a backup, including those that build on later backups.
+    pub(crate) async fn pin_changes(&self, backup: &str) {
+        // Pinning the backup has already warned of a read-only target.
+        let _ = self.changes_lock.write(Some(&format!("{backup}{CHANGES_SUFFIX}"))).await;
+    }
+
     /// Returns the target's time, unless the target is read-only.
     pub(crate) fn now_ms(&self) -> Option<u64> {
         self.clock.get().map(|it| it.now_ms())
@@ -113,7 +128,7 @@ impl Reader {
     }
 
     pub async fn close(&self) {
-        self.lock.release().await;
+        tokio::join!(self.lock.release(), self.changes_lock.release());
     }
 }
 
@@ -138,19 +153,29 @@ pub async fn keep(backup: &Backup) -> Result<(), Error> {
 
 /// Ends the protection by [`keep`] and by interrupted restores. Returns whether there was any.
 pub async fn unkeep(target: &Target, names: &[String]) -> Result<bool, Error> {
-    let files = target
-        .list(KEPT)
-        .await?
-        .into_iter()
-        .filter(|it| it.bytes == 0 && names.iter().any(|name| name == parse(&it.name).0));
+    let is_pin = |file: &TargetFile| {
+        let backup = parse(&file.name).0.trim_end_matches(CHANGES_SUFFIX);
+        file.bytes == 0 && names.iter().any(|name| name == backup)
+    };
+    let files = target.list(KEPT).await?.into_iter().filter(is_pin);
+
     let paths: Vec<_> = files.map(|it| format!("{KEPT}/{}", it.name)).collect();
     let was_kept = !paths.is_empty();
     target.delete_all(paths).await.map(|()| was_kept)
 }
 
-/// Returns the path of the file that protects a backup between the attempts of a restore.
-pub fn restore_pin(backup: &str, cluster: u128) -> String {
-    format!("{KEPT}/{backup}{RESTORE_INFIX}{cluster:032x}")
+/// Returns the paths of the files that protect a backup between the attempts of a restore.
+pub fn restore_pins(backup: &Backup, cluster: u128) -> Vec<String> {
+    let suffixes = [""].into_iter().chain(backup.has_explicit_base().then_some(CHANGES_SUFFIX));
+    suffixes
+        .map(|suffix| format!("{KEPT}/{}{suffix}{RESTORE_INFIX}{cluster:032x}", backup.name))
+        .collect()
+}
+
+/// Returns whether all change files of a cluster are pinned.
+pub fn are_changes_pinned(pins: &BTreeMap<String, Protection>, cluster: &str) -> bool {
+    let mut backups = pins.keys().filter_map(|name| name.strip_suffix(CHANGES_SUFFIX));
+    backups.any(|backup| catalog::is_of_cluster(backup, cluster))
 }
 
 /// Returns the names of the backups that an operator keeps.

@@ -2,8 +2,6 @@
 //!
 //! Manifests are deleted first, so that no backup is left without its chunks. Only files with ringkv's names are deleted.
 
-mod policy;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +16,7 @@ use crate::chain::Chain;
 use crate::changes::retention::ChainPrune;
 use crate::create::job::files::delete_old_jobs;
 use crate::damage::unmark;
+use crate::decisions::retention::{Candidate, Times, retained};
 use crate::error::TargetFault;
 use crate::health::{State, Verdict, verdict_path};
 use crate::inventory::{Inventory, stored_chunks};
@@ -28,8 +27,6 @@ use crate::ranges::all_entries;
 use crate::target::Target;
 use crate::tasks::unless_cancelled;
 use crate::{Error, Observer};
-
-use policy::{Candidate, retained};
 
 /// The most files that S3 deletes in one request.
 const DELETES_MAX: usize = 1000;
@@ -160,65 +157,67 @@ impl<'a> Prune<'a> {
         options: PruneOptions<'_>,
         now_ms: Option<u64>,
     ) -> Result<Self, Error> {
-        let (files, inventory) = (manifests(target).await?, Inventory::of(target).await?);
+        let files = manifests(target).await?;
+        let inventory = Inventory::of(target).await?;
         reject_moved_manifests(target).await?;
+
         // If the target cannot be written, its newest manifest is a lower bound.
-        let now_ms = now_ms.or(files.iter().map(|it| it.modified_ms).max()).unwrap_or(0);
+        let now_ms = now_ms.or(files.iter().map(|file| file.modified_ms).max()).unwrap_or(0);
         let entries = describe(target, files, Some(&inventory)).await?;
-        let mut by_cluster: BTreeMap<String, Vec<Candidate>> = BTreeMap::new();
-        for Entry { name, file, manifest, health, .. } in &entries {
-            let manifest =
-                manifest.as_ref().map_err(|reason| unknown_chunks(target, name, reason))?;
-            by_cluster.entry(manifest.cluster.clone()).or_default().push(Candidate {
-                name: name.clone(),
-                times_ms: [manifest.began_ms, manifest.began_ms.min(file.modified_ms)],
-                state: health.map_or(State::Damaged, |it| State::of(manifest, it)),
-                state_if_intact: State::if_intact(manifest),
-            });
-        }
-        let (mut protected, mut chains) = (protected(target, now_ms).await?, Vec::new());
+        let by_cluster = candidates_by_cluster(target, &entries)?;
+
+        let mut protected = protected(target, now_ms).await?;
+        let mut chains = Vec::new();
         for chain in Chain::all(target).await? {
-            let complete = by_cluster
-                .get(&chain.cluster)
-                .into_iter()
-                .flatten()
-                .filter(|it| it.state == State::Complete);
-            let newest_ms = complete.map(|it| it.times_ms[1]).max().unwrap_or(0);
-            let mut chain =
-                ChainPrune::plan(&chain, newest_ms, options.retention.within_ms).await?;
-            for name in chain.bases(true) {
-                protected.entry(name).or_insert(Protection::Base);
-            }
-            chain.keep_if(|it| protected.contains_key(it));
+            let backups = by_cluster.get(&chain.cluster).into_iter().flatten();
+            let complete = backups.filter(|backup| backup.state == State::Complete);
+            let times: Vec<_> = complete.map(|backup| backup.times).collect();
+
+            let mut chain = ChainPrune::plan(&chain, &times, options.retention.within_ms).await?;
+            chain.protect(&mut protected);
             chains.push(chain);
         }
+
         let mut prune =
             Self { target, now_ms, inventory, entries, chains, outcome: Pruned::default() };
         for backups in by_cluster.values() {
-            let retained = retained(options.retention, backups);
-            for Candidate { name, state, .. } in backups {
-                let is_retained = retained.contains(name.as_str())
-                    || options.confirmed.is_some_and(|it| !it.contains(name));
-                if is_retained || protected.contains_key(name) {
-                    prune.keep(name, protected.get(name).filter(|_| !is_retained)).await?;
-                    prune
-                        .outcome
-                        .incomplete
-                        .extend((*state != State::Complete).then(|| (name.clone(), *state)));
-                } else {
-                    prune.outcome.deleted.push(name.clone());
-                }
+            prune.apply_policy(backups, options, &protected).await?;
+        }
+        if options.retention.within_ms == 0 {
+            for chain in &mut prune.chains {
+                chain.keep_if(|base| prune.outcome.kept.contains(base));
             }
         }
+
         (prune.outcome.chunks, prune.outcome.bytes) = prune.inventory.unneeded();
-        if options.retention.within_ms == 0 {
-            prune
-                .chains
-                .iter_mut()
-                .for_each(|chain| chain.keep_if(|it| prune.outcome.kept.contains(it)));
-        }
         prune.count_change_files();
         Ok(prune)
+    }
+
+    /// Divides one cluster's backups into those to keep and those to delete.
+    async fn apply_policy(
+        &mut self,
+        backups: &[Candidate],
+        options: PruneOptions<'_>,
+        protected: &BTreeMap<String, Protection>,
+    ) -> Result<(), Error> {
+        let retained = retained(options.retention, backups);
+
+        for Candidate { name, state, .. } in backups {
+            let is_unconfirmed =
+                options.confirmed.is_some_and(|confirmed| !confirmed.contains(name));
+            let is_retained = retained.contains(name.as_str()) || is_unconfirmed;
+            if !is_retained && !protected.contains_key(name) {
+                self.outcome.deleted.push(name.clone());
+                continue;
+            }
+
+            self.keep(name, protected.get(name).filter(|_| !is_retained)).await?;
+            if *state != State::Complete {
+                self.outcome.incomplete.insert(name.clone(), *state);
+            }
+        }
+        Ok(())
     }
 
     /// Counts the change files to delete, and returns their paths.
@@ -257,11 +256,13 @@ impl<'a> Prune<'a> {
     async fn delete_manifests(&mut self, lock: &Lock) -> Result<(), Error> {
         let bases = self.chains.iter().flat_map(|it| it.bases(false));
         lock.announce(self.outcome.deleted.iter().cloned().chain(bases).collect()).await?;
-        let pins = protected(self.target, self.now_ms).await?;
+
+        let mut pins = protected(self.target, self.now_ms).await?;
         for chain in &mut self.chains {
-            chain.keep_if(|it| pins.contains_key(it));
+            chain.protect(&mut pins);
             chain.mark().await?;
         }
+
         let pinned: Vec<_> =
             self.outcome.deleted.extract_if(.., |it| pins.contains_key(it)).collect();
         lock.delete_while_held(self.outcome.deleted.iter().map(|it| manifest_path(it)).collect())
@@ -313,6 +314,25 @@ impl<'a> Prune<'a> {
         }
         Ok(())
     }
+}
+
+fn candidates_by_cluster(
+    target: &Target,
+    entries: &[Entry],
+) -> Result<BTreeMap<String, Vec<Candidate>>, Error> {
+    let mut by_cluster: BTreeMap<String, Vec<Candidate>> = BTreeMap::new();
+
+    for Entry { name, file, versions_total, manifest, health, .. } in entries {
+        let manifest = manifest.as_ref().map_err(|reason| unknown_chunks(target, name, reason))?;
+        by_cluster.entry(manifest.cluster.clone()).or_default().push(Candidate {
+            name: name.clone(),
+            times: Times { cluster_ms: manifest.began_ms, target_ms: file.modified_ms },
+            versions_total: *versions_total,
+            state: health.map_or(State::Damaged, |health| State::of(manifest, health)),
+            state_if_intact: State::if_intact(manifest),
+        });
+    }
+    Ok(by_cluster)
 }
 
 /// If a backup's chunks are unknown, no chunk is safe to delete.

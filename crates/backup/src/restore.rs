@@ -22,10 +22,10 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::catalog::Backup;
 use super::contents::Contents;
-use super::pins::restore_pin;
+use super::pins::restore_pins;
 use super::source::Source;
 use super::tasks::spawned;
-use crate::{Error, Keys, Observer, Part, Selection};
+use crate::{Error, Keys, Observer, Part, RestoreRequest, Selection, UnfinishedRestore};
 
 pub use checks::require_empty;
 use expected::{Expected, Horizons};
@@ -46,6 +46,8 @@ const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 #[derive(Clone, Copy, Debug)]
 pub struct RestoreOptions<'a> {
     pub backup: &'a Backup,
+    /// The request that has selected the backup.
+    pub request: &'a RestoreRequest,
     /// Skip damaged ranges instead of failing.
     pub skip_damaged: bool,
     /// The share of the backup that this process restores.
@@ -82,9 +84,13 @@ pub async fn reject_unfinished_restore(client: &Client) -> Result<(), Error> {
     Err(marker::unfinished(&stored.marker).with_hint(hint))
 }
 
-/// Returns the [label](Backup::label) of the backup whose restore into the cluster is unfinished.
-pub async fn unfinished_restore(client: &Client) -> Result<Option<String>, Error> {
-    Ok(marker::read(client).await?.map(|it| it.marker.backup))
+/// Describes the restore into the cluster, if one is unfinished.
+pub async fn unfinished_restore(client: &Client) -> Result<Option<UnfinishedRestore>, Error> {
+    Ok(marker::read(client).await?.map(|Stored { marker, .. }| UnfinishedRestore {
+        label: marker.backup,
+        request: marker.progress.request,
+        parts: marker.progress.parts.len(),
+    }))
 }
 
 /// Restores a backup into an empty cluster, or resumes an interrupted restore.
@@ -103,44 +109,38 @@ async fn restore_part(
     options: RestoreOptions<'_>,
     observer: &Arc<dyn Observer>,
 ) -> Result<Restored, Error> {
-    let (RestoreOptions { backup, part, skip_damaged, .. }, client) = (options, &source.client);
+    let RestoreOptions { backup, request, part, skip_damaged, .. } = options;
+    let client = &source.client;
     let partitions = source.partitions().await?.len();
-    match marker::read(client).await? {
-        None => {
-            if !skip_damaged {
-                checks::require_intact(backup).await?;
-            }
-            checks::warn_if_too_large(client, &backup.manifest, partitions, observer.as_ref())
-                .await;
-        }
-        Some(stored)
-            if stored.marker.backup == backup.label()
-                && stored.marker.progress.parts.is_empty() =>
-        {
-            observer
-                .note("another version of kvctl has begun this restore, so all parts start over");
-        }
-        Some(_) => {}
-    }
-    // Damaged change files must be found while the cluster is still empty.
-    let selection = Selection { backup, keys: &Keys::Prefix(Bytes::new()), part, skip_damaged };
-    let contents = Contents::open(selection, observer.as_ref()).await?;
+    check_backup(client, options, partitions, observer.as_ref()).await?;
+
     // Consecutive ranges belong to the same partition, and so to the same few nodes. If all nodes
     // have every partition, that order is best, because it needs the fewest compactions.
-    let (nodes, clock) = (source.nodes(), client.clock().await?);
+    let nodes = source.nodes();
     let concurrency = options.concurrency.unwrap_or_else(|| part.concurrency(nodes));
     let lanes =
         if nodes <= source.replicas() { 1 } else { part.concurrency(nodes).min(concurrency) };
-    let fresh = Progress::new(clock.now_ms(), part.count, lanes);
+
+    // Damaged change files and a lack of space must be found while the cluster is still empty.
+    let selection = Selection { backup, keys: &Keys::Prefix(Bytes::new()), part, skip_damaged };
+    let contents = Contents::open(selection, observer.as_ref()).await?;
+    let spare_temp_bytes = checks::require_temp_space(contents.temp_bytes(lanes))?;
+
+    let clock = client.clock().await?;
+    let fresh = Progress::new(request.clone(), clock.now_ms(), part.count, lanes);
     let (mut stored, ownership, is_resumed) =
         marker::begin(client, &backup.label(), part, &fresh).await?;
-    // The caller has already warned of a read-only target.
-    let pin = restore_pin(&backup.name, client.pinned().map_or(0, |it| it.cluster));
-    let _ = backup.target.write(&pin, Bytes::new()).await;
+
+    let pins = restore_pins(backup, client.pinned().map_or(0, |history| history.cluster));
+    for pin in &pins {
+        // The caller has already warned of a read-only target.
+        let _ = backup.target.write(pin, Bytes::new()).await;
+    }
 
     let lanes = stored.marker.progress.parts[part.index].lanes.len().max(1);
     let temp_bytes =
         options.temp_bytes.unwrap_or_else(|| lane::default_temp_bytes(&std::env::temp_dir()));
+    let version = backup.versions().into_iter().fold(backup.manifest.version, u64::max);
     let loader = Arc::new(Loader {
         client: client.with_claim(Claim { key: MARKER, run: stored.marker.run }),
         clock,
@@ -148,13 +148,9 @@ async fn restore_part(
         backup: backup.clone(),
         contents,
         skip_damaged,
-        above: version_floor(
-            backup.versions().into_iter().fold(backup.manifest.version, u64::max),
-            backup.times_ms().0,
-            clock.now_ms(),
-        ),
+        above: version_floor(version, backup.times_ms().0, clock.now_ms()),
         horizons: Horizons::after(stored.marker.progress.began_ms),
-        temp_bytes_max: temp_bytes / (2 * lanes as u64),
+        temp_bytes_max: temp_bytes.min(spare_temp_bytes) / (2 * lanes as u64),
         concurrency: concurrency.div_ceil(lanes),
         requests: Semaphore::new(concurrency),
         observer: Arc::clone(observer),
@@ -162,19 +158,47 @@ async fn restore_part(
     if !stored.marker.progress.parts[part.index].is_complete {
         stored = store_part(client, part, (&stored, &ownership), &loader).await?;
     }
+
     let progress = &stored.marker.progress;
     let incomplete = (1..).zip(&progress.parts).filter(|(_, part)| !part.is_complete);
     let remaining: Vec<usize> = incomplete.map(|(number, _)| number).collect();
     if !remaining.is_empty() {
         return Ok(Restored::Part { remaining });
     }
+
     let content = compare(source, &stored, &loader).await?;
-    let (records_lost, records_expired) =
-        (progress.expected.records_lost, progress.expected.records_expired);
+    let Expected { records_lost, records_expired, .. } = progress.expected;
+
     let deleted = loader.client.delete_once(MARKER.as_bytes(), Precondition::None).await;
     deleted.map_err(|cause| hints::cleanup_error(cause, records_lost))?;
-    let _ = backup.target.delete(&pin).await;
+    let _ = backup.target.delete_all(pins).await;
     Ok(Restored::Backup { content, records_lost, records_expired, is_resumed })
+}
+
+/// Makes the checks that need no download.
+async fn check_backup(
+    client: &Client,
+    RestoreOptions { backup, part, skip_damaged, .. }: RestoreOptions<'_>,
+    partitions: usize,
+    observer: &dyn Observer,
+) -> Result<(), Error> {
+    match marker::read(client).await? {
+        None => {
+            if !skip_damaged {
+                checks::require_intact(backup).await?;
+            }
+            checks::warn_if_too_large(client, &backup.manifest, partitions, observer).await;
+        }
+        Some(Stored { marker, .. })
+            if marker.backup == backup.label() && marker.progress.parts.is_empty() =>
+        {
+            observer
+                .note("another version of kvctl has begun this restore, so all parts start over");
+        }
+        Some(_) => {}
+    }
+
+    checks::warn_if_changes_are_large(backup, part, observer).await
 }
 
 /// Stores the remaining ranges of a part. Returns the marker after the last checkpoint.

@@ -130,6 +130,12 @@ impl Target {
         self.store.create(&self.path(name), self.encrypt(name, bytes), atomicity).await
     }
 
+    /// Returns false if two concurrent calls of [`Target::create`] may both succeed, even with [`Atomicity::Required`].
+    pub(crate) async fn creates_atomically(&self) -> Result<bool, Error> {
+        let probe = format!("{}/{:032x}", directory::UNFINISHED, rand::random::<u128>());
+        self.store.creates_atomically(&self.path(&probe)).await
+    }
+
     /// Empty files are marks, which are never read and must fit on a full disk.
     fn encrypt(&self, name: &str, bytes: Bytes) -> Bytes {
         self.cipher

@@ -8,12 +8,14 @@ mod apply;
 mod change;
 mod compare;
 mod later_writes;
+mod next_point;
 mod period;
 mod plan;
 mod preview;
 
 pub use apply::{Applied, apply};
 pub use compare::{UndoOptions, compare, reverse};
-pub use period::{Accident, compare_period};
-pub use plan::{Plan, PlanWriter};
+pub use next_point::point_for_now;
+pub use period::{Accident, Remainder, compare_period};
+pub use plan::{ExpiredValues, Plan, PlanWriter};
 pub use preview::{Preview, Tally};

@@ -4,10 +4,12 @@ mod create;
 mod export;
 mod follow;
 mod keep;
+mod keep_within;
 mod keys;
 mod list;
 mod point;
 mod prune;
+mod stop_recording;
 mod summary;
 mod verify;
 
@@ -28,7 +30,7 @@ use crate::listing::warn_of_missing;
 use crate::output::{self, Format, bytes, count, entry};
 
 pub use keys::KeyFile;
-pub use point::{EARLIER_MS_MAX, PointArgs, UsedTime};
+pub use point::{Origin, PointArgs, UsedTime};
 
 /// Arguments of `backup`.
 #[derive(Debug, clap::Args)]
@@ -43,6 +45,8 @@ enum Action {
     Create(create::Args),
     /// Save changes continuously, so that you can restore to a point in time.
     Follow(follow::Args),
+    /// Stop recording changes in the cluster, after you have stopped `follow` for good.
+    StopRecording(stop_recording::Args),
     /// List the backups and recovery points in a directory or bucket.
     Ls(list::Args),
     /// Read backups in full and verify their checksums.
@@ -155,6 +159,7 @@ pub async fn run(globals: &Globals, Args { action }: Args) -> Result<(), Failure
     match action {
         Action::Create(args) => create::run(globals, args).await,
         Action::Follow(args) => follow::run(globals, args).await,
+        Action::StopRecording(args) => stop_recording::run(globals, args).await,
         Action::Ls(args) => list::run(globals, args).await,
         Action::Verify(args) => verify::run(globals, args).await,
         Action::Export(args) => export::run(args).await,

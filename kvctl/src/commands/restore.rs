@@ -3,19 +3,18 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use backup::{Backup, Part, Reader, RestoreOptions, Restored};
+use backup::{Backup, Part, Reader, RestoreOptions, RestoreRequest, Restored, UnfinishedRestore};
 use serde::Serialize;
 
 use crate::commands::backup::{
-    EARLIER_MS_MAX, KeyFile, PointArgs, ReadArgs, UsedTime, WorkerArgs, fail_if_lost, print_part,
+    KeyFile, Origin, PointArgs, ReadArgs, UsedTime, WorkerArgs, fail_if_lost, print_part,
     with_reader,
 };
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::input::parse_amount;
 use crate::libraries::Stderr;
-use crate::output::{self, Format, bytes, entry};
-use crate::past_time::PastTime;
+use crate::output::{self, Format, bytes, entry, shell_word};
 
 /// Minimum request timeout, because the nodes' disks are busy during a restore.
 const TIMEOUT_MIN: Duration = Duration::from_secs(60);
@@ -65,44 +64,94 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         .with_hint("run the same command again to resume");
     args.workers.part.map_or(Ok(()), |_| args.point.require_absolute())?;
     let target = args.encryption.open(&args.target).await?;
-    with_reader(&target, interrupted, async |it| {
-        restore(globals, &args, &open(globals, &args, it).await?).await
+    let globals = &Globals { timeout: globals.timeout.max(TIMEOUT_MIN), ..globals.clone() };
+
+    with_reader(&target, interrupted, async |reader| {
+        let backup = open(globals, &args, reader).await?;
+        restore(globals, &args, &backup).await
     })
     .await
 }
 
-/// The same `--at` may select a later point by now, so an unfinished restore continues with its own point.
-async fn open(globals: &Globals, args: &Args, reader: &Reader) -> Result<Backup, Failure> {
-    let (client, name) = (globals.client(), args.name.as_deref());
-    let Some(at) = args.point.at else { return args.point.open(reader, name, None, None).await };
-    let now_ms = client.clock().await?.now_ms();
-    if let Some(label) = backup::unfinished_restore(&client).await? {
-        let (name, time) = label.split_once(" at ").unwrap_or((&label, ""));
-        let point = PointArgs { at: time.parse().ok(), ..args.point };
-        let unfinished = point.open(reader, Some(name), None, Some(now_ms)).await?;
-        let earlier_ms = at.resolve(now_ms).checked_sub(unfinished.times_ms().1);
-        if earlier_ms.is_some_and(|it| it < EARLIER_MS_MAX || matches!(at, PastTime::AgeMs(_))) {
-            output::note("resuming the unfinished restore of that time");
-            return Ok(unfinished);
+impl Args {
+    fn request(&self) -> RestoreRequest {
+        RestoreRequest {
+            name: self.name.clone(),
+            at: self.point.at.map(|time| time.to_string()),
+            allow_incomplete: self.point.allow_incomplete,
         }
     }
-    args.point.open(reader, name, None, Some(now_ms)).await
+}
+
+/// Opens what the arguments select. Fails if an unfinished restore has other data.
+async fn open(globals: &Globals, args: &Args, reader: &Reader) -> Result<Backup, Failure> {
+    if args.point.at.is_none() {
+        // A wrong name or location is reported even without a cluster.
+        reader.find(args.name.as_deref()).await?;
+    }
+
+    let client = globals.client();
+    let now_ms = Some(client.clock().await?.now_ms());
+    let Some(unfinished) = backup::unfinished_restore(&client).await? else {
+        return args
+            .point
+            .open(reader, Origin { name: args.name.as_deref(), now_ms, ..Origin::default() })
+            .await;
+    };
+
+    let RestoreRequest { name, at, allow_incomplete } =
+        unfinished.effective_request(&args.request());
+    let at = at.map(|time| time.parse()).transpose().map_err(Failure::usage)?;
+    let origin = Origin { name: name.as_deref(), now_ms, ..Origin::default() };
+    let backup = PointArgs { at, allow_incomplete }.open(reader, origin).await?;
+
+    if backup.label() != unfinished.label {
+        let message = format!(
+            "the restore of {} into this cluster is not finished, and this command selects other data",
+            unfinished.label
+        );
+        let hint = format!(
+            "resume it with `{}`; for the other data, restore into a new cluster",
+            resume_command(args, &unfinished)
+        );
+        return Err(Failure::new(Exit::Conflict, message).with_hint(hint));
+    }
+
+    if unfinished.parts <= 1 {
+        output::note("resuming the unfinished restore");
+    }
+    Ok(backup)
+}
+
+fn resume_command(args: &Args, unfinished: &UnfinishedRestore) -> String {
+    let RestoreRequest { name, at, allow_incomplete } = unfinished.exact_request();
+
+    let words = [
+        Some(format!("kvctl restore {}", shell_word(&args.target))),
+        name.map(|name| shell_word(name.as_ref())),
+        at.map(|time| format!("--at {}", shell_word(time.as_ref()))),
+        allow_incomplete.then(|| "--allow-incomplete".to_owned()),
+        args.encryption.key_file.as_ref().map(|file| format!("--key-file {}", shell_word(file))),
+        (unfinished.parts > 1).then(|| format!("--part NUMBER/{}", unfinished.parts)),
+    ];
+    words.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
 async fn restore(globals: &Globals, args: &Args, backup: &Backup) -> Result<(), Failure> {
     let Backup { name, manifest, .. } = backup;
-    let globals = Globals { timeout: globals.timeout.max(TIMEOUT_MIN), ..globals.clone() };
-    let source = args.reading.source(&globals, false);
+    let source = args.reading.source(globals, false);
     let changes = if backup.changes.is_some() { ", and the later changes" } else { "" };
     output::note(&format!(
         "restoring {name}:\n{} records from {}{changes}",
         manifest.content.records,
         output::utc(manifest.began_ms)
     ));
-    let (part, concurrency) =
-        (args.workers.part.unwrap_or(Part::WHOLE), args.workers.concurrency());
+
+    let part = args.workers.part.unwrap_or(Part::WHOLE);
+    let concurrency = args.workers.concurrency();
     let options = RestoreOptions {
         backup,
+        request: &args.request(),
         skip_damaged: args.skip_damaged,
         part,
         concurrency,
@@ -115,7 +164,7 @@ async fn restore(globals: &Globals, args: &Args, backup: &Backup) -> Result<(), 
             }
             Restored::Part { remaining } => {
                 output::note("Keep clients away until the remaining parts are complete.");
-                return print_part(&globals, part, &remaining, None);
+                return print_part(globals, part, &remaining, None);
             }
         };
     let summary = RestoreSummary {

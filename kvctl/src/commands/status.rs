@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use comfy_table::Cell;
 use kvapi::admin::{RedundancyStatus, USAGE_PATH, Usage};
 use kvapi::balance::{BALANCE_PATH, BalanceReport};
+use kvapi::changes::{RECORDING_PATH, Recording};
 use kvapi::last_backup::{LAST_BACKUP_PATH, LastBackup};
 use kvapi::plans::{MoveStage, PlanPhase};
 use kvapi::warnings::Warning;
@@ -40,16 +41,19 @@ struct Report {
     usage: Option<Usage>,
     /// Needs feature level 16.
     last_backup: Option<LastBackup>,
+    /// Needs feature level 17.
+    recording: Option<Recording>,
     warnings: Vec<Warning>,
     balance: Option<BalanceReport>,
 }
 
 impl Report {
     async fn fetch(client: &Client) -> Result<Self, ClientError> {
-        let (status, usage, last_backup, warnings, balance) = tokio::join!(
+        let (status, usage, last_backup, recording, warnings, balance) = tokio::join!(
             client.status(),
             client.ask(USAGE_PATH),
             client.ask(LAST_BACKUP_PATH),
+            client.ask::<Recording>(RECORDING_PATH),
             super::check::fetch_warnings(client),
             fetch_balance(client)
         );
@@ -57,6 +61,7 @@ impl Report {
             status: status?,
             usage: usage.ok(),
             last_backup: last_backup.ok(),
+            recording: recording.ok().filter(|recording| recording.partitions > 0),
             warnings: warnings.unwrap_or_default(),
             balance,
         })
@@ -72,6 +77,7 @@ impl Report {
             status,
             usage: None,
             last_backup: None,
+            recording: None,
             warnings: self.warnings.clone(),
             balance: None,
         }
@@ -87,6 +93,8 @@ struct Document<'a> {
     usage: Option<Usage>,
     #[serde(skip_serializing_if = "Option::is_none")]
     last_backup: Option<LastBackup>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    recording: Option<Recording>,
     warnings: &'a [Warning],
     #[serde(skip_serializing_if = "Option::is_none")]
     balance: Option<&'a BalanceReport>,
@@ -124,6 +132,7 @@ fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
             cluster: Some(status),
             usage: report.usage,
             last_backup: report.last_backup,
+            recording: report.recording,
             warnings: &report.warnings,
             balance: report.balance.as_ref(),
             nodes: Vec::new(),
@@ -135,7 +144,7 @@ fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
 
 fn screen(
     globals: &Globals,
-    Report { status, usage, last_backup, warnings, balance }: &Report,
+    Report { status, usage, last_backup, recording, warnings, balance }: &Report,
 ) -> String {
     let availability = &status.availability;
     let alarming =
@@ -154,6 +163,7 @@ fn screen(
     text.extend(usage.map(data_line));
     text.extend(balance.as_ref().map(|it| entry("balance", &balance_with_key(it))));
     text.extend(last_backup.map(backup_line));
+    text.extend(recording.and_then(recording_line));
     text.push_str(&cluster_lines(status));
     text.push_str(&plan_lines(status));
     if !status.redis_rejected.is_empty() {
@@ -184,6 +194,15 @@ fn backup_line(last: LastBackup) -> String {
         ),
         None => entry("backup", "none on record"),
     }
+}
+
+fn recording_line(recording: Recording) -> Option<String> {
+    let text = format!(
+        "changes of {} for an archiver, until {}; `kvctl backup stop-recording` ends that",
+        output::count(u64::from(recording.partitions), "partition"),
+        output::utc(recording.until_ms?)
+    );
+    Some(entry("recording", &text))
 }
 
 fn nodes(globals: &Globals, status: &ClusterStatus) -> String {
@@ -398,6 +417,7 @@ async fn show_uninitialised(globals: &Globals, client: &Client) -> Result<(), Fa
             cluster: None,
             usage: None,
             last_backup: None,
+            recording: None,
             warnings: &warnings,
             balance: None,
             nodes,

@@ -1,13 +1,16 @@
 //! `kvctl undo`: repairs an accident in a live cluster, from a backup.
 
+mod period;
 mod planning;
 mod print;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use backup::undo::{self, Plan, Preview};
+use backup::undo::{self, Applied, Plan, Preview};
+use kvapi::Client;
 
+use self::print::Document;
 use crate::commands::backup::{KeyArgs, KeyFile, PointArgs, fail_if_lost};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
@@ -46,6 +49,7 @@ pub struct Args {
     point: PointArgs,
     /// With --at: revert the keys that changed between the two times and not since, whoever changed them.
     #[arg(long, value_name = "TIME", requires = "at", conflicts_with_all = ["skip_damaged", "allow_incomplete"])]
+    #[arg(value_parser = PastTime::parse_with_warning)]
     until: Option<PastTime>,
     #[command(flatten)]
     selection: KeyArgs,
@@ -83,62 +87,110 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         return Err(Failure::usage("specify the keys with --prefix or --key")
             .with_hint("--prefix '' selects all keys"));
     }
-    let (client, given) =
-        (globals.client().pin().await?, args.apply.as_ref().or(args.plan.as_ref()));
+
+    let client = globals.client().pin().await?;
+    let given = args.apply.as_ref().or(args.plan.as_ref());
     let time = utc(client.clock().await?.now_ms()).replace(['-', ':'], "");
     let path = given.cloned().unwrap_or_else(|| {
         let directory = if args.dry_run { std::env::temp_dir() } else { PathBuf::new() };
         directory.join(format!("undo-{time}-{}.jsonl", std::process::id()))
     });
+
     let mut interrupts = Interrupts::listen()?;
     let mut document = Box::pin(planning::make_plan(&client, &args, &path)).await?;
-    let mut plan = Plan::open(&path, &client)?;
+    let mut plan = Plan::open(&path, client.pinned())?;
     document.changes = plan.pending();
     if args.apply.is_some() {
         document.preview = plan.preview()?;
     }
+
     if globals.output == Format::Table {
         output::text(&print::preview(&document, &args))?;
     }
+    if document.preview.undecided.count > 0 && (args.dry_run || !args.yes) {
+        output::note(&format!("warning: {}", undecided_hint(&document, &args)));
+    }
     let confirmed = confirm(&plan, &document.preview, &args, &mut interrupts).await;
-    let lists_conflicts =
-        args.until.is_some() && !args.dry_run && document.preview.rewritten.count > 0;
-    if given.is_some() || confirmed.as_ref().is_ok_and(|it| *it || lists_conflicts) {
+
+    let left_alone = document.preview.rewritten.count + document.preview.undecided.count;
+    let lists_keys = args.until.is_some() && !args.dry_run && left_alone > 0;
+    if given.is_some() || confirmed.as_ref().is_ok_and(|is_confirmed| *is_confirmed || lists_keys) {
         document.plan = Some(path.display().to_string());
     } else {
         let _ = std::fs::remove_file(&path);
     }
+
     if confirmed? {
-        let file = print::shell_word(&path);
-        output::note(&format!("`kvctl undo --revert {file}` reverts this undo."));
-        let applied = tokio::select! {
-            biased;
-            () = interrupts.next() => Err(Failure::interrupted("the undo is incomplete")),
-            applied = Box::pin(undo::apply(&client, &mut plan, &Stderr)) => applied.map_err(Failure::from),
-        };
-        document.applied = Some(applied.map_err(|it| {
-            let first = it
-                .hint
-                .as_ref()
-                .filter(|_| it.exit != Exit::Unknown)
-                .map(|it| format!("{it}; then "))
-                .unwrap_or_default();
-            it.with_hint(format!("{first}resume with `kvctl undo --apply {file}`"))
-        })?);
+        document.applied = Some(apply(&client, &mut plan, &path, &mut interrupts).await?);
     }
+
     match globals.output {
         Format::Json => output::json(&document)?,
         Format::Table => output::text(&print::result(&document))?,
     }
-    match document.applied.map_or(0, |it| it.conflicts.count)
-        + if args.dry_run { 0 } else { document.preview.rewritten.count }
-    {
-        0 => fail_if_lost(document.preview.records_lost, "compared"),
-        conflicts => Err(Failure::new(
-            Exit::Conflict,
-            format!("the undo has skipped {} with newer writes", count(conflicts, "key")),
-        )),
+    if !args.dry_run {
+        fail_if_keys_remain(&document, &args)?;
     }
+    fail_if_lost(document.preview.records_lost, "compared")
+}
+
+async fn apply(
+    client: &Client,
+    plan: &mut Plan,
+    path: &Path,
+    interrupts: &mut Interrupts,
+) -> Result<Applied, Failure> {
+    let file = output::shell_word(path);
+    output::note(&format!("`kvctl undo --revert {file}` reverts this undo."));
+
+    let applied = tokio::select! {
+        biased;
+        () = interrupts.next() => Err(Failure::interrupted("the undo is incomplete")),
+        applied = Box::pin(undo::apply(client, plan, &Stderr)) => applied.map_err(Failure::from),
+    };
+
+    applied.map_err(|failure| {
+        let first = failure.hint.as_ref().filter(|_| failure.exit != Exit::Unknown);
+        let first = first.map(|hint| format!("{hint}; then ")).unwrap_or_default();
+        failure.with_hint(format!("{first}resume with `kvctl undo --apply {file}`"))
+    })
+}
+
+fn fail_if_keys_remain(document: &Document, args: &Args) -> Result<(), Failure> {
+    let Preview { rewritten, undecided, .. } = &document.preview;
+    let conflicts =
+        rewritten.count + document.applied.as_ref().map_or(0, |applied| applied.conflicts.count);
+    let newer = format!("{} with newer writes", count(conflicts, "key"));
+
+    let (skipped, hint) = match (conflicts, undecided.count) {
+        (0, 0) => return Ok(()),
+        (_, 0) => (
+            newer,
+            "check these keys: a transaction that wrote one of them may be only partly undone"
+                .to_owned(),
+        ),
+        (0, keys) => (count(keys, "undecided key"), undecided_hint(document, args)),
+        (_, keys) => (
+            format!("{newer}, and {}", count(keys, "undecided key")),
+            undecided_hint(document, args),
+        ),
+    };
+    Err(Failure::new(Exit::Conflict, format!("the undo has skipped {skipped}")).with_hint(hint))
+}
+
+fn undecided_hint(document: &Document, args: &Args) -> String {
+    let Some(at) = document.at.as_ref().filter(|_| args.apply.is_none()) else {
+        return "make a plan with a later --until, or delete the `undecided` lines to leave these keys alone".to_owned();
+    };
+
+    let action = match &document.next {
+        Some(next) => format!("pass --at {} --until {}", at.time, next.time),
+        None => format!(
+            "save a point with `kvctl backup follow --once`, and pass --at {} --until latest",
+            at.time
+        ),
+    };
+    format!("to revert the undecided keys too, {action}")
 }
 
 /// Returns whether to apply the plan.
@@ -162,7 +214,9 @@ async fn confirm(
         output::note("The undo is too large to be atomic, so clients will see it in progress.");
     }
     if args.target.is_some() {
-        output::note("If a transaction has also written other keys, only a part of it is undone.");
+        output::note(
+            "A transaction is only partly undone if one of its keys is not selected, or is left alone, as after a conflict.",
+        );
     }
     if args.dry_run {
         output::note(&format!("dry run: {NOTHING_CHANGED}"));

@@ -129,6 +129,26 @@ impl Overlay {
         if spool.buffer.len() > self.extent_bytes { flush(spool) } else { Ok(()) }
     }
 
+    /// Returns true only if no older change file can affect this key.
+    #[must_use]
+    pub fn has_decided(&self, key: &[u8]) -> bool {
+        self.seen.contains(key)
+    }
+
+    /// Returns the most disk space that this many concurrent merges take.
+    #[must_use]
+    pub fn merge_bytes(&self, merges: usize) -> u64 {
+        let bytes_of = |partition: &Partition| {
+            partition.changes.bytes() + partition.image.as_ref().map_or(0, Spool::bytes)
+        };
+        let mut sizes: Vec<usize> = self.partitions.iter().map(bytes_of).collect();
+        // In memory, small items take several times their size.
+        sizes.retain(|bytes| *bytes > self.memory_bytes / 8);
+        sizes.sort_unstable();
+
+        sizes.iter().rev().take(merges).map(|bytes| *bytes as u64).sum()
+    }
+
     /// Sorts the changes of a partition.
     pub fn merge(&self, partition: usize) -> io::Result<Merge> {
         let Partition { changes, image, .. } = &self.partitions[partition];
@@ -148,6 +168,12 @@ impl Overlay {
         }
         let range = Range::part(partition, self.partitions.len());
         Ok(Merge { range, has_image: image.is_some(), newer: sorter.finish()?.peekable() })
+    }
+}
+
+impl Spool {
+    fn bytes(&self) -> usize {
+        self.buffer.len() + self.extents.iter().map(|(_, length)| length).sum::<usize>()
     }
 }
 

@@ -25,6 +25,7 @@ struct Loader<'a> {
     observer: &'a dyn Observer,
     /// The records that are still to come, or are in damaged files.
     records_unread: u64,
+    has_skipped: bool,
 }
 
 /// Returns the changes to some keys in some partitions, and the number of records in the damaged files that were skipped.
@@ -42,18 +43,30 @@ pub(crate) async fn load_overlay(
         std::env::temp_dir(),
     );
     let records_unread = point.records_total.saturating_sub(base.records_total);
-    let mut loader =
-        Loader { chain, overlay, partitions, keys, skip_damaged, observer, records_unread };
+    let mut loader = Loader {
+        chain,
+        overlay,
+        partitions,
+        keys,
+        skip_damaged,
+        observer,
+        records_unread,
+        has_skipped: false,
+    };
+
     let progress = observer.start((point.number - base.after) as usize, "change files read");
     let reads = (base.after + 1..=point.number).rev().map(|number| {
         let chain = chain.clone();
         spawned(async move { Ok::<_, Error>((number, chain.read(number).await?)) })
     });
-    let (mut files, mut expected) = (stream::iter(reads).buffered(READS_MAX), None);
+    let mut files = stream::iter(reads).buffered(READS_MAX);
+
+    // The checksum that the next newer file has recorded.
+    let mut expected = None;
     while let Some((number, file)) = files.try_next().await? {
         match (file, expected.take()) {
-            (Ok(file), expected) if expected.is_some_and(|it| it != file.checksum) => {
-                loader.skip(&format!("{}: {BROKEN_LINK}", chain.path(number)))?
+            (Ok(file), Some(checksum)) if checksum != file.checksum => {
+                loader.skip(&format!("{}: {BROKEN_LINK}", chain.path(number)))?;
             }
             (Ok(file), _) => {
                 expected = file.point.previous;
@@ -61,12 +74,21 @@ pub(crate) async fn load_overlay(
             }
             (Err(damage), _) => loader.skip(&damage)?,
         }
+
+        if loader.is_decided() {
+            return Ok((loader.overlay, 0));
+        }
         progress((point.number + 1 - number) as usize);
     }
     Ok((loader.overlay, loader.records_unread))
 }
 
 impl Loader<'_> {
+    /// Returns whether the newest change of the only wanted key has been found.
+    fn is_decided(&self) -> bool {
+        !self.has_skipped && matches!(self.keys, Keys::One(key) if self.overlay.has_decided(key))
+    }
+
     async fn add_file(&mut self, ChangeFile { point, runs, .. }: ChangeFile) -> Result<(), Error> {
         let records = runs
             .iter()
@@ -91,10 +113,15 @@ impl Loader<'_> {
             spawned(async move { Ok::<_, Error>((part.records, chain.read_part(part).await?)) })
         });
         let mut parts = stream::iter(reads).buffered(READS_MAX);
-        while let Some((records, runs)) = parts.try_next().await? {
+        while !self.is_decided()
+            && let Some((records, runs)) = parts.try_next().await?
+        {
             match runs {
                 Ok(runs) => self.add_runs(&runs, is_image)?,
-                Err(damage) => self.skip(&damage).map(|()| self.records_unread += records)?,
+                Err(damage) => {
+                    self.skip(&damage)?;
+                    self.records_unread += records;
+                }
             }
         }
         Ok(())
@@ -108,12 +135,13 @@ impl Loader<'_> {
             .map_err(temp_write_error)
     }
 
-    fn skip(&self, damage: &str) -> Result<(), Error> {
+    fn skip(&mut self, damage: &str) -> Result<(), Error> {
         if !self.skip_damaged {
-            return Err(Error::other(format!("the recovery point is damaged: {damage}")).with_hint(
-                "find an intact time with `kvctl backup verify` and `kvctl backup ls`, or pass --skip-damaged",
-            ));
+            let hint = "find an intact time with `kvctl backup verify` and `kvctl backup ls`";
+            return Err(Error::damaged(format!("the recovery point is damaged: {damage}"), hint));
         }
+
+        self.has_skipped = true;
         self.observer.note(&format!("skipped, so some keys may have an older state: {damage}"));
         Ok(())
     }

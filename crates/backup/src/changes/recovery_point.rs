@@ -1,14 +1,16 @@
-//! Finds the newest recovery point or backup that is not later than a time.
+//! Opens the recovery point or backup that a time refers to.
 
 use std::sync::Arc;
 
-use backup_format::changes::ChangeFile;
+use backup_format::changes::{Base, ChangeFile, PartitionProgress, Point};
 use backup_format::layout::cluster_in;
 use kvapi::ErrorKind;
 use kvapi::moment::utc_millis;
 
 use crate::catalog::{self, Backup, RecoveryPoint};
 use crate::chain::{Chain, Listing};
+use crate::decisions::order::Stamp;
+use crate::decisions::point::{Candidate, Choice, candidate_spans, choose, last_usable};
 use crate::{Error, Reader, State};
 
 const BASE_HINT: &str =
@@ -16,13 +18,23 @@ const BASE_HINT: &str =
 
 #[derive(Clone, Copy, Debug)]
 pub struct PointRequest<'a> {
-    pub at_ms: u64,
+    /// `None` for the newest state, whatever its time.
+    pub at_ms: Option<u64>,
     /// The backup to build on, instead of the point's own base.
     pub base: Option<&'a str>,
     /// Chooses among the backups of several clusters.
     pub cluster: Option<&'a str>,
-    /// Accept a point that may lack writes or split transactions.
-    pub allow_incomplete: bool,
+    pub incomplete: IncompletePoints,
+}
+
+/// What to do with points that may lack writes or split transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IncompletePoints {
+    Use,
+    /// Skip them, and say how to use them.
+    Skip,
+    /// Skip them, because the operation cannot use them.
+    Unusable,
 }
 
 impl Reader {
@@ -30,95 +42,191 @@ impl Reader {
     pub async fn open_at(&self, request: PointRequest<'_>) -> Result<Backup, Error> {
         let named = catalog::resolve(&self.target, request.base, request.cluster).await?;
         let chains = Chain::all(&self.target).await?;
-        let found = match chains.iter().find(|it| catalog::is_of_cluster(&named, &it.cluster)) {
-            Some(chain) => self.find_point(chain.list().await?, request).await?,
-            None => None,
-        };
-        let mut began_ms = found.as_ref().map(|(_, file)| file.point.began_ms);
-        if let Some((listing, file)) = found
-            .as_ref()
-            .filter(|(listing, it)| listing.files.contains_key(&(it.point.number + 1)))
+
+        if let Some(chain) =
+            chains.iter().find(|chain| catalog::is_of_cluster(&named, &chain.cluster))
         {
-            match listing.chain.read(file.point.number + 1).await? {
-                // Backups only fill gaps. A point has a more exact time, and shows an undo the later writes.
-                Ok(next)
-                    if request.base.is_none()
-                        && next.point.is_complete()
-                        && !(next.point.span.follows_gap && next.point.span != file.point.span) =>
-                {
-                    began_ms = Some(u64::MAX)
-                }
-                Ok(_) => {}
-                Err(damage) => self
-                    .observer
-                    .note(&format!("warning: the next recovery point is damaged: {damage}")),
+            let listing = chain.list().await?;
+            if let Some(file) = self.find_point(&listing, request).await? {
+                return self.open_point_or_later_backup(listing, file, &named, request).await;
             }
         }
-        match (self.find_backup(&named, began_ms, request).await?, found) {
-            (Some(name), _) => self.open(Some(&name), None).await,
-            (None, Some((listing, file))) => self.open_point(listing, file, request.base).await,
-            (None, None) => {
-                let message = format!(
-                    "{} has no backup or recovery point from that time or earlier",
-                    self.target
-                );
-                Err(Error::new(ErrorKind::NotFound, message)
-                    .with_hint("`kvctl backup ls` shows the times that can be restored"))
-            }
-        }
+
+        let Some(name) = self.find_backup(&named, None, request).await? else {
+            let message = format!(
+                "{} has no backup or recovery point from that time or earlier",
+                self.target
+            );
+            return Err(Error::new(ErrorKind::NotFound, message)
+                .with_hint("`kvctl backup ls` shows the times that can be restored"));
+        };
+        self.open(Some(&name), None).await
+    }
+
+    /// Opens the first complete point after `earlier` that has all writes up to a time, if there is one.
+    pub async fn open_next(&self, earlier: &Backup, at_ms: u64) -> Result<Option<Backup>, Error> {
+        let listing = earlier.chain().list().await?;
+        let first = earlier.changes.as_ref().map_or(0, |changes| changes.point.number + 1);
+
+        let spans = listing.spans().await?;
+        let reaches_time =
+            |last: &&Point| last.is_complete() && last.number >= first && last.began_ms >= at_ms;
+        let Some(last) = spans.iter().find(reaches_time) else { return Ok(None) };
+
+        let start = first.max(last.span.number);
+        let too_early =
+            listing.search(start..last.number, |file| file.point.began_ms < at_ms).await?;
+        let number = too_early.map_or(start, |file| file.point.number + 1);
+        let Ok(file) = listing.chain.read(number).await? else { return Ok(None) };
+
+        let base = earlier.has_explicit_base().then_some(earlier.name.as_str());
+        self.open_point(listing, file, base).await.map(Some)
     }
 
     async fn find_point(
         &self,
-        listing: Listing,
+        listing: &Listing,
         request: PointRequest<'_>,
-    ) -> Result<Option<(Listing, ChangeFile)>, Error> {
-        let mut has_warned = false;
-        for last in listing
-            .spans()
-            .await?
-            .iter()
-            .rev()
-            .filter(|it| it.span.ended_ms <= request.at_ms && it.base.is_some())
-        {
-            if last.is_complete() || request.allow_incomplete {
-                let found = listing
-                    .search(last.span.number..last.number + 1, |it| {
-                        it.point.ended_ms <= request.at_ms
-                    })
-                    .await?;
-                let Some(file) = found else { continue };
-                return Ok(Some((listing, file)));
-            } else if !std::mem::replace(&mut has_warned, true) {
-                self.observer.note("warning: skipping recovery points that are incomplete; --allow-incomplete uses them");
-            }
+    ) -> Result<Option<ChangeFile>, Error> {
+        let mut spans = listing.spans().await?;
+        if let Some(at_ms) = request.at_ms {
+            let Some((index, point)) = self.point_at(listing, &spans, at_ms).await? else {
+                return Ok(None);
+            };
+            spans.truncate(index);
+            spans.push(point);
         }
-        Ok(None)
+
+        let usable = last_usable(&spans, request.incomplete == IncompletePoints::Use);
+        if usable != last_usable(&spans, true) {
+            let advice = match request.incomplete {
+                IncompletePoints::Skip => "; --allow-incomplete uses them",
+                IncompletePoints::Use | IncompletePoints::Unusable => "",
+            };
+            self.observer
+                .note(&format!("warning: skipping recovery points that are incomplete{advice}"));
+        }
+
+        let Some(index) = usable else { return Ok(None) };
+        listing.chain.read(spans[index].number).await?.map(Some).map_err(Error::other)
     }
 
-    /// Returns the newest suitable backup of the same cluster as `named`, if it began after `after_ms`.
+    /// Returns the point that a time refers to, whatever its state, with the index of its span.
+    async fn point_at(
+        &self,
+        listing: &Listing,
+        spans: &[Point],
+        at_ms: u64,
+    ) -> Result<Option<(usize, Point)>, Error> {
+        let mut candidates = Vec::new();
+        let mut points = Vec::new();
+        for span in candidate_spans(spans, at_ms) {
+            let numbers = spans[span].span.number..spans[span].number + 1;
+            let (span, point) =
+                match listing.search(numbers, |file| file.point.ended_ms <= at_ms).await? {
+                    Some(file) => (span, file.point),
+                    // The span's first files are unreadable.
+                    None if span > 0 && spans[span - 1].ended_ms <= at_ms => {
+                        (span - 1, spans[span - 1].clone())
+                    }
+                    None => continue,
+                };
+            candidates.push(Candidate { span, ended_ms: point.ended_ms });
+            points.push(point);
+        }
+
+        let index = match choose(spans, &candidates, at_ms) {
+            Choice::None => return Ok(None),
+            Choice::Ambiguous => return Err(ambiguous(&candidates, at_ms)),
+            Choice::Certain(index) => index,
+            Choice::Closest(index) => {
+                self.observer.note("warning: the cluster's clock has been set back; `kvctl backup ls` shows the true order of the points");
+                index
+            }
+        };
+        Ok(Some((candidates[index].span, points.swap_remove(index))))
+    }
+
+    /// Backups only fill gaps. A point has a more exact time, and shows an undo the later writes.
+    async fn open_point_or_later_backup(
+        &self,
+        listing: Listing,
+        file: ChangeFile,
+        named: &str,
+        request: PointRequest<'_>,
+    ) -> Result<Backup, Error> {
+        let is_exact = request.at_ms == Some(file.point.ended_ms);
+        let is_best =
+            is_exact || (self.is_continued(&listing, &file.point).await? && request.base.is_none());
+
+        if !is_best
+            && let Some(name) =
+                self.find_backup(named, Some(stamp(&listing, &file)?), request).await?
+        {
+            return self.open(Some(&name), None).await;
+        }
+        self.open_point(listing, file, request.base).await
+    }
+
+    /// Returns whether a complete point follows this point without a gap.
+    async fn is_continued(&self, listing: &Listing, point: &Point) -> Result<bool, Error> {
+        if !listing.files.contains_key(&(point.number + 1)) {
+            return Ok(false);
+        }
+
+        match listing.chain.read(point.number + 1).await? {
+            Ok(ChangeFile { point: next, .. }) => {
+                Ok(next.is_complete() && (next.span == point.span || !next.span.follows_gap))
+            }
+            Err(damage) => {
+                self.observer
+                    .note(&format!("warning: the next recovery point is damaged: {damage}"));
+                Ok(false)
+            }
+        }
+    }
+
+    /// Returns the newest suitable backup of the same cluster as `named`, if it is newer than `newest`.
     async fn find_backup(
         &self,
         named: &str,
-        after_ms: Option<u64>,
+        mut newest: Option<Stamp>,
         request: PointRequest<'_>,
     ) -> Result<Option<String>, Error> {
-        let names = catalog::manifests(&self.target).await?.into_iter().rev().map(|it| it.name);
-        for name in names.filter(|it| {
-            request.base.map_or(cluster_in(it) == cluster_in(named), |base| base == it)
-        }) {
-            let Some(Ok(manifest)) = catalog::load(&self.target, &name).await? else { continue };
+        let mut files = catalog::manifests(&self.target).await?;
+        files.retain(|file| {
+            request
+                .base
+                .map_or(cluster_in(&file.name) == cluster_in(named), |base| base == file.name)
+        });
+
+        let mut found = None;
+        for file in files.into_iter().rev() {
+            if newest.as_ref().is_some_and(|newest| catalog::is_listed_before(&file, newest)) {
+                continue;
+            }
+            let Some(Ok(manifest)) = catalog::load(&self.target, &file.name).await? else {
+                continue;
+            };
+
             let is_complete =
                 State::if_intact(&manifest) == State::Complete && !manifest.may_split_transactions;
-            if Some(manifest.began_ms) <= after_ms {
-                break;
-            } else if catalog::ended_ms(&manifest) <= request.at_ms
-                && (is_complete || request.allow_incomplete)
-            {
-                return Ok(Some(name));
+            let is_usable = is_complete || request.incomplete == IncompletePoints::Use;
+            let is_early = request.at_ms.is_none_or(|at_ms| catalog::ended_ms(&manifest) <= at_ms);
+
+            // A newer backup with an earlier time may have writes from after the requested time.
+            let stamp = catalog::stamp(&manifest, &file);
+            let is_better = newest.as_ref().is_none_or(|newest| {
+                stamp.is_newer_than(newest)
+                    && (request.at_ms.is_none() || stamp.began_ms > newest.began_ms)
+            });
+
+            if is_usable && is_early && is_better {
+                newest = Some(stamp);
+                found = Some(file.name);
             }
         }
-        Ok(None)
+        Ok(found)
     }
 
     async fn open_point(
@@ -127,36 +235,77 @@ impl Reader {
         file: ChangeFile,
         name: Option<&str>,
     ) -> Result<Backup, Error> {
-        let (progress, point) = (listing.chain.progress(&file)?, file.point);
+        let progress = listing.chain.progress(&file)?;
+        let point = file.point;
         let mut base = point.base.clone().expect("only points with a base are found");
+
         let backup = self.open(Some(name.unwrap_or(&base.name)), None).await;
-        let backup = backup.map_err(|it| it.with_hint(BASE_HINT))?;
+        let backup = backup.map_err(|error| error.with_hint(BASE_HINT))?;
+
         if backup.name != base.name {
-            let is_continued = (point.history.began_ms..=point.ended_ms)
-                .contains(&backup.manifest.began_ms)
-                && backup.manifest.partitions.iter().zip(&progress).all(|(it, progress)| {
-                    progress.continues(it.version) || point.stale_partitions.contains(&it.partition)
-                });
-            let located = listing.locate(&backup.name, &backup.manifest, &point, &progress).await?;
-            base = located.filter(|_| is_continued).ok_or_else(|| {
-                Error::conflict(format!(
-                    "the change files do not lead from backup {} to {}",
-                    backup.name,
-                    utc_millis(point.ended_ms)
-                ))
-                .with_hint(format!("name the backup {}", base.name))
-            })?;
+            self.pin_changes(&backup.name).await;
+
+            let Some(other) = as_base(&backup, &listing, &point, &progress).await? else {
+                let time = utc_millis(point.ended_ms);
+                let message =
+                    format!("the change files do not lead from backup {} to {time}", backup.name);
+                return Err(
+                    Error::conflict(message).with_hint(format!("name the backup {}", base.name))
+                );
+            };
+            base = other;
         }
-        Ok(Backup {
-            changes: Some(Arc::new(RecoveryPoint { point, chain: listing.chain, base, progress })),
-            ..backup
-        })
+
+        let changes = RecoveryPoint { point, chain: listing.chain, base, progress };
+        Ok(Backup { changes: Some(Arc::new(changes)), ..backup })
     }
 }
 
-/// Returns the time of the newest recovery point of a backup's cluster, if that is later than the backup.
+/// Returns `None` unless the stored changes lead from a backup to a point.
+async fn as_base(
+    backup: &Backup,
+    listing: &Listing,
+    point: &Point,
+    progress: &[PartitionProgress],
+) -> Result<Option<Base>, Error> {
+    let manifest = &backup.manifest;
+    let is_in_history = (point.history.began_ms..=point.ended_ms).contains(&manifest.began_ms);
+    let is_continued = manifest.partitions.iter().zip(progress).all(|(saved, progress)| {
+        progress.continues(saved.version) || point.stale_partitions.contains(&saved.partition)
+    });
+
+    if !is_in_history || !is_continued {
+        return Ok(None);
+    }
+    listing.locate(&backup.name, manifest, point, progress).await
+}
+
+fn stamp(listing: &Listing, file: &ChangeFile) -> Result<Stamp, Error> {
+    Ok(Stamp {
+        began_ms: file.point.began_ms,
+        written_ms: listing.written_ms(file.point.number),
+        versions: listing.chain.progress(file)?.iter().map(|progress| progress.version).collect(),
+    })
+}
+
+fn ambiguous(candidates: &[Candidate], at_ms: u64) -> Error {
+    let times: Vec<_> = candidates.iter().map(|candidate| utc_millis(candidate.ended_ms)).collect();
+
+    Error::conflict(format!(
+        "{} is ambiguous, because the cluster's clock has been set back",
+        utc_millis(at_ms)
+    ))
+    .with_hint(format!(
+        "pass the exact time of a point; the candidates, in the order in which they were saved: {}",
+        times.join(" ")
+    ))
+}
+
+/// Returns the time of the newest recovery point of a backup's cluster, if that is newer than the backup.
 pub async fn newest_point_ms(backup: &Backup) -> Option<u64> {
-    let chain = Chain { target: backup.target.clone(), cluster: backup.manifest.cluster.clone() };
-    let point = chain.list().await.ok()?.before(u64::MAX).await.ok()??.point;
-    (point.base.is_some() && point.began_ms > backup.manifest.began_ms).then_some(point.ended_ms)
+    let listing = backup.chain().list().await.ok()?;
+    let point = listing.before(u64::MAX).await.ok()??.point;
+
+    let is_newer = point.base?.name == backup.name || point.began_ms > backup.manifest.began_ms;
+    is_newer.then_some(point.ended_ms)
 }

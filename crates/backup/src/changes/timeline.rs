@@ -1,8 +1,11 @@
 //! The times that can be restored, and the gaps between them.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use backup_format::changes::Point;
 use serde::Serialize;
 
+use super::inspect::{broken_links, points_without_parts, written_late};
 use crate::chain::{Chain, Listing};
 use crate::{Entry, Error, Target};
 
@@ -42,42 +45,91 @@ impl PeriodState {
     }
 }
 
-/// Returns the periods of each cluster, oldest first.
-pub async fn periods(target: &Target, backups: &[Entry]) -> Result<Vec<Period>, Error> {
+/// Returns the periods of each cluster, oldest first. A quick listing looks for no missing parts or broken links.
+pub async fn periods(
+    target: &Target,
+    backups: &[Entry],
+    is_quick: bool,
+) -> Result<Vec<Period>, Error> {
     let mut all = Vec::new();
     for chain in Chain::all(target).await? {
-        let (listing, mut periods, mut next) = (chain.list().await?, Vec::<Period>::new(), 0);
-        for span in listing.spans().await? {
-            if let Some(last) =
-                periods.last().filter(|_| span.span.follows_gap || span.span.number != next)
-            {
-                let is_damaged = listing.files.range(next..span.span.number).next().is_some()
-                    && listing.pruned.range(next..span.span.number).next().is_none();
-                periods.push(Period {
-                    from_ms: last.to_ms,
-                    to_ms: span.span.ended_ms,
-                    state: if is_damaged { PeriodState::Damaged } else { PeriodState::Gap },
-                    points: 0,
-                    ..last.clone()
-                });
-            }
-            next = span.number + 1;
-            periods.extend(of_span(&listing, span, backups).await?);
+        let mut listing = chain.list().await?;
+        let spans = listing.spans().await?;
+        if !is_quick {
+            add_unmarked_damage(&mut listing, &spans).await?;
         }
-        periods.dedup_by(|later, earlier| {
-            let is_alike = later.state == earlier.state;
-            if is_alike {
-                (earlier.to_ms, earlier.points) = (later.to_ms, earlier.points + later.points);
-            }
-            is_alike
-        });
+
+        let mut periods = of_chain(&listing, spans, backups).await?;
+
         // The time before the first base is no gap.
-        let first = periods
-            .iter()
-            .position(|it| !matches!(it.state, PeriodState::NoBase | PeriodState::Gap));
-        all.extend(periods.drain(first.unwrap_or(0)..));
+        let has_base =
+            |period: &Period| !matches!(period.state, PeriodState::NoBase | PeriodState::Gap);
+        let first = periods.iter().position(has_base).unwrap_or(0);
+        all.extend(periods.drain(first..));
     }
     Ok(all)
+}
+
+async fn add_unmarked_damage(listing: &mut Listing, spans: &[Point]) -> Result<(), Error> {
+    // Parts are written before their points, so they must be listed after them.
+    let parts = listing.chain.list_parts().await?.into_keys().collect();
+
+    let last_by_first: BTreeMap<u64, &Point> =
+        spans.iter().filter_map(|last| Some((last.base.as_ref()?.after + 1, last))).collect();
+    for (first, last) in last_by_first.into_iter().filter(|(first, last)| *first <= last.number) {
+        let without_parts =
+            points_without_parts(&listing.chain, &parts, first..=last.number).await?;
+        listing.damaged.extend(without_parts);
+
+        // An archiver checks the newest link only after it has written the file.
+        let mut suspects = BTreeSet::from([last.number - 1]);
+        if last.may_be_overwritten {
+            suspects.extend(written_late(listing, first..=last.number));
+        }
+        let unlinked = broken_links(listing, suspects).await?;
+        listing.damaged.extend(unlinked);
+    }
+    Ok(())
+}
+
+async fn of_chain(
+    listing: &Listing,
+    spans: Vec<Point>,
+    backups: &[Entry],
+) -> Result<Vec<Period>, Error> {
+    let mut periods: Vec<Period> = Vec::new();
+    let mut next = 0;
+
+    for last in spans {
+        if let Some(previous) = periods.last()
+            && (last.span.follows_gap || last.span.number != next)
+        {
+            let between = next..last.span.number;
+            let is_damaged = listing.files.range(between.clone()).next().is_some()
+                && listing.pruned.range(between).next().is_none();
+
+            periods.push(Period {
+                from_ms: previous.to_ms,
+                to_ms: last.span.ended_ms,
+                state: if is_damaged { PeriodState::Damaged } else { PeriodState::Gap },
+                points: 0,
+                ..previous.clone()
+            });
+        }
+
+        next = last.number + 1;
+        periods.extend(of_span(listing, last, backups).await?);
+    }
+
+    periods.dedup_by(|later, earlier| {
+        let is_alike = later.state == earlier.state;
+        if is_alike {
+            earlier.to_ms = later.to_ms;
+            earlier.points += later.points;
+        }
+        is_alike
+    });
+    Ok(periods)
 }
 
 async fn of_span(listing: &Listing, last: Point, backups: &[Entry]) -> Result<Vec<Period>, Error> {

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use backup_format::changes::ChangeFile;
-use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::load::READS_MAX;
 use crate::chain::{Chain, DAMAGED, Listing};
+use crate::decisions::integrity::is_link_broken;
 use crate::{Error, Reader, catalog};
 
 pub(super) const BROKEN_LINK: &str = "the next change file continues another file with this name";
@@ -26,7 +26,7 @@ pub async fn verify(reader: &Reader, chain: &Chain) -> Result<Vec<String>, Error
             Ok(ChangeFile { point, checksum, .. }) => {
                 if let Some((earlier, found)) = previous.replace((number, checksum))
                     && earlier + 1 == number
-                    && point.previous.is_some_and(|it| it != found)
+                    && is_link_broken(found, &point)
                 {
                     damaged.insert(earlier, format!("{}: {BROKEN_LINK}", chain.path(earlier)));
                 }
@@ -42,7 +42,7 @@ pub async fn verify(reader: &Reader, chain: &Chain) -> Result<Vec<String>, Error
     let repaired = listing.damaged.intersection(&numbers).filter(|it| !damaged.contains_key(it));
     let mut marked = chain.target.delete_all(repaired.map(mark).collect()).await;
     for number in damaged.keys().filter(|it| !listing.is_broken(**it)) {
-        marked = marked.and(chain.target.write(&mark(number), Bytes::new()).await);
+        marked = marked.and(chain.mark_damaged(*number).await);
     }
     if let Err(error) = marked {
         reader

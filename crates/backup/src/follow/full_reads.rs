@@ -1,6 +1,7 @@
 //! Takes a base backup, or images of the partitions whose changes were lost.
 //!
 //! This runs beside the reads of changes. Otherwise a long read would itself make the partitions outrun their events.
+//! Images also run beside a base, which can take days.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,7 +9,8 @@ use std::time::{Duration, Instant};
 use backup_format::Sorted;
 use backup_format::changes::{Image, RunBuffer};
 use backup_format::layout::FileSizes;
-use futures_util::{StreamExt, stream};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt, stream};
 use placement::PartitionId;
 use retry::Backoff;
 use tokio::sync::oneshot;
@@ -32,113 +34,158 @@ const BASE: CreateOptions<'_> = CreateOptions {
     sizes: FileSizes::DEFAULT,
 };
 
-type Task = JoinHandle<Result<Vec<Image>, Error>>;
-
-pub(super) enum Need {
-    Base,
-    /// The number of the next point, and each partition with the version since which its changes are stored.
-    Images(u64, Vec<(u32, u64)>),
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WantedImage {
+    pub partition: u32,
+    /// The version since which the partition's changes are stored.
+    pub since: u64,
 }
 
 pub(super) struct FullReads {
     observer: Arc<dyn Observer>,
-    /// Dropping the sender cancels the task.
-    running: Option<(Task, oneshot::Sender<()>)>,
-    /// Spaces out the reads while they fail to produce a complete point.
-    backoff: Backoff,
-    not_before: Instant,
-    is_base: bool,
+    base: Slot<()>,
+    images: Slot<Vec<Image>>,
+    /// Whether the last base has not led to a complete point.
     has_base_failed: bool,
 }
 
+/// Runs one task at a time.
+struct Slot<T> {
+    running: Option<Task<T>>,
+    /// Spaces out the tasks while they fail to produce a complete point.
+    backoff: Backoff,
+    not_before: Instant,
+}
+
+struct Task<T> {
+    handle: JoinHandle<Result<T, Error>>,
+    /// Dropping this cancels the task.
+    cancel: oneshot::Sender<()>,
+}
+
+type Cancelled = BoxFuture<'static, Error>;
+
 impl FullReads {
     pub fn new(interval: Duration, observer: &Arc<dyn Observer>) -> Self {
-        let backoff = Backoff::new((interval / 8).min(PAUSE_MAX), (8 * interval).min(PAUSE_MAX));
         Self {
             observer: Arc::clone(observer),
-            running: None,
-            backoff,
-            not_before: Instant::now(),
-            is_base: false,
+            base: Slot::new(interval),
+            images: Slot::new(interval),
             has_base_failed: false,
         }
     }
 
     pub fn is_running(&self) -> bool {
-        self.running.is_some()
+        self.is_base_running() || self.images.running.is_some()
     }
 
-    /// Records a complete point.
-    pub fn reset(&mut self) {
-        self.backoff.reset();
+    pub fn is_base_running(&self) -> bool {
+        self.base.running.is_some()
+    }
+
+    /// Records that no base is needed.
+    pub fn reset_base(&mut self) {
+        self.base.backoff.reset();
         self.has_base_failed = false;
     }
 
-    /// Starts the reads, unless others are running.
-    pub fn start(&mut self, need: Need, source: &Source, chain: &Chain) {
-        if self.is_running() {
-            return;
-        }
-        let (source, chain, observer) = (source.clone(), chain.clone(), Arc::clone(&self.observer));
-        let ((sender, receiver), not_before) = (oneshot::channel::<()>(), self.not_before);
-        self.is_base = matches!(need, Need::Base);
+    /// Records that no image is needed.
+    pub fn reset_images(&mut self) {
+        self.images.backoff.reset();
+    }
+
+    /// Starts a base backup, unless one is running.
+    pub fn start_base(&mut self, source: &Source, chain: &Chain) {
         // A cut may not last for a whole backup, and recovery points do not need it.
-        let is_retry = self.is_base && std::mem::replace(&mut self.has_base_failed, true);
-        let options = CreateOptions {
-            consistency: if is_retry { Consistency::PerPartition } else { BASE.consistency },
-            ..BASE
-        };
-        let work = async move || {
-            let mut cancelled = std::pin::pin!(async {
-                let _ = receiver.await;
-                Error::other("cancelled")
-            });
-            unless_cancelled(&mut cancelled, async {
-                super::sleep_until(not_before).await;
-                Ok(())
-            })
-            .await?;
-            match need {
-                Need::Base => {
-                    observer.note("taking a base backup");
-                    Box::pin(crate::create(source, &chain.target, options, &observer, cancelled))
-                        .await
-                        .map(|_| Vec::new())
-                }
-                Need::Images(number, wanted) => {
-                    unless_cancelled(cancelled, read_images(&source, &chain, number, wanted)).await
-                }
-            }
-        };
-        // A thread of its own keeps the sorting from delaying the reads of changes.
-        self.running = Some((
-            tokio::task::spawn_blocking(move || tokio::runtime::Handle::current().block_on(work())),
-            sender,
-        ));
+        let consistency =
+            if self.has_base_failed { Consistency::PerPartition } else { BASE.consistency };
+        self.has_base_failed = true;
+
+        let source = source.clone();
+        let target = chain.target.clone();
+        let observer = Arc::clone(&self.observer);
+        self.base.start(async move |cancelled| {
+            observer.note("taking a base backup");
+            let options = CreateOptions { consistency, ..BASE };
+            Box::pin(crate::create(source, &target, options, &observer, cancelled)).await.map(drop)
+        });
     }
 
-    /// Waits for the running reads, or forever if there are none. Safe to cancel.
+    /// Starts to read images for the point with this number or a later one, unless other images are being read.
+    pub fn start_images(
+        &mut self,
+        source: &Source,
+        chain: &Chain,
+        number: u64,
+        wanted: Vec<WantedImage>,
+    ) {
+        let source = source.clone();
+        let chain = chain.clone();
+        self.images.start(async move |cancelled| {
+            unless_cancelled(cancelled, read_images(&source, &chain, number, wanted)).await
+        });
+    }
+
+    /// Waits for a base or for images, or forever if none are being read. Safe to cancel.
     pub async fn finished(&mut self) -> Result<Vec<Image>, Error> {
-        let Some((task, _)) = &mut self.running else { return std::future::pending().await };
-        let images = task.await;
-        (self.running, self.not_before) = (None, Instant::now() + self.backoff.next_delay());
-        images?
+        tokio::select! {
+            base = self.base.finished() => base.map(|()| Vec::new()),
+            images = self.images.finished() => images,
+        }
     }
 
-    /// A base backup continues, because any follower can use it.
+    /// A base backup continues, because any archiver can use it.
     pub async fn cancel_images(&mut self) {
-        if !self.is_base {
-            self.cancel().await;
-        }
+        self.images.cancel().await;
     }
 
     /// Stops the reads, and waits until a backup has released its lock and its cut.
     pub async fn cancel(&mut self) {
-        if let Some((task, sender)) = self.running.take() {
-            drop(sender);
-            let _ = task.await;
+        tokio::join!(self.base.cancel(), self.images.cancel());
+        self.has_base_failed = false;
+    }
+}
+
+impl<T: Send + 'static> Slot<T> {
+    fn new(interval: Duration) -> Self {
+        let backoff = Backoff::new((interval / 8).min(PAUSE_MAX), (8 * interval).min(PAUSE_MAX));
+        Self { running: None, backoff, not_before: Instant::now() }
+    }
+
+    fn start(&mut self, work: impl AsyncFnOnce(Cancelled) -> Result<T, Error> + Send + 'static) {
+        if self.running.is_some() {
+            return;
         }
-        self.reset();
+
+        let (cancel, receiver) = oneshot::channel();
+        let not_before = self.not_before;
+        let run = async move || {
+            let mut cancelled = receiver.map(|_| Error::other("cancelled")).boxed();
+            unless_cancelled(&mut cancelled, super::sleep_until(not_before).map(Ok)).await?;
+            work(cancelled).await
+        };
+
+        // A thread of its own keeps the sorting from delaying the reads of changes.
+        let handle =
+            tokio::task::spawn_blocking(move || tokio::runtime::Handle::current().block_on(run()));
+        self.running = Some(Task { handle, cancel });
+    }
+
+    async fn finished(&mut self) -> Result<T, Error> {
+        let Some(task) = &mut self.running else { return std::future::pending().await };
+        let result = (&mut task.handle).await;
+
+        self.running = None;
+        self.not_before = Instant::now() + self.backoff.next_delay();
+        result?
+    }
+
+    async fn cancel(&mut self) {
+        if let Some(Task { handle, cancel }) = self.running.take() {
+            drop(cancel);
+            let _ = handle.await;
+        }
+        self.backoff.reset();
     }
 }
 
@@ -147,12 +194,14 @@ async fn read_images(
     source: &Source,
     chain: &Chain,
     number: u64,
-    wanted: Vec<(u32, u64)>,
+    wanted: Vec<WantedImage>,
 ) -> Result<Vec<Image>, Error> {
-    let read = async |(partition, since)| {
+    let read = async |WantedImage { partition, since }| {
         let Fetched { head, mut records, .. } =
             source.clone().fetch(PartitionId::new(partition)).await?;
-        let (version, mut parts) = (head.version, Vec::new());
+        let version = head.version;
+
+        let mut parts = Vec::new();
         loop {
             let run;
             (run, records) =

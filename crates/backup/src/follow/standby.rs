@@ -1,11 +1,11 @@
-//! Keeps a second follower from repeating the work of the first. Safety does not depend on this.
+//! Keeps a second archiver from repeating the work of the first. Safety does not depend on this.
 
 use std::time::Duration;
 
 use backup_format::changes::ChangeFile;
 use tokio::time::sleep;
 
-use super::Follower;
+use super::Archiver;
 use crate::Error;
 use crate::chain::{Chain, Listing};
 
@@ -14,7 +14,7 @@ const INTERVAL_MAX: Duration = Duration::from_secs(300);
 
 /// Waits until the next point is half an interval late. Returns the newest change file, unless it is damaged.
 pub(super) async fn wait_for_turn(
-    follower: &Follower<'_>,
+    archiver: &Archiver<'_>,
     chain: &Chain,
 ) -> Result<(Listing, Option<ChangeFile>), Error> {
     let mut is_standing_by = false;
@@ -25,26 +25,26 @@ pub(super) async fn wait_for_turn(
             Some(number) => chain
                 .read(number)
                 .await?
-                .inspect_err(|it| follower.observer.note(&format!("warning: {it}")))
+                .inspect_err(|it| archiver.observer.note(&format!("warning: {it}")))
                 .ok(),
             None => None,
         };
         let Some(ChangeFile { point, .. }) =
-            newest.as_ref().filter(|_| follower.was_displaced && !follower.options.is_once)
+            newest.as_ref().filter(|_| archiver.was_displaced && !archiver.options.is_once)
         else {
             return Ok((listing, newest));
         };
-        // The other follower may have a longer interval, and then yields to this one.
+        // The other archiver may have a longer interval, and then yields to this one.
         let work = Duration::from_millis(point.interval_ms_min);
-        let late = follower.options.interval.min(INTERVAL_MAX).max(work) * 3 / 2 + work;
-        let now_ms = follower.source.client.clock().await?.now_ms();
+        let late = archiver.options.interval.min(INTERVAL_MAX).max(work) * 3 / 2 + work;
+        let now_ms = archiver.source.client.clock().await?.now_ms();
         sleep(late.saturating_sub(Duration::from_millis(now_ms.saturating_sub(point.began_ms))))
             .await;
         if chain.target.modified_ms(&chain.path(next)).await?.is_none() {
             return Ok((listing, newest));
         }
         if !std::mem::replace(&mut is_standing_by, true) {
-            follower
+            archiver
                 .observer
                 .note("standing by: another archiver is saving this cluster's changes");
         }

@@ -6,7 +6,8 @@ use kvapi::{Client, ScanOptions, words};
 
 use crate::catalog::Backup;
 use crate::inventory::Inventory;
-use crate::{Error, Observer, ranges};
+use crate::source::{SORTED_BYTES_MAX, free_bytes};
+use crate::{Error, Observer, Part, ranges};
 
 /// A restore warns if it may use more than this share of a node's free disk space above the
 /// reserve. The rest is for logs and compactions.
@@ -51,6 +52,51 @@ pub(super) async fn warn_if_too_large(
             words::bytes(free)
         ));
     }
+}
+
+/// Warns before the download if the change files exceed the temporary space. They may still fit, because a key that has
+/// changed repeatedly is mostly stored once.
+pub(super) async fn warn_if_changes_are_large(
+    backup: &Backup,
+    part: Part,
+    observer: &dyn Observer,
+) -> Result<(), Error> {
+    let Some(changes) = &backup.changes else { return Ok(()) };
+    let numbers = changes.base.after + 1..=changes.point.number;
+
+    let (listing, parts) = tokio::try_join!(changes.chain.list(), changes.chain.list_parts())?;
+    let files = listing.files.iter().map(|(number, file)| (*number, file.bytes));
+    let parts = parts.iter().map(|(part, bytes)| (part.number, *bytes));
+    let needed = files.chain(parts).filter(|(number, _)| numbers.contains(number));
+    let bytes = needed.map(|(_, bytes)| bytes).sum::<u64>() / part.count as u64;
+
+    let directory = std::env::temp_dir();
+    if let Some(free) = free_bytes(&directory).filter(|free| bytes > free + SORTED_BYTES_MAX as u64)
+    {
+        observer.note(&format!(
+            "warning: the changes may not fit in TMPDIR: they take {} compressed, and {} has {} of free space",
+            words::bytes(bytes),
+            directory.display(),
+            words::bytes(free)
+        ));
+    }
+    Ok(())
+}
+
+/// Fails if the downloaded changes cannot be sorted. Returns the temporary space that is left for other uses.
+pub(super) fn require_temp_space(needed: u64) -> Result<u64, Error> {
+    let directory = std::env::temp_dir();
+    let free = free_bytes(&directory).unwrap_or(u64::MAX);
+
+    free.checked_sub(needed).ok_or_else(|| {
+        let message = format!(
+            "sorting the changes needs another {} in {}, which has {} of free space",
+            words::bytes(needed),
+            directory.display(),
+            words::bytes(free)
+        );
+        Error::other(message).with_hint("set TMPDIR to a directory with more space")
+    })
 }
 
 /// Fails if the cluster has any key.

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::checks::require_empty;
 use super::expected::Expected;
 use super::lane::Advance;
-use crate::{Error, Part};
+use crate::{Error, Part, RestoreRequest};
 
 /// The value of the marker key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +34,9 @@ pub(super) struct Marker {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Progress {
     pub began_ms: u64,
+    /// The request that has begun the restore. Earlier releases omit it.
+    #[serde(default)]
+    pub request: Option<RestoreRequest>,
     pub parts: Vec<PartProgress>,
     pub expected: Expected,
 }
@@ -169,9 +172,14 @@ impl Marker {
 }
 
 impl Progress {
-    pub(super) fn new(began_ms: u64, parts: usize, lanes: usize) -> Self {
+    pub(super) fn new(request: RestoreRequest, began_ms: u64, parts: usize, lanes: usize) -> Self {
         let part = PartProgress { lanes: vec![0; lanes], ..PartProgress::default() };
-        Self { began_ms, parts: vec![part; parts], expected: Expected::default() }
+        Self {
+            began_ms,
+            request: Some(request),
+            parts: vec![part; parts],
+            expected: Expected::default(),
+        }
     }
 }
 

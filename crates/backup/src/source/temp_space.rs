@@ -25,8 +25,7 @@ impl TempSpace {
     /// Allows half of the directory's free space. If that is unknown, only one partition at a time
     /// may use temporary files.
     pub fn in_directory(directory: &Path) -> Arc<Self> {
-        let free = rustix::fs::statvfs(directory).map(|it| it.f_bavail.saturating_mul(it.f_frsize));
-        Self::new(free.unwrap_or(0) / 2)
+        Self::new(free_bytes(directory).unwrap_or(0) / 2)
     }
 
     fn new(bytes_max: u64) -> Arc<Self> {
@@ -69,6 +68,11 @@ impl Drop for TempShare {
     fn drop(&mut self) {
         self.resize(0);
     }
+}
+
+pub fn free_bytes(directory: &Path) -> Option<u64> {
+    let status = rustix::fs::statvfs(directory).ok()?;
+    Some(status.f_bavail.saturating_mul(status.f_frsize))
 }
 
 pub fn temp_write_error(error: std::io::Error) -> Error {

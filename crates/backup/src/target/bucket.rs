@@ -16,7 +16,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 use retry::Backoff;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::{Atomicity, Children, TargetFile};
 use crate::Error;
@@ -99,34 +99,60 @@ impl Bucket {
     }
 
     pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
-        self.retry("write", name, || self.put(name, &bytes)).await
+        self.retry("write", name, || self.upload(name, &bytes, &PutMode::Overwrite)).await
     }
 
     /// A slow upload looks like a hung one. So it continues, while a second attempt races it.
-    async fn put(&self, name: &str, bytes: &Bytes) -> Result<(), Failure> {
-        let path = Path::from(name);
+    async fn upload(&self, name: &str, bytes: &Bytes, mode: &PutMode) -> Result<(), Failure> {
         if bytes.len() <= SMALL_BYTES_MAX {
-            return Ok(self.store.put(&path, bytes.clone().into()).await.map(drop)?);
+            self.store.put_opts(&name.into(), bytes.clone().into(), mode.clone().into()).await?;
+            return Ok(());
         }
-        let upload = || async {
+
+        let attempt = || async {
             let began = Instant::now();
-            self.uploads.put(&path, bytes.clone().into()).await?;
+            self.uploads.put_opts(&name.into(), bytes.clone().into(), mode.clone().into()).await?;
             self.slowest_upload_seconds.fetch_max(began.elapsed().as_secs(), Ordering::Relaxed);
-            Ok(())
+            Ok::<_, Failure>(())
         };
+
         let second = async {
-            sleep(
-                SILENCE_MAX
-                    + 2 * Duration::from_secs(self.slowest_upload_seconds.load(Ordering::Relaxed)),
-            )
-            .await;
-            upload().await
+            loop {
+                let slowest =
+                    Duration::from_secs(self.slowest_upload_seconds.load(Ordering::Relaxed));
+                sleep(SILENCE_MAX + 2 * slowest).await;
+
+                match attempt().await {
+                    Err(failure) if !failure.is_conflict() => {}
+                    // After a conflict, only the response to the first attempt may be missing.
+                    ended => return ended,
+                }
+            }
         };
+
         tokio::select! {
-            first = upload() => first,
-            Ok(()) = second => Ok(()),
+            ended = attempt() => ended,
+            ended = second => ended,
             () = sleep(upload_timeout(bytes)) => Err(Failure::timeout()),
         }
+    }
+
+    /// Finds out whether the service rejects the conditional write of an existing object. Some ignore the condition.
+    pub(super) async fn has_conditional_writes(&self, probe: &str) -> Result<bool, Error> {
+        self.write(probe, Bytes::new()).await?;
+
+        let create_again = || async {
+            match self.upload(probe, &Bytes::new(), &PutMode::Create).await {
+                Ok(()) => Ok(false),
+                Err(failure) if failure.is_conflict() => Ok(true),
+                Err(failure) => Err(failure),
+            }
+        };
+        let is_rejected = self.retry("conditionally write", probe, create_again).await;
+
+        // An empty file does no harm.
+        let _ = self.delete_all(&[probe.to_owned()]).await;
+        is_rejected
     }
 
     pub(super) async fn create(
@@ -140,18 +166,14 @@ impl Bucket {
                 // The response to an earlier attempt may have been lost.
                 return Ok(found == bytes);
             }
-            let store = if bytes.len() <= SMALL_BYTES_MAX { &self.store } else { &self.uploads };
-            let path = Path::from(name);
-            let created = store.put_opts(&path, bytes.clone().into(), PutMode::Create.into());
-            let created =
-                timeout(upload_timeout(&bytes), created).await.map_err(|_| Failure::timeout())?;
-            match created.map_err(Failure::from) {
-                Ok(_) => Ok(true),
+
+            match self.upload(name, &bytes, &PutMode::Create).await {
+                Ok(()) => Ok(true),
                 Err(failure) if failure.is_transient() || atomicity == Atomicity::Required => {
                     Err(failure)
                 }
                 // The service may lack conditional writes. Any other cause fails this write too.
-                Err(_) => self.put(name, &bytes).await.map(|()| true),
+                Err(_) => self.upload(name, &bytes, &PutMode::Overwrite).await.map(|()| true),
             }
         };
         self.retry("write", name, attempt).await

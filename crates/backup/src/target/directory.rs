@@ -21,7 +21,7 @@ use crate::error::TargetFault;
 use crate::tasks::run_blocking;
 
 /// The subdirectory in which files are written before they are renamed into place.
-const UNFINISHED: &str = "unfinished";
+pub(super) const UNFINISHED: &str = "unfinished";
 /// A file that reserves disk space for the locks of prunes and readers.
 const RESERVE: &str = "reserve";
 const RESERVE_BYTES: usize = 64 << 10;

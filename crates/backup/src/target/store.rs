@@ -80,6 +80,16 @@ impl Store {
         }
     }
 
+    #[cfg_attr(not(feature = "s3"), expect(unused_variables, reason = "only a bucket is probed"))]
+    pub async fn creates_atomically(&self, probe: &str) -> Result<bool, Error> {
+        match self {
+            // A file system that cannot do that returns an error.
+            Self::Directory(_) => Ok(true),
+            #[cfg(feature = "s3")]
+            Self::Bucket(bucket) => bucket.has_conditional_writes(probe).await,
+        }
+    }
+
     pub async fn children(&self, name: &str) -> Result<Children, Error> {
         match self {
             Self::Directory(directory) => directory.children(name).await,

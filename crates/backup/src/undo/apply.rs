@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use super::change::{Change, Live};
 use super::compare::READS_MAX;
-use super::plan::{Plan, Status};
+use super::plan::{ExpiredValues, Plan, Status};
 use super::preview::Tally;
 use crate::{Error, Observer};
 
@@ -95,15 +95,16 @@ impl Applier<'_> {
     }
 
     async fn write(&mut self, mut batch: Vec<Change>) -> Result<(), Error> {
-        let is_expired = |it: &&Change| {
-            it.is_expired(self.clock.now_ms()) && self.plan.status(it) == Status::Planned
-        };
-        let expired = batch.iter().filter(is_expired).map(|it| (it.id, Status::Unneeded)).collect();
-        self.plan.record(expired)?;
-        batch.retain(|it| !self.count_if_settled(it));
-        let (mut progressed_at, mut backoff, mut conflicts) = (Instant::now(), Backoff::JOB, 0);
+        self.handle_expired(&mut batch)?;
+        batch.retain(|change| !self.count_if_settled(change));
+
+        let mut progressed_at = Instant::now();
+        let mut backoff = Backoff::JOB;
+        let mut conflicts = 0;
+
         while !batch.is_empty() {
-            let (count, failure) = (batch.len(), self.attempt(&batch).await?);
+            let count = batch.len();
+            let failure = self.attempt(&batch).await?;
             batch.retain(|it| !self.count_if_settled(it));
             let Some(error) = failure else { continue };
             match error.problem().map(|it| it.code) {
@@ -134,6 +135,21 @@ impl Applier<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Adapts the changes whose values have expired since the preview.
+    fn handle_expired(&mut self, batch: &mut [Change]) -> Result<(), Error> {
+        let now_ms = self.clock.now_ms();
+        let mut unneeded = Vec::new();
+
+        for change in batch.iter_mut().filter(|change| change.is_expired(now_ms)) {
+            if self.plan.expired_values() == ExpiredValues::Delete && change.before.is_some() {
+                change.after = None;
+            } else if self.plan.status(change) == Status::Planned {
+                unneeded.push((change.id, Status::Unneeded));
+            }
+        }
+        self.plan.record(unneeded)
     }
 
     fn stop_using_transactions(&mut self, reason: &str) {

@@ -45,12 +45,19 @@ pub async fn compare(
         );
     }
     reject_unfinished(client).await?;
-    let (mut records, records_lost) = sorted_by_key(selection, observer).await?;
-    let (mut preview, clock) =
-        (Preview { records_lost, ..Preview::default() }, client.clock().await?);
-    let (mut next_record, mut live_keys) =
-        (|| records.next().transpose().map_err(temp_read_error), live_keys(client, selection.keys));
-    let (mut record, mut live) = (next_record()?, live_keys.try_next().await?);
+
+    let (mut records, records_lost) = match sorted_by_key(selection, observer).await {
+        Err(error) if options.delete_new => return Err(error.unskippable()),
+        sorted => sorted?,
+    };
+    let mut preview = Preview { records_lost, ..Preview::default() };
+    let clock = client.clock().await?;
+
+    let mut next_record = || records.next().transpose().map_err(temp_read_error);
+    let mut live_keys = live_keys(client, selection.keys);
+    let mut record = next_record()?;
+    let mut live = live_keys.try_next().await?;
+
     loop {
         // A long run of missing keys must not delay a cancellation.
         tokio::task::consume_budget().await;

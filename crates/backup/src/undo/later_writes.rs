@@ -42,6 +42,22 @@ pub(super) async fn later_writes(
     sorter.into_inner().finish().map_err(temp_read_error)
 }
 
+/// Returns true only if none of the keys has been written since a point.
+pub(super) async fn are_unchanged(
+    source: &Source,
+    since: &RecoveryPoint,
+    keys: &Keys,
+    observer: &dyn Observer,
+) -> Result<bool, Error> {
+    let was_written = Cell::new(false);
+    let check = |item: Item, _by_ms| {
+        was_written.set(was_written.get() || keys.contains(item.key()));
+        Ok(())
+    };
+
+    Ok(visit(source, since, &check, observer).await? && !was_written.get())
+}
+
 /// Returns whether all writes were visited.
 async fn visit(
     source: &Source,

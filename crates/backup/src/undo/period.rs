@@ -1,13 +1,17 @@
 //! Makes the plan that reverts the keys that changed between two times, and not since.
 
+mod verdict;
+
 use std::iter::Peekable;
 
 use backup_format::{Item, Position, Sorted};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use kvapi::Client;
 use kvapi::history::History;
 
-use super::change::{Change, Live, Record};
+use self::verdict::{KeyHistory, Times, Verdict};
+use super::change::{Change, Record};
 use super::compare::{UndoOptions, is_complete, live_keys, reject_unfinished, sorted_by_key};
 use super::later_writes::later_writes;
 use super::plan::PlanWriter;
@@ -19,20 +23,27 @@ use crate::{Backup, Error, Keys, Observer, Part, Selection, Source};
 pub struct Accident<'a> {
     pub keys: &'a Keys,
     pub before: &'a Backup,
+    /// The last state that has no write from after the period.
     pub after: &'a Backup,
+    pub remainder: Remainder<'a>,
     /// Revive expired records with this time to live.
     pub ttl_ms: Option<u64>,
 }
 
-/// What is known about a key since the end of the accident.
-struct Aftermath<'a> {
-    at_end: Option<&'a Record>,
-    /// The partition's version at the end, if the live versions are comparable.
-    version: Option<u64>,
-    live: Option<&'a Live>,
-    was_put: bool,
-    /// A time by which the key was deleted or had expired.
-    removed_ms: Option<u64>,
+/// Where the writes of the period are that [`Accident::after`] lacks. They cannot be told from later writes.
+#[derive(Clone, Copy, Debug)]
+pub enum Remainder<'a> {
+    None,
+    InPoint(&'a Backup),
+    InCluster,
+}
+
+/// The saved states of the keys, and their later writes, in key order.
+struct SavedStates {
+    before: Peekable<Sorted>,
+    after: Peekable<Sorted>,
+    next: Option<Peekable<Sorted>>,
+    later_writes: Peekable<Sorted>,
 }
 
 /// Adds the changes to `plan`. The source's client must be pinned.
@@ -42,78 +53,142 @@ pub async fn compare_period(
     plan: &mut PlanWriter,
     observer: &dyn Observer,
 ) -> Result<Preview, Error> {
-    let (Accident { keys, before, after, ttl_ms }, client) = (accident, &source.client);
-    assert!(is_complete(before) && is_complete(after), "a missing key would count as deleted");
+    let Accident { keys, after, remainder, ttl_ms, .. } = accident;
+    let client = &source.client;
     reject_unfinished(client).await?;
-    let read = async |backup| {
-        let selection = Selection { backup, keys, part: Part::WHOLE, skip_damaged: false };
-        Ok::<_, Error>(sorted_by_key(selection, observer).await?.0.peekable())
-    };
-    let (mut old, mut new) = (read(before).await?, read(after).await?);
-    let is_same_cluster = client
-        .pinned()
-        .is_some_and(|it| History::new(it.cluster, None).to_string() == after.manifest.cluster);
-    let changes = after.changes.as_deref().filter(|_| is_same_cluster);
-    let mut later = Box::pin(later_writes(source, changes, keys, observer)).await?.peekable();
-    let (versions, clock, mut preview) =
-        (after.versions(), client.clock().await?, Preview::default());
+
+    let mut saved = SavedStates::read(source, accident, observer).await?;
+    let versions = is_of_cluster(after, client).then(|| after.versions());
+    let end_ms = after.times_ms().1;
+    let clock = client.clock().await?;
+
+    let mut preview = Preview::default();
     let mut live_keys = live_keys(client, keys);
     let mut next_live = live_keys.try_next().await?;
-    while let Some(key) =
-        [peek(&mut old)?, peek(&mut new)?].into_iter().flatten().min().map(Bytes::copy_from_slice)
-    {
+
+    while let Some(key) = saved.next_key(next_live.as_ref().map(|(key, _)| &key[..]))? {
         // A long run of keys must not delay a cancellation.
         tokio::task::consume_budget().await;
-        let [wanted, at_end] =
-            [take(&mut old, &key)?, take(&mut new, &key)?].map(|it| Record::of(&it?));
-        if wanted == at_end {
-            preview.unchanged += 1;
-            continue;
-        }
-        while next_live.as_ref().is_some_and(|it| it.0 < key) {
+
+        let mut history = saved.take(&key)?;
+        history.version_at_end = versions
+            .as_ref()
+            .map(|versions| versions[Position::of(&key).partition(versions.len())]);
+        if let Some((_, live)) = next_live.take_if(|(live_key, _)| *live_key == key) {
+            history.live = Some(live);
             next_live = live_keys.try_next().await?;
         }
-        let live = next_live.as_ref().filter(|it| it.0 == key).map(|it| &it.1);
-        let version =
-            is_same_cluster.then(|| versions[Position::of(&key).partition(versions.len())]);
-        let mut aftermath =
-            Aftermath { at_end: at_end.as_ref(), version, live, was_put: false, removed_ms: None };
-        while let Some(write) = take(&mut later, &key)? {
-            aftermath.was_put |= write.expires_at_ms().is_none();
-            aftermath.removed_ms =
-                aftermath.removed_ms.into_iter().chain(write.expires_at_ms()).min();
-        }
-        let change = Change { id: 0, key, before: live.cloned(), after: wanted };
-        let has_merely_expired = at_end.is_none() && change.is_expired(after.times_ms().1);
-        if aftermath.is_untouched(clock.now_ms()) || change.is_reached(live) {
-            let options = UndoOptions { overwrite: true, delete_new: true, ttl_ms };
-            options
-                .select(change, clock.now_ms(), &mut preview)
-                .map_or(Ok(()), |it| plan.add(it))?;
-        } else if has_merely_expired {
-            preview.unchanged += 1;
-        } else {
-            preview.rewritten.add(&change.key);
-            plan.add_conflict(change.key)?;
-        }
+
+        let now_ms = clock.now_ms();
+        let next_ms = match remainder {
+            Remainder::None => end_ms,
+            Remainder::InPoint(next) => next.times_ms().1,
+            Remainder::InCluster => {
+                history.at_next = history.live.as_ref().map(|live| live.record.clone());
+                now_ms
+            }
+        };
+
+        let verdict = history.verdict(Times { end_ms, next_ms, now_ms });
+        let change = Change { id: 0, key, before: history.live, after: history.original };
+        add(change, verdict, (now_ms, ttl_ms), plan, &mut preview)?;
     }
     Ok(preview)
 }
 
-impl Aftermath<'_> {
-    fn is_untouched(&self, now_ms: u64) -> bool {
-        !self.was_put
-            && match (self.at_end, self.live) {
-                (None, None) => self.removed_ms.is_none(),
-                (None, Some(_)) => false,
-                // The accident may have been to set a short time to live.
-                (Some(at_end), None) => {
-                    at_end.expires_at_ms.is_some_and(|it| it <= self.removed_ms.unwrap_or(now_ms))
-                }
-                (Some(at_end), Some(live)) => {
-                    live.record == *at_end && self.version.is_none_or(|it| live.version <= it)
+fn add(
+    change: Change,
+    verdict: Verdict,
+    (now_ms, ttl_ms): (u64, Option<u64>),
+    plan: &mut PlanWriter,
+    preview: &mut Preview,
+) -> Result<(), Error> {
+    match verdict {
+        Verdict::Unrelated => {}
+        Verdict::Unchanged => preview.unchanged += 1,
+        Verdict::Undecided => {
+            preview.undecided.add(&change.key);
+            plan.add_undecided(change.key)?;
+        }
+        Verdict::Conflict => {
+            preview.rewritten.add(&change.key);
+            plan.add_conflict(change.key)?;
+        }
+        Verdict::Outlived if ttl_ms.is_none() => {
+            preview.outlived.add(&change.key);
+            plan.add(Change { after: None, ..change })?;
+        }
+        Verdict::Outlived | Verdict::Revert => {
+            let options = UndoOptions { overwrite: true, delete_new: true, ttl_ms };
+            if let Some(change) = options.select(change, now_ms, preview) {
+                plan.add(change)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn is_of_cluster(backup: &Backup, client: &Client) -> bool {
+    client.pinned().is_some_and(|pinned| {
+        History::new(pinned.cluster, None).to_string() == backup.manifest.cluster
+    })
+}
+
+impl SavedStates {
+    async fn read(
+        source: &Source,
+        accident: Accident<'_>,
+        observer: &dyn Observer,
+    ) -> Result<Self, Error> {
+        let Accident { keys, before, after, remainder, .. } = accident;
+        let read = async |backup| {
+            assert!(is_complete(backup), "a missing key would count as deleted");
+            let selection = Selection { backup, keys, part: Part::WHOLE, skip_damaged: false };
+            let (records, _) =
+                sorted_by_key(selection, observer).await.map_err(Error::unskippable)?;
+            Ok::<_, Error>(records.peekable())
+        };
+        let changes = after.changes.as_deref().filter(|_| is_of_cluster(after, &source.client));
+
+        Ok(Self {
+            before: read(before).await?,
+            after: read(after).await?,
+            next: match remainder {
+                Remainder::InPoint(next) => Some(read(next).await?),
+                Remainder::None | Remainder::InCluster => None,
+            },
+            later_writes: Box::pin(later_writes(source, changes, keys, observer)).await?.peekable(),
+        })
+    }
+
+    /// Returns the lowest key that is left in any state.
+    fn next_key(&mut self, live: Option<&[u8]>) -> Result<Option<Bytes>, Error> {
+        let in_next = self.next.as_mut().map(peek).transpose()?.flatten();
+        let keys = [peek(&mut self.before)?, peek(&mut self.after)?, in_next, live];
+
+        Ok(keys.into_iter().flatten().min().map(Bytes::copy_from_slice))
+    }
+
+    fn take(&mut self, key: &[u8]) -> Result<KeyHistory, Error> {
+        let record = |items: &mut Peekable<Sorted>| {
+            Ok::<_, Error>(take(items, key)?.as_ref().and_then(Record::of))
+        };
+
+        let original = record(&mut self.before)?;
+        let at_end = record(&mut self.after)?;
+        let at_next = self.next.as_mut().map_or_else(|| Ok(at_end.clone()), record)?;
+        let mut history = KeyHistory { original, at_end, at_next, ..KeyHistory::default() };
+
+        while let Some(write) = take(&mut self.later_writes, key)? {
+            match write.expires_at_ms() {
+                None => history.was_put = true,
+                Some(by_ms) => {
+                    history.removed_ms =
+                        Some(history.removed_ms.map_or(by_ms, |earlier| earlier.min(by_ms)))
                 }
             }
+        }
+        Ok(history)
     }
 }
 

@@ -2,39 +2,41 @@
 //!
 //! An operator may delete the lines of changes that are not wanted.
 
+mod lines;
+#[cfg(test)]
+mod tests;
+
 use std::fmt::Display;
 use std::fs::{self, File, TryLockError};
-use std::io::{self, BufRead, BufReader, BufWriter, Write};
+use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kvapi::Client;
 use kvapi::batch::{ATOMIC_BYTES_MAX, BATCH_OPS_MAX};
+use kvapi::history::History;
+use kvinput::text::Text;
 use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
 
-use super::change::{Change, text_or_base64};
+use self::lines::{Line, Lines};
+use super::change::Change;
 use super::preview::Preview;
 use crate::Error;
 
 const FORMAT: u32 = 1;
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// An allowance for each operation's metadata in a transaction.
 const OPERATION_BYTES: usize = 64;
 
-#[derive(Debug, Serialize, Deserialize)]
+/// What to do with a key if the value that it would get back expires before the plan is applied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Line {
-    Undo {
-        format: u32,
-        /// The cluster and history whose versions the changes name.
-        cluster: Option<String>,
-    },
-    Change(Change),
-    /// A key that is left alone because it has a newer write.
-    Conflict(#[serde(with = "text_or_base64")] Bytes),
-    End,
-    Journal(Vec<(usize, Status)>),
+pub enum ExpiredValues {
+    /// The live value may be a wanted write.
+    #[default]
+    Skip,
+    /// The live value is known to be wrong.
+    Delete,
 }
 
 /// How far a change has come.
@@ -65,7 +67,10 @@ pub struct PlanWriter {
 pub struct Plan {
     path: PathBuf,
     file: File,
-    /// Where the last valid line ends, without its line break.
+    /// The file before it was converted to UTF-8, which must stay locked.
+    replaced: Option<File>,
+    expired_values: ExpiredValues,
+    /// Where the last valid line ends in UTF-8, without its line break.
     length: u64,
     /// Sorted by ID.
     statuses: Vec<(usize, Status)>,
@@ -78,8 +83,12 @@ impl Status {
 }
 
 impl PlanWriter {
-    /// Creates a new file, which is private because it will hold values. The client must be pinned.
-    pub fn create(path: &Path, client: &Client) -> Result<Self, Error> {
+    /// Creates a new file, which is private because it will hold values.
+    pub fn create(
+        path: &Path,
+        cluster: Option<History>,
+        expired_values: ExpiredValues,
+    ) -> Result<Self, Error> {
         let file = File::options().write(true).create_new(true).mode(0o600).open(path);
         let file = file.map_err(|error| {
             Error::invalid(format!("cannot create {}: {error}", path.display()))
@@ -93,7 +102,8 @@ impl PlanWriter {
         };
         writer.write(&Line::Undo {
             format: FORMAT,
-            cluster: client.pinned().map(|it| it.to_string()),
+            cluster: cluster.map(|cluster| cluster.to_string()),
+            expired_values,
         })?;
         Ok(writer)
     }
@@ -107,8 +117,12 @@ impl PlanWriter {
         self.write(&Line::Conflict(key))
     }
 
+    pub(super) fn add_undecided(&mut self, key: Bytes) -> Result<(), Error> {
+        self.write(&Line::Undecided(key))
+    }
+
     pub fn finish(mut self) -> Result<(), Error> {
-        self.write(&Line::End)?;
+        self.write(&Line::End(true))?;
         self.file
             .flush()
             .and_then(|()| self.file.get_ref().sync_all())
@@ -118,7 +132,7 @@ impl PlanWriter {
     }
 
     fn write(&mut self, line: &Line) -> Result<(), Error> {
-        self.file.write_all(&encode(line)).map_err(|error| write_error(&self.path, &error))
+        self.file.write_all(&line.encode()).map_err(|error| write_error(&self.path, &error))
     }
 }
 
@@ -131,58 +145,47 @@ impl Drop for PlanWriter {
 }
 
 impl Plan {
-    /// Reads and checks a whole plan, which must be for the pinned client's cluster.
-    pub fn open(path: &Path, client: &Client) -> Result<Self, Error> {
-        let invalid = |reason: &dyn Display| invalid(path, reason);
-        let file =
-            File::options().read(true).write(true).open(path).map_err(|error| invalid(&error))?;
-        if !file.metadata().is_ok_and(|it| it.is_file()) {
-            return Err(invalid(&"it must be a regular file"));
-        }
-        if let Err(TryLockError::WouldBlock) = file.try_lock() {
-            return Err(Error::conflict(format!("another undo is using {}", path.display())));
-        }
-        let (mut plan, mut lines) = (
-            Self { path: path.to_owned(), file, length: 0, statuses: Vec::new() },
-            Lines::open(path)?,
-        );
-        match lines.next() {
-            Some(Ok(Line::Undo { format: FORMAT, cluster }))
-                if cluster == client.pinned().map(|it| it.to_string()) => {}
-            Some(Ok(Line::Undo { format: FORMAT, .. })) => {
-                let message = format!(
-                    "{} was made for another cluster, or before a recovery",
-                    path.display()
-                );
-                return Err(Error::conflict(message).with_hint("check --endpoints"));
-            }
-            Some(Ok(Line::Undo { format, .. })) => {
-                return Err(invalid(&format!("format {format} needs a newer kvctl")));
-            }
-            _ => return Err(invalid(&"it does not start like a file of `kvctl undo`")),
-        }
+    /// Reads and checks a whole plan, which must be for this cluster.
+    pub fn open(path: &Path, cluster: Option<History>) -> Result<Self, Error> {
+        let file = open_locked(path)?;
+        let mut lines = Lines::open(path)?;
+        let expired_values = read_header(&mut lines, path, cluster)?;
+
+        let mut plan = Self {
+            path: path.to_owned(),
+            file,
+            replaced: None,
+            expired_values,
+            length: 0,
+            statuses: Vec::new(),
+        };
         while let Some(line) = lines.next() {
             match line? {
-                Line::Change(Change { id, before, after, .. })
-                    if !lines.has_ended
-                        && plan.statuses.last().is_none_or(|(last, _)| *last < id)
-                        && (before.is_some() || after.is_some()) =>
-                {
-                    plan.statuses.push((id, Status::Planned));
+                Line::Change(change) if !lines.has_ended && plan.may_continue_with(&change) => {
+                    plan.statuses.push((change.id, Status::Planned));
                 }
                 Line::Journal(statuses) if lines.has_ended => plan.update(&statuses),
-                Line::Conflict(_) | Line::End => {}
+                Line::Conflict(_) | Line::Undecided(_) | Line::End(_) => {}
                 Line::Undo { .. } | Line::Change(_) | Line::Journal(_) => {
-                    return Err(invalid(&format!("line {} is out of place", lines.number)));
+                    return Err(invalid(path, &format!("line {} is out of place", lines.number)));
                 }
             }
         }
-        plan.length = lines.length;
-        if lines.has_ended {
-            Ok(plan)
-        } else {
-            Err(invalid(&r#"it is truncated: the line "end" is missing"#))
+
+        if !lines.has_ended {
+            return Err(invalid(path, &r#"it is truncated: the line {"end":true} is missing"#));
         }
+        plan.length = lines.length;
+        Ok(plan)
+    }
+
+    fn may_continue_with(&self, change: &Change) -> bool {
+        let is_in_order = self.statuses.last().is_none_or(|(last, _)| *last < change.id);
+        is_in_order && (change.before.is_some() || change.after.is_some())
+    }
+
+    pub(super) fn expired_values(&self) -> ExpiredValues {
+        self.expired_values
     }
 
     /// Returns the number of changes that are left.
@@ -198,11 +201,13 @@ impl Plan {
     /// Describes the changes that are left.
     pub fn preview(&self) -> Result<Preview, Error> {
         let mut preview = Preview::default();
-        for change in self.changes()? {
-            Some(change?)
-                .iter()
-                .filter(|it| self.status(it).is_pending())
-                .for_each(|it| preview.add(it));
+        for line in Lines::open(&self.path)? {
+            match line? {
+                Line::Change(change) if self.status(&change).is_pending() => preview.add(&change),
+                Line::Undecided(key) => preview.undecided.add(&key),
+                Line::End(_) => break,
+                Line::Undo { .. } | Line::Change(_) | Line::Conflict(_) | Line::Journal(_) => {}
+            }
         }
         Ok(preview)
     }
@@ -220,14 +225,8 @@ impl Plan {
     pub(super) fn changes(
         &self,
     ) -> Result<impl Iterator<Item = Result<Change, Error>> + use<>, Error> {
-        Ok(Lines::open(&self.path)?
-            .skip(1)
-            .filter(|it| !matches!(it, Ok(Line::Conflict(_))))
-            .map_while(|line| match line {
-                Ok(Line::Change(change)) => Some(Ok(change)),
-                Ok(Line::Undo { .. } | Line::Conflict(_) | Line::End | Line::Journal(_)) => None,
-                Err(error) => Some(Err(error)),
-            }))
+        let lines = Lines::open(&self.path)?.take_while(|line| !matches!(line, Ok(Line::End(_))));
+        Ok(lines.filter_map(|line| line.map(Line::into_change).transpose()))
     }
 
     pub(super) fn status(&self, change: &Change) -> Status {
@@ -240,15 +239,39 @@ impl Plan {
             return Ok(());
         }
         self.update(&statuses);
+        self.append(&Line::Journal(statuses)).map_err(|error| write_error(&self.path, &error))
+    }
+
+    fn append(&mut self, line: &Line) -> io::Result<()> {
+        self.convert_to_utf8()?;
+
         // Rewrite the previous line break, which an editor may have removed.
-        let (bytes, start) = ([b"\n", &encode(&Line::Journal(statuses))[..]].concat(), self.length);
-        let written = self
-            .file
-            .set_len(start)
-            .and_then(|()| self.file.write_all_at(&bytes, start))
-            .and_then(|()| self.file.sync_data());
+        let bytes = [b"\n", &line.encode()[..]].concat();
+        self.file.set_len(self.length)?;
+        self.file.write_all_at(&bytes, self.length)?;
         self.length += bytes.len() as u64 - 1;
-        written.map_err(|error| write_error(&self.path, &error))
+        self.file.sync_data()
+    }
+
+    /// Replaces a file that is compressed, or that an editor has saved as UTF-16 or with a byte-order mark.
+    fn convert_to_utf8(&mut self) -> io::Result<()> {
+        let mut start = [0; 2];
+        self.file.read_exact_at(&mut start, 0)?;
+        if start.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace()) {
+            return Ok(());
+        }
+
+        let path = fs::canonicalize(&self.path)?;
+        let directory = path.parent().expect("a regular file is in a directory");
+        let mut converted = NamedTempFile::new_in(directory)?;
+        io::copy(Text::open(&path)?.reader(), &mut converted)?;
+        converted.as_file().sync_all()?;
+
+        // As for the original file, a file system without locks is tolerated.
+        let _ = converted.as_file().try_lock();
+        let converted = converted.persist(&path)?;
+        self.replaced = Some(std::mem::replace(&mut self.file, converted));
+        File::open(directory)?.sync_all()
     }
 
     fn update(&mut self, statuses: &[(usize, Status)]) {
@@ -264,74 +287,38 @@ impl Plan {
     }
 }
 
-struct Lines {
-    path: PathBuf,
-    file: BufReader<File>,
-    number: u64,
-    read_bytes: u64,
-    /// Where the last valid line ends, without its line break.
-    length: u64,
-    has_ended: bool,
-}
-
-impl Lines {
-    fn open(path: &Path) -> Result<Self, Error> {
-        let file = BufReader::new(File::open(path).map_err(|error| invalid(path, &error))?);
-        Ok(Self {
-            path: path.to_owned(),
-            file,
-            number: 0,
-            read_bytes: 0,
-            length: 0,
-            has_ended: false,
-        })
+fn open_locked(path: &Path) -> Result<File, Error> {
+    let file =
+        File::options().read(true).write(true).open(path).map_err(|error| invalid(path, &error))?;
+    if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
+        return Err(invalid(path, &"it must be a regular file"));
     }
-}
 
-impl Iterator for Lines {
-    type Item = Result<Line, Error>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let mut text = Vec::new();
-        while text.trim_ascii().is_empty() {
-            text.clear();
-            match self.file.read_until(b'\n', &mut text) {
-                Ok(0) => return None,
-                Ok(count) => {
-                    (self.number, self.read_bytes) =
-                        (self.number + 1, self.read_bytes + count as u64)
-                }
-                Err(error) => return Some(Err(invalid(&self.path, &error))),
-            }
-        }
-        match serde_json::from_slice(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text)) {
-            Ok(line) => {
-                self.has_ended |= matches!(line, Line::End);
-                self.length = self.read_bytes - u64::from(text.ends_with(b"\n"));
-                Some(Ok(line))
-            }
-            // A crash has torn the journal.
-            Err(_) if self.has_ended && !text.ends_with(b"\n") => None,
-            Err(error) => {
-                let reason =
-                    kvapi::words::shortened(&error.to_string().replace(" at line 1 ", " at "), 200);
-                Some(Err(invalid(
-                    &self.path,
-                    &format!(
-                        "line {}: {}",
-                        self.number,
-                        kvapi::words::printable(reason.as_bytes())
-                    ),
-                )))
-            }
-        }
+    if let Err(TryLockError::WouldBlock) = file.try_lock() {
+        return Err(Error::conflict(format!("another undo is using {}", path.display())));
     }
+    Ok(file)
 }
 
-fn encode(line: &Line) -> Vec<u8> {
-    let mut json = serde_json::to_vec(line).expect("a plan has only strings and numbers");
-    json.push(b'\n');
-    json
+fn read_header(
+    lines: &mut Lines,
+    path: &Path,
+    expected: Option<History>,
+) -> Result<ExpiredValues, Error> {
+    let Some(Ok(Line::Undo { format, cluster, expired_values })) = lines.next() else {
+        let error = invalid(path, &"it does not start like a file of `kvctl undo`");
+        return Err(error.with_hint("a plan has one JSON object on each line; with jq, pass -c"));
+    };
+    if format != FORMAT {
+        return Err(invalid(path, &format!("format {format} needs a newer kvctl")));
+    }
+
+    if cluster != expected.map(|cluster| cluster.to_string()) {
+        let message =
+            format!("{} was made for another cluster, or before a recovery", path.display());
+        return Err(Error::conflict(message).with_hint("check --endpoints"));
+    }
+    Ok(expired_values)
 }
 
 fn invalid(path: &Path, reason: &dyn Display) -> Error {

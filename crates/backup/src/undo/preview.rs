@@ -26,6 +26,10 @@ pub struct Preview {
     pub new: Tally,
     /// Keys whose wanted state has expired.
     pub expired: Tally,
+    /// Keys to delete, because the value that they would get back has expired.
+    pub outlived: Tally,
+    /// Keys that changed between two recovery points, either before or after the end of the period.
+    pub undecided: Tally,
     /// Keys that were written after the period or the undo that is reverted.
     pub rewritten: Tally,
     pub unchanged: u64,

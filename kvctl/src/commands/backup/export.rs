@@ -6,7 +6,7 @@ use backup::{Keys, Part, Selection};
 use backup_format::Item;
 use bytes::Bytes;
 
-use super::{KeyArgs, KeyFile, PointArgs, fail_if_lost, with_reader};
+use super::{KeyArgs, KeyFile, Origin, PointArgs, fail_if_lost, with_reader};
 use crate::commands::export::Line;
 use crate::exit::{Exit, Failure};
 use crate::libraries::Stderr;
@@ -35,8 +35,10 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     args.part.map_or(Ok(()), |_| args.point.require_absolute())?;
     let target = args.encryption.open(&args.target).await?;
     with_reader(&target, Failure::interrupted("the export is incomplete"), async |reader| {
-        let (backup, mut exported) =
-            (&args.point.open(reader, args.name.as_deref(), None, None).await?, 0);
+        let origin = Origin { name: args.name.as_deref(), ..Origin::default() };
+        let backup = &args.point.open(reader, origin).await?;
+
+        let mut exported = 0;
         let print = async |records: Vec<Item>| {
             exported += records.len() as u64;
             // A full pipe must not block the handling of signals.

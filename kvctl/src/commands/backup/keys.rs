@@ -16,7 +16,7 @@ use crate::output::{self, Format, entry, utc};
 pub struct KeyFile {
     /// Key of an encrypted backup location.
     #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]

@@ -60,7 +60,7 @@ pub async fn run(
         backup::unfinished(&target),
         backup::unfinished_jobs(&target)
     )?;
-    let recovery_points = backup::periods(&target, &entries).await?;
+    let recovery_points = backup::periods(&target, &entries, quick).await?;
     if globals.output == Format::Json {
         let backups = entries.iter().filter_map(|entry| listed(entry, quick)).collect();
         let damaged = entries

@@ -1,6 +1,6 @@
 //! The flag `--at` of `restore`, `backup export` and `undo`.
 
-use backup::{Backup, PointRequest, Reader};
+use backup::{Backup, IncompletePoints, PointRequest, Reader};
 use kvapi::moment::utc_millis;
 use serde::Serialize;
 
@@ -12,16 +12,29 @@ use crate::past_time::PastTime;
 /// A time further in the future is a slip, such as a wrong time zone, and would select the state after the accident.
 const FUTURE_MS_MAX: u64 = 60_000;
 /// A point that is this much earlier than the requested time gets a warning.
-pub const EARLIER_MS_MAX: u64 = 120_000;
+const EARLIER_MS_MAX: u64 = 120_000;
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct PointArgs {
-    /// Use the last recovery point or backup up to this time: 2026-01-31T22:00:00Z, `10m ago` or `now`.
-    #[arg(long, value_name = "TIME")]
+    /// Use the last recovery point or backup up to this time: 2026-01-31T22:00:00Z, a Unix time, `10m ago` or `latest`.
+    #[arg(long, value_name = "TIME", value_parser = PastTime::parse_with_warning)]
     pub at: Option<PastTime>,
     /// With --at: also use points that may lack writes or split transactions.
     #[arg(long, requires = "at")]
     pub allow_incomplete: bool,
+}
+
+/// Where a command looks for its data.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Origin<'a> {
+    /// The name of a backup.
+    pub name: Option<&'a str>,
+    /// Chooses among the backups of several clusters.
+    pub cluster: Option<&'a str>,
+    /// The cluster's time. Without a cluster, ages count back from the target's time.
+    pub now_ms: Option<u64>,
+    /// Whether the command's other flags rule out incomplete points.
+    pub needs_complete: bool,
 }
 
 /// The time that was really used, for JSON output.
@@ -33,60 +46,56 @@ pub struct UsedTime {
 }
 
 impl PointArgs {
-    /// Opens a backup or a recovery point, and says which time it has and what it may lack. `now_ms` is the cluster's time.
-    pub async fn open(
-        self,
-        reader: &Reader,
-        name: Option<&str>,
-        cluster: Option<&str>,
-        now_ms: Option<u64>,
-    ) -> Result<Backup, Failure> {
-        let Some(at) = self.at else {
-            let backup = reader.open(name, cluster).await?;
-            if name.is_none()
-                && let Some(at_ms) = backup::newest_point_ms(&backup).await
-            {
-                output::note(&format!(
-                    "warning: recovery points up to {} are newer than this backup; --at uses them",
-                    utc(at_ms)
-                ));
-            }
-            warn_of_gaps(&backup.name, &backup.manifest);
-            return Ok(backup);
+    /// Opens a backup or a recovery point, and says which time it has and what it may lack.
+    pub async fn open(self, reader: &Reader, origin: Origin<'_>) -> Result<Backup, Failure> {
+        let Some(at) = self.at else { return open_backup(reader, origin).await };
+
+        let now_ms = match origin.now_ms {
+            Some(now_ms) => Some(now_ms),
+            None => reader.read_clock().await.map(|clock| clock.now_ms()),
         };
-        let (now_ms, is_known) = match now_ms {
-            Some(now_ms) => (now_ms, true),
-            None => reader
-                .read_clock()
-                .await
-                .map_or((kvapi::moment::now_ms(), false), |it| (it.now_ms(), true)),
-        };
-        let requested_ms = at.resolve(now_ms);
-        if is_known && requested_ms > now_ms + FUTURE_MS_MAX {
-            return Err(Failure::usage(format!(
-                "{} is in the future: it is {} now",
-                utc(requested_ms),
-                utc(now_ms)
-            ))
-            .with_hint("check the time zone, or pass `now`"));
+        let requested_ms = at.resolve(now_ms.unwrap_or_else(kvapi::moment::now_ms));
+
+        let at_ms = matches!(at, PastTime::UnixMs(_) | PastTime::AgeMs(_)).then_some(requested_ms);
+        let opened = reader.open_at(self.request(at_ms, origin)).await;
+
+        // A point that was saved while the clock was ahead has a time in the future.
+        let is_exact = opened.as_ref().is_ok_and(|backup| backup.times_ms().1 == requested_ms);
+        if let Some(now_ms) =
+            now_ms.filter(|now_ms| requested_ms > now_ms + FUTURE_MS_MAX && !is_exact)
+        {
+            let message =
+                format!("{} is in the future: it is {} now", utc(requested_ms), utc(now_ms));
+            return Err(Failure::usage(message)
+                .with_hint("check the time zone, or pass `latest` or the exact time of a point"));
         }
-        let at_ms = if at == PastTime::AgeMs(0) { now_ms + FUTURE_MS_MAX } else { requested_ms };
-        let backup = reader
-            .open_at(PointRequest {
-                at_ms,
-                base: name,
-                cluster,
-                allow_incomplete: self.allow_incomplete,
-            })
-            .await?;
-        describe(&backup, requested_ms);
+
+        let backup = opened?;
+        describe(&backup);
+        if let earlier_ms @ EARLIER_MS_MAX.. = requested_ms.saturating_sub(backup.times_ms().0)
+            && at != PastTime::Latest
+        {
+            output::note(&format!(
+                "warning: that is up to {} earlier than requested",
+                span(earlier_ms)
+            ));
+        }
         Ok(backup)
+    }
+
+    pub fn request(self, at_ms: Option<u64>, origin: Origin<'_>) -> PointRequest<'_> {
+        let incomplete = match (self.allow_incomplete, origin.needs_complete) {
+            (true, _) => IncompletePoints::Use,
+            (false, false) => IncompletePoints::Skip,
+            (false, true) => IncompletePoints::Unusable,
+        };
+        PointRequest { at_ms, base: origin.name, cluster: origin.cluster, incomplete }
     }
 
     /// Rejects an age, which would give each worker another point.
     pub fn require_absolute(self) -> Result<(), Failure> {
         match self.at {
-            Some(PastTime::AgeMs(_)) => {
+            Some(PastTime::AgeMs(_) | PastTime::Now | PastTime::Latest) => {
                 Err(Failure::usage("with --part, --at needs a time such as 2026-01-31T22:00:00Z"))
             }
             Some(PastTime::UnixMs(_)) | None => Ok(()),
@@ -101,7 +110,22 @@ impl UsedTime {
     }
 }
 
-fn describe(backup: &Backup, requested_ms: u64) {
+async fn open_backup(reader: &Reader, origin: Origin<'_>) -> Result<Backup, Failure> {
+    let backup = reader.open(origin.name, origin.cluster).await?;
+
+    if origin.name.is_none()
+        && let Some(at_ms) = backup::newest_point_ms(&backup).await
+    {
+        output::note(&format!(
+            "warning: recovery points up to {} are newer than this backup; --at uses them",
+            utc(at_ms)
+        ));
+    }
+    warn_of_gaps(&backup.name, &backup.manifest);
+    Ok(backup)
+}
+
+fn describe(backup: &Backup) {
     let UsedTime { time, began_ms, .. } = UsedTime::of(backup);
     match &backup.changes {
         Some(changes) => {
@@ -123,11 +147,5 @@ fn describe(backup: &Backup, requested_ms: u64) {
             ));
             warn_of_gaps(&backup.name, &backup.manifest);
         }
-    }
-    if let earlier_ms @ EARLIER_MS_MAX.. = requested_ms.saturating_sub(began_ms) {
-        output::note(&format!(
-            "warning: that is up to {} earlier than requested",
-            span(earlier_ms)
-        ));
     }
 }

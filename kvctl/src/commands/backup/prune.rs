@@ -7,9 +7,10 @@ use backup::{PruneOptions, Pruned, Target};
 use backup_format::retention::Retention;
 
 use super::KeyFile;
+use super::keep_within::KeepWithin;
 use crate::exit::Failure;
 use crate::globals::Globals;
-use crate::input::{parse_duration, whole};
+use crate::input::whole;
 use crate::interrupts::Interrupts;
 use crate::libraries::Stderr;
 use crate::output::{self, Format, bytes, count, entry};
@@ -29,9 +30,9 @@ pub struct Args {
     /// Number of weekly backups to keep: the newest of each week.
     #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = whole::<usize>)]
     keep_weekly: usize,
-    /// Keep the backups and recovery points of this period before the newest one, such as 2d.
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    keep_within: Option<Duration>,
+    /// Keep the backups and recovery points of this period before the newest one, such as 2d or 90min.
+    #[arg(long, value_name = "DURATION")]
+    keep_within: Option<KeepWithin>,
     /// How long to wait for a backup or another prune to finish.
     #[arg(long, value_name = "DURATION", value_parser = kvinput::value::duration, default_value = "1m")]
     lock_timeout: Duration,
@@ -46,8 +47,13 @@ pub struct Args {
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let target = args.encryption.open(&args.target).await?;
     let Args { keep_last: last, keep_daily: daily, keep_weekly: weekly, lock_timeout, .. } = args;
-    let within_ms =
-        args.keep_within.map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX));
+
+    let mut within_ms = 0;
+    if let Some(KeepWithin { period, warning }) = &args.keep_within {
+        warning.iter().for_each(|warning| output::note(warning));
+        within_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
+    }
+
     let retention = Retention { last, daily, weekly, within_ms };
     if retention == Retention::default() {
         return Err(Failure::usage(

@@ -2,14 +2,16 @@
 
 use std::path::Path;
 
-use backup::undo::{self, Accident, Plan, PlanWriter, UndoOptions};
-use backup::{Backup, Keys, Part, ReadOptions, Reader, Selection, Source};
+use backup::undo::{self, ExpiredValues, Plan, PlanWriter, UndoOptions};
+use backup::{Backup, Keys, Part, Reader, Selection};
+use futures_util::future::join_all;
 use kvapi::Client;
 use kvapi::history::History;
 
+use super::period::PeriodUndo;
 use super::print::Document;
 use super::{Args, NOTHING_CHANGED};
-use crate::commands::backup::{PointArgs, UsedTime, with_reader};
+use crate::commands::backup::{Origin, UsedTime};
 use crate::exit::{Exit, Failure};
 use crate::interrupts::unless_interrupted;
 use crate::libraries::Stderr;
@@ -17,98 +19,80 @@ use crate::output::{self, utc};
 
 /// Writes the plan, unless it is given, and describes it.
 pub async fn make_plan(client: &Client, args: &Args, path: &Path) -> Result<Document, Failure> {
-    let interrupted = Failure::interrupted(NOTHING_CHANGED);
+    let interrupted = || Failure::interrupted(NOTHING_CHANGED);
     if let Some(undone) = &args.revert {
-        let (undone, mut plan) = (Plan::open(undone, client)?, PlanWriter::create(path, client)?);
-        let preview = unless_interrupted(
-            async { Ok(undo::reverse(client, &undone, &mut plan).await?) },
-            || interrupted,
-        )
-        .await?;
-        plan.finish()?;
-        return Ok(Document { preview, ..Document::default() });
+        return unless_interrupted(reverse(client, undone, path), interrupted).await;
     }
     let (Some(target), Some(keys)) = (&args.target, &args.selection.keys()?) else {
         return Ok(Document::default());
     };
-    let target = &args.encryption.open(target).await?;
-    // The end of the period may build on another backup, which needs a pin of its own.
-    let second = Reader::new(target, &Stderr::shared());
-    let document = with_reader(target, interrupted, async |first| {
-        compare(client, args, keys, [first, &second], path).await
-    })
-    .await;
-    second.close().await;
+
+    // Each point of a period may build on another backup, which needs a pin of its own.
+    let target = args.encryption.open(target).await?;
+    let readers = std::array::from_fn(|_| Reader::new(&target, &Stderr::shared()));
+
+    let document =
+        unless_interrupted(Box::pin(compare(client, args, keys, &readers, path)), interrupted)
+            .await;
+    join_all(readers.iter().map(Reader::close)).await;
     document
+}
+
+async fn reverse(client: &Client, undone: &Path, path: &Path) -> Result<Document, Failure> {
+    let undone = Plan::open(undone, client.pinned())?;
+    let mut plan = PlanWriter::create(path, client.pinned(), ExpiredValues::Delete)?;
+
+    let preview = undo::reverse(client, &undone, &mut plan).await?;
+    plan.finish()?;
+    Ok(Document { preview, ..Document::default() })
 }
 
 async fn compare(
     client: &Client,
     args: &Args,
     keys: &Keys,
-    readers: [&Reader; 2],
+    readers: &[Reader; 3],
     path: &Path,
 ) -> Result<Document, Failure> {
-    let cluster = client.pinned().map(|it| History::new(it.cluster, None).to_string());
-    let (name, now_ms) = (args.name.as_deref(), client.clock().await?.now_ms());
-    if args
-        .point
-        .at
-        .zip(args.until)
-        .is_some_and(|(at, until)| at.resolve(now_ms) >= until.resolve(now_ms))
-    {
-        return Err(Failure::usage("--at must be earlier than --until"));
-    }
-    let backup = &args.point.open(readers[0], name, cluster.as_deref(), Some(now_ms)).await?;
-    check_origin(backup, cluster.as_deref(), args)?;
-    let ttl_ms = args.ttl.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX));
-    let mut plan = PlanWriter::create(path, client)?;
-    let (preview, until) = if args.until.is_some() {
-        let end = PointArgs { at: args.until, ..args.point };
-        let after =
-            &end.open(readers[1], name, Some(&backup.manifest.cluster), Some(now_ms)).await?;
-        if after.times_ms() <= backup.times_ms() {
-            return Err(Failure::new(
-                Exit::NotFound,
-                "there is no recovery point between --at and --until",
-            )
-            .with_hint("pass a later --until; `kvctl backup follow --once` saves a point now"));
-        }
-        let options =
-            ReadOptions { timeout: client.deadline(), bytes_per_second: None, stale: false };
-        let (source, accident) = (
-            Source::new(client.clone(), options, Stderr::shared()),
-            Accident { keys, before: backup, after, ttl_ms },
-        );
-        (
-            Box::pin(undo::compare_period(&source, accident, &mut plan, &Stderr)).await?,
-            Some(UsedTime::of(after)),
-        )
-    } else {
-        if args.point.at.is_none() {
-            output::note(&format!(
-                "comparing with {}, from {}",
-                backup.name,
-                utc(backup.manifest.began_ms)
-            ));
-        }
-        let selection = Selection {
-            backup,
-            keys,
-            part: Part::WHOLE,
-            skip_damaged: args.selection.skip_damaged,
-        };
-        let options =
-            UndoOptions { overwrite: args.overwrite, delete_new: args.delete_new, ttl_ms };
-        (undo::compare(client, selection, options, &mut plan, &Stderr).await?, None)
+    let cluster = client.pinned().map(|pinned| History::new(pinned.cluster, None).to_string());
+    let now_ms = client.clock().await?.now_ms();
+    let origin = Origin {
+        name: args.name.as_deref(),
+        cluster: cluster.as_deref(),
+        now_ms: Some(now_ms),
+        needs_complete: args.until.is_some() || args.delete_new,
     };
+    let ttl_ms = args.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+
+    if let (Some(at), Some(until)) = (args.point.at, args.until) {
+        let period = PeriodUndo { client, args, keys, readers, origin, at, until, now_ms, ttl_ms };
+        return Box::pin(period.make_plan(path)).await;
+    }
+
+    let backup = &args.point.open(&readers[0], origin).await?;
+    check_origin(backup, origin.cluster, args)?;
+
+    let mut plan = PlanWriter::create(path, client.pinned(), ExpiredValues::Skip)?;
+    if args.point.at.is_none() {
+        output::note(&format!(
+            "comparing with {}, from {}",
+            backup.name,
+            utc(backup.manifest.began_ms)
+        ));
+    }
+
+    let selection =
+        Selection { backup, keys, part: Part::WHOLE, skip_damaged: args.selection.skip_damaged };
+    let options = UndoOptions { overwrite: args.overwrite, delete_new: args.delete_new, ttl_ms };
+    let preview = undo::compare(client, selection, options, &mut plan, &Stderr).await?;
     plan.finish()?;
+
     let at = args.point.at.map(|_| UsedTime::of(backup));
-    Ok(Document { backup: Some(backup.name.clone()), at, until, preview, ..Document::default() })
+    Ok(Document { backup: Some(backup.name.clone()), at, preview, ..Document::default() })
 }
 
 /// A restored cluster has a new ID, but so has a cluster at the wrong endpoints.
-fn check_origin(backup: &Backup, cluster: Option<&str>, args: &Args) -> Result<(), Failure> {
+pub fn check_origin(backup: &Backup, cluster: Option<&str>, args: &Args) -> Result<(), Failure> {
     let message = format!("{} is a backup of another cluster", backup.name);
     if args.other_cluster || cluster.is_none_or(|it| it == backup.manifest.cluster) {
         return Ok(());

@@ -1,7 +1,5 @@
 //! The output of `kvctl undo`.
 
-use std::path::Path;
-
 use backup::undo::{Applied, Preview, Tally};
 use serde::Serialize;
 
@@ -16,6 +14,9 @@ pub struct Document {
     pub at: Option<UsedTime>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub until: Option<UsedTime>,
+    /// The `--until` that includes the undecided keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next: Option<UsedTime>,
     #[serde(flatten)]
     pub preview: Preview,
     /// Number of planned writes.
@@ -65,7 +66,17 @@ pub fn preview(Document { preview, at, until, .. }: &Document, args: &Args) -> S
             choose(args.delete_new, "to delete", "left alone without --delete-new"),
         ),
         lines("expired", &preview.expired, "left alone without --ttl"),
+        lines(
+            "outlived",
+            &preview.outlived,
+            "to delete, because the earlier value has expired; --ttl revives it",
+        ),
         rewritten,
+        lines(
+            "undecided",
+            &preview.undecided,
+            "changed around the end of the period; left alone, and listed in the plan",
+        ),
         if args.apply.is_some() {
             String::new()
         } else {
@@ -83,6 +94,7 @@ pub fn why_nothing_to_do(preview: &Preview, args: &Args) -> &'static str {
             + preview.new.count
             + preview.expired.count
             + preview.rewritten.count
+            + preview.undecided.count
             > 0
     {
         "There is nothing to do."
@@ -121,13 +133,4 @@ fn lines(label: &str, tally: &Tally, action: &str) -> String {
         .map(|it| unwrapped_entry("", &format!("  {it}")));
     entry(label, &format!("{}, {action}", count(tally.count, "key")))
         + &examples.collect::<String>()
-}
-
-/// Quotes a path for a suggested command, if necessary.
-pub fn shell_word(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    match text.bytes().all(|it| it.is_ascii_alphanumeric() || b"/._-".contains(&it)) {
-        true => text.into_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
 }

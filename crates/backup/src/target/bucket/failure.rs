@@ -23,6 +23,8 @@ pub(super) struct Failure {
 enum Cause {
     /// The network or the service is slow or busy.
     Temporary,
+    /// The object exists, or another request is writing it.
+    Conflict,
     /// An internal error, which may persist for a damaged object.
     Internal,
     Archived,
@@ -39,12 +41,16 @@ impl Failure {
     }
 
     pub(super) fn is_transient(&self) -> bool {
-        matches!(self.cause, Cause::Temporary | Cause::Internal)
+        matches!(self.cause, Cause::Temporary | Cause::Conflict | Cause::Internal)
+    }
+
+    pub(super) fn is_conflict(&self) -> bool {
+        self.cause == Cause::Conflict
     }
 
     pub(super) fn into_error(self, what: &str) -> Error {
         let (target_fault, hint) = match self.cause {
-            Cause::Temporary => (None, RETRY_HINT),
+            Cause::Temporary | Cause::Conflict => (None, RETRY_HINT),
             Cause::Internal => (Some(TargetFault::File), RETRY_HINT),
             Cause::Archived => (Some(TargetFault::File), "restore the object from cold storage"),
             Cause::Denied => (Some(TargetFault::Denied), DENIED_HINT),
@@ -81,7 +87,7 @@ impl From<object_store::Error> for Failure {
             _ if matches!(error, object_store::Error::AlreadyExists { .. })
                 || status == Some(409) =>
             {
-                Cause::Temporary
+                Cause::Conflict
             }
             _ if status == Some(403) || code.starts_with("KMS.") => Cause::Denied,
             _ if transport.is_some_and(|it| it != HttpErrorKind::Connect) => Cause::Temporary,

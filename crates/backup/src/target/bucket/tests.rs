@@ -83,7 +83,28 @@ async fn lasting_errors_name_their_cause() {
 async fn a_slow_upload_completes_and_a_hung_upload_is_overtaken() {
     let upload =
         async |script| scripted(script).await.write("file", vec![0; 4 << 20].into()).await.unwrap();
-    tokio::join!(upload(&[(32, 200, ""), (0, 403, "")]), upload(&[(40, 403, ""), (0, 200, "")]));
+    let create = async |script| {
+        let bucket = scripted(script).await;
+        bucket.create("file", vec![0; 4 << 20].into(), Atomicity::Required).await.unwrap()
+    };
+
+    tokio::join!(
+        upload(&[(32, 200, ""), (0, 403, "")]),
+        upload(&[(40, 403, ""), (0, 200, "")]),
+        async { assert!(create(&[(0, 404, ""), (40, 403, ""), (0, 200, "")]).await) },
+        async {
+            assert!(!create(&[(0, 404, ""), (40, 403, ""), (0, 412, ""), (0, 200, "")]).await)
+        },
+    );
+}
+
+#[tokio::test]
+async fn a_service_that_ignores_conditions_is_detected() {
+    let probe =
+        async |script| scripted(script).await.has_conditional_writes("probe").await.unwrap();
+
+    assert!(probe(&[(0, 200, ""), (0, 412, "PreconditionFailed"), (0, 403, "")]).await);
+    assert!(!probe(&[(0, 200, ""), (0, 200, ""), (0, 403, "")]).await);
 }
 
 #[test]
