@@ -1,8 +1,12 @@
 //! Continuous backups, and restores and undos to a point in time.
 
 mod chaos;
+mod clocks;
 mod follower;
+mod recording;
+mod resume;
 mod retention;
+mod seeded;
 mod undo;
 
 use std::path::PathBuf;
@@ -11,7 +15,7 @@ use anyhow::{Context, ensure};
 use kvapi::moment::now_ms;
 use serde_json::Value;
 
-use crate::backup_faults::site::{Running, Site};
+use crate::backup_faults::site::{Ended, Running, Site};
 
 const ONCE: &str = "backup follow T --once";
 const FOLLOW: &str = "backup follow T --interval 500ms -o json";
@@ -43,6 +47,13 @@ async fn periods(site: &Site) -> anyhow::Result<String> {
     let listed = site.json("backup ls T").await?;
     let periods = listed["recovery_points"].as_array().into_iter().flatten();
     Ok(periods.filter_map(|it| it["state"].as_str()).collect::<Vec<_>>().join(" "))
+}
+
+/// Returns the rest of a hint after `start`, up to a backquote or the end.
+fn advice(ended: &Ended, start: &str) -> anyhow::Result<String> {
+    let text = ended.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
+    let (_, rest) = text.rsplit_once(start).with_context(|| format!("no `{start}`: {text}"))?;
+    Ok(rest.split('`').next().unwrap_or_default().to_owned())
 }
 
 /// Returns the change files without their parts and marks, oldest first.

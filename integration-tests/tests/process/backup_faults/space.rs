@@ -86,6 +86,22 @@ async fn the_events_for_a_stalled_follower_do_not_fill_the_disk() -> anyhow::Res
     site.cluster.node(0).kill()
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changes_that_cannot_be_sorted_in_tmpdir_leave_the_cluster_empty() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    let other = site.other().await?;
+    site.run("backup follow T --once").await?;
+    site.fill("{big}", 80, vec![b'x'; 1 << 19]).await?;
+    site.run("backup follow T --once").await?;
+
+    // The changes fit once, but not twice.
+    let _disk = SmallDisk::mount(&site.path("tmp"), 50)?;
+    other.kvctl("restore T --at latest").env("TMPDIR", "tmp").exits(1, "set TMPDIR").await?;
+
+    other.kvctl("get ringkv/restore").exits(3, "").await?;
+    site.cluster.finish()
+}
+
 /// Starts a node on a disk of the recommended size.
 async fn sized_for(data_mib: usize) -> anyhow::Result<(Site, SmallDisk)> {
     let arguments =

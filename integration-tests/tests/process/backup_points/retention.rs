@@ -91,3 +91,58 @@ async fn an_older_backup_replaces_a_lost_base() -> anyhow::Result<()> {
     );
     site.cluster.finish()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missing_part_makes_its_point_and_the_later_points_damaged() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    save(&site).await?;
+    site.fill("{big}", 20, vec![b'x'; 1 << 19]).await?;
+    for _ in 0..3 {
+        save(&site).await?;
+    }
+    ensure!(periods(&site).await? == "complete");
+
+    fs::remove_dir_all(change_files(&site)[0].with_file_name("parts"))?;
+
+    ensure!(periods(&site).await? == "complete damaged");
+    site.cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_overwritten_change_file_is_noticed_and_leads_to_a_new_base() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    save(&site).await?;
+    save(&site).await?;
+
+    // One archiver's file arrives after another archiver has written and continued its own.
+    let file = change_files(&site).remove(2);
+    fs::rename(&file, site.path("late"))?;
+    site.fill("k/", 10, "1").await?;
+    save(&site).await?;
+    save(&site).await?;
+    fs::rename(site.path("late"), file)?;
+
+    ensure!(periods(&site).await? == "complete damaged");
+    site.kvctl(ONCE).exits(0, "taking a base backup").await?;
+    check_newest(&site).await?;
+    site.cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_export_of_one_key_stops_at_its_newest_change() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    for (count, value) in [(3, "1"), (3, "2"), (1, "3")] {
+        site.fill("k/", count, value).await?;
+        save(&site).await?;
+    }
+    site.run("del k/1").await?;
+    save(&site).await?;
+    flip(&change_files(&site)[2])?;
+
+    for (key, code, text) in
+        [(0, 0, r#""3""#), (1, 3, "does not have this key"), (2, 1, "is damaged")]
+    {
+        site.kvctl(&format!("backup export T --at latest --key k/{key}")).exits(code, text).await?;
+    }
+    site.cluster.finish()
+}

@@ -3,10 +3,12 @@
 use anyhow::ensure;
 use kvapi::batch::BatchOp;
 use kvapi::bulk::execute_with_retries;
+use kvapi::moment::now_ms;
 use serde_json::Value;
 
-use super::save;
-use crate::backup_faults::site::Site;
+use super::clocks::{shift, start_with_clock};
+use super::{advice, change_files, save};
+use crate::backup_faults::site::{Site, flip};
 
 /// A bad job overwrites the even keys, and deletes the odd keys.
 async fn undo_bad_job(count: usize) -> anyhow::Result<()> {
@@ -71,4 +73,110 @@ async fn a_bad_job_is_reverted_and_later_writes_are_kept() -> anyhow::Result<()>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bad_job_on_100_000_keys_is_reverted() -> anyhow::Result<()> {
     undo_bad_job(100_000).await
+}
+
+async fn damaged_keys(site: &Site) -> anyhow::Result<usize> {
+    Ok(site.contents().await?.values().filter(|line| line["value"] == "bad").count())
+}
+
+/// Damages 4 of 10 keys before the last point, and the others and a new key after it. Returns the undo without `--until`.
+async fn damage_across_a_point(site: &Site) -> anyhow::Result<String> {
+    site.fill("k/", 10, "good").await?;
+    let at = save(site).await?;
+    site.fill("k/", 4, "bad").await?;
+    save(site).await?;
+
+    let rest = (4..=10).map(|number| BatchOp::put(format!("k/{number}"), "bad"));
+    execute_with_retries(site.cluster.client(), rest.collect()).await?;
+    Ok(format!("undo T --prefix k/ --yes --at {at}"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_that_changed_around_the_end_are_undecided() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    let undo = damage_across_a_point(&site).await?;
+    let undo = format!("{undo} --until {}", now_ms());
+    site.kvctl(&format!("{undo} --dry-run")).exits(0, "follow --once").await?;
+
+    save(&site).await?;
+    site.run("put k/later good").await?;
+    let ended =
+        site.kvctl(&format!("{undo} --plan P")).exits(4, "skipped 7 undecided keys").await?;
+    ensure!(damaged_keys(&site).await? == 7);
+    ensure!(std::fs::read_to_string(site.path("P"))?.contains(r#"{"undecided":"k/10"}"#));
+    site.kvctl("undo --apply P --yes").exits(4, "undecided").await?;
+
+    site.run(&format!("undo T --prefix k/ --yes {}", advice(&ended, "too, pass ")?)).await?;
+    ensure!(damaged_keys(&site).await? == 0 && site.contents().await?.len() == 11);
+    site.cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undo_until_now_waits_for_a_point_that_has_all_writes() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    let undo = damage_across_a_point(&site).await? + " --until now";
+
+    let mut waiting = site.kvctl(&undo).spawn()?;
+    waiting.wait_note("for the next recovery point").await?;
+    save(&site).await?;
+    waiting.wait().await?.check(0, "as after a conflict")?;
+    ensure!(damaged_keys(&site).await? == 0);
+
+    save(&site).await?;
+    ensure!(!site.kvctl(&undo).exits(0, "nothing to do").await?.stderr.contains("waiting"));
+    site.cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undo_until_now_without_an_archiver_says_how_to_save_a_point() -> anyhow::Result<()> {
+    let (site, clock) = start_with_clock().await?;
+    let undo = damage_across_a_point(&site).await?;
+    shift(&site, &clock, 20).await?;
+
+    let ended = site.kvctl(&format!("{undo} --until now")).exits(4, "follow --once").await?;
+    save(&site).await?;
+
+    site.run(&format!("undo T --prefix k/ --yes {}", advice(&ended, "and pass ")?)).await?;
+    ensure!(damaged_keys(&site).await? == 0);
+    site.cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_value_is_deleted_if_its_original_has_expired() -> anyhow::Result<()> {
+    let (site, clock) = start_with_clock().await?;
+    for (key, ttl) in [(0, "10m"), (1, "10m"), (2, "30m")] {
+        site.run(&format!("put k/{key} good --ttl {ttl}")).await?;
+    }
+    let undo = format!("undo T --prefix k/ --yes --at {}", save(&site).await?);
+    site.fill("k/", 3, "bad").await?;
+    let until = save(&site).await?;
+    site.run("put k/1 later").await?;
+
+    shift(&site, &clock, 20).await?;
+    site.kvctl(&format!("{undo} --until {until} --dry-run --plan P"))
+        .exits(0, "1 key, to delete")
+        .await?;
+
+    shift(&site, &clock, 40).await?;
+    site.run(&format!("{undo} --overwrite --delete-new")).await?;
+    ensure!(damaged_keys(&site).await? == 2);
+
+    site.run("undo --apply P --yes").await?;
+    ensure!(site.contents().await?.into_keys().eq(["k/1"]));
+    site.cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undo_advises_only_flags_that_it_accepts() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    damage_across_a_point(&site).await?;
+    let undo = format!("undo T --prefix k/ --at {}", save(&site).await?);
+    save(&site).await?;
+    flip(&change_files(&site)[2])?;
+
+    for flags in ["", "--until latest", "--delete-new"] {
+        let ended = site.kvctl(&format!("{undo} {flags}")).exits(1, "is damaged").await?;
+        ensure!(ended.stderr.contains("--skip-damaged") == flags.is_empty(), "{ended:?}");
+    }
+    site.cluster.finish()
 }
