@@ -90,6 +90,10 @@ const FILES: [&str; 5] = [
 ];
 
 fn main() -> io::Result<()> {
+    for (number, (target, seed)) in fuzz::backups::seeds().into_iter().enumerate() {
+        write(target, &number.to_string(), [seed])?;
+    }
+
     for seed in 0..3 {
         let settings = Settings { log_truncate_bytes: u64::MAX, ..Settings::default() };
         let (profile, initial_nodes, spares, zones) = (Profile::plans(), 4, 2, 2);

@@ -1,5 +1,6 @@
 //! Helpers shared by the fuzz targets.
 
+pub mod backups;
 pub mod live;
 pub mod trio;
 
