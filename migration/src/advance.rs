@@ -136,6 +136,7 @@ fn catching_up(mv: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> 
     if needs_new_snapshot(mv, observed) {
         return Advance::to(Transition::Lost);
     }
+
     let are_caught_up =
         || replicas_to_compare(mv, context.staying).all(|id| observed.is_caught_up(id, LAG_MAX));
     match reuse(mv, observed) {
@@ -145,6 +146,7 @@ fn catching_up(mv: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> 
         Reuse::Yes(_) | Reuse::Unknown(_) => return Advance::default(),
         Reuse::No => {}
     }
+
     let (Some(watermark), Some(verification)) = (mv.watermark, &observed.verification) else {
         return Advance::default();
     };
@@ -160,6 +162,7 @@ fn catching_up(mv: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> 
             let is_leaving = |id: &ReplicaId| mv.lose.is_some_and(|lose| lose.replica == *id);
             let leaving =
                 generations.iter().find(|(id, _)| is_leaving(id) && replicas.contains(id));
+
             let covered = replicas_to_compare(mv, context.staying).all(|id| replicas.contains(&id));
             let fresh = *index >= watermark && *index >= observed.conf_change_index;
             let caught_up = mv.gain.is_none_or(|it| observed.is_caught_up(it.replica, LAG_MAX));
@@ -207,6 +210,7 @@ pub fn verification_wanted(
         })
     };
     let caught_up = |id: ReplicaId| observed.is_caught_up(id, LAG_MAX);
+
     match (mv.stage.step(), mv.watermark) {
         (Some(Step::CatchingUp), Some(watermark)) => {
             let applied = |gain: Member| {
@@ -408,6 +412,7 @@ fn progress(mv: &Move, observed: &Observed, advance: &Advance, now_ms: u64) -> O
     if advance.transition.is_none() && since < PROGRESS_INTERVAL_MS {
         return None;
     }
+
     let bytes_transferred = transfer.bytes_done.saturating_sub(known.bytes_done);
     // The total is an estimate until the transfer ends, and a transfer may restart. A new leader
     // reports a total of 0. The source's estimate omits unflushed writes, so it never lowers the
@@ -419,6 +424,7 @@ fn progress(mv: &Move, observed: &Observed, advance: &Advance, now_ms: u64) -> O
         (total, false) => (transfer.bytes_done, total.max(known.bytes_total)),
         (total, true) => (total, total),
     };
+
     let next = Progress {
         bytes_done: bytes_done.min(bytes_total),
         bytes_total,
@@ -428,6 +434,7 @@ fn progress(mv: &Move, observed: &Observed, advance: &Advance, now_ms: u64) -> O
         retry_at_ms: transfer.retry_in_ms.map(|wait| now_ms.saturating_add(wait)),
         at_ms: known.at_ms,
     };
+
     // A change in only the rate or the retry time is not worth a log entry.
     let comparable = Progress {
         bytes_per_second: known.bytes_per_second,

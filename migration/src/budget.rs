@@ -56,6 +56,7 @@ pub fn admit(
     if plan.paused || !plan.is_moving() {
         return Vec::new();
     }
+
     let mut outgoing: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut incoming: BTreeMap<NodeId, u32> = BTreeMap::new();
     let is_copying =
@@ -68,18 +69,19 @@ pub fn admit(
             *incoming.entry(gain.node).or_default() += 1;
         }
     }
+
     let mut admitted = Vec::new();
     let pending = plan.numbered().filter(|(_, mv)| mv.stage == Stage::Running(Step::Pending));
     let mut pending: Vec<_> = pending.map(|(id, mv)| (id, mv, holders(mv))).collect();
     pending.sort_by_key(|(_, _, holders)| holders.len());
     for (id, mv, holders) in pending {
         let Some(gain) = mv.gain else {
-            admitted.push((
-                id,
-                if mv.witness().is_some() { Transition::Admit } else { Transition::Skip },
-            ));
+            let transition =
+                if mv.witness().is_some() { Transition::Admit } else { Transition::Skip };
+            admitted.push((id, transition));
             continue;
         };
+
         let from = holders.first().copied();
         let busy = |counts: &BTreeMap<NodeId, u32>, node: NodeId| {
             counts.get(&node).is_some_and(|count| *count >= budget.moves_per_node)
@@ -87,6 +89,7 @@ pub fn admit(
         if busy(&incoming, gain.node) || from.is_some_and(|from| busy(&outgoing, from)) {
             continue;
         }
+
         *incoming.entry(gain.node).or_default() += 1;
         if let Some(from) = from {
             *outgoing.entry(from).or_default() += 1;

@@ -98,7 +98,8 @@ impl Meter {
     /// first sample.
     #[must_use]
     pub fn new(plan: &Plan, throttle: u64, now_ms: u64) -> Self {
-        let (work, mut transfer) = (Work::of(plan, throttle), Rate::default());
+        let work = Work::of(plan, throttle);
+        let mut transfer = Rate::default();
         let recorded_ms = plan.moves.iter().map(|it| it.progress.at_ms).max().unwrap_or(0);
         transfer.add(work.transfer.done, recorded_ms.saturating_sub(plan.applied_at_ms) as f64);
         transfer.pending_ms = 0.0;
@@ -187,7 +188,8 @@ impl Meter {
 
     /// Returns the expected verification rate after the transfers end.
     fn verify_rate_alone(&self) -> Option<f64> {
-        let (transfer, verify) = (self.transfer.per_ms()?, self.verify_rate_now()?);
+        let transfer = self.transfer.per_ms()?;
+        let verify = self.verify_rate_now()?;
         let is_starved = verify < transfer / 4.0;
         let faster = transfer * VERIFY_SPEEDUP;
         Some(if is_starved { faster } else { faster.min(PACED_RATE_MAX).max(transfer).max(verify) })
@@ -245,10 +247,12 @@ impl Work {
         let mut work = Self { is_published: !plan.is_moving(), ..Self::default() };
         let assumed = mean_bytes(plan);
         work.move_size = assumed as f64 + MOVE_OVERHEAD_BYTES;
+
         for mv in plan.moves.iter().filter(|it| !it.stage.lacks_majority()) {
             let size = bytes_total(mv, assumed) as f64 + MOVE_OVERHEAD_BYTES;
             let step = mv.stage.step();
             work.is_stopped |= matches!(mv.stage, Stage::Blocked { .. } | Stage::Aborted(_));
+
             if work.is_published {
                 work.verify.add(size, mv.after_swap.is_some() || step.is_none());
                 work.verify.is_busy = work.verify.left > 0.0;
@@ -257,12 +261,14 @@ impl Work {
             if mv.gain.is_none() {
                 continue;
             }
+
             work.verify.add(size, step > Some(Step::CatchingUp));
             work.verify.is_busy |= step == Some(Step::CatchingUp);
             if step > Some(Step::Copying) {
                 work.transfer.done += size;
                 continue;
             }
+
             let done = size.min(mv.progress.bytes_done as f64);
             work.transfer.done += done;
             work.transfer.left += size - done;
@@ -271,8 +277,10 @@ impl Work {
                 work.in_flight += size;
             }
         }
+
         if !work.is_published && (plan.paused || (throttle == 0 && work.transfer.left > 0.0)) {
-            (work.is_stopped, work.transfer.is_busy) = (true, false);
+            work.is_stopped = true;
+            work.transfer.is_busy = false;
         }
         if work.is_stopped {
             work.verify.is_busy = false;

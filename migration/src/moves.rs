@@ -171,8 +171,8 @@ impl Move {
         }
         self.watermark = advance.watermark.or(self.watermark);
         if advance.gate.is_some() {
-            (self.gate, self.old_replica_generation) =
-                (advance.gate, advance.old_replica_generation);
+            self.gate = advance.gate;
+            self.old_replica_generation = advance.old_replica_generation;
         }
         // The leader clears a mismatch once the voters agree, but that does not prove that the old
         // replica is correct.
@@ -191,7 +191,8 @@ impl Move {
     pub fn restart(&mut self, now_ms: u64) {
         let Some(step) = self.stage.step() else { return };
         // The survivor may lack entries that were compared.
-        (self.old_replica_generation, self.earlier_gate) = (None, None);
+        self.old_replica_generation = None;
+        self.earlier_gate = None;
         let needs_transfer = matches!(step, Step::CatchingUp | Step::Verified)
             && self.gain.or(self.witness()).is_some();
         self.stage = Stage::Running(if needs_transfer { Step::Copying } else { step });
@@ -205,10 +206,12 @@ impl Move {
         match (&self.stage, previous) {
             (Stage::Running(Step::Copying), Some(_)) => {
                 self.watermark = None;
-                (self.gate, self.old_replica_generation) = (None, None);
+                self.gate = None;
+                self.old_replica_generation = None;
             }
             (Stage::Running(Step::CatchingUp), Some(Step::Verified)) => {
-                (self.gate, self.old_replica_generation) = (None, None);
+                self.gate = None;
+                self.old_replica_generation = None;
             }
             (Stage::Aborted(_), Some(step)) if step != Step::Pending => self.residue = self.gain,
             _ => {}

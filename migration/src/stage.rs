@@ -223,6 +223,7 @@ impl Stage {
     /// Returns [`OutOfOrder`] if the transition is not legal in this stage.
     pub fn after(&self, transition: &Transition) -> Result<Self, OutOfOrder> {
         use Step::{CatchingUp, Copying, Pending, Retiring, Serving, Swapping, Verified};
+
         let out_of_order = || OutOfOrder { stage: self.clone(), transition: transition.clone() };
         let step = self.step().ok_or_else(out_of_order)?;
         if self.lacks_majority() && step.is_before_publication() {
@@ -231,6 +232,7 @@ impl Stage {
                 return Ok(Self::Blocked { at: Swapping, reason: Obstacle::NoMajority });
             }
         }
+
         let next = match (step, transition) {
             (Pending, Transition::Admit) => Self::Running(Copying),
             (Pending, Transition::Skip) => Self::Running(Verified),

@@ -51,6 +51,7 @@ impl Awaited {
             }
             Stage::Running(step) => step,
         };
+
         let gain = mv.gain.filter(|_| step.is_before_publication());
         let witness = mv.witness().filter(|_| step == Step::CatchingUp);
         let mut needed = gain.iter().chain(&witness).chain(staying);
@@ -61,6 +62,7 @@ impl Awaited {
                 Step::Pending | Step::Copying | Step::Verified | Step::Retiring => None,
             };
         };
+
         Some(match observed.follower(behind.replica) {
             None => (Self::Swap(leader), 0),
             Some(it) if it.needs_snapshot || step == Step::Copying => (

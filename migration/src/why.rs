@@ -104,6 +104,7 @@ fn blocked(
         true => format!("start {0}, or kvctl remove {0}", name(node)),
         false => format!("start {} if it is down", name(node)),
     };
+
     match reason {
         Obstacle::TargetDown(node) => {
             let node = name(*node);
@@ -176,11 +177,13 @@ fn running(
     if plan.paused && step.is_before_publication() {
         return ("the plan is paused".to_owned(), Some("kvctl migrate resume".to_owned()));
     }
+
     let target = mv.gain.map(|gain| name(gain.node)).unwrap_or_default();
     // Transfers that restore lost replicas have a separate budget.
     let throttled = bytes_per_second == 0 && plan.lost().next().is_none();
     let raise = || Some("kvctl migrate throttle --bytes-per-second N".to_owned());
     let step = if mv.is_transferred_late() { Step::Copying } else { step };
+
     match step {
         Step::Copying | Step::CatchingUp if mv.gain.is_none() => {
             ("the replicas that stay are being compared with those that leave".to_owned(), None)

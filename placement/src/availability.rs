@@ -122,18 +122,21 @@ impl Availability {
             for voter in group.voters.iter().filter(|it| it.state == VoterState::Behind) {
                 *all.behind_by_node.entry(voter.node).or_default() += 1;
             }
+
             if !(has_majority && group.has_leader) {
                 all.without_leader += 1;
                 all.electing += u32::from(has_majority);
                 continue;
             }
             all.read_only += u32::from(group.is_read_only());
+
             let mut nodes: Vec<NodeId> = group.live_nodes().collect();
             nodes.sort_unstable();
             nodes.dedup();
             let mut zones: Vec<&Zone> = nodes.iter().filter_map(|node| zone_of(*node)).collect();
             zones.sort_unstable();
             zones.dedup();
+
             for node in nodes {
                 if !group.survives(|lost| lost == node) {
                     *all.stopped_by_node.entry(node).or_default() += 1;

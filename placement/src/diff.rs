@@ -71,6 +71,7 @@ impl RingDiff {
                 new: new.partition_bits().get(),
             });
         }
+
         let mut diff = Self {
             from: old.epoch(),
             to: new.epoch(),
@@ -87,6 +88,7 @@ impl RingDiff {
             let after: Vec<NodeId> = new.owner_ids(partition).collect();
             replicas.count(&before, &after);
             primaries.count(&before[..1], &after[..1]);
+
             let only_in = |owners: &[NodeId], others: &[NodeId]| -> Vec<NodeId> {
                 owners.iter().copied().filter(|id| !others.contains(id)).collect()
             };
@@ -103,6 +105,7 @@ impl RingDiff {
                 diff.partitions.push(change);
             }
         }
+
         diff.copies_moved_min = replicas.sum();
         diff.primaries_moved_min = primaries.sum();
         Ok(diff)

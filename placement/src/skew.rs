@@ -34,8 +34,10 @@ impl Skew {
         amounts: &Amounts,
         carriers: impl Fn(PartitionId) -> I,
     ) -> Option<Self> {
-        let (nodes, partitions) = (ring.nodes(), ring.partition_bits().partitions());
-        let (mut loads, mut largest) = (vec![0; nodes.len()], vec![None; nodes.len()]);
+        let nodes = ring.nodes();
+        let partitions = ring.partition_bits().partitions();
+        let mut loads = vec![0; nodes.len()];
+        let mut largest = vec![None; nodes.len()];
         for (amount, partition) in amounts.estimates(partitions.len()).into_iter().zip(partitions) {
             for node in carriers(partition).into_iter().filter_map(|it| ring.node_index(it)) {
                 loads[node.as_usize()] += amount;

@@ -105,9 +105,11 @@ impl Amounts {
 impl FromIterator<Option<u64>> for Amounts {
     fn from_iter<I: IntoIterator<Item = Option<u64>>>(amounts: I) -> Self {
         let pack = |amount: u64| {
-            let (mut mantissa, mut shift) = (amount.min(AMOUNT_MAX), 0);
+            let mut mantissa = amount.min(AMOUNT_MAX);
+            let mut shift = 0;
             while mantissa >> MANTISSA_BITS > 0 {
-                (mantissa, shift) = (mantissa.div_ceil(2), shift + 1);
+                mantissa = mantissa.div_ceil(2);
+                shift += 1;
             }
             u16::try_from((shift << MANTISSA_BITS) | mantissa).expect("the shift has six bits")
         };

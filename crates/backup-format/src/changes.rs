@@ -177,9 +177,10 @@ impl Run {
 
     fn decode_all(mut bytes: Bytes) -> Result<Vec<Self>, ChunkError> {
         let take = |bytes: &mut Bytes| {
-            let (partition, version) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u64_le().ok()?);
-            let (records, length) =
-                (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()? as usize);
+            let partition = bytes.try_get_u32_le().ok()?;
+            let version = bytes.try_get_u64_le().ok()?;
+            let records = bytes.try_get_u32_le().ok()?;
+            let length = bytes.try_get_u32_le().ok()? as usize;
             (length <= bytes.len()).then(|| Self {
                 partition,
                 version,

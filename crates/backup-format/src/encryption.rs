@@ -66,7 +66,8 @@ impl Cipher {
     /// Encrypts the file at `path`.
     #[must_use]
     pub fn encrypt(&self, path: &str, plain: &[u8]) -> Bytes {
-        let (salt, mut file) = (random(), Vec::with_capacity(plain.len() + OVERHEAD_BYTES));
+        let salt = random();
+        let mut file = Vec::with_capacity(plain.len() + OVERHEAD_BYTES);
         [MAGIC, &self.id(), &salt, plain].iter().for_each(|it| file.extend_from_slice(it));
         let tag = self
             .file_key(&salt)

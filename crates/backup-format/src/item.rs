@@ -205,7 +205,8 @@ impl StreamElement {
             }
             let mut end = bytes.split_to(END_BYTES);
             end.advance(2);
-            let (records, bytes) = (end.get_u64_le(), end.get_u64_le());
+            let records = end.get_u64_le();
+            let bytes = end.get_u64_le();
             let sum = Sum(end.get_u128_le());
             return Ok(Some(Self::End(ContentDigest { records, bytes, sum })));
         }

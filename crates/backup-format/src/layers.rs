@@ -101,7 +101,8 @@ fn join<'a>(
     right: &'a [Item],
     mut visit: impl FnMut(Option<&'a Item>, Option<&'a Item>),
 ) {
-    let (mut left, mut right) = (left.iter().peekable(), right.iter().peekable());
+    let mut left = left.iter().peekable();
+    let mut right = right.iter().peekable();
     loop {
         let order = match (left.peek(), right.peek()) {
             (None, None) => return,

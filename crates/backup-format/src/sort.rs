@@ -143,7 +143,9 @@ impl Sorter {
     /// When a temporary file cannot be read.
     pub fn finish(mut self) -> io::Result<Sorted> {
         self.sort();
-        let (count, file, runs) = (self.runs.len(), self.file, self.runs);
+        let count = self.runs.len();
+        let file = self.file;
+        let runs = self.runs;
         let in_memory = self.items.into_iter();
         let mut sorted =
             Sorted { order: self.order, in_memory, file, runs, next: BinaryHeap::new() };
@@ -219,7 +221,8 @@ impl Run {
                 Ok(Some(StreamElement::End(_)) | None) | Err(_) => return Err(corrupt()),
             }
             // Doubling keeps a large item from being copied many times.
-            let (kept, left) = (self.buffered.len(), self.unread.end - self.unread.start);
+            let kept = self.buffered.len();
+            let left = self.unread.end - self.unread.start;
             let count = left.min(READ_BYTES.max(kept) as u64);
             let mut bytes = vec![0; kept + count as usize];
             bytes[..kept].copy_from_slice(&self.buffered);

@@ -170,10 +170,8 @@ pub async fn load(
     target: &Target,
     name: &str,
 ) -> Result<Option<Result<Arc<Manifest>, String>>, Error> {
-    let (read, name) = (
-        target.try_read(&manifest_path(name)).await?.map_err(|it| it.message).transpose(),
-        name.to_owned(),
-    );
+    let read = target.try_read(&manifest_path(name)).await?.map_err(|it| it.message).transpose();
+    let name = name.to_owned();
     let naming = target.naming();
     run_blocking(move || {
         read.map(|bytes| {

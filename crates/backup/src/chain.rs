@@ -119,7 +119,8 @@ impl Chain {
         path: &str,
         decode: impl FnOnce(&[u8]) -> Result<T, ChunkError> + Send + 'static,
     ) -> Result<Result<T, String>, Error> {
-        let (read, path) = (self.target.try_read(path).await?, self.target.path(path));
+        let read = self.target.try_read(path).await?;
+        let path = self.target.path(path);
         match read {
             Ok(Some(file)) => match run_blocking(move || decode(&file)).await? {
                 Err(ChunkError::Format) => {
@@ -219,6 +220,7 @@ impl Listing {
         if !is_suitable {
             return Ok(None);
         }
+
         let is_included = |file: &ChangeFile| {
             file.progress().is_ok_and(|it| {
                 it.iter()
@@ -228,6 +230,7 @@ impl Listing {
         };
         let last =
             self.search(point.history.first..point.number, is_included).await?.map(|it| it.point);
+
         Ok(last.map(|it| Base {
             name: name.to_owned(),
             after: it.number,

@@ -52,11 +52,13 @@ impl Contents {
         Selection { backup, keys, part, skip_damaged }: Selection<'_>,
         observer: &dyn Observer,
     ) -> Result<Self, Error> {
-        let (units, within) = (part.of(backup.manifest.range_count()), keys.range());
+        let units = part.of(backup.manifest.range_count());
+        let within = keys.range();
         let plain = Self { backup: backup.clone(), units, within, overlay: None, records_lost: 0 };
         let Some(changes) = &backup.changes else { return Ok(plain) };
         let count = backup.manifest.partitions.len();
-        let (mut units, only) = (part.of(count), within.start().partition(count));
+        let mut units = part.of(count);
+        let only = within.start().partition(count);
         if within != Range::ALL {
             units = only..only + usize::from(units.contains(&only));
         }
@@ -81,6 +83,7 @@ impl Contents {
                 concurrency,
             )
         };
+
         let Some(overlay) = self.overlay.clone().filter(|_| !units.is_empty()) else {
             let piece = |(entry, records): (RangeEntry, _)| Piece {
                 start: entry.range.start(),
@@ -91,6 +94,7 @@ impl Contents {
                 .map_ok(move |it| it.map(piece))
                 .boxed();
         };
+
         let partition_count = manifest.partitions.len();
         let bound = |index| {
             if self.within == Range::ALL {
@@ -99,6 +103,7 @@ impl Contents {
                 self.within
             }
         };
+
         let merger = Merger {
             overlay,
             base: Some(ranges(0..usize::MAX, (bound(units.start), bound(units.end - 1)))),

@@ -113,6 +113,7 @@ pub async fn create<E: From<Error>>(
             || !(options.is_partial || source.options.stale),
         "a cut needs the leader of every partition"
     );
+
     let source = source.pin().await?;
     let partitions = source.partitions().await?.len();
     match reject_incomplete(&source.client).await {
@@ -127,16 +128,19 @@ pub async fn create<E: From<Error>>(
         }
         checked => checked?,
     }
-    let (lock, client) =
-        (Arc::new(Lock::new(target, LockKind::Create, observer)), source.client.clone());
+
+    let lock = Arc::new(Lock::new(target, LockKind::Create, observer));
+    let client = source.client.clone();
     let mut cuts = CutKeeper::new(&source, options.consistency, observer);
     let CreateOptions { is_full, is_partial, consistency, job, lock_timeout, sizes, .. } = options;
     let part = job.map_or(Part::WHOLE, |job| job.part);
     let concurrency = options.concurrency.unwrap_or_else(|| part.concurrency(source.nodes()));
+
     let work = Box::pin(async {
         if let Some(directory) = target.as_directory() {
             directory.fill_reserve().await;
         }
+
         let destination = &Arc::new(Destination {
             target: target.clone(),
             target_clock: lock.acquire(lock_timeout).await?,
@@ -155,6 +159,7 @@ pub async fn create<E: From<Error>>(
             is_partial,
             concurrency,
         };
+
         match job {
             Some(Job { name, .. }) => {
                 Worker { pass, name, consistency, destination }.run(&mut cuts).await
@@ -166,11 +171,13 @@ pub async fn create<E: From<Error>>(
         }
     });
     let finished = unless_cancelled(cancelled, work).await;
+
     if job.is_some() && !matches!(finished, Ok(Finished::Backup(_))) {
         // The other workers still need the cut.
         cuts.adopt(None);
     }
     tokio::join!(cuts.release(), lock.release());
+
     if let Ok(Finished::Backup(created)) = &finished {
         report(&client, &created.manifest, observer.as_ref()).await;
     }
@@ -183,14 +190,15 @@ async fn copy(
     cuts: &mut CutKeeper,
     destination: &Arc<Destination>,
 ) -> Result<Manifest, Error> {
-    let (mut restarts, mut abandoned) =
-        (Restarts::new(pass.source.nodes(), destination.observer.as_ref()), Vec::new());
+    let mut restarts = Restarts::new(pass.source.nodes(), destination.observer.as_ref());
+    let mut abandoned = Vec::new();
     loop {
         // The time precedes the cut, which has every write that was acknowledged by then.
         let mut manifest = Manifest::new(String::new(), pass.clock.now_ms());
         let (read_at, kind) = cuts.take().await?;
-        (manifest.cut, manifest.has_cluster_time, pass.source) =
-            (kind, true, pass.source.at(read_at));
+        manifest.cut = kind;
+        manifest.has_cluster_time = true;
+        pass.source = pass.source.at(read_at);
         let writer = Writer::new(destination, abandoned, pass.concurrency);
         match pass.run(&mut manifest, &writer).await {
             Ok(()) => return Ok(manifest),

@@ -82,7 +82,8 @@ impl Health {
         manifest: &Arc<Manifest>,
         inventory: &Inventory,
     ) -> Result<Self, Error> {
-        let (mut health, mut entries) = (Self::default(), all_entries(target, manifest));
+        let mut health = Self::default();
+        let mut entries = all_entries(target, manifest);
         while let Some(entry) = entries.try_next().await? {
             let Ok(entry) = entry.map_err(|loss| health.add(&loss.damage)) else { continue };
             for chunk in &entry.chunks {

@@ -31,7 +31,8 @@ struct Slot {
 
 impl Inventory {
     pub async fn of(target: &Target) -> Result<Self, Error> {
-        let (mut shards, mut directories) = (vec![Vec::new(); 256], stored_chunks(target).await?);
+        let mut shards = vec![Vec::new(); 256];
+        let mut directories = stored_chunks(target).await?;
         while let Some(chunks) = directories.try_next().await? {
             let slot = |it: &Layer| Slot {
                 rest: split(it.id).1,
@@ -94,7 +95,8 @@ fn split(id: ChunkId) -> (usize, [u8; 7]) {
 pub async fn stored_chunks(
     target: &Target,
 ) -> Result<BoxStream<'static, Result<Vec<Layer>, Error>>, Error> {
-    let (mut directories, target) = (target.children(CHUNKS).await?.directories, target.clone());
+    let mut directories = target.children(CHUNKS).await?.directories;
+    let target = target.clone();
     directories.retain(|name| is_hex(name, 2));
     Ok(stream::iter(directories)
         .map(move |name| spawned(list(target.clone(), name)))

@@ -135,10 +135,11 @@ impl Mirror {
                         self.from.name
                     ));
                 }
+
                 then(&changes, &mut claim, &mut Lag::new()).await
             };
-            let followed = followed.await;
-            match followed {
+
+            match followed.await {
                 Ok(done) => return Ok(done),
                 Err(Stop::Failed(error)) if error.kind == ErrorKind::Conflict => {
                     return Err(error.or_hint(
@@ -174,7 +175,8 @@ impl Mirror {
                 done = &mut other => return Ok(done),
                 () = lag.wait() => {
                     // The age is read first, so that it covers only changes that are then copied.
-                    let (age, began) = (changes.status().age(), Instant::now());
+                    let age = changes.status().age();
+                    let began = Instant::now();
                     self.copy_changes(changes, claim, lag).await?;
                     let age = age.map(|age| age + began.elapsed());
                     self.observer.note(&lag.take_report(age, changes.status().problem()));

@@ -105,6 +105,7 @@ async fn run(
         lock.release().await;
         return Ok(Prune::plan(target, options, now_ms).await?.outcome);
     }
+
     match run_locked(target, options, lock, observer).await {
         // Deleting manifests needs no lock, and frees the space for one. Readers cannot write new pins either.
         Err(error) if error.target_fault == Some(TargetFault::Full) => {
@@ -113,12 +114,11 @@ async fn run(
                 Prune::plan(target, options, None).await?;
             let pins = protected(target, now_ms).await?;
             outcome.deleted.retain(|it| !pins.contains_key(it));
-            let verdicts = entries.iter().map(|it| verdict_path(&it.name));
-            target
-                .delete_all(
-                    outcome.deleted.iter().map(|it| manifest_path(it)).chain(verdicts).collect(),
-                )
-                .await?;
+
+            let manifests = outcome.deleted.iter().map(|name| manifest_path(name));
+            let verdicts = entries.iter().map(|entry| verdict_path(&entry.name));
+            target.delete_all(manifests.chain(verdicts).collect()).await?;
+
             let rest = run_locked(target, options, lock, observer).await.map_err(|error| {
                 match error.target_fault {
                     Some(TargetFault::Full) => error
@@ -224,8 +224,8 @@ impl<'a> Prune<'a> {
     fn count_change_files(&mut self) -> Vec<String> {
         let (paths, sizes): (Vec<_>, Vec<u64>) =
             self.chains.iter().flat_map(ChainPrune::unneeded).unzip();
-        (self.outcome.change_files, self.outcome.change_bytes) =
-            (paths.len() as u64, sizes.iter().sum());
+        self.outcome.change_files = paths.len() as u64;
+        self.outcome.change_bytes = sizes.iter().sum();
         paths
     }
 
@@ -281,8 +281,9 @@ impl<'a> Prune<'a> {
         (self.outcome.chunks, self.outcome.bytes) = self.inventory.unneeded();
         let progress = observer.start(self.outcome.chunks as usize, "chunks deleted");
         // The inventory lacks the full names.
-        let (mut directories, mut batch, mut done) =
-            (stored_chunks(self.target).await?, Vec::new(), 0);
+        let mut directories = stored_chunks(self.target).await?;
+        let mut batch = Vec::new();
+        let mut done = 0;
         while let Some(chunks) = directories.try_next().await? {
             for chunk in
                 chunks.into_iter().filter(|it| self.inventory.is_needed(it.id) == Some(false))

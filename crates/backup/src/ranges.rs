@@ -41,19 +41,23 @@ pub fn entries(
         offset += count;
         start..end
     };
+
     let pages = manifest.pages.iter().map(|page| (page.clone(), next_slice(page.count)));
     let pages: Vec<_> = pages
         .filter(|(page, slice)| {
             !slice.is_empty() && !page.last.precedes(first) && !last.precedes(page.first)
         })
         .collect();
-    let (target, manifest) = (target.clone(), Arc::clone(manifest));
+
+    let target = target.clone();
+    let manifest = Arc::clone(manifest);
     let inline =
         next_slice(manifest.ranges.len()).map(move |index| Ok(Ok(manifest.ranges[index].clone())));
     let paged = stream::iter(pages)
         .map(move |(page, slice)| spawned(page_slice(target.clone(), page, slice)));
     let paged =
         paged.buffered(PAGES_AHEAD).map_ok(|entries| stream::iter(entries).map(Ok)).try_flatten();
+
     let is_outside = move |it: &RangeEntry| it.range.precedes(first) || last.precedes(it.range);
     paged
         .chain(stream::iter(inline))
@@ -69,7 +73,8 @@ async fn page_slice(
     // An estimate, whose sum over all slices is exact.
     let records_before =
         |index: usize| page.content.records.saturating_mul(index as u64) / page.count as u64;
-    let (ranges, records) = (slice.len(), records_before(slice.end) - records_before(slice.start));
+    let ranges = slice.len();
+    let records = records_before(slice.end) - records_before(slice.start);
     Ok(match read_page(&target, page).await? {
         Ok(mut entries) => entries.drain(slice).map(Ok).collect(),
         Err(damage) => vec![Err(Loss { damage, ranges, records })],
@@ -112,7 +117,8 @@ pub async fn records(
     target: &Target,
     entry: &RangeEntry,
 ) -> Result<Result<Vec<Item>, Loss>, Error> {
-    let (range, want) = (entry.range, entry.content);
+    let range = entry.range;
+    let want = entry.content;
     let lost = |damage| Ok(Err(Loss { damage, ranges: 1, records: want.records }));
     let unpacked = match chunks(target, &entry.chunks).await? {
         Ok(unpacked) => unpacked,

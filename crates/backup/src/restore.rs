@@ -209,9 +209,12 @@ async fn store_part(
     loader: &Arc<Loader>,
 ) -> Result<Stored, Error> {
     loader.client.restore(loader.above, encode_records(&[])).await?;
-    let (own, lanes) = (&loader.contents.units, &stored.marker.progress.parts[part.index].lanes);
-    let (progress, mut done) =
-        (loader.observer.start(own.len(), "ranges restored"), lanes.iter().sum());
+
+    let own = &loader.contents.units;
+    let lanes = &stored.marker.progress.parts[part.index].lanes;
+    let progress = loader.observer.start(own.len(), "ranges restored");
+    let mut done = lanes.iter().sum();
+
     let (sender, mut advances) = mpsc::channel(lanes.len().max(1));
     let start = |(index, done)| {
         let lane = Part { index, count: lanes.len() }.of(own.len());
@@ -223,7 +226,9 @@ async fn store_part(
     };
     let mut running =
         lanes.iter().enumerate().map(start).collect::<FuturesUnordered<_>>().try_collect::<()>();
-    let (mut unsaved, mut saved_at) = (Vec::new(), Instant::now());
+
+    let mut unsaved = Vec::new();
+    let mut saved_at = Instant::now();
     let ended = loop {
         progress(done);
         tokio::select! {
@@ -233,11 +238,13 @@ async fn store_part(
             }
             ended = &mut running => break ended,
         }
+
         if saved_at.elapsed() >= CHECKPOINT_INTERVAL {
             ownership.checkpoint(client, &std::mem::take(&mut unsaved), false).await?;
             saved_at = Instant::now();
         }
     };
+
     drop(running);
     unsaved.extend(std::iter::from_fn(|| advances.try_recv().ok()));
     if ended.is_err() && !unsaved.is_empty() {
@@ -245,6 +252,7 @@ async fn store_part(
         let _ = ownership.checkpoint(client, &unsaved, false).await;
     }
     ended?;
+
     unsaved.push(Advance {
         expected: Expected::lost(loader.contents.records_lost),
         ..Advance::default()
@@ -274,7 +282,9 @@ async fn compare(
     loader: &Loader,
 ) -> Result<ContentDigest, Error> {
     let Loader { clock, horizons, observer, .. } = loader;
-    let (began_ms, mut clock_ms) = (clock.now_ms(), 0);
+    let began_ms = clock.now_ms();
+    let mut clock_ms = 0;
+
     let (actual, alive_at_ms) = loop {
         // Each attempt allows for twice the time spent so far. Otherwise a large cluster would
         // never finish.
@@ -285,6 +295,7 @@ async fn compare(
         (actual, clock_ms) = source
             .total_digest(alive_at_ms, &observer.start(loader.partitions, "partitions compared"))
             .await?;
+
         // If a partition's clock has passed `alive_at_ms`, a record that should count may have
         // expired.
         if clock_ms <= alive_at_ms {
@@ -292,8 +303,9 @@ async fn compare(
         }
         observer.note("verification took longer than expected; starting it again");
     };
-    let (expected, records) =
-        (&marker.marker.progress.expected, loader.backup.manifest.content.records);
+
+    let expected = &marker.marker.progress.expected;
+    let records = loader.backup.manifest.content.records;
     if expected.records_read != records
         && expected.records_lost == 0
         && loader.backup.changes.is_none()
@@ -304,6 +316,7 @@ async fn compare(
         );
         return Err(Error::other(message).with_hint("restore into a new cluster"));
     }
+
     let content = expected.alive_at(alive_at_ms);
     let mut want = content;
     let value = Content { value: &marker.value, content_type: None, expires_at_ms: None };
@@ -322,6 +335,7 @@ async fn compare(
              cluster",
         ));
     }
+
     Ok(content)
 }
 

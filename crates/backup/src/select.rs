@@ -52,7 +52,8 @@ impl Selection<'_> {
         observer: &dyn Observer,
         mut take: impl AsyncFnMut(Vec<Item>) -> Result<(), E>,
     ) -> Result<u64, E> {
-        let (manifest, within) = (&self.backup.manifest, self.keys.range());
+        let manifest = &self.backup.manifest;
+        let within = self.keys.range();
         if within == Range::ALL
             && self.part == Part::WHOLE
             && matches!(self.keys, Keys::Prefix(it) if !it.is_empty())
@@ -62,11 +63,14 @@ impl Selection<'_> {
                 words::bytes(manifest.content.bytes)
             ));
         }
+
         let contents = Contents::open(self, observer).await?;
         let progress =
             (within == Range::ALL).then(|| observer.start(contents.units.len(), "ranges read"));
         let mut ranges = contents.read(contents.units.clone(), ranges::local_concurrency());
-        let (mut done, mut lost) = (0, contents.records_lost);
+
+        let mut done = 0;
+        let mut lost = contents.records_lost;
         while let Some(range) = ranges.try_next().await? {
             match range {
                 Ok(Piece { mut records, ends_unit, .. }) => {
@@ -76,12 +80,17 @@ impl Selection<'_> {
                 }
                 Err(loss) if self.skip_damaged => {
                     observer.note(&format!("skipped: {}", loss.damage));
-                    (done, lost) = (done + loss.ranges, lost + loss.records);
+                    done += loss.ranges;
+                    lost += loss.records;
                 }
                 Err(loss) => return Err(Error::from(loss).into()),
             }
-            progress.iter().for_each(|progress| progress(done));
+
+            if let Some(progress) = &progress {
+                progress(done);
+            }
         }
+
         Ok(lost)
     }
 }

@@ -279,14 +279,17 @@ impl Source {
         begin: impl Fn() -> T,
         take: impl Fn(&mut T, Item) -> std::io::Result<()>,
     ) -> Result<Received<T>, ReadError> {
-        let (started, mut deadline, mut transfers) =
-            (Instant::now(), Instant::now() + self.options.timeout, 0);
+        let started = Instant::now();
+        let mut deadline = Instant::now() + self.options.timeout;
+        let mut transfers = 0;
         if self.without_majority.get().is_some_and(|lost| lost.contains(&params.partition)) {
             return self.read_stale(params, begin, take).await;
         }
+
         let mut backoff = Backoff::JOB;
         loop {
-            let (mut last, mut responses) = (None, Responses::default());
+            let mut last = None;
+            let mut responses = Responses::default();
             for address in self.addresses(params.partition) {
                 let _guard = ReadGuard::new(self, &address);
                 let read = match self.open(&address, &params).await {
@@ -304,6 +307,7 @@ impl Source {
                     }
                     Err(error) => Err(error),
                 };
+
                 match read {
                     Ok(received) => return Ok(received),
                     Err(error) if is_permanent(&error) => return Err(ReadError::Any(error.into())),
@@ -313,12 +317,14 @@ impl Source {
                     }
                 }
             }
+
             if responses.is_busy && started.elapsed() < BUSY_WAIT_MAX {
                 self.busy_note.call_once(|| {
                     self.observer.note("waiting for busy nodes; another backup may be running")
                 });
                 deadline = Instant::now() + self.options.timeout;
             }
+
             let has_timed_out = Instant::now() >= deadline;
             if self.read_at.cut().is_some() && responses.is_lost(has_timed_out) {
                 let reason = if responses.lacks_space { NoCut::Dropped } else { NoCut::Lost };
@@ -337,6 +343,7 @@ impl Source {
                 }
                 return self.read_stale(params, begin, take).await;
             }
+
             sleep(backoff.next_delay()).await;
             // The membership may have changed. If the refresh fails, keep using the old ring.
             let _ = self.client.refresh().await;
@@ -384,7 +391,9 @@ impl Source {
         let broken = |reason: &str| {
             Ok(Err(ClientError::Unexpected { node: node.clone(), reason: reason.to_owned() }))
         };
-        let (mut digest, mut rest) = (ContentDigest::default(), BytesMut::new());
+
+        let mut digest = ContentDigest::default();
+        let mut rest = BytesMut::new();
         loop {
             let mut bytes: Bytes = match contents.next().await {
                 Ok(Some(piece)) if rest.is_empty() => piece,
@@ -397,6 +406,7 @@ impl Source {
                 }
                 Err(error) => return Ok(Err(error)),
             };
+
             loop {
                 match StreamElement::take(&mut bytes) {
                     Ok(None) => break,
@@ -405,8 +415,9 @@ impl Source {
                         take(&mut taken, item).map_err(temp_write_error)?;
                     }
                     Ok(Some(StreamElement::End(end))) if is_digest || end == digest => {
-                        let (needs_cut, cursor, head) =
-                            (contents.needs_cut(), contents.cursor, contents.head);
+                        let needs_cut = contents.needs_cut();
+                        let cursor = contents.cursor;
+                        let head = contents.head;
                         let received = Received {
                             head,
                             cursor,
@@ -422,6 +433,7 @@ impl Source {
                     }
                 }
             }
+
             // Reuse the buffer, so that a long value is not copied again for each piece that
             // arrives.
             rest = bytes.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
@@ -441,6 +453,7 @@ impl Source {
                 indexes.rotate_left(offset);
                 indexes.push(leader);
             }
+
             // Try unhealthy nodes last, because a hung node would cost a timeout for each
             // partition.
             let reads = self.reads();
@@ -451,11 +464,13 @@ impl Source {
             let address = |index: usize| routes.nodes()[index].client_address.as_str().into();
             addresses.extend(indexes.into_iter().map(address));
         }
+
         for endpoint in self.client.endpoints() {
             if !addresses.contains(endpoint.authority()) {
                 addresses.push(Arc::clone(endpoint.authority()));
             }
         }
+
         let unreachable = self.unreachable();
         addresses
             .sort_by_key(|it| unreachable.get(it).is_some_and(|at| at.elapsed() < AVOIDED_FOR));

@@ -51,16 +51,14 @@ pub async fn verify(
     name: Option<&str>,
     on_open: impl Fn(&str, &Manifest),
 ) -> Result<Vec<Verified>, Error> {
-    let (target, (intact, repaired, damaged)) = (&reader.target, Default::default());
+    let target = &reader.target;
+    let (intact, repaired, damaged) = Default::default();
     let mut verifier =
         Verifier { reader, marks: Marks::of(target).await?, intact, repaired, damaged };
+
     let mut results = Vec::new();
-    for name in manifests(target)
-        .await?
-        .into_iter()
-        .map(|it| it.name)
-        .filter(|it| name.is_none_or(|name| it == name))
-    {
+    let names = manifests(target).await?.into_iter().map(|manifest| manifest.name);
+    for name in names.filter(|found| name.is_none_or(|wanted| found == wanted)) {
         reader.pin(&name).await?;
         match load(target, &name).await? {
             None => reader.observer.note(&format!("skipped {name}, which has been pruned")),
@@ -71,19 +69,22 @@ pub async fn verify(
             }
         }
     }
+
     if results.is_empty() {
         let error = not_found(target, name);
         let Some(name) = name else { return Err(error) };
         results.push(unreadable(name.to_owned(), error.message));
     }
+
     if let Err(error) = verifier.record(&results).await {
         reader
             .observer
             .note(&format!("warning: other commands will not know these results: {error}"));
     }
+
     for chain in Chain::all(target).await?.iter().filter(|_| name.is_none()) {
-        let (name, findings) =
-            (format!("{CHANGES}/{}", chain.cluster), changes::verify::verify(reader, chain).await?);
+        let name = format!("{CHANGES}/{}", chain.cluster);
+        let findings = changes::verify::verify(reader, chain).await?;
         let state = if findings.is_empty() { State::Complete } else { State::Damaged };
         results.push(Verified {
             name,
@@ -93,13 +94,16 @@ pub async fn verify(
             health: Health::default(),
         });
     }
+
     Ok(results)
 }
 
 impl Verifier<'_> {
     async fn read(&mut self, name: String, manifest: &Arc<Manifest>) -> Result<Verified, Error> {
-        let (target, intact) = (&self.reader.target, std::cell::RefCell::new(&mut self.intact));
+        let target = &self.reader.target;
+        let intact = std::cell::RefCell::new(&mut self.intact);
         let progress = self.reader.observer.start(manifest.range_count(), "ranges read");
+
         let check = async |entry: Result<RangeEntry, Loss>| match entry {
             Ok(entry) if !intact.borrow().contains(&hash(&entry)) => {
                 Ok(ranges::records(target, &entry).await?.map(|_| entry))
@@ -109,9 +113,13 @@ impl Verifier<'_> {
         let mut checked = ranges::all_entries(target, manifest)
             .map_ok(check)
             .try_buffered(ranges::local_concurrency());
-        let (mut health, mut findings, mut damaged) =
-            (Health::default(), Vec::new(), HashSet::new());
-        let (mut done, mut lost, mut is_denied) = (0, 0, false);
+
+        let mut health = Health::default();
+        let mut findings = Vec::new();
+        let mut damaged = HashSet::new();
+        let mut done = 0;
+        let mut lost = 0;
+        let mut is_denied = false;
         while let Some(result) = checked.try_next().await? {
             match result {
                 Ok(entry) => {
@@ -124,19 +132,24 @@ impl Verifier<'_> {
                     }
                 }
                 Err(Loss { damage, ranges, records }) => {
-                    (done, lost) = (done + ranges, lost + records);
+                    done += ranges;
+                    lost += records;
                     health.add(&damage);
                     is_denied |= damage.is_denied;
                     self.damaged.extend(damage.needs_mark().then_some(damage.chunk));
-                    findings.extend(damaged.insert(damage.chunk).then(|| damage.to_string()));
+                    if damaged.insert(damage.chunk) {
+                        findings.push(damage.to_string());
+                    }
                 }
             }
+
             progress(done);
             if findings.len() == FINDINGS_MAX {
                 findings.push("the rest of the backup was not read".to_owned());
                 break;
             }
         }
+
         if lost > 0 {
             findings.insert(0, format!("{lost} records affected"));
         }
@@ -145,6 +158,7 @@ impl Verifier<'_> {
                 manifest.pages.iter().map(|it| it.chunk.id).filter(|it| self.marks.0.contains(it)),
             );
         }
+
         Ok(Verified { name, state: State::of(manifest, health), findings, is_denied, health })
     }
 

@@ -163,6 +163,7 @@ impl Budget {
         shared.adjust(clock::now());
         let allowed = shared.allowed.load(Ordering::Relaxed);
         let counted = bytes.min(allowed / 2);
+
         let slot = partition.as_usize() % PARTITION_SLOTS;
         let usage = &shared.partitions[slot];
         let held = usage.used.load(Ordering::Relaxed);
@@ -170,6 +171,7 @@ impl Budget {
             usage.was_full.store(true, Ordering::Relaxed);
             return None;
         }
+
         let used = shared.used.fetch_add(counted, Ordering::Relaxed);
         let fits = used.saturating_add(counted) <= capacity(allowed, priority, timeout);
         if fits || used == 0 || (held == 0 && bytes <= TINY_BYTES_MAX) {
@@ -184,6 +186,7 @@ impl Budget {
                 in_flight,
             });
         }
+
         shared.used.fetch_sub(counted, Ordering::Relaxed);
         shared.lock().was_full = true;
         None
@@ -358,7 +361,8 @@ mod tests {
 
     #[test]
     fn a_huge_command_and_small_commands_are_admitted_together() {
-        let (budget, long) = (Budget::new(Pool::new(16 * MIB)), Duration::from_secs(5));
+        let budget = Budget::new(Pool::new(16 * MIB));
+        let long = Duration::from_secs(5);
         let small = budget.reserve(ONE, 100, long).expect("the budget is empty");
         let huge = budget
             .reserve(ONE, 30 * MIB, long)
@@ -386,7 +390,8 @@ mod tests {
 
     #[test]
     fn a_partition_that_completes_nothing_leaves_the_others_their_budget() {
-        let (budget, long) = (Budget::new(Pool::new(16 * MIB)), Duration::from_secs(5));
+        let budget = Budget::new(Pool::new(16 * MIB));
+        let long = Duration::from_secs(5);
         let stuck: Vec<_> = (0..100).filter_map(|_| budget.reserve(ONE, MIB, long)).collect();
         assert_eq!(stuck.len(), 8);
         assert!(!budget.shared.lock().was_full, "the disk would count as slow");
@@ -397,7 +402,8 @@ mod tests {
 
     #[test]
     fn an_idle_partition_takes_a_tiny_write_while_others_hold_the_whole_budget() {
-        let (budget, long) = (Budget::new(Pool::new(16 * MIB)), Duration::from_secs(5));
+        let budget = Budget::new(Pool::new(16 * MIB));
+        let long = Duration::from_secs(5);
         let others = (10..20).map(PartitionId::new).cycle();
         let _stuck: Vec<_> = others.map_while(|it| budget.reserve(it, 1 << 10, long)).collect();
         let tiny = budget.reserve(ONE, 1 << 10, long);
@@ -406,7 +412,8 @@ mod tests {
 
     #[test]
     fn the_budget_recovers_once_stuck_writes_are_abandoned() {
-        let (budget, long) = (Budget::new(Pool::new(64 * MIB)), Duration::from_secs(5));
+        let budget = Budget::new(Pool::new(64 * MIB));
+        let long = Duration::from_secs(5);
         let shared = &budget.shared;
         let dead = (10..30).map(PartitionId::new);
         let stuck: Vec<_> = dead.filter_map(|it| budget.reserve(it, MIB, long)).collect();

@@ -224,7 +224,8 @@ impl GroupTable {
         let private = self.lock();
         let mut published = private.clone();
         for group in published.groups.iter_mut().filter(|it| it.is_blocked) {
-            (group.leader, group.is_leader) = (None, false);
+            group.leader = None;
+            group.is_leader = false;
         }
         self.current.store(Arc::new(published));
     }
@@ -272,7 +273,8 @@ impl GroupWriter {
                 metrics::counter!("ringkv_leader_changes_total").increment(1);
                 metrics::counter!("ringkv_elections_total").increment(is_leader.into());
             }
-            (entry.leader, entry.is_leader) = (leader, is_leader);
+            entry.leader = leader;
+            entry.is_leader = is_leader;
         });
     }
 

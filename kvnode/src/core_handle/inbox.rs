@@ -121,7 +121,8 @@ impl Inbox {
     /// Closes the queue when its thread exits. Drops the queued inputs and rejects further inputs.
     pub fn close(&self) {
         let mut state = self.lock();
-        (state.is_closed, state.busy_since) = (true, None);
+        state.is_closed = true;
+        state.busy_since = None;
         let inputs = std::mem::take(&mut state.inputs);
         drop(state);
         self.not_full.notify_all();

@@ -263,7 +263,8 @@ impl CoreHandle {
         let mut waiting = Vec::new();
         self.offer(event, INPUTS_MAX, |shard, event| waiting.push((shard, event)));
         for (shard, event) in waiting {
-            let (inbox, mut input) = (self.inbox(shard), Input::Event(event));
+            let inbox = self.inbox(shard);
+            let mut input = Input::Event(event);
             while !inbox.is_closed()
                 && let Some(returned) = inbox.offer(input, INPUTS_MAX)
             {

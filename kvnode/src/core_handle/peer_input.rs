@@ -31,7 +31,8 @@ impl PeerInput {
     /// Strips the entries that do not fit in the pool, and returns a permit for the remaining
     /// entries.
     pub fn admit(&self, messages: &mut [PeerMessage]) -> Option<Permit> {
-        let (used, limit) = (self.pool.used(), self.pool.limit());
+        let used = self.pool.used();
+        let limit = self.pool.limit();
         let mut admitted = 0;
         for append in messages.iter_mut().filter_map(PeerMessage::as_data_append) {
             let bytes = entries_memory(append);

@@ -32,7 +32,8 @@ impl SpaceLease {
     /// Revokes the lease once writes have used half of the space above the reserve.
     pub(super) fn update(&self, now: DiskSample) {
         let mut best = self.best.lock().unwrap_or_else(PoisonError::into_inner);
-        let (best, spare) = (best.get_or_insert(now), now.headroom.spare_bytes);
+        let best = best.get_or_insert(now);
+        let spare = now.headroom.spare_bytes;
         best.free_bytes = best.free_bytes.max(now.free_bytes);
         best.headroom.spare_bytes = best.headroom.spare_bytes.max(spare);
         let is_costly = match best.headroom.spare_bytes {

@@ -129,7 +129,8 @@ impl Background {
         let verify = Worker::spawn("verify", move |jobs| verifiers.work(jobs))?;
         let scrubbers = context.clone();
         let scrub = Worker::spawn("scrub", move |jobs| scrubbers.work(jobs))?;
-        let (data, logs) = (context.clone(), context.clone());
+        let data = context.clone();
+        let logs = context.clone();
         let _compactors = [
             Worker::spawn("compactor", move |jobs| data.compact_data(jobs))?,
             Worker::spawn("log-compactor", move |jobs| logs.compact_logs(jobs))?,
@@ -219,6 +220,7 @@ impl WorkerContext {
                 true => (LOW_SPACE_RECLAIM_AFTER, LOW_SPACE_RECLAIM_WITHIN),
                 false => (RECLAIM_AFTER, RECLAIM_WITHIN),
             };
+
             let job = match deleted_at {
                 Some(_) => jobs.recv_timeout(after),
                 None => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
@@ -229,6 +231,7 @@ impl WorkerContext {
                 Ok(_) | Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
+
             if deleted_at.is_some_and(|at: Instant| is_quiet || at.elapsed() >= within) {
                 deleted_at = None;
                 let mut is_first = true;
@@ -257,7 +260,8 @@ impl WorkerContext {
 
     /// Calls `step` periodically until the queue is closed.
     fn poll(&self, jobs: &Receiver<Job>, mut step: impl FnMut()) {
-        let (mut interval, mut changes) = (COMPACTOR_POLL, 0);
+        let mut interval = COMPACTOR_POLL;
+        let mut changes = 0;
         while let Err(RecvTimeoutError::Timeout) = jobs.recv_timeout(interval) {
             step();
             let is_idle = std::mem::replace(&mut changes, self.database.changes()) == changes;
@@ -331,6 +335,7 @@ impl WorkerContext {
                     }
                     if is_wanted() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 };
+
                 match request.point.partition_digest(partition, generation, state, bits, pace) {
                     Ok(None) => return,
                     Ok(Some(digest)) if self.corrupt_digest => {
@@ -348,6 +353,7 @@ impl WorkerContext {
             }
             None => None,
         };
+
         self.core.deliver_blocking(Event::DigestComputed { group, index, digest });
     }
 

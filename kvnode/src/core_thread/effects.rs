@@ -219,7 +219,8 @@ impl Executor {
                 counter!("ringkv_peer_messages_refused_total").increment(1);
                 // An outdated, faulty or compromised node repeats the message, so log it only once.
                 if self.rejected.failed((from, discriminant(&reason)), "") {
-                    let (partition, node) = (group.label(), self.peers.name_of(from));
+                    let partition = group.label();
+                    let node = self.peers.name_of(from);
                     tracing::error!(%node, %partition, "rejected a message from another node: {reason}");
                 }
             }

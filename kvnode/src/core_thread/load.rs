@@ -33,8 +33,8 @@ impl LoadReport {
         }
         gauge!("ringkv_refusing_entries").set(u8::from(load.rejects_entries()));
         let (logged, at) = self.logged;
-        let (limit, is_due) =
-            (load.pressure.limit, at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL));
+        let limit = load.pressure.limit;
+        let is_due = at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
         match (logged, load.pace) {
             (Pace::KeepsUp | Pace::Strained, Pace::Behind) => {
                 tracing::warn!(

@@ -74,6 +74,7 @@ impl CoreThread {
     pub fn spawn(self) -> std::io::Result<Started> {
         let Self { config, boot, database, handle, view, groups, peers, alarms, .. } = self;
         let Self { disk, transfers, transfer_threads: threads, admissions, snapshots, .. } = self;
+
         // A node that stopped between accepting a bootstrap and creating its replicas has an
         // accepted view but no current view. Submit the accepted view to the core again, before any
         // message.
@@ -81,6 +82,7 @@ impl CoreThread {
             Some(_) => None,
             None => database.accepted_view().map_err(std::io::Error::other)?,
         };
+
         let (synced_sender, synced) = watch::channel(());
         let sync = SyncThread::spawn(database.clone(), handle.shards(), {
             let handle = handle.clone();
@@ -90,6 +92,7 @@ impl CoreThread {
             }
         })?;
         let syncs = sync.watch();
+
         let mut executor = Executor {
             view: view.clone(),
             groups: GroupWriter::new(groups),
@@ -130,12 +133,14 @@ impl CoreThread {
             outgoing: HashMap::new(),
             rejected: LogOnce::default(),
         };
+
         let mut effects = Vec::new();
         let cores = Core::boot_shards(&config, handle.shards(), boot, &mut effects);
         executor.execute(&mut effects, &mut StoreHandle::new(database));
         if let Some(view) = accepted {
             handle.deliver_blocking(Event::AdoptView(view));
         }
+
         let (booted_sender, booted) = oneshot::channel();
         let mut booted_sender = Some(booted_sender);
         let others: Vec<_> = cores.iter().skip(1).map(|_| executor.for_another_shard()).collect();

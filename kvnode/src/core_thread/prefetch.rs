@@ -136,7 +136,8 @@ impl Prefetcher {
         warming.threads += more;
         drop(warming);
         for _ in 0..more {
-            let (warming, database) = (Arc::clone(&self.warming), self.database.clone());
+            let warming = Arc::clone(&self.warming);
+            let database = self.database.clone();
             threads.spawn_blocking(move || warm(&warming, &database));
         }
     }
@@ -169,7 +170,8 @@ impl Job {
         rows.extend(fetched);
         *readers -= 1;
         if *readers == 0 {
-            let (ticket, rows) = (self.request.ticket, std::mem::take(rows));
+            let ticket = self.request.ticket;
+            let rows = std::mem::take(rows);
             self.core.deliver_blocking(Event::Prefetched { ticket, rows });
         }
     }

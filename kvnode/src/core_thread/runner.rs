@@ -41,12 +41,15 @@ impl Runner {
 
     fn run(mut self) {
         let mut store = StoreHandle::new(self.executor.database.clone());
-        let (mut inputs, mut events, mut effects) = (Vec::new(), Vec::new(), Vec::new());
+        let mut inputs = Vec::new();
+        let mut events = Vec::new();
+        let mut effects = Vec::new();
         let turn_seconds = histogram!("ringkv_core_turn_seconds");
         let turn_events = histogram!("ringkv_core_events_per_turn");
         let mut next_clock_reading = clock::now();
         let mut permits = Vec::new();
         let mut log_memory = self.executor.core.memory().pool(Purpose::Log).charge(0);
+
         while self.gather(&mut inputs, &mut events, &mut permits) {
             let began = clock::now();
             turn_events.record(events.len() as f64);
@@ -54,15 +57,18 @@ impl Runner {
                 next_clock_reading = began + WALL_CLOCK_INTERVAL;
                 events.push(Event::WallClock { unix_ms: clock::wall_ms() });
             }
+
             let has_synced = events.iter().any(|event| matches!(event, Event::Synced { .. }));
             if let Err(error) = self.core.turn(began, &mut events, &mut store, &mut effects) {
                 store.fail(&error);
             }
+
             // A paused shard leaves its events for a later turn, so their permits must be kept.
             if events.is_empty() {
                 permits.clear();
             }
             log_memory.resize(usize::try_from(self.core.log_memory_bytes()).unwrap_or(usize::MAX));
+
             self.executor.execute(&mut effects, &mut store);
             if has_synced {
                 self.executor.sync.check_in(self.shard);
@@ -71,8 +77,10 @@ impl Runner {
                 // The caller that started the node may have stopped waiting.
                 let _ = booted.send(());
             }
+
             turn_seconds.record(clock::now().since(began).as_secs_f64());
         }
+
         // Unblock the threads that are waiting for space in the queue.
         self.executor.core.inbox(self.shard).close();
     }
@@ -85,10 +93,12 @@ impl Runner {
         events: &mut Vec<Event<ReplyTo>>,
         permits: &mut Vec<Permit>,
     ) -> bool {
-        let (core, now) = (&self.core, clock::now());
+        let core = &self.core;
+        let now = clock::now();
         let wait = if self.booted.is_some() { Duration::ZERO } else { core.next_wake().since(now) };
         let inbox = self.executor.core.inbox(self.shard);
         inbox.take(Instant::now() + wait, INPUTS_PER_TURN_MAX, inputs);
+
         for input in inputs.drain(..) {
             match input {
                 Input::Event(event) => events.push(event),

@@ -208,6 +208,7 @@ impl Cursor {
     pub fn read(&mut self, context: &ReadContext<'_>) -> Result<PageResult, Unreadable> {
         let ReadContext { point, parts, range, deadline, pool: _ } = *context;
         let (keys_max, bytes_max) = context.limits();
+
         self.skip_through(range.start());
         for (index, part) in parts.iter().enumerate() {
             let lane = &mut self.lanes[index];
@@ -222,7 +223,10 @@ impl Cursor {
                 self.fill(index, range.start().map(|key| &key[..]), context)?;
             }
         }
-        let (mut result, mut bytes, mut needs_tick) = (ScanResult::default(), 0, BTreeSet::new());
+
+        let mut result = ScanResult::default();
+        let mut bytes = 0;
+        let mut needs_tick = BTreeSet::new();
         let mut last = range.start().cloned();
         while result.records.len() < keys_max && bytes < bytes_max {
             let mut lane_to_refill = None;
@@ -237,6 +241,7 @@ impl Cursor {
                     needs_tick.insert(part.partition);
                     continue;
                 }
+
                 if let Some(record) = row.record(key, part, point, range.keys_only)? {
                     bytes += key.len() + record.len();
                     result.records.push((key.clone(), part.offset.encoded_to_wall(record)));
@@ -249,12 +254,14 @@ impl Cursor {
                     break;
                 }
             }
+
             let Some(lane) = lane_to_refill else { break };
             if Instant::now() >= deadline {
                 return Ok(PageResult::TimedOut);
             }
             self.fill(lane, last.as_deref(), context)?;
         }
+
         let rest = beyond(range.reverse, last.as_ref());
         result.more = self.rows.range::<Bytes, _>(rest).next().is_some();
         Ok(if needs_tick.is_empty() {
@@ -287,14 +294,16 @@ impl Cursor {
         start: Option<&[u8]>,
         context: &ReadContext<'_>,
     ) -> Result<(), Unreadable> {
-        let (lane, part, lanes) =
-            (&mut self.lanes[index], &context.parts[index], context.parts.len());
+        let lane = &mut self.lanes[index];
+        let part = &context.parts[index];
+        let lanes = context.parts.len();
         let read_ahead_bytes = read_ahead_bytes_max(context.pool);
         let (record_bytes_max, bytes_max) = match (self.keys_only, lanes) {
             (true, _) => (0, (read_ahead_bytes / lanes).max(1)),
             (false, 1) => (usize::MAX, context.limits().1),
             (false, _) => (SHORT_RECORD_BYTES, (read_ahead_bytes / lanes).max(1)),
         };
+
         let end = self.end.as_deref();
         let (after, before) = if self.reverse { (end, start) } else { (start, end) };
         let request = PageRequest {
@@ -310,6 +319,7 @@ impl Cursor {
         };
         let page = context.point.page(part.partition, part.generation, request);
         let page = page.map_err(|error| (part.partition, error))?;
+
         let blank = || Row { lane: index, head: None, record: None, is_last_fetched: false };
         for found in page.records {
             lane.keys.push_back(found.key.clone());
@@ -317,6 +327,7 @@ impl Cursor {
             self.bytes += row.bytes(&found.key);
             self.rows.insert(found.key, row);
         }
+
         if let Some(last) = page.last.filter(|_| page.more) {
             if lane.keys.back() != Some(&last) {
                 lane.keys.push_back(last.clone());
@@ -326,6 +337,7 @@ impl Cursor {
             }
             self.rows.entry(last).or_insert_with(blank).is_last_fetched = true;
         }
+
         lane.read_at = Some((part.generation, part.applied));
         lane.records = (2 * lane.records)
             .min(read_ahead_bytes / ROW_BYTES / lanes)

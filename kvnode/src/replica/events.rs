@@ -110,6 +110,7 @@ impl LocalStore {
             true => self.core.cuts().event_budget(self.groups.load().local().count()),
             false => 0,
         };
+
         self.core.write(partition, Command::KeepEvents { millis, with_touches, bytes_max }, reply);
         let retention = match self.wait_for_reply(receiver, deadline).await? {
             (kvcore::Reply::Written(outcome), _) => {
@@ -117,13 +118,16 @@ impl LocalStore {
             }
             (reply, _) => return Err(reply.into_rejection()),
         };
+
         if !self.has_level(Level::LOG_COMPARISON) {
             return Ok(retention);
         }
+
         let database = self.database.clone();
         let read = move || database.read_point().replica(GroupId::of_partition(partition));
         let read = tokio::task::spawn_blocking(read).await.map_err(|_| Rejection::ShuttingDown)?;
         let replica = read.map_err(|error| self.read_failed(partition, &error))?;
+
         // The replica may have been removed or replaced since it applied the command.
         let replica = replica.filter(|(_, progress)| progress.state.version >= retention.since);
         let (record, progress) =
@@ -153,12 +157,14 @@ impl LocalStore {
     pub async fn events(&self, mut cursors: Vec<EventCursor>, deadline: Instant) -> EventsFound {
         let arrived_at = clock::now();
         cursors.sort_by_key(|cursor| cursor.partition);
+
         // Subscribe before arming the gates, so that no notification is missed.
         let mut applied = self.groups.subscribe_applied();
         let mut response =
             Response { complete_at: vec![None; cursors.len()], ..Response::default() };
         let mut indexes: Vec<usize> = (0..cursors.len()).collect();
         let mut quiet = BTreeMap::new();
+
         loop {
             let page = async {
                 let candidates = self.candidates(&cursors, &indexes, &mut response).await;
@@ -168,6 +174,7 @@ impl LocalStore {
                 response.found.unserved = cursors.iter().map(|it| it.partition).collect();
                 break;
             };
+
             for (index, seen) in page {
                 cursors[index].seen = seen;
                 quiet.insert(cursors[index].partition, cursors[index]);
@@ -175,16 +182,19 @@ impl LocalStore {
             if !response.found.is_empty() || Instant::now() >= deadline {
                 break;
             }
+
             // At the deadline, a last pass over all cursors collects the newest confirmations.
             let advanced = timeout_at(deadline.into(), advanced(&mut applied, &cursors)).await;
             indexes = advanced.unwrap_or_else(|_elapsed| (0..cursors.len()).collect());
         }
+
         let Response { mut found, complete_at } = response;
         let confirmation = |(cursor, time): (&EventCursor, Option<Time>)| {
             Confirmation::new(cursor.partition, time?, arrived_at)
         };
         found.confirmations =
             Some(cursors.iter().zip(complete_at).filter_map(confirmation).collect());
+
         // Report the applied index of partitions without events, so that the next request skips
         // those entries.
         for update in &found.updates {
@@ -211,7 +221,9 @@ impl LocalStore {
     ) -> Vec<Candidate> {
         // Read these times before the applied indexes, so that each index covers its time.
         let times = self.resolved_at(indexes.iter().map(|it| cursors[*it].partition)).await;
-        let (now, silence_max) = (clock::now(), self.view.scaled(SILENCE_MAX));
+        let now = clock::now();
+        let silence_max = self.view.scaled(SILENCE_MAX);
+
         let mut candidates = Vec::new();
         for (&index, resolved_at) in indexes.iter().zip(times) {
             let cursor = cursors[index];
@@ -219,12 +231,15 @@ impl LocalStore {
                 response.found.unserved.push(cursor.partition);
                 continue;
             };
+
             let is_current =
                 complete_at(&replica.gate, now).is_some_and(|at| now.since(at) < silence_max);
             if !is_current {
                 response.found.unserved.push(cursor.partition);
             }
-            let (applied, generation) = (replica.gate.watch_applied(), replica.gate.generation());
+
+            let applied = replica.gate.watch_applied();
+            let generation = replica.gate.generation();
             if applied > cursor.seen {
                 candidates.push(Candidate {
                     index,
@@ -252,16 +267,21 @@ impl LocalStore {
         if candidates.is_empty() {
             return Vec::new();
         }
+
         // Start at a random partition, so that busy partitions cannot starve the others.
         let first = rand::random_range(0..candidates.len());
         candidates.rotate_left(first);
+
         let slot = Arc::clone(&self.event_reads.0).acquire_owned().await;
         let pool = self.core.memory().pool(Purpose::Watches);
         let mut bytes_left = (pool.limit() / 8 / PAGES_MAX).clamp(1, PAGE_BYTES_MAX);
-        let (database, permit) = (self.database.clone(), pool.charge(bytes_left));
+        let database = self.database.clone();
+        let permit = pool.charge(bytes_left);
+
         let read = move || {
             let _held = (slot, permit);
-            let (point, mut page) = (database.read_point(), Vec::new());
+            let point = database.read_point();
+            let mut page = Vec::new();
             for candidate in candidates {
                 let read = read_partition(&point, &candidate.cursor, &mut bytes_left);
                 page.push((candidate, read));
@@ -272,6 +292,7 @@ impl LocalStore {
             page
         };
         let Ok(page) = tokio::task::spawn_blocking(read).await else { return Vec::new() };
+
         let mut quiet = Vec::new();
         for (candidate, read) in page {
             let Candidate { index, cursor, replica, generation, applied, is_current, complete_at } =
@@ -284,6 +305,7 @@ impl LocalStore {
             if matches!(read, Ok(Found::Nothing | Found::Events { is_complete: true, .. })) {
                 response.confirm(index, complete_at);
             }
+
             let found = &mut response.found;
             match read {
                 Ok(Found::Nothing) => quiet.extend(is_current.then_some((index, applied))),
@@ -332,13 +354,17 @@ fn read_partition(
 ) -> Result<Found, StorageError> {
     let group = GroupId::of_partition(cursor.partition);
     let Some((record, progress)) = point.replica(group)? else { return Ok(Found::Nothing) };
-    let (state, mut events) = (progress.state, Vec::new());
-    let (mut through, mut is_complete) = (cursor.after, cursor.is_probe());
+    let state = progress.state;
+
+    let mut events = Vec::new();
+    let mut through = cursor.after;
+    let mut is_complete = cursor.is_probe();
     match state.event_availability(cursor.after, cursor.kept_since) {
         EventAvailability::NoChanges if !cursor.is_probe() => return Ok(Found::Nothing),
         EventAvailability::Lost => return Ok(Found::Truncated),
         EventAvailability::NoChanges | EventAvailability::Available => {}
     }
+
     while !is_complete && events.len() < PARTITION_EVENTS_MAX && *bytes_left > 0 {
         let step = point.events(cursor.partition, record.generation, through, EVENTS_PER_STEP)?;
         is_complete = step.len() < EVENTS_PER_STEP;
@@ -350,6 +376,7 @@ fn read_partition(
     if is_complete {
         through = state.version;
     }
+
     let anchor = AppliedLog { last: progress.applied, term_ranges: record.term_ranges }.anchor();
     Ok(Found::Events { events, through, is_complete, anchor })
 }

@@ -95,7 +95,8 @@ impl LocalStore {
         }
         let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
         let replica = self.replica(partition).ok_or_else(no_replica)?;
-        let (generation, needs_cut) = (replica.gate.generation(), replica.gate.locks().needs_cut());
+        let generation = replica.gate.generation();
+        let needs_cut = replica.gate.locks().needs_cut();
         let list = move |point: &ReadPoint| {
             let mut locks = Vec::new();
             point.intents(partition, |intent| {
@@ -120,7 +121,8 @@ impl LocalStore {
         read: impl FnOnce(&ReadPoint) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, Rejection> {
         let read = async {
-            let (database, _permit) = (self.database.clone(), self.disk_read_permit(0).await);
+            let database = self.database.clone();
+            let _permit = self.disk_read_permit(0).await;
             tokio::task::spawn_blocking(move || read(&database.read_point())).await
         };
         match self.unless_reads_hang(partition, read).await? {

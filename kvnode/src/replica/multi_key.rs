@@ -36,6 +36,7 @@ impl LocalStore {
             bytes_max,
             ..SnapshotRequest::default()
         };
+
         let limit = SharedLimit::of([&request]);
         let read =
             self.read_filtered(partition, (request, |it| !is_hash(it)), &limit, deadline).await?;
@@ -48,6 +49,7 @@ impl LocalStore {
                 self.read_through_log(partition, keys, deadline).await?
             }
         };
+
         let reply = |(is_live, row): Found| {
             Ok(match row.map(Record::decode).transpose()? {
                 _ if !with_values => Reply::flag(is_live),

@@ -79,6 +79,7 @@ impl LocalStore {
     fn check(&self, partition: PartitionId, command: &Command) -> Result<(), Rejection> {
         let key = check_command(command, self.value_bytes_max)
             .map_err(|_exceeded| Rejection::OutOfLimits)?;
+
         let misplaced = self.view.with(|view| {
             let ring = &view.ok_or(Rejection::NotInitialised)?.ring;
             let is_misplaced = |key: &[u8]| ring.partition_of(key) != partition;
@@ -102,6 +103,7 @@ impl LocalStore {
         if misplaced {
             return Err(Rejection::Malformed);
         }
+
         if self.closing.load(Ordering::Acquire) {
             return Err(Rejection::ShuttingDown);
         }

@@ -112,6 +112,7 @@ impl LocalStore {
             Ok(replica) => replica,
             Err(rejection) => return Some(Err(rejection)),
         };
+
         let staleness_bound = match consistency {
             Consistency::Linearizable => None,
             Consistency::Stale => match self.staleness_bound(partition) {
@@ -122,6 +123,7 @@ impl LocalStore {
                 known => known,
             },
         };
+
         let fast = match consistency {
             Consistency::Linearizable => self.read_under_lease(&replica.gate, partition, key),
             Consistency::Stale => self.read_in_memory(partition, key).transpose()?,
@@ -196,6 +198,7 @@ impl LocalStore {
             let Some(ticket) = self.begin_lease_read(gate, partition) else {
                 return Ok(FastRead::NeedsCore);
             };
+
             let generation = gate.generation();
             // Read the clock before the value. Otherwise a key whose TTL is extended in between
             // could look expired.
@@ -203,6 +206,7 @@ impl LocalStore {
             if self.may_be_locked(gate, (partition, generation), key)? {
                 return Ok(FastRead::NeedsCore);
             }
+
             let record = match self.database.get_cached(partition, generation, key)? {
                 CacheLookup::Hit(record) => live_at(clock_ms, record),
                 CacheLookup::NotInMemory => return Ok(FastRead::NeedsDisk),
@@ -210,6 +214,7 @@ impl LocalStore {
             if gate.generation() != generation {
                 continue;
             }
+
             let now = clock::now();
             let has_expired =
                 record.as_ref().is_some_and(|it| expires_ms(it) <= gate.clock_ms(now));

@@ -29,7 +29,9 @@ impl LocalStore {
         &self,
         partitions: impl Iterator<Item = PartitionId>,
     ) -> Vec<Option<Time>> {
-        let (now, mut times, mut locked) = (clock::now(), Vec::new(), Vec::new());
+        let now = clock::now();
+        let mut times = Vec::new();
+        let mut locked = Vec::new();
         for (index, partition) in partitions.enumerate() {
             times.push(self.replica(partition).and_then(|replica| {
                 // Read this before the locks, so that they include those taken until then.
@@ -44,7 +46,9 @@ impl LocalStore {
         if locked.is_empty() {
             return times;
         }
-        let (database, _permit) = (self.database.clone(), self.disk_read_permit(0).await);
+
+        let database = self.database.clone();
+        let _permit = self.disk_read_permit(0).await;
         let list = move || {
             let point = database.read_point();
             let resolved_at = |(index, partition, time, clock_ms): (usize, _, Time, _)| {
@@ -53,9 +57,13 @@ impl LocalStore {
             };
             locked.into_iter().map(resolved_at).collect::<Vec<_>>()
         };
-        for (index, partition, time) in tokio::task::spawn_blocking(list).await.unwrap_or_default()
-        {
-            times[index] = time.map_err(|error| self.read_failed(partition, &error)).ok();
+
+        let listed = tokio::task::spawn_blocking(list).await.unwrap_or_default();
+        for (index, partition, time) in listed {
+            match time {
+                Ok(time) => times[index] = Some(time),
+                Err(error) => drop(self.read_failed(partition, &error)),
+            }
         }
         times
     }

@@ -81,7 +81,9 @@ impl LedPartition<'_> {
         // Read the clock before the data. Otherwise a key whose TTL is extended in between could
         // look expired.
         let logged_ms = gate.applied_clock_ms();
-        let (partition, generation, clock_ms) = (self.partition, gate.generation(), self.clock_ms);
+        let partition = self.partition;
+        let generation = gate.generation();
+        let clock_ms = self.clock_ms;
         PartitionInfo {
             partition,
             generation,
@@ -104,7 +106,8 @@ impl LocalStore {
     ) -> Result<ScanResult, Rejection> {
         let mut unserved = Vec::new();
         let mut led = Vec::with_capacity(partitions.len());
-        let (groups, now) = (self.groups.load_full(), clock::now());
+        let groups = self.groups.load_full();
+        let now = clock::now();
         let mut sleeping_shards = BTreeSet::new();
         for partition in partitions {
             let group = groups.of_partition(partition);
@@ -113,6 +116,7 @@ impl LocalStore {
                 unserved.push((partition, group.and_then(|it| it.leader)));
                 continue;
             };
+
             // Do not renew leases early, because that would keep all partitions awake.
             let ticket = replica.gate.begin_read(now, Duration::ZERO);
             if ticket.is_none() && replica.gate.is_asleep() {
@@ -120,6 +124,7 @@ impl LocalStore {
             }
             led.push(LedPartition { partition, replica, ticket, clock_ms: 0 });
         }
+
         let request = |shard| {
             let (reply, receiver) = ReplyTo::task(None);
             self.core.request(Event::ConfirmSleeping { shard, reply });
@@ -130,6 +135,7 @@ impl LocalStore {
                 .await
                 .map_err(|_| Rejection::DeadlineExceeded)?;
         }
+
         let is_unconfirmed = |led: &&LedPartition<'_>| {
             led.ticket.is_none() && led.replica.gate.complete_at().is_none_or(|at| at < now)
         };
@@ -148,10 +154,13 @@ impl LocalStore {
                 Err(_) => unserved.push((partition, None)),
             }
         }
+
         let not_led: BTreeSet<PartitionId> = unserved.iter().map(|(it, _)| *it).collect();
         led.retain(|led| !not_led.contains(&led.partition));
         led.iter_mut().for_each(|led| led.clock_ms = led.replica.gate.clock_ms(now));
-        let (wait_until, mut arrival) = (serve::lock_deadline(self, deadline), None);
+
+        let wait_until = serve::lock_deadline(self, deadline);
+        let mut arrival = None;
         for _ in 0..ATTEMPTS_MAX {
             let Some(first) = led.first().map(|it| it.partition) else {
                 return Ok(ScanResult { unserved, ..ScanResult::default() });
@@ -159,6 +168,7 @@ impl LocalStore {
             let parts: Arc<[PartitionInfo]> = led.iter().map(LedPartition::part).collect();
             let (point, locked) = self.read_point_with_locks(&led, &parts);
             let arrival = Arc::clone(arrival.get_or_insert_with(|| Arc::clone(&point)));
+
             // The leases must hold when the read point is taken. The read itself may outlast them.
             let now = clock::now();
             let has_lapsed = |led: &&LedPartition<'_>| {
@@ -168,28 +178,37 @@ impl LocalStore {
             };
             let mut lost: BTreeSet<_> =
                 led.iter().filter(has_lapsed).map(|led| led.partition).collect();
+
             // Hold the permit only for the read, not while waiting for a partition without a
             // majority.
             let permit = self.scan_permit(range, parts.len(), deadline).await?;
             let (found, is_continued) = {
-                let (parts, range) = (Arc::clone(&parts), range.clone());
+                let parts = Arc::clone(&parts);
+                let range = range.clone();
                 let cursors = self.scans.cursors.clone();
                 let pool = self.core.memory().pool(Purpose::Scans).clone();
                 let read = move || {
-                    let (point, parts, range, pool) = (&*point, &parts[..], &range, &pool);
-                    let context = ReadContext { point, parts, range, pool, deadline };
+                    let context = ReadContext {
+                        point: &point,
+                        parts: &parts,
+                        range: &range,
+                        pool: &pool,
+                        deadline,
+                    };
                     read(&cursors, &context, &arrival, &locked)
                 };
                 let found = self.unless_reads_hang(first, self.scans.threads.run(read)).await?;
                 found.map_err(|stopping| Rejection::Storage { reason: stopping.to_string() })?
             };
+
             if found.as_ref().is_err_and(|(_, error)| error.is_timeout()) {
                 return Err(Rejection::DeadlineExceeded);
             }
-            let unreadable = found.as_ref().err().map(|(partition, error)| {
+            if let Err((partition, error)) = &found {
                 self.read_failed(*partition, error);
-                *partition
-            });
+                lost.insert(*partition);
+            }
+
             let current = self.groups.load_full();
             let is_replaced = |(led, part): &(&LedPartition<'_>, &PartitionInfo)| {
                 let gate = &led.replica.gate;
@@ -201,12 +220,12 @@ impl LocalStore {
             lost.extend(
                 led.iter().zip(parts.iter()).filter(is_replaced).map(|(led, _)| led.partition),
             );
-            lost.extend(unreadable);
             if !lost.is_empty() {
                 led.retain(|led| !lost.contains(&led.partition));
                 unserved.extend(lost.into_iter().map(|partition| (partition, None)));
                 continue;
             }
+
             match found {
                 Ok(PageResult::Page(result)) => {
                     if is_continued {
@@ -243,6 +262,7 @@ impl LocalStore {
                 Ok(PageResult::TimedOut) | Err(_) => return Err(Rejection::DeadlineExceeded),
             }
         }
+
         Err(Rejection::Overloaded(Overload::ReplicaChanged))
     }
 

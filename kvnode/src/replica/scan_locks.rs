@@ -26,14 +26,17 @@ pub(super) fn holders_on_page(
     let last = page.records.last().filter(|_| page.more).map(|(key, _)| &key[..]);
     let is_beyond =
         |key: &[u8]| last.is_some_and(|last| if range.reverse { key < last } else { key > last });
+
     // The bounds are exclusive, so take a bound just past the page's last key.
     let past_last = last.map(|last| match range.reverse {
         false => [last, &[0]].concat(),
         true => predecessor(last),
     });
-    let (start, end) = (range.start().map(|it| &it[..]), range.end().map(|it| &it[..]));
+    let start = range.start().map(|it| &it[..]);
+    let end = range.end().map(|it| &it[..]);
     let end = past_last.as_deref().or(end);
     let (after, before) = if range.reverse { (end, start) } else { (start, end) };
+
     let mut holders = Holders::new();
     for part in locked {
         let visit = |key: &[u8], lock: Lock| {
@@ -49,6 +52,7 @@ pub(super) fn holders_on_page(
             }
             Ok(())
         };
+
         let keys = LockRange { prefix: &range.prefix, after, before };
         let listed = point.locks((part.partition, part.generation), keys, deadline, visit);
         listed.map_err(|error| (part.partition, error))?;

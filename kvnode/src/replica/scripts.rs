@@ -78,7 +78,8 @@ impl Scripts {
     /// Caches a script if it compiles.
     pub async fn load(&self, script: &Script) -> Result<(), Reply> {
         if self.get(script.id()).is_none() {
-            let (mut interpreter, cloned) = (self.interpreter(true).await, script.clone());
+            let mut interpreter = self.interpreter(true).await;
+            let cloned = script.clone();
             let compiled = tokio::task::spawn_blocking(move || interpreter.compile(&cloned)).await;
             compiled.map_err(Reply::error)??;
             self.insert(script);
@@ -148,7 +149,8 @@ impl PooledInterpreter {
 
     /// Sets the deadline at which later scripts are halted.
     pub fn limit_time(&mut self, deadline: Instant) {
-        (self.deadline, self.has_timed_out) = (Some(deadline), false);
+        self.deadline = Some(deadline);
+        self.has_timed_out = false;
     }
 
     /// Whether a script was halted at the deadline.
@@ -175,7 +177,8 @@ impl Interpreter for PooledInterpreter {
         arguments: &[Bytes],
         host: &mut Host<'_>,
     ) -> Result<Reply, Halt> {
-        let (bytes_max, deadline) = (self.memory_bytes_max, self.deadline);
+        let bytes_max = self.memory_bytes_max;
+        let deadline = self.deadline;
         let lua = self.lua().map_err(Halt)?;
         lua.limit_memory(bytes_max);
         lua.limit_time(deadline);

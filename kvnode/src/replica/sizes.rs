@@ -92,6 +92,7 @@ pub(crate) fn is_valid_step(
         participant.max(home).as_usize() < count
             && (participant < home || (has_priority && participant != home))
     };
+
     let is_valid = match step {
         TransactionCommand::Prepare(prepare) => {
             let is_reservation = prepare.home == partition

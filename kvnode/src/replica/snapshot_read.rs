@@ -116,6 +116,7 @@ impl LocalStore {
             let from_disk = |bytes_max| {
                 Box::pin(self.unless_reads_hang(partition, self.query_disk(&snapshot, bytes_max)))
             };
+
             // Try the small limit first. Most reads are small, and must not wait for the permits of
             // a large read.
             if matches!(found, Err(QueryError::NotInMemory)) {
@@ -126,6 +127,7 @@ impl LocalStore {
                 found = from_disk(bytes_max).await?;
             }
         }
+
         match found {
             Ok(found) => Ok(Some(found)),
             Err(QueryError::TooLarge) => Ok(None),
@@ -144,7 +146,8 @@ impl LocalStore {
         let permit = timeout_at(clock::cutoff(snapshot.1.deadline).into(), permit).await;
         let permit = permit
             .map_err(|_elapsed| QueryError::Rejected(Rejection::Overloaded(Overload::DiskReads)))?;
-        let (store, snapshot) = (self.clone(), Arc::clone(snapshot));
+        let store = self.clone();
+        let snapshot = Arc::clone(snapshot);
         let work = move || {
             let (point, query) = &*snapshot;
             let rows = SnapshotRows { store: &store, point, query, may_wait: true };
@@ -195,7 +198,8 @@ impl Rows for SnapshotRows<'_> {
     }
 
     fn lock(&self, key: &[u8]) -> Result<Option<Lock>, QueryError> {
-        let (&Replica { partition, generation, .. }, row) = (&self.query.replica, Lock::row(key));
+        let &Replica { partition, generation, .. } = &self.query.replica;
+        let row = Lock::row(key);
         let value = self.get(generation.system(), &row, Need::Whole)?;
         decode_system_row((partition, generation), &row, value).map_err(|it| self.failed(&it))
     }

@@ -325,11 +325,12 @@ impl LocalStore {
         key: &Bytes,
     ) -> Result<Option<Bytes>, Rejection> {
         self.counters.disk.increment(1);
-        let (database, key) = (self.database.clone(), key.clone());
+        let database = self.database.clone();
+        let key = key.clone();
         let pacer = self.core.pacer().clone();
         let read = async {
-            let (permit, began) =
-                (self.disk_read_permit(self.value_bytes_max).await, Instant::now());
+            let permit = self.disk_read_permit(self.value_bytes_max).await;
+            let began = Instant::now();
             let read = move || {
                 let record = database.get(partition, generation, &key);
                 // Return the permit with the record, so that the record stays accounted for until the

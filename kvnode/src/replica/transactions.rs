@@ -77,7 +77,8 @@ impl LocalStore {
             // Go through the core, so that the rejection names the leader.
             self.confirm_leadership(partition, deadline).await?;
         }
-        let (tag, (reply, verdict)) = (tag_of(anchor), oneshot::channel());
+        let tag = tag_of(anchor);
+        let (reply, verdict) = oneshot::channel();
         let memory = self.transactions.admit(partition, transaction.size(), deadline).await?;
         if self.transactions.push(&tag, transaction, deadline, reply, memory) {
             tokio::spawn(self.clone().drive(partition, tag));
@@ -113,6 +114,7 @@ impl LocalStore {
     ) -> VecDeque<QueuedTransaction> {
         let deadline = waiting.iter().map(|it| it.deadline).max().unwrap_or_else(Instant::now);
         let reservation = self.reserve_contended(partition, &waiting, deadline).await;
+
         let is_large = waiting.iter().any(|it| it.is_large);
         let has_script = waiting.iter().any(|it| it.transaction.has_script());
         let script_permit =
@@ -121,9 +123,11 @@ impl LocalStore {
         let mut interpreter = self.scripts.interpreter(has_script).await;
         interpreter.limit_memory(allowance.script_bytes);
         let permit = self.transactions.thread().await;
+
         waiting.retain(QueuedTransaction::is_awaited);
         let read_bytes_max = allowance.read_bytes;
-        let (store, runtime) = (self.clone(), Handle::current());
+        let store = self.clone();
+        let runtime = Handle::current();
         let prepare = move || {
             let read = |key: &Bytes| store.read_blocking(&runtime, partition, key, deadline);
             store.prepare(partition, waiting, interpreter, read_bytes_max, read)
@@ -133,15 +137,18 @@ impl LocalStore {
         for (key, waiting) in locked {
             self.requeue_after_release(partition, tag.clone(), key, waiting);
         }
+
         let reply_bytes: usize = ran.iter().map(|(_, ran)| ran.verdict.size()).sum();
         let batch_bytes: usize = batch.iter().map(Write::size).sum();
         let _memory = self.transactions.charge(reply_bytes + batch_bytes);
         drop((permit, allowance, script_permit));
+
         let keys: Arc<[Bytes]> = batch.iter().map(|write| write.key.clone()).collect();
         let committed = self.commit(partition, tag, batch, reservation, deadline).await;
         if let Some(id) = reservation.filter(|_| batch_bytes == 0 || committed.is_err()) {
             self.release_reservation(partition, id);
         }
+
         let has_writer = ran.iter().any(|(_, ran)| ran.has_written);
         let mut retries = VecDeque::new();
         for (mut waiting, RunResult { verdict, has_written }) in ran {
@@ -161,6 +168,7 @@ impl LocalStore {
                 Ok(false) | Err(_) => retries.push_back(waiting),
             }
         }
+
         retries.append(&mut rest);
         retries
     }
@@ -173,25 +181,34 @@ impl LocalStore {
         read_bytes_max: usize,
         read: impl Fn(&Bytes) -> Result<Option<Record>, Rejection>,
     ) -> Prepared {
-        let (failure, read_bytes) = (Cell::new(None), Cell::new(0_usize));
+        let failure = Cell::new(None);
+        let read_bytes = Cell::new(0_usize);
         let mut source = |key: &Bytes| -> Result<Option<Record>, Unreadable> {
-            let record = read(key).map_err(|rejection| {
-                failure.set(Some((key.clone(), rejection)));
-                Unreadable
-            })?;
+            let record = match read(key) {
+                Ok(record) => record,
+                Err(rejection) => {
+                    failure.set(Some((key.clone(), rejection)));
+                    return Err(Unreadable);
+                }
+            };
             read_bytes.set(read_bytes.get() + record.as_ref().map_or(0, |it| it.value.len()));
             if read_bytes.get() > read_bytes_max { Err(Unreadable) } else { Ok(record) }
         };
-        let (mut round, began) = (Round::new(self.context(), &mut source), Instant::now());
-        let (mut ran, mut locked) = (Vec::with_capacity(rest.len()), Vec::new());
+
+        let mut round = Round::new(self.context(), &mut source);
+        let began = Instant::now();
+        let mut ran = Vec::with_capacity(rest.len());
+        let mut locked = Vec::new();
         // The earliest cutoff among the transactions that have run. Later transactions must leave
         // them time to commit.
         let mut commit_by: Option<Instant> = None;
+
         while let Some(mut waiting) = rest.pop_front() {
             if let Some(key) = self.locked_key(partition, &waiting.transaction) {
                 locked.push((key, waiting));
                 continue;
             }
+
             let until = commit_by.map_or(waiting.cutoff, |it| it.min(waiting.cutoff));
             let is_large = Cell::new(false);
             let guard = |extra_bytes: usize| {
@@ -200,6 +217,7 @@ impl LocalStore {
             };
             interpreter.limit_time(until);
             let result = round.run(&waiting.transaction, &mut interpreter, &guard);
+
             if is_large.get()
                 || read_bytes.get() > read_bytes_max
                 || interpreter.needs_more_memory()
@@ -210,7 +228,10 @@ impl LocalStore {
                 rest.push_front(waiting);
                 break;
             }
-            match if interpreter.has_timed_out() { Err(NotRun::Interrupted) } else { result } {
+
+            let result =
+                if interpreter.has_timed_out() { Err(NotRun::Interrupted) } else { result };
+            match result {
                 Ok(result) => {
                     commit_by = Some(until);
                     ran.push((waiting, result));
@@ -229,10 +250,12 @@ impl LocalStore {
                     break;
                 }
             }
+
             if began.elapsed() >= ROUND_TIME_MAX {
                 break;
             }
         }
+
         rejections::note_in_scripts(round.rejected());
         Prepared { ran, batch: round.into_batch(), locked, rest }
     }
@@ -257,7 +280,9 @@ impl LocalStore {
         let stored = self.read_fast(partition, key, consistency).unwrap_or_else(|| {
             let deadline = deadline.min(Instant::now() + self.view.scaled(CONFIRM_TIME_MAX));
             // Unlike `block_on`, a task does not panic if the runtime stops.
-            let (store, key, (sender, receiver)) = (self.clone(), key.clone(), mpsc::channel());
+            let store = self.clone();
+            let key = key.clone();
+            let (sender, receiver) = mpsc::channel();
             runtime.spawn(async move {
                 sender.send(store.read_unless_locked(partition, &key, deadline).await)
             });
@@ -293,6 +318,7 @@ impl LocalStore {
                 }))
             }
         };
+
         let held = self.transactions.take_held(tag);
         if !held.is_empty() {
             self.release(partition, held);
@@ -300,6 +326,7 @@ impl LocalStore {
             // fail too.
             let _ = self.commit_tick(partition, deadline).await;
         }
+
         let Some(receiver) = proposed.transpose()? else { return Ok(true) };
         let outcome = match self.wait_for_reply(receiver, deadline).await? {
             (Reply::Written(outcome), spent) => WriteResponse::of(outcome, spent)?.outcome,

@@ -86,6 +86,7 @@ impl Router {
                 None
             }
         };
+
         // Acquire the permit only here, so that it is not held while waiting for a leader.
         let semaphore = if request.is_digest_only { &self.snapshots } else { &self.readers };
         // Wait instead of failing. A reader releases its permit only after its last chunk, when its
@@ -94,7 +95,9 @@ impl Router {
         let Ok(Ok(permit)) = permit else {
             return Err(RequestError::Overloaded(Overload::Backups));
         };
-        let (database, group) = (self.store.database.clone(), GroupId::of_partition(partition));
+
+        let database = self.store.database.clone();
+        let group = GroupId::of_partition(partition);
         let (kept, lease) = kept.unzip();
         let lease = lease.unwrap_or_else(|| self.store.core.cuts().new_lease());
         let opened = tokio::task::spawn_blocking(move || {
@@ -103,14 +106,19 @@ impl Router {
         });
         let unreadable = |reason: String| RequestError::Storage { reason };
         let opened = opened.await.map_err(|interrupted| unreadable(interrupted.to_string()))?;
-        let opened = opened.map_err(|error| {
-            self.store.read_failed(partition, &error);
-            unreadable(error.to_string())
-        })?;
+        let opened = match opened {
+            Ok(opened) => opened,
+            Err(error) => {
+                self.store.read_failed(partition, &error);
+                return Err(unreadable(error.to_string()));
+            }
+        };
+
         // The replica may have been removed in the meantime.
         let (point, (record, progress)) = opened.ok_or_else(|| self.no_replica_error(partition))?;
         let PartitionState { version, offset, transactions, .. } = progress.state;
         let clock_ms = progress.state.wall_ms();
+
         let (chunks, unsent) = mpsc::channel(CHUNKS_MAX);
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(forward(unsent, sender, lease));
@@ -128,7 +136,9 @@ impl Router {
             true => drop(tokio::spawn(reader.wait_and_start(Arc::clone(&self.readers)))),
             false => reader.start(None).map_err(|error| unreadable(error.to_string()))?,
         }
-        let (index, needs_cut) = (progress.applied.index, transactions.needs_cut);
+
+        let index = progress.applied.index;
+        let needs_cut = transactions.needs_cut;
         let log = AppliedLog { last: progress.applied, term_ranges: record.term_ranges };
         let cursor = ChangeCursor::at(&progress.state, &log);
         Ok(Contents { cursor, index, version, clock_ms, needs_cut, chunks: receiver })
@@ -342,16 +352,24 @@ impl Reader {
     fn read(&self) -> Result<(), StorageError> {
         let ContentsRequest { partition, is_digest_only, alive_at_ms, bytes_per_second, .. } =
             self.request;
-        let (point, generation) = (&self.point, self.generation);
+        let point = &self.point;
+        let generation = self.generation;
         let alive_at_ms = alive_at_ms.max(self.clock_ms);
-        let (started, mut read, mut sent_at) = (Instant::now(), 0, Instant::now());
-        let (mut paced, mut checked) = (0, 0);
-        let (mut chunk, mut digest) = (BytesMut::new(), ContentDigest::default());
+
+        let started = Instant::now();
+        let mut read = 0;
+        let mut sent_at = Instant::now();
+        let mut paced = 0;
+        let mut checked = 0;
+        let mut chunk = BytesMut::new();
+        let mut digest = ContentDigest::default();
+
         let is_complete = point.records(partition, generation, |key, record: Record| {
             // Some clients need only the snapshot's index and version, and disconnect immediately.
             if self.chunks.is_closed() {
                 return ControlFlow::Break(());
             }
+
             let record = self.offset.record_to_wall(record);
             read += key.len() + record.value.len();
             if record.head().is_live(alive_at_ms) {
@@ -362,19 +380,23 @@ impl Reader {
             if is_digest_only {
                 chunk.clear();
             }
+
             if read - checked < STEP_BYTES {
                 return ControlFlow::Continue(());
             }
             checked = read;
             if read - paced >= CHUNK_BYTES {
-                let bytes = read - std::mem::replace(&mut paced, read);
+                let bytes = read - paced;
+                paced = read;
                 self.store.core.pacer().pace_thread(bytes as u64, || !self.chunks.is_closed());
             }
+
             let due = Duration::from_secs_f64(read as f64 / bytes_per_second as f64);
             let early = due.saturating_sub(started.elapsed());
             if early >= POLL_INTERVAL {
                 std::thread::sleep(early);
             }
+
             if chunk.len() < CHUNK_BYTES && sent_at.elapsed() < KEEPALIVE_INTERVAL {
                 return ControlFlow::Continue(());
             }
@@ -384,6 +406,7 @@ impl Reader {
             sent_at = Instant::now();
             send_chunk(&self.store, &self.chunks, &mut chunk)
         })?;
+
         if is_complete {
             backup_format::encode_end(&mut chunk, &digest);
             let _ = send_chunk(&self.store, &self.chunks, &mut chunk);

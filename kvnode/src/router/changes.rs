@@ -57,6 +57,7 @@ impl Router {
         let Ok(Ok(permit)) = permit else {
             return Err(RequestError::Overloaded(Overload::Backups));
         };
+
         let renewals = self.due_for_renewal(cursors.keys().copied().collect()).await?;
         let mut prepared = Vec::new();
         for partition in cursors.keys() {
@@ -68,14 +69,15 @@ impl Router {
             ));
         }
         let prepared = join_all(prepared).await;
-        let lease = prepared
-            .iter()
-            .flatten()
-            .flatten()
-            .next()
-            .map_or_else(|| self.store.core.cuts().new_lease(), |it| Arc::clone(&it.1));
-        let ((chunks, unsent), (sender, receiver)) = (mpsc::channel(CHUNKS_MAX), mpsc::channel(1));
+
+        let lease = match prepared.iter().flatten().flatten().next() {
+            Some((_, lease)) => Arc::clone(lease),
+            None => self.store.core.cuts().new_lease(),
+        };
+        let (chunks, unsent) = mpsc::channel(CHUNKS_MAX);
+        let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(forward(unsent, sender, lease));
+
         let mut reader = Reader {
             store: self.store.clone(),
             is_status_only,
@@ -84,7 +86,8 @@ impl Router {
             sent_at: Instant::now(),
         };
         let started = std::thread::Builder::new().name("changes".to_owned()).spawn(move || {
-            let (_abort, _permit) = (AbortOnPanic("a thread that reads changes"), permit);
+            let _abort = AbortOnPanic("a thread that reads changes");
+            let _permit = permit;
             let now = Arc::new(reader.store.database.read_point());
             for ((partition, cursor), prepared) in cursors.into_iter().zip(prepared) {
                 let point = prepared.map(|kept| kept.map_or_else(|| Arc::clone(&now), |it| it.0));
@@ -142,10 +145,8 @@ impl Router {
         deadline: Instant,
     ) -> Prepared {
         if must_renew {
-            let (request, options) = (
-                KeepEvents { partition, is_for_backup: true },
-                RequestOptions { direct: false, deadline },
-            );
+            let request = KeepEvents { partition, is_for_backup: true };
+            let options = RequestOptions { direct: false, deadline };
             self.route(GroupId::of_partition(partition), request, options).await?;
         }
         match cut {
@@ -178,18 +179,22 @@ impl Reader {
         cursor: Option<ChangeCursor>,
         point: Result<Arc<ReadPoint>, RequestError>,
     ) -> Option<()> {
-        let (mut head, mut digest) = (ChangesHead::default(), ContentDigest::default());
+        let mut head = ChangesHead::default();
+        let mut digest = ContentDigest::default();
         head.partition = partition.get();
         if let Err(RequestError::NotLeader { .. }) = point {
             head.status = ChangesStatus::NoReplica;
         }
+
         let replica = point
             .map_err(|it| it.to_string())
             .and_then(|it| self.open(it, partition, cursor, &mut head));
         head.reason = replica.as_ref().err().cloned();
+
         serde_json::to_writer((&mut self.chunk).writer(), &head)
             .expect("a head has only strings and numbers");
         self.chunk.put_u8(b'\n');
+
         if let (ChangesStatus::Complete, Ok(replica), Some(cursor)) = (head.status, replica, cursor)
         {
             let mut after = cursor.version;
@@ -199,6 +204,7 @@ impl Reader {
                 keys.iter().try_for_each(|key| self.send_record(&replica, key, &mut digest))?;
             }
         }
+
         backup_format::encode_end(&mut self.chunk, &digest);
         Some(())
     }
@@ -214,16 +220,15 @@ impl Reader {
         let replica = self.checked(partition, point.replica(GroupId::of_partition(partition)));
         let (record, progress) =
             replica.flatten().ok_or("the replica is unreadable or has been removed")?;
-        let (state, log) = (
-            progress.state,
-            AppliedLog { last: progress.applied, term_ranges: record.term_ranges },
-        );
+        let state = progress.state;
+        let log = AppliedLog { last: progress.applied, term_ranges: record.term_ranges };
         head.cursor = Some(
             ChangeCursor::at(&state, &log)
                 .ok_or("the partition was not recording its changes")?
                 .to_string(),
         );
-        (head.version, head.needs_cut) = (state.version.get(), state.transactions.needs_cut);
+        head.version = state.version.get();
+        head.needs_cut = state.transactions.needs_cut;
         head.versions_max = state.event_capacity();
         head.status = match cursor.map_or(Continuity::Lost, |it| it.continuity(&state, &log)) {
             Continuity::Complete => ChangesStatus::Complete,
@@ -267,7 +272,8 @@ impl Reader {
 impl Replica {
     /// Returns the keys of the next events with their memory use, and advances `after` past those events.
     fn next_keys(&self, after: &mut Version) -> Result<(BTreeSet<Bytes>, usize), StorageError> {
-        let (mut keys, mut bytes) = (BTreeSet::new(), 0);
+        let mut keys = BTreeSet::new();
+        let mut bytes = 0;
         while *after < self.state.version && bytes < KEY_BYTES_MAX {
             let events =
                 self.point.events(self.partition, self.generation, *after, EVENTS_PER_STEP)?;

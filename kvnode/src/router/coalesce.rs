@@ -100,7 +100,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_response_is_never_older_than_its_request() {
-        let (coalesced, clock) = (Coalesced::default(), AtomicU64::new(0));
+        let coalesced = Coalesced::default();
+        let clock = AtomicU64::new(0);
         let sent = AtomicU64::new(0);
         let call = async |caller: u64| {
             for _ in 0..200 {

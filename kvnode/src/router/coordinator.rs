@@ -102,6 +102,7 @@ impl Router {
     ) -> Result<Served<WriteOutcome>, RequestError> {
         let writes = transaction.writes.clone();
         writes.iter().try_for_each(|write| check_write(write, self.store.value_bytes_max))?;
+
         let outcome = driver::execute(self, transaction, None, allowance).await?;
         let completed =
             |stored_result, is_replay| WriteOutcome::Completed { stored_result, is_replay };
@@ -116,6 +117,7 @@ impl Router {
             Outcome::NotApplied(_) => return Err(RequestError::TimedOut),
             Outcome::Unknown => return Err(RequestError::OutcomeUnknown),
         };
+
         // An error names the partition of the operation that has failed.
         let position = match &outcome {
             WriteOutcome::Completed {

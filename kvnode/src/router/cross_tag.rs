@@ -100,12 +100,16 @@ impl Router {
             reads: ReadSet::new(self.store.transactions.pool()),
             reservation: None,
         };
-        let (cutoff, mut backoff, mut wants_locks) = (clock::cutoff(deadline), BACKOFF, false);
+
+        let cutoff = clock::cutoff(deadline);
+        let mut backoff = BACKOFF;
+        let mut wants_locks = false;
         while Instant::now() < cutoff {
             let setback = match run.attempt(wants_locks).await {
                 Ok(verdict) => return Ok(verdict),
                 Err(setback) => setback,
             };
+
             run.reservation = None;
             wants_locks = matches!(setback, Setback::Conflict);
             match setback {
@@ -125,6 +129,7 @@ impl Router {
                 Setback::Failed(error) => return Err(error),
             }
         }
+
         Err(RequestError::Contended)
     }
 }
@@ -203,7 +208,8 @@ impl Run<'_> {
 
     /// Reads the expected keys concurrently.
     async fn prefetch(&mut self) -> Result<(), Setback> {
-        let (router, deadline) = (self.router, self.deadline);
+        let router = self.router;
+        let deadline = self.deadline;
         let missing = self.to_read.iter().filter(|key| self.reads.get(key).is_none());
         let missing: Vec<Bytes> = missing.take(KEYS_MAX).cloned().collect();
         let read_key = |key: Bytes| async move { (read(router, &key, deadline).await, key) };
@@ -220,11 +226,13 @@ impl Run<'_> {
 
     /// Runs the commands, and serves their reads of keys that were not expected.
     async fn evaluate(&mut self) -> Result<Evaluation, Setback> {
-        let (router, (requests, mut requested)) = (self.router, mpsc::unbounded_channel());
+        let router = self.router;
+        let (requests, mut requested) = mpsc::unbounded_channel();
         let source = RemoteSource { known: Arc::new(self.reads.records().clone()), requests };
         let transaction = Arc::clone(&self.transaction);
         let evaluation = router.store.evaluate(transaction, self.scope, source, self.deadline);
-        let (mut evaluation, mut setback) = (std::pin::pin!(evaluation), None);
+        let mut evaluation = std::pin::pin!(evaluation);
+        let mut setback = None;
         let mut waited = Duration::ZERO;
         loop {
             let (key, reply) = tokio::select! {

@@ -45,7 +45,8 @@ impl Router {
         request: CutRequest,
         deadline: Instant,
     ) -> Result<Option<TakenCut>, RequestError> {
-        let (router, (client, taken)) = (Arc::clone(self), oneshot::channel());
+        let router = Arc::clone(self);
+        let (client, taken) = oneshot::channel();
         // In a task of its own, the cut ends its holds even if the client disconnects.
         tokio::spawn(async move {
             let Ok(_cutting) = timeout_at(deadline.into(), router.cutting.lock()).await else {
@@ -74,6 +75,7 @@ impl Router {
         let per_node = replicas / view.state.ring.topology().len().max(1);
         let mut timeout = self.node.view().scaled(HOLD_TIMEOUT)
             + HOLD_TIMEOUT_PER_REPLICA * u32::try_from(per_node).unwrap_or(u32::MAX);
+
         let mut attempts = 0;
         loop {
             // Hold nothing until every partition is awake and has a leader.
@@ -83,23 +85,30 @@ impl Router {
             {
                 return Ok(None);
             }
-            let (id, began) = (CutId(rand::random()), Instant::now());
+
+            let id = CutId(rand::random());
+            let began = Instant::now();
             let cut = driver::take_cut(self, id, &partitions, (timeout, request.instant), deadline);
             let cut = cut.await.map_err(|(partition, error)| match error {
                 Some(error @ (RequestError::NoLeader { .. } | RequestError::DiskFull)) => error,
                 Some(_) | None => RequestError::CutFailed { partition },
             });
-            let (hold, outcome) = (began.elapsed(), if cut.is_ok() { "taken" } else { "failed" });
+
+            let hold = began.elapsed();
+            let outcome = if cut.is_ok() { "taken" } else { "failed" };
             counter!("ringkv_backup_cuts_total", "outcome" => outcome).increment(1);
             gauge!("ringkv_backup_hold_seconds").set(hold.as_secs_f64());
+
             let Err(error) = cut else {
                 tracing::info!(cut = %id, is_instant = request.instant, ?hold, "took a cut for a backup");
                 return Ok(Some(TakenCut { id, hold }));
             };
             tracing::warn!(cut = %id, ?hold, "cannot take a cut for a backup: {error}");
             self.retain_cut(id, CutRetention::Release).await;
+
             let pause = hold * PAUSE_FACTOR + JITTER_MAX.mul_f64(rand::random());
-            (attempts, timeout) = (attempts + 1, 2 * timeout);
+            attempts += 1;
+            timeout *= 2;
             if attempts == ATTEMPTS_MAX
                 || matches!(error, RequestError::DiskFull)
                 || Instant::now() + pause + hold >= deadline

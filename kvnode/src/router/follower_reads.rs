@@ -54,7 +54,8 @@ impl Router {
         if is_busy && let Some(record) = self.read_as_follower(partition, &key, options).await {
             return Ok((ReadResponse { record, staleness_ms: None }, self.node.id()));
         }
-        let (group, consistency) = (GroupId::of_partition(partition), Consistency::Linearizable);
+        let group = GroupId::of_partition(partition);
+        let consistency = Consistency::Linearizable;
         let request = Read { partition, key: key.clone(), consistency };
         // Boxed, because the future is large and is moved several times.
         let routed = Box::pin(self.route(group, request.clone(), options));
@@ -83,6 +84,7 @@ impl Router {
         {
             return None;
         }
+
         let leader = self.store.remote_leader(partition).filter(|_| !self.store.is_sick())?;
         let index = match self.store.faults.follower_unasked() {
             true => LogIndex(0),
@@ -92,6 +94,7 @@ impl Router {
                 self.indexes.call(&(partition, leader), index).await?
             }
         };
+
         let step_deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while self.store.replica(partition)?.gate.applied() < index {
             if Instant::now() >= step_deadline {
@@ -99,6 +102,7 @@ impl Router {
             }
             sleep(POLL_INTERVAL).await;
         }
+
         let record = self.store.read_as_follower(partition, key, index).await?;
         // The read index is valid only for this leader's log, so check that the replica still
         // follows it.

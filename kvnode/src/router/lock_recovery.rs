@@ -120,7 +120,8 @@ impl Router {
                 |count: fn(&ReadGate) -> u64| led.iter().map(|(_, it)| count(it)).sum::<u64>();
             gauge!("ringkv_transaction_intents").set(sum(|it| it.locks().intents()) as f64);
             gauge!("ringkv_transaction_decisions").set(sum(|it| it.locks().decisions()) as f64);
-            let (mut oldest_ms, mut stuck) = (0, Vec::new());
+            let mut oldest_ms = 0;
+            let mut stuck = Vec::new();
             for (partition, gate) in led.iter().filter(|(_, gate)| gate.locks().intents() > 0) {
                 let clock_ms = gate.clock_ms(clock::now());
                 for lock in self.locks_of(*partition).await {

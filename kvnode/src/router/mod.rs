@@ -137,9 +137,12 @@ pub struct Router {
 
 impl Router {
     pub(crate) fn new(node: LocalNode, store: LocalStore, peers: Peers) -> Self {
-        let (hints, unresponsive) = (LeaderHints::default(), UnresponsiveNodes::default());
-        let (route_counts, scans) = (RouteCounts::default(), Semaphore::new(scan::SCANS_MAX));
-        let (reads, indexes) = (Coalesced::default(), Coalesced::default());
+        let hints = LeaderHints::default();
+        let unresponsive = UnresponsiveNodes::default();
+        let route_counts = RouteCounts::default();
+        let scans = Semaphore::new(scan::SCANS_MAX);
+        let reads = Coalesced::default();
+        let indexes = Coalesced::default();
         let readers = Arc::new(Semaphore::new(backup::READERS_MAX));
         let snapshots = Arc::new(Semaphore::new(backup::SNAPSHOTS_MAX));
         let outages = Outages::new(store.core.memory());

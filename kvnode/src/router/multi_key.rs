@@ -78,13 +78,13 @@ impl Router {
         allowance: &Allowance,
     ) -> Result<Option<Vec<Reply>>, RequestError> {
         let _in_use = self.coordination.conflicts.begin(read.keys.iter());
-        let (action, condition) = (Action::Read, Condition::Always);
         let get = |key: &Bytes| Write {
             key: key.clone(),
-            action: action.clone(),
-            condition,
+            action: Action::Read,
+            condition: Condition::Always,
             idempotency_key: None,
         };
+
         let values = if read.with_values { Values::Needed } else { Values::Optional };
         let reads = read.keys.iter().map(get).collect();
         let results = match driver::read(self, reads, values, allowance).await? {
@@ -92,6 +92,7 @@ impl Router {
             Outcome::ReadLimit => return Ok(None),
             _ => return Err(RequestError::TimedOut),
         };
+
         let reply = |result| {
             let WriteResult::Read(row) = result else {
                 return Err(RequestError::Storage {

@@ -89,7 +89,8 @@ impl Router {
         if partitions.is_empty() {
             return;
         }
-        let (now, reset_after) = (Instant::now(), self.node.view().scaled(OUTAGE_RESET_AFTER));
+        let now = Instant::now();
+        let reset_after = self.node.view().scaled(OUTAGE_RESET_AFTER);
         let new = Outage { first_failure: now, last_failure: now };
         let mut outages = self.outages.by_partition.write().unwrap_or_else(PoisonError::into_inner);
         for partition in partitions {

@@ -79,6 +79,7 @@ impl Router {
         // The permit to keep waiting for an unavailable partition.
         let mut permit = None;
         let mut lock_wait = LockWait::default();
+
         loop {
             if permit.is_none()
                 && let Some(partition) = self.first_unavailable(outage_partition.as_slice())
@@ -86,6 +87,7 @@ impl Router {
                 permit =
                     Box::pin(self.admit_in_outage(partition, request.bytes(), deadline)).await?;
             }
+
             let view = self.view().ok_or(RequestError::NotInitialised)?;
             let local = self.node.id();
             let to = if direct { Some(local) } else { self.choose(&view, group, hint, &tried) };
@@ -107,6 +109,7 @@ impl Router {
                 hint = None;
                 continue;
             };
+
             tried.push(to);
             let attempt_deadline = match request.is_idempotent() {
                 true => deadline.min(Instant::now() + attempt_timeout),
@@ -127,6 +130,7 @@ impl Router {
                     .await
                     .map(Q::from_peer)
             };
+
             let may_have_written = !Q::IS_READ && may_have_executed(&response);
             *is_outcome_unknown |= may_have_written;
             let has_timed_out =
@@ -139,6 +143,7 @@ impl Router {
                 attempt_timeout =
                     (2 * attempt_timeout).min(self.node.view().scaled(ATTEMPT_TIMEOUT_MAX));
             }
+
             match &response {
                 Ok(_) => self.unresponsive.remove(to),
                 Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(to),
@@ -147,6 +152,7 @@ impl Router {
             if let Ok(Err(Rejection::NotLeader { .. })) = response {
                 leader_change_deadline.get_or_insert_with(|| self.leader_change_deadline(deadline));
             }
+
             let next = match response {
                 // A node that cannot read its store is about to hand over leadership, so try
                 // another replica.
@@ -209,6 +215,7 @@ impl Router {
                 }
                 Err(error) => after_call_error(&request, error),
             };
+
             if matches!(next, Next::Retry(_) | Next::Fail(RequestError::OutcomeUnknown)) {
                 self.note_failures(outage_partition.as_slice());
             }
@@ -244,7 +251,8 @@ impl Router {
 
     /// Returns until when a request avoids unhealthy nodes, if it has just missed the leader.
     pub(super) fn leader_change_deadline(&self, deadline: Instant) -> Instant {
-        let (now, timeout) = (Instant::now(), self.node.view().scaled(LEADER_CHANGE_TIMEOUT));
+        let now = Instant::now();
+        let timeout = self.node.view().scaled(LEADER_CHANGE_TIMEOUT);
         now + timeout.min(deadline.saturating_duration_since(now) / 2)
     }
 

@@ -202,7 +202,9 @@ impl Router {
         if range.reverse {
             partitions.reverse();
         }
-        let (mut start, mut is_resuming) = (range.start().cloned(), false);
+
+        let mut start = range.start().cloned();
+        let mut is_resuming = false;
         if let Some(start) = &start {
             // The previous page's last key identifies the partition to resume in.
             let reached = self.partition_of(start)?;
@@ -210,6 +212,7 @@ impl Router {
             is_resuming = partitions.first() == Some(&reached);
         }
         start = start.filter(|_| is_resuming);
+
         let concurrency_max = match scan.is_large && !range.keys_only {
             true => LARGE_FETCH_BYTES_MAX / self.store.value_bytes_max.max(1),
             false => CONCURRENCY_MAX,
@@ -225,6 +228,7 @@ impl Router {
                 let range = KeyRange { bytes_max, ..share.clone() }.with_start(start);
                 async move { self.scan_partition(*partition, &range, scan).await }
             });
+
             for (index, result) in join_all(attempts).await.into_iter().enumerate() {
                 let mut result = result?;
                 let mut reached = start.take();
@@ -236,6 +240,7 @@ impl Router {
                         }
                         page.add(key, record)?;
                     }
+
                     if page.is_full() {
                         return Ok(page.finish(result.more || remaining.len() > index + 1));
                     }
@@ -246,9 +251,11 @@ impl Router {
                     result = self.scan_partition(batch[index], &range, scan).await?;
                 }
             }
+
             remaining = &remaining[batch.len()..];
             concurrency = (2 * concurrency).min(concurrency_max.clamp(1, CONCURRENCY_MAX));
         }
+
         Ok(page.finish(false))
     }
 
@@ -271,11 +278,14 @@ impl Router {
         scan: &Scan<'_>,
     ) -> Result<Vec<NodeResult>, RequestError> {
         // The permit is needed to keep waiting for an unavailable partition.
-        let (deadline, mut permit) = (scan.deadline, None);
-        let (mut results, mut leader_change_deadline) = (Vec::new(), None);
+        let deadline = scan.deadline;
+        let mut permit = None;
+        let mut results = Vec::new();
+        let mut leader_change_deadline = None;
         let mut attempts: BTreeMap<PartitionId, Vec<NodeId>> = BTreeMap::new();
-        let (mut backoff, mut attempt_timeout) =
-            (BACKOFF, self.node.view().scaled(ATTEMPT_TIMEOUT));
+        let mut backoff = BACKOFF;
+        let mut attempt_timeout = self.node.view().scaled(ATTEMPT_TIMEOUT);
+
         while let Some(first) = partitions.first().copied() {
             let no_leader = || no_leader(GroupId::of_partition(first));
             if Instant::now() >= deadline {
@@ -286,6 +296,7 @@ impl Router {
             {
                 permit = Box::pin(self.admit_scan_in_outage(partition, scan)).await?;
             }
+
             let view = self.view().ok_or(RequestError::NotInitialised)?;
             let mut by_node: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
             let mut needs_backoff = false;
@@ -300,23 +311,27 @@ impl Router {
                     chosen.push(partition);
                     continue;
                 }
+
                 let group = GroupId::of_partition(partition);
                 let choose = |attempts: &[NodeId]| self.choose(&view, group, None, attempts);
-                let node = choose(attempts.get(&partition).map_or(&[], Vec::as_slice))
-                    .filter(|node| !self.should_skip(&view, group, *node, leader_change_deadline))
-                    .or_else(|| {
-                        // Every candidate has been tried: an election is in progress, or no node is
-                        // reachable.
-                        needs_backoff = true;
-                        attempts.remove(&partition);
-                        choose(&[])
-                    });
+                let untried = choose(attempts.get(&partition).map_or(&[], Vec::as_slice));
+                let mut node = untried
+                    .filter(|node| !self.should_skip(&view, group, *node, leader_change_deadline));
+                if node.is_none() {
+                    // Every candidate has been tried: an election is in progress, or no node is
+                    // reachable.
+                    needs_backoff = true;
+                    attempts.remove(&partition);
+                    node = choose(&[]);
+                }
                 by_node.entry(node.ok_or_else(no_leader)?).or_default().push(partition);
             }
+
             if needs_backoff {
                 admission::note_election();
                 sleep(backoff.next_delay()).await;
             }
+
             let share = share_of(range, by_node.len());
             // Sort the partitions, so that each node can match them to its cursor from the previous
             // page.
@@ -327,6 +342,7 @@ impl Router {
                 let result = self.fetch_from(node, &partitions, &share, attempt_deadline).await;
                 (node, partitions, result.and_then(|result| scan.admit(result)))
             });
+
             for (node, mut served, result) in join_all(calls).await {
                 let mut result = result?;
                 for (partition, leader) in std::mem::take(&mut result.unserved) {
@@ -341,6 +357,7 @@ impl Router {
                     results.push((served, result));
                 }
             }
+
             self.note_failures(&partitions);
             leader_change_deadline.get_or_insert_with(|| self.leader_change_deadline(deadline));
             // Quick rejections do not raise the timeout, or one hung node could use up the deadline.
@@ -348,6 +365,7 @@ impl Router {
                 attempt_timeout = (attempt_timeout * 2).min(RESPONSE_TIMEOUT_MAX);
             }
         }
+
         Ok(results)
     }
 
@@ -374,7 +392,8 @@ impl Router {
         range: &KeyRange,
         deadline: Instant,
     ) -> Result<ScanResult, RequestError> {
-        let (partitions, range) = (partitions.to_vec(), range.clone());
+        let partitions = partitions.to_vec();
+        let range = range.clone();
         let unserved = partitions.iter().map(|partition| (*partition, None)).collect();
         let response = if node == self.node.id() {
             Ok(self.store.scan(partitions, &range, deadline).await)
@@ -388,6 +407,7 @@ impl Router {
                 other => Err(other.into_rejection()),
             })
         };
+
         match response {
             Ok(Ok(result)) => {
                 self.unresponsive.remove(node);
@@ -435,7 +455,8 @@ struct PageBuilder {
 
 impl PageBuilder {
     fn new(range: &KeyRange) -> Self {
-        let (keys_left, bytes_left) = (range.keys_max, range.bytes_max);
+        let keys_left = range.keys_max;
+        let bytes_left = range.bytes_max;
         Self { records: Vec::new(), keys_left, bytes_left, is_truncated: false }
     }
 

@@ -132,7 +132,8 @@ impl Router {
     }
 
     pub(super) async fn route_resume(&self, reader: ReaderId, all: Vec<PartitionId>) {
-        let (deadline, mut calls) = (Instant::now() + self.scaled(ATTEMPT_TIMEOUT), Vec::new());
+        let deadline = Instant::now() + self.scaled(ATTEMPT_TIMEOUT);
+        let mut calls = Vec::new();
         for (node, indexes) in self.by_leader(all.iter().copied()) {
             let partitions: Vec<_> = indexes.into_iter().map(|index| all[index]).collect();
             if node == self.node.id() {

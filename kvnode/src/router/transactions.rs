@@ -57,7 +57,8 @@ impl Router {
         options: RequestOptions,
     ) -> Result<Verdict, RequestError> {
         let Some(anchor) = &transaction.anchor else {
-            let (transaction, source) = (Arc::new(transaction), RemoteSource::empty());
+            let transaction = Arc::new(transaction);
+            let source = RemoteSource::empty();
             let ran = self.store.evaluate(transaction, Scope::OneTag, source, options.deadline);
             return ran
                 .await
@@ -98,8 +99,8 @@ impl Router {
         &self,
         request: &PeerRequest,
     ) -> FuturesUnordered<impl Future<Output = Option<PeerResponse>> + use<'_>> {
-        let (view, deadline) =
-            (self.view(), Instant::now() + self.node.view().scaled(ATTEMPT_TIMEOUT));
+        let view = self.view();
+        let deadline = Instant::now() + self.node.view().scaled(ATTEMPT_TIMEOUT);
         let nodes = view.iter().flat_map(|view| &view.state.nodes);
         let others = nodes.filter(|(id, node)| **id != self.node.id() && node.health == Health::Up);
         let call = |id, request| async move { self.peers.call(id, request, deadline).await.ok() };

@@ -77,6 +77,7 @@ pub(super) fn by_node(base: &Ring, target: &Ring, diff: &RingDiff) -> Vec<NodeMo
     let mut of = |node: NodeId, count: fn(&mut NodeMovement)| {
         count(nodes.get_mut(&node).expect("owners are members of their ring"));
     };
+
     for partition in base.partition_bits().partitions() {
         for node in base.owner_ids(partition) {
             of(node, |movement| movement.copies_before += 1);
@@ -91,10 +92,12 @@ pub(super) fn by_node(base: &Ring, target: &Ring, diff: &RingDiff) -> Vec<NodeMo
             of(node, |movement| movement.primaries_after += 1);
         }
     }
+
     for change in &diff.partitions {
         change.gained.iter().for_each(|node| of(*node, |movement| movement.copies_gained += 1));
         change.lost.iter().for_each(|node| of(*node, |movement| movement.copies_lost += 1));
     }
+
     nodes.into_values().filter(|movement| !movement.is_untouched()).collect()
 }
 

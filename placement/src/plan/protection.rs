@@ -40,8 +40,8 @@ pub fn check_protection(
             let mut before = Protection::of(base, target, partition, |node| !dead.contains(&node));
             let factor = target.snapshot().replication_factor();
             if factor < base.snapshot().replication_factor() {
-                let (replicas, zones) =
-                    (before.replicas.min(factor.as_usize()), before.zones.min(factor.as_usize()));
+                let replicas = before.replicas.min(factor.as_usize());
+                let zones = before.zones.min(factor.as_usize());
                 before = Protection { replicas, zones, survives_zone_loss: false };
             }
             (partition, before, Protection::of(target, target, partition, |_| true))
@@ -51,6 +51,7 @@ pub fn check_protection(
         let lower = pairs.iter().filter(|(_, before, after)| is_lower(before, after));
         AffectedPartitions::collect(lower.map(|(partition, _, _)| *partition))
     };
+
     if let Some(partitions) = where_lower(|before, after| after.replicas < before.replicas) {
         return Err(PlanRejection::Redundancy {
             nodes_left: target.nodes().len(),
@@ -58,6 +59,7 @@ pub fn check_protection(
             partitions,
         });
     }
+
     if let Some(partitions) = where_lower(|before, after| after.zones < before.zones) {
         let zones_left = zones(target);
         let zones_lost = zones(base).into_iter().filter(|zone| !zones_left.contains(zone));
@@ -67,6 +69,7 @@ pub fn check_protection(
             partitions,
         });
     }
+
     let loses_zone_tolerance = |before: &Protection, after: &Protection| {
         before.survives_zone_loss && !after.survives_zone_loss
     };

@@ -44,7 +44,8 @@ pub(super) fn stage(base: &RingSnapshot, changes: &[Change]) -> Result<Staged, P
         members.nodes().iter().map(|node| (node.id, node.clone())).collect();
     let mut removed = BTreeSet::new();
     let mut replacements = BTreeMap::new();
-    let (mut factor, mut rebalance) = (base.replication_factor(), Rebalance::default());
+    let mut factor = base.replication_factor();
+    let mut rebalance = Rebalance::default();
     for change in &changes {
         match change {
             Change::Join(new) => {

@@ -150,12 +150,14 @@ pub(super) fn warnings(
 ) -> Vec<PlanWarning> {
     let replicas = u32::from(redundancy.replication_factor);
     let nodes = count(balance.nodes.len());
+
     let mut warnings = Vec::new();
     if redundancy.under_replicated {
         warnings.push(PlanWarning::FewerNodesThanReplicas { nodes, replicas });
     } else if balance.nodes.len() == ring.owners_per_partition() {
         warnings.push(PlanWarning::NoSpareNode { nodes });
     }
+
     if redundancy.zones_total == 1 {
         let zone = balance.nodes[0].zone.clone();
         warnings.push(PlanWarning::OneZone { zone });
@@ -168,6 +170,7 @@ pub(super) fn warnings(
     if !redundancy.survives_zone_loss {
         warnings.push(PlanWarning::ZoneLossStopsWrites);
     }
+
     let uneven = uneven_zones(balance);
     let zones = match &uneven {
         Some(PlanWarning::UnevenZones { fullest, .. }) => fullest.clone(),

@@ -91,8 +91,8 @@ impl Ring {
     pub fn fatal_pairs(&self) -> (usize, usize) {
         let pairs = |nodes: usize| nodes * nodes.saturating_sub(1) / 2;
         let rows = self.partition_bits().partitions().map(|it| self.owners(it));
-        let (nodes, failures_tolerated) =
-            (self.nodes().len(), self.owners_per_partition().saturating_sub(1) / 2);
+        let nodes = self.nodes().len();
+        let failures_tolerated = self.owners_per_partition().saturating_sub(1) / 2;
         let fatal = match failures_tolerated {
             0 => pairs(nodes) - pairs(nodes - BTreeSet::from_iter(rows.flatten()).len()),
             1 => {

@@ -89,6 +89,7 @@ impl Transition {
         let (nodes, dead) = change.apply(before.nodes())?;
         let topology = Topology::new(nodes)?;
         let rebalance = if let Change::Rebalance(it) = change { *it } else { Rebalance::default() };
+
         let after = match (weighting.balanced_by.union(rebalance.by), rules.policy) {
             (BalanceBy::COUNT, _) => rules.ring(topology, Some(&before))?,
             (_, TokenPolicy::Random) => return Err(SimulateError::RandomPolicy),
@@ -112,6 +113,7 @@ impl Transition {
                 Ring::new(RingSnapshot::publish(parts, Some(before.snapshot()))?.into())
             }
         };
+
         let diff = RingDiff::between(&before, &after).expect("both rings have the rules' bits");
         Ok(Self { before, after, diff, dead })
     }
@@ -219,6 +221,7 @@ impl Stage {
             zone_cover: vec![0; owners_per_partition + 1],
             without_majority: 0,
         };
+
         let mut zones = Vec::with_capacity(owners_per_partition);
         for partition in ring.partition_bits().partitions() {
             let load = loads.get(partition);
@@ -231,6 +234,7 @@ impl Stage {
                 }
                 zones.push(&owner.zone);
             }
+
             zones.sort_unstable();
             zones.dedup();
             stage.zone_cover[zones.len()] += 1;

@@ -278,7 +278,8 @@ impl Tally for Comparison<'_> {
     fn add(&mut self, sample: &Sample) {
         let index = self.before.owner_index(sample.hash);
         self.loads[index] += sample.load;
-        let (from, to) = (self.before.members[index], self.after.owner(sample.hash));
+        let from = self.before.members[index];
+        let to = self.after.owner(sample.hash);
         if from != to {
             self.moved += sample.load;
             if from != self.changed && to != self.changed {

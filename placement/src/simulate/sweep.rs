@@ -33,7 +33,8 @@ pub fn measure(
 ) -> Result<SweepPoint, SimulateError> {
     let mut primaries: [Vec<Spread>; 3] = Default::default();
     let mut replicas: [Vec<Spread>; 3] = Default::default();
-    let mut bytes = (0, 0);
+    let mut snapshot_bytes = 0;
+    let mut memory_bytes = 0;
     for nodes in draws {
         let ring = rules.ring(nodes.clone(), None)?;
         let sums = loads_of(&ring, loads);
@@ -42,8 +43,10 @@ pub fn measure(
             primaries[index].push(spread(&ring, &sums.primaries));
             replicas[index].push(spread(&ring, &sums.replicas));
         }
-        bytes = (ring.snapshot().canonical_bytes().len(), ring.memory_bytes());
+        snapshot_bytes = ring.snapshot().canonical_bytes().len();
+        memory_bytes = ring.memory_bytes();
     }
+
     let worst = primaries[0].iter().map(|spread| spread.max_over_mean).fold(0.0, f64::max);
     Ok(SweepPoint {
         policy: rules.policy,
@@ -54,8 +57,8 @@ pub fn measure(
         primaries: primaries.map(|spreads| Spread::mean(&spreads)),
         replicas: replicas.map(|spreads| Spread::mean(&spreads)),
         primaries_worst: worst,
-        snapshot_bytes: bytes.0,
-        memory_bytes: bytes.1,
+        snapshot_bytes,
+        memory_bytes,
     })
 }
 
@@ -65,7 +68,8 @@ pub fn measure(
 /// by vnodes.
 pub fn diminishing_from(points: &[(u32, f64)], gain: f64) -> Option<u32> {
     let improves = |pair: &[(u32, f64)]| {
-        let (before, after) = (pair[0].1 - 1.0, pair[1].1 - 1.0);
+        let before = pair[0].1 - 1.0;
+        let after = pair[1].1 - 1.0;
         before > 0.0 && (before - after) / before >= gain
     };
     let last_improvement = points.windows(2).rposition(improves);

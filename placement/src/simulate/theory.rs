@@ -9,7 +9,8 @@ use crate::topology::{NodeSpec, ReplicationFactor};
 /// tokens without partitions. The share is distributed as Beta(T, (S - 1) T), so its variance
 /// divided by its squared mean is (S - 1) / (S T + 1).
 pub fn share_variation(nodes: u32, tokens: u32) -> f64 {
-    let (s, t) = (f64::from(nodes), f64::from(tokens));
+    let s = f64::from(nodes);
+    let t = f64::from(tokens);
     ((s - 1.0) / (s * t + 1.0)).sqrt()
 }
 
@@ -26,7 +27,9 @@ pub fn share_variation(nodes: u32, tokens: u32) -> f64 {
 /// infinity, each partition has an independent owner, which leaves sqrt((S - 1) / Q). No number of
 /// tokens gets below that.
 pub fn share_variation_partitioned(nodes: u32, tokens: u32, partitions: u32) -> f64 {
-    let (s, t, q) = (f64::from(nodes), f64::from(tokens), f64::from(partitions));
+    let s = f64::from(nodes);
+    let t = f64::from(tokens);
+    let q = f64::from(partitions);
     let n = s * t;
     if n <= 1.0 {
         return 0.0;
@@ -45,14 +48,16 @@ pub fn share_variation_floor(nodes: u32, partitions: u32) -> f64 {
 /// Returns the mean and standard deviation of the share that a node takes when it joins `nodes`
 /// others, all with `tokens` random tokens: 1/(S + 1), and sqrt(S / ((S + 1) T + 1)) / (S + 1).
 pub fn new_node_share(nodes: u32, tokens: u32) -> (f64, f64) {
-    let (s, t) = (f64::from(nodes), f64::from(tokens));
+    let s = f64::from(nodes);
+    let t = f64::from(tokens);
     (1.0 / (s + 1.0), (s / ((s + 1.0) * t + 1.0)).sqrt() / (s + 1.0))
 }
 
 /// Returns the fraction of keys that modulo hashing moves from `old` to `new` buckets, which differ
 /// by one. In each residue cycle of N (N + 1) hashes, exactly N stay.
 pub fn modulo_moved(old: u32, new: u32) -> f64 {
-    let (least, most) = (f64::from(old.min(new)), f64::from(old.max(new)));
+    let least = f64::from(old.min(new));
+    let most = f64::from(old.max(new));
     if old == new { 0.0 } else { 1.0 - least / (least * most) }
 }
 

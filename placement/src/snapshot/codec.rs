@@ -81,7 +81,8 @@ fn verified(bytes: &[u8]) -> Result<(Reader<'_>, Checksum), SnapshotError> {
 /// Decodes a document up to its partition bits, without checking that its hash is supported.
 pub(super) fn decode_partition_bits(bytes: &[u8]) -> Result<PartitionBits, SnapshotError> {
     let (mut reader, _) = verified(bytes)?;
-    let (epoch, _activated_at_ms) = (Epoch::new(reader.u64()?), reader.u64()?);
+    let epoch = Epoch::new(reader.u64()?);
+    let _activated_at_ms = reader.u64()?;
     read_previous_checksum(&mut reader, epoch)?;
     read_hash_spec(&mut reader)?;
     Ok(PartitionBits::new(reader.u8()?)?)

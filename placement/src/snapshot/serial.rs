@@ -43,6 +43,7 @@ impl TryFrom<RawSnapshot> for RingSnapshot {
                 reason: "every ring except the first must name a predecessor, and the first must not",
             });
         }
+
         let parts = SnapshotParts {
             partition_bits: raw.partition_bits,
             replication_factor: raw.replication_factor,
@@ -61,6 +62,7 @@ impl TryFrom<RawSnapshot> for RingSnapshot {
             checksum: raw.checksum,
             activated_at_ms: parts.activated_at_ms,
         };
+
         snapshot.verify_tokens()?;
         let computed = Checksum::of(&codec::encode_body(&snapshot));
         if computed != raw.checksum {

@@ -87,7 +87,8 @@ pub(super) fn divide_in_groups(total: usize, groups: &[Group]) -> Vec<Vec<usize>
 fn water_level(total: usize, height: usize, filled: impl Fn(u128) -> u128) -> u128 {
     let total = (total as u128) << FRACTION_BITS;
     // The minimum weight is 1, so every cap is reached at this level.
-    let (mut low, mut high) = (0, (height as u128) << FRACTION_BITS);
+    let mut low = 0;
+    let mut high = (height as u128) << FRACTION_BITS;
     while low < high {
         let middle = low + (high - low).div_ceil(2);
         if filled(middle) <= total {

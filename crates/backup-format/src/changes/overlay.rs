@@ -98,34 +98,37 @@ impl Overlay {
             Some(Partition { floor, changes, .. }) if !is_image && run.version > *floor => changes,
             Some(_) | None => return Ok(()),
         };
+
         let mut flush = |spool: &mut Spool| {
-            let (bytes, file) = (
-                std::mem::take(&mut spool.buffer),
-                match &mut self.file {
-                    Some(file) => file,
-                    none => none.insert(tempfile::tempfile_in(&self.directory)?),
-                },
-            );
+            let bytes = std::mem::take(&mut spool.buffer);
+            let file = match &mut self.file {
+                Some(file) => file,
+                none => none.insert(tempfile::tempfile_in(&self.directory)?),
+            };
             file.write_all(&bytes)?;
             spool.extents.push((self.file_bytes, bytes.len()));
             self.file_bytes += bytes.len() as u64;
             io::Result::Ok(())
         };
+
         for item in run.items().map_err(io::Error::other)? {
             let key = item.key();
             if !is_wanted(key) || self.seen.contains(key) {
                 continue;
             }
+
             // An image is older than some of the runs that are still to come.
             if !is_image && self.seen_bytes < self.memory_bytes {
                 self.seen_bytes += key.len() + KEY_OVERHEAD_BYTES;
                 self.seen.insert(key.into());
             }
+
             spool.buffer.extend_from_slice(item.as_bytes());
             if spool.buffer.len() > extent_bytes {
                 flush(spool)?;
             }
         }
+
         if spool.buffer.len() > self.extent_bytes { flush(spool) } else { Ok(()) }
     }
 
@@ -186,13 +189,15 @@ impl Merge {
         has_base_ended: bool,
         bytes_max: usize,
     ) -> io::Result<(Vec<Item>, bool)> {
-        let (mut records, mut bytes) = (Vec::new(), 0);
-        base.drain(
-            ..base.partition_point(|it| {
-                it.position() < self.range.start()
-                    || (self.has_image && self.range.contains(it.position()))
-            }),
-        );
+        let replaced = base.partition_point(|item| {
+            let position = item.position();
+            position < self.range.start() || (self.has_image && self.range.contains(position))
+        });
+        base.drain(..replaced);
+
+        let mut records = Vec::new();
+        let mut bytes = 0;
+
         while bytes < bytes_max && (has_base_ended || !base.is_empty()) {
             let older = base.front().filter(|it| self.range.contains(it.position()));
             let is_next = |newer: &io::Result<Item>| {
@@ -209,15 +214,18 @@ impl Merge {
             if older.is_some_and(|it| it.order(&item).is_eq()) {
                 base.pop_front();
             }
+
             // Skipped items count, because the records keep the buffers that they share in memory.
             while let Some(Ok(replaced)) =
                 self.newer.next_if(|it| it.as_ref().is_ok_and(|it| it.order(&item).is_eq()))
             {
                 bytes += replaced.as_bytes().len();
             }
+
             bytes += item.as_bytes().len();
             records.extend(item.is_present().then_some(item));
         }
+
         Ok((records, false))
     }
 }

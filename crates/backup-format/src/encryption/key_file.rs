@@ -39,8 +39,8 @@ impl OperatorKey {
         let create = || {
             let path = std::path::absolute(path)?;
             let directory = path.parent().ok_or(ErrorKind::IsADirectory)?;
-            let (opened, mut file) =
-                (File::open(directory)?, tempfile::NamedTempFile::new_in(directory)?);
+            let opened = File::open(directory)?;
+            let mut file = tempfile::NamedTempFile::new_in(directory)?;
             writeln!(file, "{}", hex::encode(random()))?;
             file.as_file().sync_all()?;
             file.persist_noclobber(&path)?;

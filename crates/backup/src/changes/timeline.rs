@@ -142,6 +142,7 @@ async fn of_span(listing: &Listing, last: Point, backups: &[Entry]) -> Result<Ve
         state,
         points: number + 1 - span.number,
     };
+
     let Some(base) = base else { return Ok(vec![Period { state: PeriodState::NoBase, ..whole }]) };
     let damaged = Period { state: PeriodState::Damaged, ..whole.clone() };
     let is_intact = match backups.iter().find(|it| it.name == base.name) {
@@ -152,9 +153,11 @@ async fn of_span(listing: &Listing, last: Point, backups: &[Entry]) -> Result<Ve
     if !is_intact {
         return Ok(vec![damaged]);
     }
+
     let Some(broken) = (base.after + 1..=number).find(|it| listing.is_broken(*it)) else {
         return Ok(vec![whole]);
     };
+
     Ok(
         match listing.before(broken).await?.map(|it| it.point).filter(|it| it.number >= span.number)
         {

@@ -20,7 +20,9 @@ pub async fn verify(reader: &Reader, chain: &Chain) -> Result<Vec<String>, Error
     let mut files = stream::iter(numbers.iter().copied())
         .map(|it| read_whole(chain, it, &numbers))
         .buffered(READS_MAX);
-    let (mut damaged, mut previous) = (BTreeMap::new(), None);
+
+    let mut damaged = BTreeMap::new();
+    let mut previous = None;
     for (done, &number) in (1..).zip(&numbers) {
         match files.try_next().await?.expect("there is a read for each number") {
             Ok(ChangeFile { point, checksum, .. }) => {
@@ -35,9 +37,11 @@ pub async fn verify(reader: &Reader, chain: &Chain) -> Result<Vec<String>, Error
         }
         progress(done);
     }
+
     // A prune may have run meanwhile.
     let (still_needed, bases) = needed(&chain.list().await?).await?;
     damaged.retain(|number, _| still_needed.contains(number));
+
     let mark = |number: &u64| chain.path(*number) + DAMAGED;
     let repaired = listing.damaged.intersection(&numbers).filter(|it| !damaged.contains_key(it));
     let mut marked = chain.target.delete_all(repaired.map(mark).collect()).await;
@@ -49,20 +53,21 @@ pub async fn verify(reader: &Reader, chain: &Chain) -> Result<Vec<String>, Error
             .observer
             .note(&format!("warning: other commands will not know these results: {error}"));
     }
+
     let mut findings: Vec<_> = damaged.into_values().collect();
     for name in bases {
-        findings.extend(
-            (!catalog::exists(&chain.target, &name).await?)
-                .then(|| format!("the base backup {name} is missing")),
-        );
+        if !catalog::exists(&chain.target, &name).await? {
+            findings.push(format!("the base backup {name} is missing"));
+        }
     }
+
     Ok(findings)
 }
 
 /// Returns the numbers of the files and the names of the backups that should exist.
 async fn needed(listing: &Listing) -> Result<(BTreeSet<u64>, BTreeSet<String>), Error> {
-    let (mut numbers, mut bases) =
-        (BTreeSet::from_iter(listing.files.keys().copied()), BTreeSet::new());
+    let mut numbers = BTreeSet::from_iter(listing.files.keys().copied());
+    let mut bases = BTreeSet::new();
     let ends = listing
         .spans()
         .await?

@@ -118,7 +118,8 @@ impl CutKeeper {
 
     /// Requests a cut until the timeout. Returns its ID, or `None` if no cut was taken.
     async fn request(&mut self, request: CutRequest) -> Result<Option<String>, Error> {
-        let (started, mut backoff) = (Instant::now(), Backoff::JOB);
+        let started = Instant::now();
+        let mut backoff = Backoff::JOB;
         loop {
             let left = self.timeout.saturating_sub(started.elapsed());
             let timeout = left.min(REQUEST_TIMEOUT_MAX).max(self.client.deadline());

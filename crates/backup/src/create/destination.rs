@@ -56,15 +56,18 @@ impl Destination {
             }
             base => base.map(|it| it.chunks).unwrap_or_default(),
         };
+
         let unpacked = ranges::chunks(&self.target, &chunks).await?.unwrap_or_else(|damage| {
             self.observer.note(&format!("{damage}; rewriting its range"));
             Vec::new()
         });
+
         let naming = self.target.naming();
         let (kept, file) = run_blocking(move || packed(range, &unpacked, &items, naming)).await?;
         chunks.truncate(kept);
         chunks.extend(file.as_ref().map(Layer::of));
         self.store(file).await?;
+
         // Each of these chunks has just been read or written.
         let repaired = chunks
             .iter()
@@ -72,6 +75,7 @@ impl Destination {
             .filter(|it| bases.inventory.marks.0.contains(it))
             .collect();
         unmark(&self.target, repaired).await?;
+
         Ok(RangeEntry { range, content, chunks })
     }
 
@@ -94,11 +98,10 @@ impl Destination {
             return Err(Error::new(ErrorKind::Unavailable, "no partition can be read")
                 .with_hint("kvctl status"));
         }
-        let (target, manifest) = (&self.target, Arc::new(manifest));
-        let ((name, bytes), marks) = (
-            name_and_bytes(&manifest, &utc(manifest.began_ms), target.naming()),
-            Marks::of(target).await?,
-        );
+        let target = &self.target;
+        let manifest = Arc::new(manifest);
+        let (name, bytes) = name_and_bytes(&manifest, &utc(manifest.began_ms), target.naming());
+        let marks = Marks::of(target).await?;
         let failed = Error::conflict(
             "the backup was not created, because chunks were pruned or found damaged meanwhile",
         )

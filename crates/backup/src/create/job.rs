@@ -86,8 +86,10 @@ impl Worker<'_> {
                 return Ok(attempt);
             }
         }
-        let (parts, consistency) = (self.pass.part.count, self.consistency);
-        let (round, needs_cut) = (rand::random(), false);
+        let parts = self.pass.part.count;
+        let consistency = self.consistency;
+        let round = rand::random();
+        let needs_cut = false;
         let first = Attempt {
             number,
             round,
@@ -138,13 +140,14 @@ impl Worker<'_> {
         mut attempt: Attempt,
         cuts: &mut CutKeeper,
     ) -> Result<Finished, Error> {
-        let (mut restarts, mut abandoned) = (
-            Restarts::new(self.pass.source.nodes(), self.destination.observer.as_ref()),
-            Vec::new(),
-        );
-        let (mut waiting_since, mut cut_wait) = (Instant::now(), CUT_WAIT);
+        let mut restarts =
+            Restarts::new(self.pass.source.nodes(), self.destination.observer.as_ref());
+        let mut abandoned = Vec::new();
+        let mut waiting_since = Instant::now();
+        let mut cut_wait = CUT_WAIT;
         // The parts whose stored results are unusable.
         let mut damaged = Vec::new();
+
         loop {
             // In this order, because the parts are deleted once the backup exists.
             let (listing, current) = files.current().await?;
@@ -153,39 +156,48 @@ impl Worker<'_> {
                     .finished_by_other(name, listing.find(&attempt.done()).map(|it| it.modified_ms))
                     .await;
             }
+
             // Follow a worker that has started a new round, so that the parts are not divided between two rounds.
             if let Some(current) = current.filter(|it| *it != attempt) {
                 attempt = current;
                 damaged.clear();
                 continue;
             }
+
             self.check_options(&attempt)?;
             let next = Attempt { number: attempt.number + 1, ..attempt.clone() };
             let Some(cut) = &attempt.cut else {
                 if waiting_since.elapsed() >= cut_wait {
                     attempt = self.start(files, next, cuts).await?;
-                    (waiting_since, cut_wait) = (Instant::now(), 2 * cut_wait);
+                    waiting_since = Instant::now();
+                    cut_wait *= 2;
                 }
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
+
             let read_at = cuts.adopt(cut.id.as_deref());
             let mut manifest = Manifest::new(String::new(), attempt.began_ms);
-            (manifest.cut, manifest.has_cluster_time) = (cut.kind, attempt.has_cluster_time);
+            manifest.cut = cut.kind;
+            manifest.has_cluster_time = attempt.has_cluster_time;
+
             let Some(index) = damaged.pop().or_else(|| self.next_part(&attempt, &listing)) else {
                 match self.finish(files, &attempt, &listing, manifest).await? {
                     Ok(finished) => return Ok(finished),
                     Err(parts) => damaged = parts,
                 }
+
                 // A worker that has created the backup deletes the parts.
                 if files.read_done(&attempt).await?.is_none() {
                     restarts.record(&"a part lacks chunks, probably because of a prune")?;
                 }
                 continue;
             };
+
             if let Some(earlier) = listing.unmerged_parts().remove(&index) {
                 abandoned.extend(files.read_part(earlier).await?);
             }
+
             let part = Part { index, ..self.pass.part };
             let pass = Pass { source: self.pass.source.at(read_at), part, ..self.pass.clone() };
             let bases = std::mem::take(&mut abandoned);
@@ -236,33 +248,35 @@ impl Worker<'_> {
         listing: &Listing,
         mut manifest: Manifest,
     ) -> Result<Result<Finished, Vec<usize>>, Error> {
-        let (destination, remaining) = (self.destination, listing.remaining_parts(attempt));
+        let destination = self.destination;
+        let remaining = listing.remaining_parts(attempt);
         if !remaining.is_empty() {
             return Ok(Ok(Finished::Part { remaining, written: destination.written() }));
         }
+
         // A prune may have run while no worker held a lock.
-        let (inventory, mut damaged) = (Inventory::of(&destination.target).await?, Vec::new());
+        let inventory = Inventory::of(&destination.target).await?;
+        let mut damaged = Vec::new();
         'parts: for index in 0..attempt.parts {
             for file in listing.starting_with(&attempt.current_part(index)) {
                 if let Some(part) = files.read_part(file).await?
                     && Health::of(&destination.target, &part, &inventory).await?.is_intact()
                 {
-                    destination
-                        .store(manifest.append(
-                            Arc::unwrap_or_clone(part),
-                            destination.sizes,
-                            destination.target.naming(),
-                        ))
-                        .await?;
+                    let part = Arc::unwrap_or_clone(part);
+                    let pages =
+                        manifest.append(part, destination.sizes, destination.target.naming());
+                    destination.store(pages).await?;
                     continue 'parts;
                 }
             }
             damaged.push(index);
         }
         drop(inventory);
+
         if !damaged.is_empty() {
             return Ok(Err(damaged));
         }
+
         destination.store(manifest.finish(destination.sizes, destination.target.naming())).await?;
         let created = destination.publish(manifest).await?;
         files.write_done(attempt, &created.name).await?;

@@ -73,12 +73,14 @@ impl Pass {
         let own = self.part.of(self.partitions);
         let range_of = |index| Range::part(index, self.partitions);
         let progress = writer.destination.observer.start(own.len(), "partitions backed up");
+
         // An abandoned pass aborts these tasks, so that they do not occupy the nodes' readers.
         let reads = own
             .clone()
             .map(|index| spawned(Arc::clone(&readers).read(partition_id(index), range_of(index))));
         let reads = stream::iter(reads).buffered(WINDOW_FACTOR * self.concurrency);
         let mut reads = std::pin::pin!(reads);
+
         let mut cutter = Cutter::new(writer.destination.sizes.range_bytes);
         for index in 0..self.partitions {
             let mut records = None;
@@ -87,6 +89,7 @@ impl Pass {
                 records = self.record(index, read, manifest)?;
                 progress(index - own.start + 1);
             }
+
             let complete: Vec<_> = match records {
                 Some(records) => records.into_iter().flat_map(|it| cutter.push(it)).collect(),
                 None => cutter.skip(range_of(index)),
@@ -96,6 +99,7 @@ impl Pass {
             }
             writer.collect(manifest, range_of(index)).await?;
         }
+
         if let Some(range) = cutter.finish() {
             writer.write(range).await?;
         }
@@ -148,6 +152,7 @@ impl Readers {
                 fetched => break (fetched?, space, permit),
             }
         };
+
         let Fetched { head, cursor, may_be_old, needs_cut, content, records } = fetched;
         self.writer.choose_bases(&head.cluster).await?;
         let records = if content.bytes > self.writer.destination.sizes.range_bytes as u64
@@ -157,6 +162,7 @@ impl Readers {
         } else {
             Some(records.collect::<Result<_, _>>().map_err(temp_read_error)?)
         };
+
         let point = PartitionPoint {
             partition: partition.get(),
             index: head.index,

@@ -61,7 +61,8 @@ impl Writer {
 
     /// Starts to write a range. Fails if an earlier write has failed.
     pub(super) async fn write(self: &Arc<Self>, content: RangeContent) -> Result<(), Error> {
-        let (permit, this) = (Arc::clone(&self.permits).acquire_owned().await, Arc::clone(self));
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        let this = Arc::clone(self);
         self.results().error.take().map_or(Ok(()), Err)?;
         self.results().entries.insert(content.range, None);
         tokio::spawn(async move {

@@ -99,7 +99,8 @@ impl Bases {
         progress: &[PartitionProgress],
     ) -> Result<(), Error> {
         for backup in self.candidates.iter().rev() {
-            let (listing, versions) = (chain.list().await?, backup.versions());
+            let listing = chain.list().await?;
+            let versions = backup.versions();
             let is_newer = self.current.as_ref().is_none_or(|(_, current)| {
                 current.versions().iter().zip(&versions).all(|(old, new)| old <= new)
             });
@@ -118,7 +119,8 @@ impl Bases {
 
 /// A restore from disk snapshots can undo writes that a backup has, and that no point has.
 async fn is_in_history(source: &Source, backup: &Backup) -> Result<bool, Error> {
-    let (partitions, has_diverged) = (&backup.manifest.partitions, Cell::new(false));
+    let partitions = &backup.manifest.partitions;
+    let has_diverged = Cell::new(false);
     let cursors = partitions.iter().map(|it| (it.partition, it.cursor.clone()));
     source
         .without_records()
@@ -139,10 +141,8 @@ async fn is_damaged(chain: &Chain, name: &str) -> Result<bool, Error> {
 }
 
 async fn load(chain: &Chain, name: &str) -> Result<Option<Backup>, Error> {
-    let (manifest, is_damaged) = (
-        catalog::load(&chain.target, name).await?.and_then(Result::ok),
-        is_damaged(chain, name).await?,
-    );
+    let manifest = catalog::load(&chain.target, name).await?.and_then(Result::ok);
+    let is_damaged = is_damaged(chain, name).await?;
     Ok(manifest.filter(|_| !is_damaged).map(|manifest| Backup {
         target: chain.target.clone(),
         name: name.to_owned(),

@@ -75,7 +75,9 @@ impl Collector<'_> {
     /// Changes the draft only once the partition's response is complete.
     async fn add(&self, head: ChangesHead, stream: &mut ChangeStream) -> Result<(), ReadError> {
         let ChangesHead { partition, version, status, cursor, needs_cut, .. } = head;
-        let (mut items, mut bytes, mut parts) = (Vec::new(), 0, Vec::new());
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        let mut parts = Vec::new();
         while let Some(item) = stream.next().await? {
             bytes += item.as_bytes().len();
             items.push(item);
@@ -86,6 +88,7 @@ impl Collector<'_> {
                 bytes = 0;
             }
         }
+
         // An older run of this partition must precede the new parts.
         self.flush_if(|runs| !parts.is_empty() && runs.has(partition)).await?;
         {
@@ -95,13 +98,17 @@ impl Collector<'_> {
             draft.versions_max.insert(partition, head.versions_max.try_into().unwrap_or(u32::MAX));
             draft.needs_cut |= needs_cut;
             draft.has_diverged |= status == ChangesStatus::Diverged;
+
             let progress = &mut draft.progress[partition as usize];
             if status != ChangesStatus::Complete {
                 draft.lost.extend(progress.cursor.as_ref().map(|_| partition));
-                (progress.since, progress.has_image) = (version, false);
+                progress.since = version;
+                progress.has_image = false;
             }
-            (progress.cursor, progress.version) = (cursor, version);
+            progress.cursor = cursor;
+            progress.version = version;
         }
+
         drop(items);
         Ok(self.flush_if(|runs| runs.bytes() >= FILE_BYTES_MAX).await?)
     }

@@ -221,7 +221,9 @@ async fn read_images(
 }
 
 fn next_run(records: &mut Sorted, partition: u32, version: u64) -> std::io::Result<RunBuffer> {
-    let (mut run, mut items, mut bytes) = (RunBuffer::default(), Vec::new(), 0);
+    let mut run = RunBuffer::default();
+    let mut items = Vec::new();
+    let mut bytes = 0;
     while bytes < RUN_BYTES_MAX
         && let Some(item) = records.next().transpose()?
     {

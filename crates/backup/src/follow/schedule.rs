@@ -22,8 +22,8 @@ impl LastRead {
     /// The period grows only gradually, because a hot partition's writers may merely have paused.
     pub fn after(previous: Option<Self>, at: Instant, version: u64, versions_max: u32) -> Self {
         let period = previous.map_or(PERIOD_FIRST, |previous| {
-            let (elapsed, versions) =
-                (at - previous.at, version.saturating_sub(previous.version).max(1));
+            let elapsed = at - previous.at;
+            let versions = version.saturating_sub(previous.version).max(1);
             elapsed
                 .mul_f64(f64::from(versions_max) / HEADROOM / versions as f64)
                 .min(previous.period + elapsed)

@@ -29,11 +29,13 @@ pub(super) async fn wait_for_turn(
                 .ok(),
             None => None,
         };
+
         let Some(ChangeFile { point, .. }) =
             newest.as_ref().filter(|_| archiver.was_displaced && !archiver.options.is_once)
         else {
             return Ok((listing, newest));
         };
+
         // The other archiver may have a longer interval, and then yields to this one.
         let work = Duration::from_millis(point.interval_ms_min);
         let late = archiver.options.interval.min(INTERVAL_MAX).max(work) * 3 / 2 + work;
@@ -43,7 +45,9 @@ pub(super) async fn wait_for_turn(
         if chain.target.modified_ms(&chain.path(next)).await?.is_none() {
             return Ok((listing, newest));
         }
-        if !std::mem::replace(&mut is_standing_by, true) {
+
+        if !is_standing_by {
+            is_standing_by = true;
             archiver
                 .observer
                 .note("standing by: another archiver is saving this cluster's changes");

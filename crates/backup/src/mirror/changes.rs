@@ -173,16 +173,19 @@ impl State {
 
     /// Records a watch event. Returns whether the watch must stop.
     fn record(&mut self, item: Result<Item, ClientError>, status: &WatchStatus) -> bool {
-        let watched = item.map(|(watched, anchor)| {
-            if watched != Watched::Restarted {
-                self.anchor = anchor;
+        let (watched, anchor) = match item {
+            Ok(item) => item,
+            Err(error) => {
+                self.stop = Some(Stop::Failed(Error::from(error)));
+                return true;
             }
-            watched
-        });
+        };
+        if watched != Watched::Restarted {
+            self.anchor = anchor;
+        }
+
         match watched {
-            Ok(
-                Watched::Put { key, .. } | Watched::Removed { key, .. } | Watched::Touched { key },
-            ) => {
+            Watched::Put { key, .. } | Watched::Removed { key, .. } | Watched::Touched { key } => {
                 if self.last_hash.is_some_and(|last| key_hash(&key) <= last) {
                     if self.pending.keys.is_empty() {
                         self.pending.since =
@@ -191,18 +194,18 @@ impl State {
                     self.pending.keys.insert(key);
                 }
             }
-            Ok(Watched::Token(token)) => {
+            Watched::Token(token) => {
                 self.token = Some(token.clone());
                 self.pending.token = Some(token);
             }
-            Ok(Watched::ReadOnly { partition, version }) => {
+            Watched::ReadOnly { partition, version } => {
                 self.read_only.insert(partition, version);
             }
-            Ok(Watched::Restarted | Watched::Listed(_)) => {
-                self.stop = Some(Stop::EventsLost(self.seen()))
+            Watched::Restarted | Watched::Listed(_) => {
+                self.stop = Some(Stop::EventsLost(self.seen()));
             }
-            Err(error) => self.stop = Some(Stop::Failed(Error::from(error))),
         }
+
         self.stop.is_some()
     }
 }

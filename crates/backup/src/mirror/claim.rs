@@ -70,7 +70,9 @@ impl Claim {
     /// Claims the destination, which must be empty or already a mirror of the same source.
     pub async fn acquire(mirror: &Mirror) -> Result<Self, Error> {
         let &Mirror { ref from, ref to, run, after_recovery, .. } = mirror;
-        let (source_recoveries, own_recoveries) = (from.recoveries(), to.recoveries());
+        let source_recoveries = from.recoveries();
+        let own_recoveries = to.recoveries();
+
         let of = from.client().status().await?.cluster_id;
         if to.client().status().await?.cluster_id == of {
             return Err(Error::invalid(format!(
@@ -83,6 +85,7 @@ impl Claim {
             let message = format!("{} is itself a mirror that has not been cut over", from.name);
             return Err(Error::conflict(message));
         }
+
         let (marker, precondition) = match read_marker(to.client()).await? {
             Some((marker, _)) if marker.of != of => {
                 let message = format!("{} is a mirror of another cluster, {}", to.name, marker.of);
@@ -119,9 +122,12 @@ impl Claim {
                 )
             }
         };
-        let (client, name) = (to.client().clone(), to.name.clone());
+
+        let client = to.client().clone();
+        let name = to.name.clone();
         let mut claim =
             Self { client, name, marker, version: 0, saved_at: Instant::now(), unsaved: None };
+
         // Nothing reports progress yet, so waiting through an outage would look like a hang.
         claim.put_once(precondition).await.map_err(|error| claim.map_error(error))?;
         Ok(claim)
@@ -131,7 +137,9 @@ impl Claim {
     /// cluster ID is checked here because older nodes do not reject requests for another cluster.
     pub async fn check_source(&self, from: &Side) -> Result<(), Error> {
         let found = from.client().status().await?.cluster_id;
-        let (source, mirror, of) = (&from.name, &self.name, &self.marker.of);
+        let source = &from.name;
+        let mirror = &self.name;
+        let of = &self.marker.of;
         if found != *of {
             return Err(Error::conflict(format!(
                 "{source} is now cluster {found}, but {mirror} is a mirror of cluster {of}"
@@ -165,7 +173,8 @@ impl Claim {
 
     /// Writes the newest token to the marker key.
     pub async fn save(&mut self) -> Result<(), Error> {
-        (self.marker.token, self.saved_at) = (self.unsaved.take(), Instant::now());
+        self.marker.token = self.unsaved.take();
+        self.saved_at = Instant::now();
         self.put(Precondition::Version(self.version)).await
     }
 
@@ -219,7 +228,8 @@ impl Claim {
 
     /// Writes the marker key, and retries for as long as the cluster is unavailable.
     async fn put(&mut self, precondition: Precondition) -> Result<(), Error> {
-        let (mut may_be_applied, mut backoff) = (false, Backoff::JOB);
+        let mut may_be_applied = false;
+        let mut backoff = Backoff::JOB;
         loop {
             let Err(error) = self.put_once(precondition).await else { return Ok(()) };
             let error = match error.problem().map(|problem| problem.code) {

@@ -27,7 +27,8 @@ impl Mirror {
     /// Makes the destination match the source. The watch covers the keys that change after they are
     /// read.
     pub(super) async fn compare(&self, changes: &Changes, claim: &mut Claim) -> Result<(), Stop> {
-        let (from, to) = (partitions(&self.from).await?, partitions(&self.to).await?);
+        let from = partitions(&self.from).await?;
+        let to = partitions(&self.to).await?;
         let count = from.count().min(to.count()) as usize;
         let progress = self.observer.start(count, "ranges compared");
         for start in (0..count).step_by(CONCURRENT_RANGES) {
@@ -54,8 +55,11 @@ impl Mirror {
     }
 
     async fn compare_range(&self, mut from: Records<'_>, mut to: Records<'_>) -> Result<(), Error> {
-        let (mut wanted, mut present) = (from.next().await?, to.next().await?);
-        let (mut ops, mut bytes) = (Vec::new(), 0);
+        let mut wanted = from.next().await?;
+        let mut present = to.next().await?;
+        let mut ops = Vec::new();
+        let mut bytes = 0;
+
         loop {
             let order = match (&wanted, &present) {
                 (None, None) => return self.write(ops).await,
@@ -63,8 +67,10 @@ impl Mirror {
                 (None, Some(_)) => Ordering::Greater,
                 (Some(wanted), Some(present)) => wanted.sort_key().cmp(&present.sort_key()),
             };
-            let found = if order.is_ge() { present.take() } else { None };
-            match if order.is_le() { wanted.take() } else { None } {
+
+            let source_item = wanted.take_if(|_| order.is_le());
+            let found = present.take_if(|_| order.is_ge());
+            match source_item {
                 Some(item) if found.as_ref() != Some(&item) => {
                     bytes += item.as_bytes().len();
                     ops.push(put(&item));
@@ -72,12 +78,14 @@ impl Mirror {
                 Some(_) => {}
                 None => ops.extend(found.map(|found| bulk::op(OpKind::Delete, found.key()))),
             }
+
             if order.is_le() {
                 wanted = from.next().await?;
             }
             if order.is_ge() {
                 present = to.next().await?;
             }
+
             if bytes >= WRITE_BATCH_BYTES || ops.len() >= kvapi::batch::BATCH_OPS_MAX {
                 self.write(std::mem::take(&mut ops)).await?;
                 bytes = 0;

@@ -92,7 +92,8 @@ async fn with_retries<T>(
     attempt: impl AsyncFn() -> Result<T, Error>,
 ) -> Result<T, Error> {
     let cluster = &side.name;
-    let (mut is_reported, mut backoff) = (false, Backoff::JOB);
+    let mut is_reported = false;
+    let mut backoff = Backoff::JOB;
     loop {
         let error = match attempt().await {
             Ok(done) => return Ok(done),

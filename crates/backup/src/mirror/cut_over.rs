@@ -75,7 +75,8 @@ impl Snapshots {
     /// Compares the snapshots, and returns their common digest.
     pub async fn compare(self) -> Result<ContentDigest, Error> {
         let Self { mirror, from, to, claim, alive_at_ms } = self;
-        let (first, second) = (&mirror.from, &mirror.to);
+        let first = &mirror.from;
+        let second = &mirror.to;
         let from = match from {
             Some(from) => from,
             None => mirror.freeze(first, alive_at_ms).await?,
@@ -114,6 +115,7 @@ impl Mirror {
                 self.from.name
             ));
         }
+
         let (snapshots, paused_before) = self.pause(changes, claim, lag).await?;
         let compared = tokio::spawn(snapshots.compare());
         let compared = match self.copy_while(changes, claim, lag, compared).await? {
@@ -135,6 +137,7 @@ impl Mirror {
             words::count(compared.records, "record"),
             paused_before.as_millis()
         ));
+
         let (last, paused) = self.stop(changes, claim, lag).await?;
         Ok(CutOver { paused, paused_before, compared, last })
     }
@@ -149,14 +152,17 @@ impl Mirror {
     ) -> Result<(Snapshots, Duration), Stop> {
         self.catch_up(changes, claim, lag).await?;
         let (clock, alive_at_ms) = self.read_clocks().await?;
-        let (before, pause, began) =
-            (self.write_mode().await?, WriteMode::pause(clock), Instant::now());
+        let before = self.write_mode().await?;
+        let pause = WriteMode::pause(clock);
+
+        let began = Instant::now();
         let paused = with_pause_timeout(async {
             let paused = self.set_write_mode(claim, clock, before.max(pause)).await?;
             self.copy_before(&paused, changes, claim, lag).await?;
             Ok(self.freeze(&self.from, alive_at_ms).await?)
         });
         let paused = paused.await;
+
         // Restore the previous mode. If that fails, the pause expires automatically. An operator
         // may have made the cluster read-only meanwhile, and that mode must stay. Because of clock
         // skew, only a clearly longer pause is attributed to an operator.
@@ -172,9 +178,11 @@ impl Mirror {
         let from = Some(paused?);
         ended?;
         let paused = began.elapsed();
+
         // This can happen after the pause, because only this process writes to the destination.
         let to = self.freeze(&self.to, alive_at_ms).await?;
-        let (mirror, claim) = (self.clone(), claim.record());
+        let mirror = self.clone();
+        let claim = claim.record();
         Ok((Snapshots { mirror, from, to, claim, alive_at_ms }, paused))
     }
 
@@ -188,8 +196,10 @@ impl Mirror {
     ) -> Result<(Snapshots, Duration), Stop> {
         self.catch_up(changes, claim, lag).await?;
         let (clock, alive_at_ms) = self.read_clocks().await?;
-        let (before, pause, began) =
-            (self.write_mode().await?, WriteMode::pause(clock), Instant::now());
+        let before = self.write_mode().await?;
+        let pause = WriteMode::pause(clock);
+
+        let began = Instant::now();
         let stopped = async {
             let to = with_pause_timeout(async {
                 let paused = self.set_write_mode(claim, clock, before.max(pause)).await?;
@@ -199,6 +209,7 @@ impl Mirror {
                 if paused.iter().map(|version| version + 1).eq(stopped.iter().copied()) {
                     return Ok(to);
                 }
+
                 // The source has changed in between: an operator may have ended the pause, or it
                 // expired while this process was stalled.
                 to.release().await;
@@ -206,11 +217,13 @@ impl Mirror {
                 Ok(self.freeze(&self.to, alive_at_ms).await?)
             });
             let to = to.await?;
+
             // Delete the marker, so that no later mirror run overwrites what clients write to the
             // destination.
             claim.release().await?;
             Ok(to)
         };
+
         let to = match stopped.await {
             Ok(to) => to,
             Err(stop) => {
@@ -230,7 +243,9 @@ impl Mirror {
                 return Err(stop);
             }
         };
-        let (mirror, claim) = (self.clone(), claim.record());
+
+        let mirror = self.clone();
+        let claim = claim.record();
         Ok((Snapshots { mirror, from: None, to, claim, alive_at_ms }, began.elapsed()))
     }
 

@@ -18,8 +18,8 @@ const DISK_RESERVE_BYTES: u64 = 512 << 20;
 /// Fails if the backup is known to be damaged, so that the cluster stays empty for another backup. Suspect ranges are read,
 /// because they may have been repaired.
 pub(super) async fn require_intact(Backup { target, manifest, .. }: &Backup) -> Result<(), Error> {
-    let (inventory, mut entries) =
-        (Inventory::of(target).await?, ranges::all_entries(target, manifest));
+    let inventory = Inventory::of(target).await?;
+    let mut entries = ranges::all_entries(target, manifest);
     while let Some(entry) = entries.try_next().await?.transpose()? {
         if !inventory.is_intact(&entry.chunks) {
             ranges::records(target, &entry).await??;

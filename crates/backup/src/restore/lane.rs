@@ -109,12 +109,15 @@ impl Loader {
         indexes: Range<usize>,
         batches: mpsc::Sender<SortedBatch>,
     ) -> Result<(), Error> {
-        let (mut ranges, mut unfinished) =
-            (self.contents.read(indexes, self.concurrency), Expected::default());
+        let mut ranges = self.contents.read(indexes, self.concurrency);
+        let mut unfinished = Expected::default();
         let mut next = ranges.try_next().await?;
+
         while next.is_some() {
             let Ok(slot) = batches.reserve().await else { break };
-            let (mut batch, mut partition) = (self.new_batch(lane, unfinished), None);
+            let mut batch = self.new_batch(lane, unfinished);
+            let mut partition = None;
+
             while let Some(range) = next.take_if(|range| match range {
                 Ok(piece) if piece.records.is_empty() => true,
                 Ok(piece) => {
@@ -136,6 +139,7 @@ impl Loader {
                 }
                 next = ranges.try_next().await?;
             }
+
             let sorted =
                 run_blocking(move || batch.sorter.finish()).await?.map_err(temp_read_error)?;
             slot.send((sorted.peekable(), batch.advance));
@@ -159,7 +163,8 @@ impl Loader {
 
     /// Adds the unexpired records of a piece. Without temporary space, batches are merely smaller.
     fn add(&self, mut batch: Batch, Piece { mut records, ends_unit, .. }: Piece) -> Batch {
-        let (count, now_ms) = (records.len(), self.clock.now_ms());
+        let count = records.len();
+        let now_ms = self.clock.now_ms();
         let mut expected = Expected::of(&records, &self.horizons);
         records.retain(|record| record.expires_at_ms().is_none_or(|at_ms| at_ms > now_ms));
         expected.records_expired = (count - records.len()) as u64;
@@ -206,7 +211,8 @@ impl Batch {
 
 /// Returns the next step of a batch, and what is left of the batch.
 fn next_step((mut sorted, advance): SortedBatch) -> Result<(Step, Option<SortedBatch>), Error> {
-    let (mut records, mut bytes) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut bytes = 0;
     while let Some(record) = sorted.next_if(|next| {
         bytes += next.as_ref().map_or(0, |it| it.as_bytes().len());
         records.is_empty() || bytes <= REQUEST_BYTES_MAX

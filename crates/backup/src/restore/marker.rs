@@ -125,10 +125,12 @@ pub(super) async fn begin(
                 }
             }
         };
+
         marker.progress.parts[part.index].owner = owner;
         if part.count == 1 {
             marker.run = owner;
         }
+
         let run = marker.run;
         if let Some(stored) = write(client, marker, precondition).await? {
             return Ok((stored, Ownership { part, run, owner }, is_resumed));
@@ -148,7 +150,8 @@ impl Ownership {
             let taken_over = || Error::conflict("another `kvctl restore` has taken over");
             let stored = read(client).await?.filter(|stored| stored.marker.run == self.run);
             let stored = stored.ok_or_else(taken_over)?;
-            let (precondition, mut marker) = (stored.precondition(), stored.marker);
+            let precondition = stored.precondition();
+            let mut marker = stored.marker;
             let Progress { parts, expected, .. } = &mut marker.progress;
             let own = parts.get_mut(self.part.index).filter(|own| own.owner == self.owner);
             let own = own.ok_or_else(taken_over)?;
@@ -200,7 +203,8 @@ async fn write(
     precondition: Precondition,
 ) -> Result<Option<Stored>, Error> {
     let value = serde_json::to_vec(&marker).expect("a marker has only strings and numbers");
-    let (value, options) = (Bytes::from(value), PutOptions { precondition, ..Default::default() });
+    let value = Bytes::from(value);
+    let options = PutOptions { precondition, ..Default::default() };
     match client.put(RESTORE_KEY.as_bytes(), value.clone(), &options).await {
         Ok(written) => Ok(Some(Stored { marker, value, version: written.version.unwrap_or(0) })),
         Err(error)

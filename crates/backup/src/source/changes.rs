@@ -56,14 +56,13 @@ impl Source {
         consume: impl AsyncFn(ChangesHead, &mut ChangeStream) -> Result<(), ReadError>,
     ) -> Result<Failures, Error> {
         let pending = cursors.map(|(partition, cursor)| {
-            let (mut addresses, has_failed_before) = (
-                self.addresses(PartitionId::new(partition)),
-                failed_before.contains_key(&partition),
-            );
+            let mut addresses = self.addresses(PartitionId::new(partition));
+            let has_failed_before = failed_before.contains_key(&partition);
             if has_failed_before {
                 let first = rand::random_range(0..self.replicas().min(addresses.len()));
                 addresses.swap(0, first);
             }
+
             let endpoints = self.client.endpoints().iter().cycle().take(ENDPOINT_ATTEMPTS);
             addresses.extend(endpoints.map(|it| Arc::clone(it.authority())));
             (
@@ -72,13 +71,13 @@ impl Source {
             )
         });
         let pending = RefCell::new(pending.collect::<BTreeMap<_, _>>());
+
         loop {
             let mut by_node: BTreeMap<Arc<str>, Vec<u32>> = BTreeMap::new();
-            for (partition, it) in pending.borrow_mut().iter_mut() {
-                it.addresses
-                    .pop_front()
-                    .into_iter()
-                    .for_each(|address| by_node.entry(address).or_default().push(*partition));
+            for (partition, read) in pending.borrow_mut().iter_mut() {
+                if let Some(address) = read.addresses.pop_front() {
+                    by_node.entry(address).or_default().push(*partition);
+                }
             }
             if by_node.is_empty() {
                 let reason =
@@ -89,16 +88,17 @@ impl Source {
                     .map(|(partition, it)| (partition, reason(it)))
                     .collect());
             }
+
             let read = async |(address, partitions): (Arc<str>, Vec<u32>)| match self
                 .read_node(&address, &partitions, &pending, &consume)
                 .await
             {
                 Err(ReadError::Partition(error)) => {
-                    for (partition, it) in pending.borrow_mut().iter_mut() {
-                        it.addresses.retain(|it| *it != address);
-                        it.reason = it.reason.take().or_else(|| {
-                            partitions.contains(partition).then(|| error.message.clone())
-                        });
+                    for (partition, read) in pending.borrow_mut().iter_mut() {
+                        read.addresses.retain(|other| *other != address);
+                        if read.reason.is_none() && partitions.contains(partition) {
+                            read.reason = Some(error.message.clone());
+                        }
                     }
                     Ok(())
                 }
@@ -121,11 +121,13 @@ impl Source {
                 batch.iter().map(|it| (*it, pending.borrow()[it].cursor.clone())),
             );
             request.status_only = self.is_status_only;
+
             let body = self
                 .client
                 .changes(address, &request)
                 .await
                 .map_err(|it| self.classify(address, it))?;
+
             let mut stream = ChangeStream { body, rest: Bytes::new(), digest: None };
             for partition in batch {
                 let head = stream.head(*partition).await?;

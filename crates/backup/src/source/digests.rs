@@ -38,10 +38,13 @@ impl Source {
         let partitions = self.partitions().await?;
         let digests = stream::iter(partitions).map(|it| self.clone().digest(it, alive_at_ms));
         let mut digests = digests.buffer_unordered(DIGESTS_PER_NODE * self.nodes());
-        let (mut total, mut clock_ms, mut done) = (ContentDigest::default(), 0, 0);
+        let mut total = ContentDigest::default();
+        let mut clock_ms = 0;
+        let mut done = 0;
         while let Some((head, digest)) = digests.try_next().await? {
             total.merge(&digest);
-            (clock_ms, done) = (clock_ms.max(head.clock_ms), done + 1);
+            clock_ms = clock_ms.max(head.clock_ms);
+            done += 1;
             progress(done);
         }
         Ok((total, clock_ms))

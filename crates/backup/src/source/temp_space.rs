@@ -92,7 +92,8 @@ mod tests {
     #[test]
     fn shares_are_denied_beyond_the_limit_except_for_the_last_one() {
         let space = TempSpace::new(100);
-        let (first, second) = (space.share(), space.share());
+        let first = space.share();
+        let second = space.share();
         assert!(first.resize(50) && second.resize(50));
         assert!(!first.resize(60) && first.was_denied());
         assert!(second.resize(500) && !second.was_denied());

@@ -50,26 +50,34 @@ impl Bucket {
     fn with_settings(location: &str, builder: AmazonS3Builder) -> Result<Self, Error> {
         let url = format!("s3://{}", location.trim_end_matches('/'));
         let unusable = |reason: &dyn fmt::Display| Error::invalid(format!("{url}: {reason}"));
+
         let (name, prefix) = location.split_once('/').unwrap_or((location, ""));
         let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
         if name.is_empty() || !name.bytes().all(is_legal) {
             return Err(unusable(&"invalid bucket name"));
         }
         let prefix = Path::parse(prefix).map_err(|error| unusable(&error))?;
+
         // This fails only if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
+
         // Allow an explicit `http://` endpoint, as other S3 clients do.
         let builder = builder.with_bucket_name(name).with_allow_http(true);
         check(&builder).map_err(|reason| unusable(&reason))?;
+
         // Limit retries by time only, because the library's default of ten attempts lasts about
         // three seconds.
-        let (max_retries, retry_timeout) = (usize::MAX, RETRY_TIMEOUT);
-        let retry = RetryConfig { max_retries, retry_timeout, ..RetryConfig::default() };
+        let retry = RetryConfig {
+            max_retries: usize::MAX,
+            retry_timeout: RETRY_TIMEOUT,
+            ..RetryConfig::default()
+        };
         let mut builder = builder.with_retry(retry);
         if std::env::var_os("AWS_TIMEOUT").is_none() {
             builder =
                 builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "1day");
         }
+
         let build = |builder: AmazonS3Builder| {
             builder.build().map_err(|error| unusable(&error).with_hint(SETTINGS_HINT))
         };
@@ -78,6 +86,7 @@ impl Bucket {
             builder.get_config_value(&key).unwrap_or(format!("{}s", SILENCE_MAX.as_secs()));
         let store = build(builder.clone().with_config(key, silence))?;
         let uploads = build(builder.with_credentials(Arc::clone(store.credentials())))?;
+
         let [store, uploads] =
             [store, uploads].map(|it| Arc::new(PrefixStore::new(it, prefix.clone())));
         Ok(Self { store, uploads, slowest_upload_seconds: Arc::default(), url: url.into() })
@@ -211,7 +220,8 @@ impl Bucket {
         name: &str,
         attempt: impl Fn() -> F,
     ) -> Result<T, Error> {
-        let (mut first_failure, mut backoff) = (None, Backoff::JOB);
+        let mut first_failure = None;
+        let mut backoff = Backoff::JOB;
         loop {
             let failure = match attempt().await {
                 Ok(done) => return Ok(done),

@@ -118,8 +118,9 @@ impl Directory {
         bytes: &[u8],
         install: impl Fn(&Path) -> io::Result<T>,
     ) -> io::Result<T> {
-        let (unfinished, parent) =
-            (self.root.join(UNFINISHED), path.parent().expect("the path is inside the target"));
+        let unfinished = self.root.join(UNFINISHED);
+        let parent = path.parent().expect("the path is inside the target");
+
         let attempt = || {
             // Processes on different machines, or in different containers, can have the same ID.
             let temporary = unfinished.join(format!("{:032x}", rand::random::<u128>()));
@@ -130,17 +131,24 @@ impl Directory {
                 .open(&temporary)?;
             // The file system may not have owners.
             let _ = self.owner.map(|owner| fchown(&file, Some(owner), None));
+
             let written = file.write_all(bytes).and_then(|()| file.sync_all());
             drop(file);
             let installed = written.and_then(|()| install(&temporary));
             let _ = fs::remove_file(&temporary);
             installed
         };
+
         self.create_directory(&unfinished)?;
         self.create_directory(parent)?;
+
         // A prune may delete the temporary file of a lock.
-        let installed = existing(attempt())?.map_or_else(attempt, Ok)?;
-        sync_directory(parent).map(|()| installed)
+        let installed = match existing(attempt())? {
+            Some(installed) => installed,
+            None => attempt()?,
+        };
+        sync_directory(parent)?;
+        Ok(installed)
     }
 
     /// Never creates the root, which may have been unmounted.
@@ -163,7 +171,8 @@ impl Directory {
 
     pub(super) async fn delete_all(&self, names: Vec<String>) -> Result<(), Error> {
         let threads = names.chunks(DELETES_PER_THREAD).map(|names| {
-            let (this, names) = (self.clone(), names.to_vec());
+            let this = self.clone();
+            let names = names.to_vec();
             run_blocking(move || {
                 let mut parents = BTreeSet::new();
                 for name in &names {
@@ -218,7 +227,8 @@ impl Directory {
         name: &str,
         operation: impl FnOnce(&Self, &Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
-        let (this, path) = (self.clone(), self.root.join(name));
+        let this = self.clone();
+        let path = self.root.join(name);
         run_blocking(move || operation(&this, &path))
             .await?
             .map_err(|error| self.error(what, name, &error))

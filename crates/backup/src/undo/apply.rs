@@ -54,7 +54,8 @@ pub async fn apply(
     observer: &dyn Observer,
 ) -> Result<Applied, Error> {
     let progress = observer.start(plan.pending() as usize, "keys written");
-    let (changes, is_atomic) = (plan.changes()?, plan.is_atomic()?);
+    let changes = plan.changes()?;
+    let is_atomic = plan.is_atomic()?;
     let mut applier = Applier {
         client,
         clock: client.clock().await?,
@@ -63,22 +64,31 @@ pub async fn apply(
         observer,
         applied: Applied::default(),
     };
-    let (mut batch, mut bytes, mut done) = (Vec::new(), 0, 0);
+
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    let mut done = 0;
     for change in changes {
         let mut change = change?;
         if applier.count_if_settled(&change) {
             continue;
         }
+
         if batch.len() == BATCH_OPS_MAX || bytes + change.bytes() > ATOMIC_BYTES_MAX {
-            (done, bytes) = (done + batch.len(), 0);
+            done += batch.len();
+            bytes = 0;
             applier.write(std::mem::take(&mut batch)).await?;
             progress(done);
         }
+
         // The old value may be large, and is no part of the condition.
-        change.before.iter_mut().for_each(|it| it.record.value = bytes::Bytes::new());
+        if let Some(before) = &mut change.before {
+            before.record.value = bytes::Bytes::new();
+        }
         bytes += change.bytes();
         batch.push(change);
     }
+
     applier.write(batch).await?;
     Ok(applier.applied)
 }
@@ -215,8 +225,8 @@ impl Applier<'_> {
     /// Settles the changes whose conditions no longer hold.
     async fn find_conflicts(&mut self, batch: &[Change]) -> Result<(), Error> {
         let check = async |change: &Change| {
-            let (live, status) =
-                (Live::read(self.client, &change.key).await?, self.plan.status(change));
+            let live = Live::read(self.client, &change.key).await?;
+            let status = self.plan.status(change);
             let status = match change.is_reached(live.as_ref()) {
                 _ if change.is_applicable(live.as_ref()) => return Ok(None),
                 true if status == Status::Sent => Status::Applied(live.map(|it| it.version)),

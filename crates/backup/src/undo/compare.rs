@@ -112,16 +112,22 @@ pub async fn reverse(
     undone: &Plan,
     plan: &mut PlanWriter,
 ) -> Result<Preview, Error> {
-    let (mut preview, clock) = (Preview::default(), client.clock().await?);
+    let mut preview = Preview::default();
+    let clock = client.clock().await?;
     let changes = stream::iter(undone.changes()?)
         .try_filter(|it| ready(matches!(undone.status(it), Status::Sent | Status::Applied(_))));
     let mut changes = changes
         .map_ok(async |it| Ok((Live::read(client, &it.key).await?, it)))
         .try_buffered(READS_MAX);
+
     while let Some((live, change)) = changes.try_next().await? {
-        let is_other_version = matches!((undone.status(&change), &live), (Status::Applied(Some(own)), Some(live)) if live.version != own);
+        let is_other_version = match (undone.status(&change), &live) {
+            (Status::Applied(Some(own)), Some(live)) => live.version != own,
+            _ => false,
+        };
         let is_untouched = change.is_reached(live.as_ref()) && !is_other_version;
         let opposite = Change { before: live, after: change.before.map(|it| it.record), ..change };
+
         if is_untouched || opposite.is_reached(opposite.before.as_ref()) {
             let all = UndoOptions { overwrite: true, delete_new: true, ttl_ms: None };
             // A replaced value that has expired since would be gone by now.
@@ -130,11 +136,14 @@ pub async fn reverse(
             } else {
                 opposite
             };
-            all.select(opposite, clock.now_ms(), &mut preview).map_or(Ok(()), |it| plan.add(it))?;
+            if let Some(change) = all.select(opposite, clock.now_ms(), &mut preview) {
+                plan.add(change)?;
+            }
         } else {
             preview.rewritten.add(&opposite.key);
         }
     }
+
     Ok(preview)
 }
 

@@ -65,37 +65,39 @@ async fn visit(
     add: &impl Fn(Item, u64) -> Result<(), Error>,
     observer: &dyn Observer,
 ) -> Result<bool, Error> {
-    let (is_complete, mut newest) = (Cell::new(true), None::<ChangeFile>);
-    let add_runs = |runs: &[Run], by_ms| {
-        runs.iter().try_for_each(|run| {
-            run.items()
-                .map_err(|it| Error::other(it.to_string()))?
-                .into_iter()
-                .try_for_each(|it| add(it, by_ms))
-        })
+    let is_complete = Cell::new(true);
+    let mut newest = None::<ChangeFile>;
+    let add_runs = |runs: &[Run], by_ms| -> Result<(), Error> {
+        for run in runs {
+            for item in run.items().map_err(|error| Error::other(error.to_string()))? {
+                add(item, by_ms)?;
+            }
+        }
+        Ok(())
     };
+
     let numbers = point.number + 1..chain.list().await?.next_number();
     let counter = observer.start(numbers.clone().count(), "later change files read");
     for (done, number) in numbers.enumerate() {
         counter(done);
-        let Ok(file) = chain.read(number).await?.inspect_err(|_| is_complete.set(false)) else {
+        let Ok(file) = chain.read(number).await? else {
+            is_complete.set(false);
             continue;
         };
+
         add_runs(&file.runs, file.point.ended_ms)?;
         for part in &file.point.parts {
-            add_runs(
-                &chain
-                    .read_part(part.clone())
-                    .await?
-                    .inspect_err(|_| is_complete.set(false))
-                    .unwrap_or_default(),
-                file.point.ended_ms,
-            )?;
+            match chain.read_part(part.clone()).await? {
+                Ok(runs) => add_runs(&runs, file.point.ended_ms)?,
+                Err(_) => is_complete.set(false),
+            }
         }
         newest = Some(file);
     }
+
     let newest = newest.map_or_else(|| Ok(progress.clone()), |it| chain.progress(&it))?;
     let has_lost_none = newest.iter().map(|it| it.since).eq(progress.iter().map(|it| it.since));
+
     source.partitions().await?;
     let clock = source.client.clock().await?;
     let cursors = (0..).zip(newest.into_iter().map(|it| it.cursor));
@@ -108,6 +110,7 @@ async fn visit(
             Ok(())
         })
         .await;
+
     match failures {
         // The token may be limited to the selected keys.
         Err(error) if error.kind == kvapi::ErrorKind::Denied => Ok(false),

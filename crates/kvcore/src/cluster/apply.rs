@@ -59,6 +59,7 @@ pub fn apply(
             Err(rejection) => (ClusterOutcome::Rejected(rejection), false),
         },
     };
+
     if has_changed || state.directory_revision != directory_before {
         state.revision = revision;
     }
@@ -90,8 +91,9 @@ fn change_plans(
         ClusterCommand::Stage(change) => plans::stage_changes(state, vec![change]),
         ClusterCommand::StageAll(changes) => plans::stage_changes(state, changes),
         ClusterCommand::StageMeasured { changes, measurements } => {
-            plans::stage_changes(state, changes)
-                .inspect(|_| state.weighting.measurements = measurements)
+            let outcome = plans::stage_changes(state, changes)?;
+            state.weighting.measurements = measurements;
+            Ok(outcome)
         }
         ClusterCommand::StageRestricted { changes, measurements, restrictions } => {
             plans::stage_changes(state, changes)?;

@@ -49,7 +49,8 @@ impl Divergence {
     #[must_use]
     pub fn of(local: &[RecoveryInfo], remote: &[RecoveryInfo]) -> Option<Self> {
         let shared = local.iter().zip(remote).take_while(|(one, other)| one.id == other.id).count();
-        let (local, remote) = (local.get(shared).cloned(), remote.get(shared).cloned());
+        let local = local.get(shared).cloned();
+        let remote = remote.get(shared).cloned();
         (local.is_some() || remote.is_some()).then_some(Self { local, remote })
     }
 

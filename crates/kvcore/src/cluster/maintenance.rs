@@ -34,7 +34,8 @@ impl ClusterState {
     /// Checks that every group that `node` shares with a node in maintenance keeps its majority without both, and without
     /// the nodes that are down. Groups that are too small to spare any voter are ignored.
     pub fn check_maintenance(&self, node: NodeId) -> Result<(), ClusterRejection> {
-        let (mut partitions, mut blocker) = (BTreeSet::new(), None);
+        let mut partitions = BTreeSet::new();
+        let mut blocker = None;
         for (partition, voters) in self.possible_voters() {
             let others = voters.iter().map(|it| it.node).filter(|it| *it != node);
             let Some(other) = others.clone().find(|it| self.maintenance.contains(it)) else {
@@ -80,7 +81,8 @@ mod tests {
 
     #[test]
     fn a_whole_zone_can_be_in_maintenance_but_no_node_beside_it() {
-        let (mut state, id) = (bootstrapped(&["a", "b", "c", "a", "b", "c"]), NodeId::from_u128);
+        let mut state = bootstrapped(&["a", "b", "c", "a", "b", "c"]);
+        let id = NodeId::from_u128;
         for node in [1, 4, 1] {
             assert_eq!(begin(&mut state, id(node)), Ok(ClusterOutcome::Done));
         }
@@ -98,7 +100,8 @@ mod tests {
 
     #[test]
     fn the_eviction_of_a_down_node_can_be_postponed_during_another_maintenance() {
-        let (mut state, id) = (bootstrapped(&["a", "b", "c"]), NodeId::from_u128);
+        let mut state = bootstrapped(&["a", "b", "c"]);
+        let id = NodeId::from_u128;
         begin(&mut state, id(1)).unwrap();
         state.nodes.get_mut(&id(2)).unwrap().health = Health::Down;
         assert_eq!(begin(&mut state, id(2)), Ok(ClusterOutcome::Done));

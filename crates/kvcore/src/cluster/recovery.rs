@@ -225,6 +225,7 @@ pub(super) fn recover(
         }
         check_down(state, node)?;
     }
+
     let mut chosen = BTreeMap::new();
     for &(partition, replica) in survivors {
         let lacks_votes = |voters: &Vec<Member>| {
@@ -237,6 +238,7 @@ pub(super) fn recover(
             .required_voters(partition)
             .or_else(|| Some(state.voters(partition)).filter(lacks_votes));
         let voters = voters.ok_or(ClusterRejection::HasMajority { partition })?;
+
         let may_return = |voter: &&Member| {
             state.is_down(voter.node)
                 && !lost_nodes.contains(&voter.node)
@@ -245,6 +247,7 @@ pub(super) fn recover(
         if let Some(&Member { node, replica: _ }) = voters.iter().find(may_return) {
             return Err(ClusterRejection::StillNeeded { node });
         }
+
         let is_survivor = |it: &Member| it.replica == replica && !state.is_down(it.node);
         let survivor = match replica == Survivor::NO_REPLICA
             && state.level >= Level::RECOVERY_HISTORY
@@ -255,12 +258,14 @@ pub(super) fn recover(
         let survivor = survivor.ok_or(ClusterRejection::NoSuchReplica { partition, replica })?;
         chosen.insert(partition, survivor);
     }
+
     let names = evict_nodes(state, lost_nodes);
     let survivors = chosen.into_iter().map(|(partition, survivor)| {
         let member = restart_partition(state, partition, survivor, at_ms);
         (partition, Survivor { old_id: survivor.replica, member })
     });
     let survivors = survivors.collect();
+
     state.recoveries.push(Recovery {
         revision,
         at_ms,
@@ -296,8 +301,10 @@ pub fn recover_cluster_state(
             record.health = Health::Down;
         }
     }
-    let (revision, lost_nodes) = (next.revision, evict_nodes(&mut next, lost_nodes));
-    let (group0, survivors) = (Some(node), BTreeMap::new());
+    let revision = next.revision;
+    let lost_nodes = evict_nodes(&mut next, lost_nodes);
+    let group0 = Some(node);
+    let survivors = BTreeMap::new();
     next.recoveries.push(Recovery { revision, at_ms, lost_nodes, group0, survivors, origin });
     next.directory_revision += 1;
     next
@@ -342,12 +349,14 @@ fn restart_partition(
         fresh.insert(member.node, member);
         Some(member)
     };
+
     let index = partition.get() as usize;
     let owners = std::mem::take(&mut state.replicas[index]);
     let owners: Vec<Member> =
         owners.iter().filter_map(|owner| reassign_id(state, *owner)).collect();
     let is_owner = owners.contains(&renamed);
     state.replicas[index] = owners;
+
     let mut plans = std::mem::take(&mut state.plans);
     let moves = plans.iter_mut().flat_map(|plan| &mut plan.moves);
     for mv in moves.filter(|it| it.partition == partition) {
@@ -359,6 +368,7 @@ fn restart_partition(
             }
             continue;
         }
+
         let is_published = mv.stage.step().is_some_and(|step| step >= Step::Swapping);
         mv.gain = mv.gain.and_then(|gain| reassign_id(state, gain));
         // Former owners have nothing that the survivor lacks, so they need not be learners.
@@ -367,6 +377,7 @@ fn restart_partition(
             Some(lose) => reassign_id(state, lose),
             None => None,
         };
+
         if state.level >= Level::OVERLAPPING_PLANS {
             mv.restart(at_ms);
         }
@@ -377,6 +388,7 @@ fn restart_partition(
             mv.stage = Stage::Running(Step::Copying);
         }
     }
+
     state.plans = plans;
     renamed
 }

@@ -190,7 +190,8 @@ impl ClusterState {
     #[must_use]
     pub fn desired(&self, group: GroupId) -> Desired {
         let Some(partition) = group.partition() else {
-            let (voters, learners) = (self.group0.clone(), self.group0_former.clone());
+            let voters = self.group0.clone();
+            let learners = self.group0_former.clone();
             return Desired { voters, learners };
         };
         let moves = self.open_moves().filter(|it| it.partition == partition);
@@ -354,9 +355,12 @@ impl ClusterState {
         let rule = |holds: bool, rule: &'static str| {
             if holds { Ok(()) } else { Err(ViewError::Inconsistent { rule }) }
         };
-        let (replica, plan) = (self.next_replica.get(), self.next_plan.get());
+
+        let replica = self.next_replica.get();
+        let plan = self.next_plan.get();
         let counters = [self.revision.get(), self.directory_revision, replica, plan];
         rule(counters.into_iter().all(|it| it < COUNTER_MAX), "counters are far from their end")?;
+
         let partitions = self.ring.partition_bits().count() as usize;
         rule(self.replicas.len() == partitions, "every partition has its line of replicas")?;
         rule(
@@ -365,11 +369,13 @@ impl ClusterState {
             }),
             "the history ends with the ring in force",
         )?;
+
         let is_few = |members: &Vec<Member>| members.len() <= MEMBERS_MAX;
         rule(
             self.replicas.iter().chain([&self.group0]).all(is_few),
             "a group has a handful of members",
         )?;
+
         let mut seen = std::collections::BTreeSet::new();
         for member in self.all_voting_members() {
             rule(seen.insert(member.replica), "a replica id is given out once")?;
@@ -378,6 +384,7 @@ impl ClusterState {
         for member in self.replicas.iter().flatten().chain(&self.group0) {
             rule(self.nodes.contains_key(&member.node), "replicas are on nodes of the directory")?;
         }
+
         rule(
             self.nodes.iter().all(|(id, node)| node.registration.id == *id),
             "a node stands under its own identity",
@@ -412,6 +419,7 @@ pub fn check_successor(current: &ClusterState, next: &ClusterState) -> Result<bo
     if next.cluster != current.cluster {
         return Err(ViewError::OtherCluster { expected: current.cluster, actual: next.cluster });
     }
+
     match era(next.revision).cmp(&era(current.revision)) {
         Ordering::Equal => {}
         Ordering::Less => return Ok(false),
@@ -419,6 +427,7 @@ pub fn check_successor(current: &ClusterState, next: &ClusterState) -> Result<bo
         // void.
         Ordering::Greater => return next.check().map(|()| true),
     }
+
     // A view from before an overtake may belong to a lost history, so its rings are not comparable.
     if next.overtaken_at > current.revision {
         return next.check().map(|()| true);
@@ -426,6 +435,7 @@ pub fn check_successor(current: &ClusterState, next: &ClusterState) -> Result<bo
     if current.overtaken_at > next.revision {
         return Ok(false);
     }
+
     let same_epoch_in_history = next.history.iter().find(|record| record.epoch == current.epoch());
     if let Some(record) = same_epoch_in_history
         && record.checksum != current.ring.checksum()
@@ -436,6 +446,7 @@ pub fn check_successor(current: &ClusterState, next: &ClusterState) -> Result<bo
             offered: record.checksum,
         }));
     }
+
     if next.revision <= current.revision {
         return Ok(false);
     }

@@ -141,7 +141,8 @@ mod tests {
 
     #[test]
     fn a_replica_that_a_recovery_left_out_belongs_to_the_history_before_it() {
-        let (chosen, rival) = ([recovery(3)], [recovery(4)]);
+        let chosen = [recovery(3)];
+        let rival = [recovery(4)];
         assert_eq!(history_of(&chosen, &[(RECOVERED, ReplicaId(4))]), []);
         let current =
             [(RECOVERED, ReplicaId(3)), (RECOVERED, ReplicaId(101)), (OTHER, ReplicaId(5))];

@@ -72,7 +72,8 @@ pub(crate) fn group0_without(state: &ClusterState, excluded: &BTreeSet<NodeId>) 
 /// Returns the best voters among the members that are up or already vote, or `None` if there are
 /// too few for the ring's size.
 fn choose_among_live(state: &ClusterState, excluded: &BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
-    let (current_nodes, voters) = (current(state), state.settings.group0_voters());
+    let current_nodes = current(state);
+    let voters = state.settings.group0_voters();
     let is_eligible = |node: NodeId| {
         let is_up = state.nodes.get(&node).is_some_and(|it| it.health == Health::Up);
         !excluded.contains(&node)

@@ -90,7 +90,8 @@ impl BootstrapSummary {
             *zones.entry(node.zone.clone()).or_insert(0) += 1;
         }
         let redundancy = Ring::new(Arc::new(state.ring.clone())).redundancy();
-        let (cluster, epoch) = (state.cluster, state.epoch());
+        let cluster = state.cluster;
+        let epoch = state.epoch();
         let partition_bits = state.ring.partition_bits();
         Self { cluster, epoch, initial_nodes, zones, redundancy, partition_bits, start }
     }
@@ -252,6 +253,7 @@ pub fn initial_state(
     if let Some(seed) = seed {
         return Err(InitError::Seed(seed));
     }
+
     let outdated = candidates.iter().find(|it| it.level < Level::CONFIGURABLE_ELECTION_TIMEOUT);
     if let Some(outdated) = outdated.filter(|_| options.election_timeout_ms.is_some()) {
         return Err(InitError::Rejected {
@@ -260,6 +262,7 @@ pub fn initial_state(
             reason: "its version cannot set the election timeout: upgrade it".to_owned(),
         });
     }
+
     let mut state = bootstrap_state(&BootstrapSpec {
         cluster,
         initial_nodes: candidates.iter().map(|it| it.registration.clone()).collect(),
@@ -294,8 +297,10 @@ pub fn check_offer(
 fn check_distinct(candidates: &[Candidate]) -> Result<(), InitError> {
     for (index, one) in candidates.iter().enumerate() {
         for other in &candidates[..index] {
-            let (first, second) = (other.address.clone(), one.address.clone());
-            let (a, b) = (&other.registration, &one.registration);
+            let first = other.address.clone();
+            let second = one.address.clone();
+            let a = &other.registration;
+            let b = &one.registration;
             if a.id == b.id {
                 return Err(InitError::SameNode { first, second });
             }

@@ -366,7 +366,8 @@ mod tests {
 
     #[test]
     fn the_only_live_candidate_replaces_one_of_two_voters_that_are_down() {
-        let (mut state, id) = (bootstrapped(&["a", "b", "c", "a", "b", "c"]), NodeId::from_u128);
+        let mut state = bootstrapped(&["a", "b", "c", "a", "b", "c"]);
+        let id = NodeId::from_u128;
         state.level = Level::REPAIRS;
         state.settings.group0_voters = Some(5);
         let replica = state.group0[0].replica;
@@ -385,10 +386,11 @@ mod tests {
 
     #[test]
     fn the_repair_delay_starts_over_when_a_zone_begins_to_return() {
-        let (mut state, id) = (bootstrapped(&["a", "b", "c", "a", "b", "c"]), NodeId::from_u128);
+        let mut state = bootstrapped(&["a", "b", "c", "a", "b", "c"]);
+        let id = NodeId::from_u128;
         state.level = Level::REPAIRS;
-        let (mut timers, delay) =
-            (EvictionTimers::default(), state.settings.repair_after().unwrap());
+        let mut timers = EvictionTimers::default();
+        let delay = state.settings.repair_after().unwrap();
         let mut decide = |state: &ClusterState, delays: u32| {
             let now = Time::default() + delay * delays;
             timers.observe(state, Duration::ZERO, now);

@@ -36,18 +36,23 @@ pub fn check(
     if state.is_down(node) && !latest.contains_key(&node) {
         return Ok(());
     }
+
     let current = current_replicas(first, latest);
     let is_up = |other: &NodeId| {
         latest.get(other).is_some_and(|report| report.stall().is_none())
             && state.nodes.get(other).is_some_and(|record| record.health == Health::Up)
     };
-    let (mut partitions, mut awaited) = (0, BTreeSet::new());
+
+    let mut partitions = 0;
+    let mut awaited = BTreeSet::new();
     for (partition, voters) in state.all_voters() {
         let others = voters.iter().map(|voter| voter.node).filter(|other| *other != node);
         let (ready, not_ready): (Vec<_>, Vec<_>) =
             others.partition(|other| is_up(other) && current.contains(&(partition, *other)));
         let staying = ready.iter().filter(|other| !state.maintenance.contains(other)).count();
-        let (majority, others) = (voters.len() / 2 + 1, ready.len() + not_ready.len());
+        let majority = voters.len() / 2 + 1;
+        let others = ready.len() + not_ready.len();
+
         if others < voters.len()
             && others >= majority
             && staying < majority
@@ -57,17 +62,20 @@ pub fn check(
             awaited.extend(not_ready);
         }
     }
+
     let links = Links::of(latest);
     let stopped = links.stopped(&links.affected(state), |lost| lost == node) as usize;
     if partitions == 0 && stopped == 0 {
         return Ok(());
     }
+
     let name = |node: &NodeId| Some(state.nodes.get(node)?.registration.name.clone());
     let names =
         |up: bool| awaited.iter().filter(|other| is_up(other) == up).filter_map(name).collect();
     let cut = links.cuts().filter(|_| stopped > 0).flat_map(<[NodeId; 2]>::from);
     let cut: BTreeSet<NodeName> = cut.filter_map(|node| name(&node)).collect();
-    let (partitions, cut) = (partitions.max(stopped), cut.into_iter().collect());
+    let partitions = partitions.max(stopped);
+    let cut = cut.into_iter().collect();
     Err(StillNeeded { partitions, missing: names(false), behind: names(true), cut })
 }
 

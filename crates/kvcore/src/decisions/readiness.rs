@@ -60,6 +60,7 @@ pub fn check(
     if !dialled.is_empty() && !dialled.contains(&false) {
         return Err(vec!["no other member can be reached".to_owned()]);
     }
+
     let is_reachable =
         |node| node == this_node || fails(node) != Some(true) && !state.is_down(node);
     let has_majority = |group: GroupId| {
@@ -69,6 +70,7 @@ pub fn check(
     if !state.groups().any(has_majority) {
         return Err(vec!["no partition has a reachable majority".to_owned()]);
     }
+
     let should_serve = |group: &GroupId| {
         state.members(*group).iter().any(|member| member.node == this_node) && has_majority(*group)
     };
@@ -80,6 +82,7 @@ pub fn check(
         LocalGroup::CatchingUp => Some(format!("{} is catching up", group.describe())),
         LocalGroup::Led => None,
     });
+
     let mut reasons: Vec<String> = missing.by_ref().take(REASONS_MAX).collect();
     if let more @ 1.. = missing.count() {
         reasons.push(format!("{more} more groups"));

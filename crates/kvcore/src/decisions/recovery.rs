@@ -52,6 +52,7 @@ pub fn findings(state: &ClusterState, reports: &Reports) -> Findings {
     let mut responding = reports.clone();
     responding.values_mut().for_each(|report| report.sickness = None);
     let stuck = Survey { state, reports: &responding, is_live }.without_majority();
+
     let mut lost_nodes = BTreeSet::new();
     let mut group0 = None;
     let mut partitions = BTreeMap::new();
@@ -59,6 +60,7 @@ pub fn findings(state: &ClusterState, reports: &Reports) -> Findings {
         if group.partition().is_some_and(|partition| is_recovered(state, reports, partition)) {
             continue;
         }
+
         lost_nodes.extend(down);
         match group.partition() {
             Some(partition) => {
@@ -73,6 +75,7 @@ pub fn findings(state: &ClusterState, reports: &Reports) -> Findings {
             None => group0 = newest_state(reports),
         }
     }
+
     let replicas = reports.values().flat_map(|report| &report.replicas);
     let surviving = replicas
         .filter(|it| partitions.contains_key(&it.partition))

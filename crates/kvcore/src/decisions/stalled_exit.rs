@@ -24,6 +24,7 @@ pub fn peers_serve_without(state: &ClusterState, node: NodeId, reports: &Reports
             working.entry(group).or_default().insert(*peer, raft);
         }
     }
+
     let is_served = |group| {
         let Some(replicas) = working.get(&group) else { return false };
         replicas.iter().filter(|(peer, raft)| raft.leader == Some(**peer)).any(|(leader, raft)| {
@@ -35,10 +36,12 @@ pub fn peers_serve_without(state: &ClusterState, node: NodeId, reports: &Reports
                 && (raft.voters_outgoing.is_empty() || has_majority(&raft.voters_outgoing))
         })
     };
+
     let is_needed = |group: &GroupId| {
         *group == GroupId::CLUSTER
             || state.participants(*group).into_iter().any(|it| it.node == node)
     };
+
     // Below this level, reports do not show stalls.
     state.level >= Level::NODE_HEALTH && state.groups().filter(is_needed).all(is_served)
 }

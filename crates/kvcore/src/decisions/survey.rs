@@ -72,7 +72,10 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
     pub fn plan_impact(&self, target: &Ring) -> PlanImpact {
         let new_zone_of = |node| target.snapshot().topology().get(node).map(|spec| &spec.zone);
         let elected = |group: Group| Group { has_leader: group.has_majority(), ..group };
-        let (mut before, mut during, mut after) = (Vec::new(), Vec::new(), Vec::new());
+
+        let mut before = Vec::new();
+        let mut during = Vec::new();
+        let mut after = Vec::new();
         for (partition, group) in self.partition_groups() {
             let owner = |node| {
                 let state =
@@ -84,6 +87,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
                 *group.voters.iter().find(|it| it.node == owner.node).unwrap_or(owner)
             };
             let voters: Vec<Voter> = owners.iter().map(with_current_state).collect();
+
             let caught_up = |voter: &Voter| match voter.state {
                 VoterState::Behind => Voter { state: VoterState::Current, ..*voter },
                 _ => *voter,
@@ -92,6 +96,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
             during.push(elected(Group { voters, voters_outgoing: group.voters.clone(), ..group }));
             before.push(elected(group));
         }
+
         let mut before = self.tolerance(before, |node| self.zone_of(node));
         self.add_cuts(&mut before.availability);
         let mut during =
@@ -102,6 +107,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         for (zone, stopped) in &before.availability.stopped_by_zone {
             raise(&mut during.stopped_by_zone, zone.clone(), *stopped);
         }
+
         PlanImpact { before, during, after: self.tolerance(after, new_zone_of) }
     }
 
@@ -110,12 +116,13 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         groups: Vec<Group>,
         zone_of: impl Fn(NodeId) -> Option<&'z Zone>,
     ) -> Tolerance {
-        let (mut replicas_min, mut zones_min) = (usize::MAX, usize::MAX);
+        let mut replicas_min = usize::MAX;
+        let mut zones_min = usize::MAX;
         for group in &groups {
             let live = || group.voters.iter().filter(|voter| voter.state != VoterState::Down);
             let zones: BTreeSet<&Zone> = live().filter_map(|voter| zone_of(voter.node)).collect();
-            (replicas_min, zones_min) =
-                (replicas_min.min(live().count()), zones_min.min(zones.len()));
+            replicas_min = replicas_min.min(live().count());
+            zones_min = zones_min.min(zones.len());
         }
         let replica_count = self.state.ring.replication_factor().as_usize();
         Tolerance {
@@ -229,12 +236,14 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         let leaders = replicas.iter().filter(|(_, raft)| raft.role == RaftRole::Leader);
         let leader = leaders.max_by_key(|(_, raft)| raft.term);
         let first = leader.map_or(0, |(_, raft)| raft.first);
+
         let is_behind = |node: NodeId, raft: &RaftReport| {
             let lag_max = if lag.far_behind.contains(&node) { 0 } else { lag.entries_max(leader) };
             // A leader truncates entries that its followers have stored, but may not have applied.
             let needs_snapshot = raft.last.max(raft.applied).saturating_add(1) < first;
             raft.applied.saturating_add(lag_max) < commit || needs_snapshot
         };
+
         let has_leader = self.leader(replicas).is_some();
         let voter = |node: &NodeId| {
             let own = replicas.iter().find(|(holder, _)| holder == node);
@@ -254,6 +263,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
             Voter { node: *node, state }
         };
         let voters = |nodes: &[NodeId]| nodes.iter().map(voter).collect::<Vec<_>>();
+
         let with_voters = in_history().filter(|(_, raft)| !raft.voters.is_empty());
         let Some((_, newest)) = with_voters.max_by_key(|(_, raft)| (raft.applied, raft.term))
         else {
@@ -263,6 +273,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
             let nodes: Vec<NodeId> = known.iter().map(|member| member.node).collect();
             return Group::of_voters(voters(&nodes));
         };
+
         Group {
             voters: voters(&newest.voters),
             voters_outgoing: voters(&newest.voters_outgoing),

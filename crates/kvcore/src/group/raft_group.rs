@@ -88,6 +88,7 @@ impl RaftGroup {
         let BootReplica { group, record, progress, tail, .. } = boot;
         let id = record.replica;
         let generation = record.generation;
+
         let config = Config {
             id: id.get(),
             election_tick: settings.election_ticks,
@@ -106,10 +107,12 @@ impl RaftGroup {
             max_committed_size_per_ready: settings.append_bytes_max,
             ..Config::default()
         };
+
         let log = GroupLog::new(record, progress, tail);
         let logger = logger.new(slog::o!("partition" => group.label()));
         let raw = RawNode::new(&config, log, &logger)
             .expect("the configuration is made of validated settings");
+
         gate.note_applied(progress.applied.index, generation);
         gate.note_applied_clock(&progress.state);
         gate.note_commit(progress.commit);
@@ -118,6 +121,7 @@ impl RaftGroup {
         if raw.store().record.is_set_aside {
             gate.close();
         }
+
         Self {
             group,
             id,
@@ -398,7 +402,8 @@ impl RaftGroup {
         for replica in replicas {
             if let Some(progress) = self.raw.raft.mut_prs().get_mut(replica) {
                 progress.become_probe();
-                (progress.matched, progress.next_idx) = (0, next);
+                progress.matched = 0;
+                progress.next_idx = next;
             }
         }
     }

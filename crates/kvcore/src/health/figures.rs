@@ -91,7 +91,8 @@ impl Figures {
     /// would then follow the leaderships.
     fn is_busier(&self, peer: &Self, signal: Signal) -> bool {
         let exceeds = |work: fn(Workload) -> u32, percent: u64| {
-            let (own, peer) = (work(self.workload), work(peer.workload));
+            let own = work(self.workload);
+            let peer = work(peer.workload);
             own >= work(BUSY) && u64::from(own) * 100 > u64::from(peer) * percent
         };
         let has_read_queue = exceeds(|it| it.disk_reads, 150)

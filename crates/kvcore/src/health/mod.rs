@@ -95,7 +95,8 @@ impl fmt::Display for Sickness {
                     Signal::Turn => "work waits for the Raft threads for",
                     Signal::Link => "the network delays a round trip by",
                 };
-                let (own, peers) = (own.as_millis(), peers.as_secs_f64() * 1000.0);
+                let own = own.as_millis();
+                let peers = peers.as_secs_f64() * 1000.0;
                 return write!(formatter, "{what} {own} ms, against {peers:.1} ms on its peers");
             }
             Self::Recovering { remaining } => ("it was slow or stalled", remaining),
@@ -110,6 +111,7 @@ impl fmt::Display for Sickness {
                 (cause, remaining)
             }
         };
+
         write!(
             formatter,
             "{cause}, and is on probation for another {} s",

@@ -114,15 +114,18 @@ impl<R> Core<R> {
     ) -> Self {
         let CoreConfig { node, identity, mut settings, faults, now, unix_ms, clock, logger } =
             config;
+
         settings.election_timeout = boot.election_timeout.unwrap_or(ELECTION_TIMEOUT);
         settings.turn_bytes_max = shards.share(settings.turn_bytes_max);
         settings.prefetch_bytes_max = shards.share(settings.prefetch_bytes_max);
         settings.log_memory_bytes /= shards.get() as u64;
         settings.catch_up_bytes_max /= shards.get() as u64;
         clock.set(unix_ms, now);
+
         // Keep the marker string in the binary, so that a build with faults can be detected.
         #[cfg(feature = "faults")]
         std::hint::black_box(crate::faults::MARK);
+
         let logger = logger.unwrap_or_else(|| slog::Logger::root(slog::Discard, slog::o!()));
         let boot_context = BootContext { now, settings: &settings, logger: &logger };
         let decisions = identity.decisions.clone();
@@ -130,6 +133,7 @@ impl<R> Core<R> {
             let owner = (node, Scope { shard, shards }, decisions.clone());
             Host::boot(owner, boot, (&boot_context, faults), effects)
         };
+
         let incarnation = identity.incarnation;
         let link = match shard {
             0 => ControlLink::Local(
@@ -138,6 +142,7 @@ impl<R> Core<R> {
             ),
             _ => ControlLink::Remote(RemoteControl::new(clock, identity.admitted)),
         };
+
         let disk = DiskMonitor::new(shard, shards, gauges.clone());
         let shard = Shard::new(host(Some(shard)), gauges.clone());
         Self {

@@ -28,8 +28,8 @@ impl<R> Parts<R> {
                 }
             }
             Event::Write { partition, command, reply, wait_until } => {
-                let (command, waiter) =
-                    (GroupCommand::Partition(command), Waiter::new(reply, wait_until, turn));
+                let command = GroupCommand::Partition(command);
+                let waiter = Waiter::new(reply, wait_until, turn);
                 self.submit(GroupId::of_partition(partition), command, waiter, turn);
             }
             Event::Read { partition, reply } => {
@@ -150,6 +150,7 @@ impl<R> Parts<R> {
             Event::ShardMessage { shard: _, message } => self.receive(message, turn),
             event => self.control_event(event, turn),
         }
+
         self.exchange(turn);
     }
 
@@ -157,6 +158,7 @@ impl<R> Parts<R> {
         let ControlLink::Local(control, remote_shards) = &mut self.link else {
             unreachable!("events for the control go to the first shard");
         };
+
         match event {
             Event::Cluster { mut command, reply } => {
                 command.set_time(control.cluster_ms(turn.clocks, turn.now));
@@ -321,6 +323,7 @@ impl<R> Parts<R> {
         if !self.shard.host.may_communicate(from) {
             return;
         }
+
         let mut responses = Vec::with_capacity(heartbeats.len());
         for heartbeat in heartbeats {
             responses.extend(self.host(heartbeat.group).group_heartbeat(
@@ -332,16 +335,18 @@ impl<R> Parts<R> {
         if responses.is_empty() {
             return;
         }
+
         let may_wait = responses.iter().all(|response| response.group == GroupId::CLUSTER);
         let message = PeerMessage::GroupHeartbeatResponses { sent: turn.now, responses };
         let response = Effect::Send { to: from, message };
         // A response for group 0 alone waits for this node's next heartbeat tick. If the leader's
         // interval is shorter, its next heartbeat releases the waiting response.
-        turn.effects.extend(if may_wait {
-            self.group0_response.replace(response)
+        if may_wait {
+            let earlier = self.group0_response.replace(response);
+            turn.effects.extend(earlier);
         } else {
-            Some(response)
-        });
+            turn.effects.push(response);
+        }
     }
 
     fn synced(&mut self, sync: SyncId, turn: &mut Turn<'_, R>) {

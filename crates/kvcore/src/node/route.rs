@@ -13,6 +13,7 @@ impl Shards {
         if self == Self::ONE {
             return deliver(0, event);
         }
+
         let mut to_all =
             |event: &dyn Fn() -> Event<R>| self.all().for_each(|shard| deliver(shard, event()));
         let shard = match event {
@@ -60,6 +61,7 @@ impl Shards {
             | Event::Stalled(_)
             | Event::Hold(_) => 0,
         };
+
         deliver(shard, event);
     }
 
@@ -72,6 +74,7 @@ impl Shards {
                 messages.push(message(part));
             }
         };
+
         let shard = match message {
             PeerMessage::GroupHeartbeats { sent, heartbeats } => {
                 let message = |heartbeats| PeerMessage::GroupHeartbeats { sent, heartbeats };
@@ -100,6 +103,7 @@ impl Shards {
             | PeerMessage::ViewRequest { .. }
             | PeerMessage::Report(_) => 0,
         };
+
         // A peer may address a shard that this node only had before its restart.
         if let Some(messages) = by_shard.get_mut(usize::from(shard)) {
             messages.push(message);

@@ -35,15 +35,18 @@ pub fn apply<R: Records>(
             return Ok(WriteOutcome::Transaction(outcome));
         }
     }
+
     if let Some(until_ms) = state.read_only_until(state.clock_ms)
         && command.changes_keys()
     {
         return Ok(WriteOutcome::ReadOnly { until_ms });
     }
+
     // This precedes the idempotency records, which must not store a blocked attempt.
     if let Some(blocker) = transaction::blocker(state, records, &command)? {
         return Ok(WriteOutcome::Blocked(blocker));
     }
+
     match command {
         Command::Put { key, value, content_type, condition } => {
             let action = Action::Put { value, content_type, lifetime: Lifetime::Unlimited };
@@ -88,6 +91,7 @@ pub fn apply<R: Records>(
                     _ => apply_write(state, &mut staged, write)?,
                 });
             }
+
             staged.commit();
             Ok(WriteOutcome::Series(outcomes))
         }
@@ -117,10 +121,12 @@ pub fn apply<R: Records>(
                 0 => 0,
                 millis => state.clock_ms.saturating_add(millis),
             };
+
             // The version and the event promise that no write follows them.
             if millis > 0 && state.transactions.writing_intents > 0 {
                 return Ok(WriteOutcome::ReadOnlyPending);
             }
+
             let version = state.next_version();
             if millis > 0 {
                 events::emit(state, records, Change::ReadOnly, &[]);

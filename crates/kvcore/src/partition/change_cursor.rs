@@ -63,7 +63,9 @@ impl ChangeCursor {
 impl fmt::Display for ChangeCursor {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Anchor { position: LogPosition { index, term }, mark } = self.anchor;
-        let (version, index, term) = (self.version.get(), index.get(), term.get());
+        let version = self.version.get();
+        let index = index.get();
+        let term = term.get();
         write!(formatter, "{version:x}.{:x}.{index:x}.{term:x}.{mark:x}", self.ahead_ms)
     }
 }

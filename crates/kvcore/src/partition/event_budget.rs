@@ -31,7 +31,8 @@ impl EventBudget {
         if self.half_bytes >= self.bytes_max / 2 {
             dropped =
                 Some(self.half_start.min(version)).filter(|_| self.watched_until_ms <= clock_ms);
-            (self.half_start, self.half_bytes) = (Version(version.get() - 1), 0);
+            self.half_start = Version(version.get() - 1);
+            self.half_bytes = 0;
         }
         self.half_bytes += EVENT_BYTES + key_bytes as u64;
         dropped

@@ -23,6 +23,7 @@ pub(super) fn execute<R: Records>(
     if let Some(current) = failed_condition(state, records, &key, condition)? {
         return Ok(WriteResult::ConditionFailed(current));
     }
+
     match action {
         Action::Put { value, content_type, lifetime } => {
             let expires_at_ms = match lifetime {
@@ -33,6 +34,7 @@ pub(super) fn execute<R: Records>(
                     expiry_time(state, lifetime)
                 }
             };
+
             let version = state.next_version();
             events::emit(state, records, Change::Put, &key);
             store(state, records, key, Record { version, expires_at_ms, content_type, value })?;
@@ -51,6 +53,7 @@ pub(super) fn execute<R: Records>(
             if bytes > u64::from(value_bytes_max) {
                 return Ok(WriteResult::TooLong { bytes, bytes_max: value_bytes_max });
             }
+
             let version = state.next_version();
             events::emit(state, records, Change::Put, &key);
             let record = match current {
@@ -63,6 +66,7 @@ pub(super) fn execute<R: Records>(
                 }
                 None => Record { version, expires_at_ms: None, content_type, value },
             };
+
             store(state, records, key, record)?;
             Ok(WriteResult::Put(version))
         }
@@ -76,6 +80,7 @@ pub(super) fn execute<R: Records>(
                     expiry_time(state, lifetime)
                 }
             };
+
             let version = record.version;
             if state.events.have_touches() {
                 state.next_version();
@@ -107,21 +112,24 @@ fn increment<R: Records>(
             None => return Ok(WriteResult::NotANumber(record.version)),
         },
     };
+
     let Some(number) = i64::checked_add(before, by) else {
         let version = current.map_or(Version(0), |record| record.version);
         return Ok(WriteResult::Overflow(version));
     };
+
     let version = state.next_version();
     events::emit(state, records, Change::Put, &key);
     let value = Bytes::from(number.to_string());
     let record = match current {
         Some(record) => Record { version, value, ..record },
         None => {
-            let (expires_at_ms, content_type) =
-                (expiry_time(state, lifetime), Some("text/plain".into()));
+            let expires_at_ms = expiry_time(state, lifetime);
+            let content_type = Some("text/plain".into());
             Record { version, expires_at_ms, content_type, value }
         }
     };
+
     store(state, records, key, record)?;
     Ok(WriteResult::Incremented { version, number })
 }
@@ -236,6 +244,7 @@ pub(super) fn expire<R: Records>(
     else {
         return Ok(());
     };
+
     match target {
         ExpiryTarget::Record(key) => {
             if transaction::lock_of(state, records, &key)?.is_some() {

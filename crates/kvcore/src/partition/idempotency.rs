@@ -49,7 +49,8 @@ pub(super) fn apply<R: Records>(
         let stored_result = execute(state, records, writes)?;
         return Ok(WriteOutcome::Completed { stored_result, is_replay: false });
     };
-    let (fingerprint, window_ms) = (fingerprint(&writes), idempotency_key.window_ms);
+    let fingerprint = fingerprint(&writes);
+    let window_ms = idempotency_key.window_ms;
     let is_packed = idempotency_key.is_packed;
     match look_up(state, records, &row, idempotency_key, fingerprint)? {
         Err(error) => Ok(WriteOutcome::Rejected(error)),
@@ -100,7 +101,8 @@ pub(super) fn store<R: Records>(
 ) {
     let until_ms = state.clock_ms.saturating_add(window_ms);
     let (stored_result, packed) = if is_packed && let StoredResult::Batch(results) = stored_result {
-        let (mut results, keeps_values) = (results.clone(), state.idempotency_records < VALUES_MAX);
+        let mut results = results.clone();
+        let keeps_values = state.idempotency_records < VALUES_MAX;
         packed::omit_values(&mut results, if keeps_values { KEPT_BYTES_MAX } else { 0 });
         (StoredResult::Batch(Vec::new()), Some(PackedResults::new(results)))
     } else {

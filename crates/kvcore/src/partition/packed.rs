@@ -73,7 +73,8 @@ impl TryFrom<Bytes> for PackedResults {
     fn try_from(bytes: Bytes) -> Result<Self, &'static str> {
         const MALFORMED: &str = "malformed packed results";
         let runs: Vec<Item> = codec::decode_compact(&bytes).map_err(|_| MALFORMED)?;
-        let (mut results, mut last) = (Vec::new(), Version::MISSING);
+        let mut results = Vec::new();
+        let mut last = Version::MISSING;
         for (index, item) in runs.iter().enumerate() {
             let (item, count) = match item {
                 Item::Repeat(count) if index > 0 => (&runs[index - 1], usize::from(*count)),

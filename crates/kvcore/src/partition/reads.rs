@@ -95,6 +95,7 @@ impl Forecast {
         if !self.locks.is_empty() {
             command.keys().for_each(|key| self.lock(key));
         }
+
         match command {
             Command::Transaction(step) => self.transaction(step),
             Command::Put { key, condition, .. } => {

@@ -116,14 +116,17 @@ impl Record {
             }
             Ok(bytes.split_to(count))
         };
+
         let format = take(1)?[0];
         if format != FORMAT {
             return Err(RecordError::NewerFormat(format));
         }
+
         let flags = take(1)?[0];
         if flags & !(FLAG_EXPIRY | FLAG_CONTENT_TYPE) != 0 {
             return Err(RecordError::Malformed);
         }
+
         let u64_of = |bytes: Bytes| {
             u64::from_le_bytes(bytes.as_ref().try_into().expect("eight bytes were taken"))
         };
@@ -141,6 +144,7 @@ impl Record {
                 Some(text)
             }
         };
+
         Ok(Self { version, expires_at_ms, content_type, value: bytes })
     }
 }

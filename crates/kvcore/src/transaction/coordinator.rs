@@ -123,11 +123,13 @@ impl Coordinator {
         let keyed = idempotency_key.map(|key| (key, fingerprint(&writes)));
         let mut parts = Part::split(writes, partition_of);
         let home = parts.pop().expect("a transaction has an operation");
+
         let idempotency = keyed.map(|(key, fingerprint)| {
             let first = home.writes.iter().map(|write| &write.key).min().expect("it has a key");
             let scope = first.slice_ref(key_tag(first).unwrap_or(first));
             CommitIdempotency { key, scope, fingerprint, results: Vec::new() }
         });
+
         let participant = |part| Participant { part, progress: Progress::Idle };
         Self {
             is_ordered: parts.len() <= 1,
@@ -263,7 +265,9 @@ impl Coordinator {
     pub fn begin(&mut self, id: TransactionId) -> Vec<Action> {
         let mut actions = Vec::new();
         if matches!(self.phase, Phase::Paused(_)) {
-            (self.id, self.phase, self.failure) = (id, Phase::Preparing, None);
+            self.id = id;
+            self.phase = Phase::Preparing;
+            self.failure = None;
             self.release_unused(&mut actions);
             self.prepare_next(&mut actions);
         }
@@ -295,7 +299,8 @@ impl Coordinator {
         step: Step,
         response: Result<WriteOutcome, StepError>,
     ) -> Vec<Action> {
-        let (response, mut actions) = (response.and_then(StepError::check), Vec::new());
+        let response = response.and_then(StepError::check);
+        let mut actions = Vec::new();
         let index = self.participants.binary_search_by_key(&step.partition, |it| it.part.partition);
         match (&self.phase, index) {
             _ if step.id != self.id || matches!(self.phase, Phase::Paused(_) | Phase::Done) => {

@@ -61,19 +61,24 @@ impl LocalStore {
         source: RemoteSource,
         deadline: Instant,
     ) -> Result<Evaluation, Unreadable> {
-        let (cutoff, has_script) = (cutoff(deadline), transaction.has_script());
+        let cutoff = cutoff(deadline);
+        let has_script = transaction.has_script();
         let _script_permit = match has_script {
             true => within(deadline, self.scripts.partition_permit(None)).await?,
             false => None,
         };
+
         for is_large in [false, true] {
             let allowance = within(deadline, self.transactions.allowance(is_large)).await?;
             let mut interpreter = within(deadline, self.scripts.interpreter(has_script)).await?;
             let _thread = within(deadline, self.transactions.thread()).await?;
             interpreter.limit_memory(allowance.script_bytes);
             interpreter.limit_time(cutoff);
-            let (context, extra_bytes_max) = (self.context(), allowance.read_bytes);
-            let (transaction, source) = (Arc::clone(&transaction), source.clone());
+
+            let context = self.context();
+            let extra_bytes_max = allowance.read_bytes;
+            let transaction = Arc::clone(&transaction);
+            let source = source.clone();
             let run = move || {
                 let mut source = |key: &Bytes| source.read_blocking(key);
                 let mut round = Round::new(context, &mut source).with_scope(scope);
@@ -82,6 +87,7 @@ impl LocalStore {
                     needs_more_memory.set(extra_bytes > extra_bytes_max);
                     !needs_more_memory.get() && Instant::now() < cutoff
                 };
+
                 let ran = round.run(&transaction, &mut interpreter, &guard);
                 rejections::note_in_scripts(round.rejected());
                 match ran {
@@ -92,6 +98,7 @@ impl LocalStore {
                     Err(NotRun::Unreadable | NotRun::Full) => Some(Err(Unreadable)),
                 }
             };
+
             if let Some(ran) = tokio::task::spawn_blocking(run).await.map_err(|_| Unreadable)? {
                 let (verdict, batch) = ran?;
                 let bytes = verdict.size() + batch.iter().map(Write::size).sum::<usize>();

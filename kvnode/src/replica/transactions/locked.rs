@@ -69,6 +69,7 @@ impl LocalStore {
         if keys.is_empty() || !self.has_level(Level::NONBLOCKING_READS) {
             return None;
         }
+
         let check = |key| Write {
             key,
             action: Action::Check,
@@ -87,14 +88,10 @@ impl LocalStore {
             replaces: None,
             priority: Some(Priority { timestamp_ms, coordinator: self.node, sequence: 0 }),
         };
+
         // The round's conditions keep it safe if this fails.
-        let _ = self
-            .write(
-                partition,
-                Command::Transaction(TransactionCommand::Prepare(Box::new(prepare))),
-                deadline,
-            )
-            .await;
+        let command = Command::Transaction(TransactionCommand::Prepare(Box::new(prepare)));
+        let _ = self.write(partition, command, deadline).await;
         Some(id)
     }
 

@@ -117,7 +117,8 @@ impl TransactionQueues {
         bytes: usize,
         deadline: Instant,
     ) -> Result<MemoryPermits, Rejection> {
-        let (pool, share) = (&self.0.pool, self.share_of(partition));
+        let pool = &self.0.pool;
+        let share = self.share_of(partition);
         let admitted = async {
             let of_partition = share.reserve_large(bytes).await;
             match bytes <= SMALL_BYTES_MAX {

@@ -148,7 +148,8 @@ impl Layout {
 
     /// Returns whether the zones allow any replica to move between two nodes.
     pub(super) fn may_exchange(&self, one: Node, other: Node) -> bool {
-        let (one, other) = (self.zone_of[one], self.zone_of[other]);
+        let one = self.zone_of[one];
+        let other = self.zone_of[other];
         one == other || (self.may_have_extra[one] && self.may_have_extra[other])
     }
 

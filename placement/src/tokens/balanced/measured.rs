@@ -260,10 +260,8 @@ impl<'a> Measured<'a> {
                 2 * weights.clone().sum::<u64>(),
             )
         };
-        let (requests, bytes) = (
-            half_share(&self.requests),
-            half_share(&self.bytes) * self.layout.owners_per_partition as u64,
-        );
+        let requests = half_share(&self.requests);
+        let bytes = half_share(&self.bytes) * self.layout.owners_per_partition as u64;
         let mut hot: Vec<usize> = (0..self.layout.partitions)
             .filter(|it| self.requests[*it] > requests && self.bytes[*it] < bytes)
             .collect();
@@ -280,6 +278,7 @@ impl<'a> Measured<'a> {
         let primaries = self.current_primaries(&packing.rows);
         let mut room: Vec<u64> =
             (0..self.layout.nodes()).map(|it| primaries.load_at(it, GOAL)).collect();
+
         let mut pinned = BTreeSet::new();
         for partition in self.hot_partitions() {
             let owners = packing.rows[partition].clone();
@@ -287,6 +286,7 @@ impl<'a> Measured<'a> {
             let source_for = |target: Node| {
                 owners.iter().copied().find(|it| packing.may_move(partition, *it, target))
             };
+
             let mut primary = owners.iter().copied().find(can_serve);
             if primary.is_none() && packing.moved + self.bytes[partition] <= moved_max {
                 let targets = (0..room.len())
@@ -300,6 +300,7 @@ impl<'a> Measured<'a> {
                     primary = Some(target);
                 }
             }
+
             if let Some(primary) = primary {
                 room[primary] -= self.requests[partition];
                 pinned.insert((partition, primary));

@@ -107,6 +107,7 @@ impl Graph {
         if !self.costs.iter().flatten().any(|cost| *cost < 0) {
             return None;
         }
+
         let mut distance = vec![0_i32; self.nodes];
         let mut predecessor: Vec<Option<Node>> = vec![None; self.nodes];
         let mut last_improved = None;
@@ -127,6 +128,7 @@ impl Graph {
             }
             last_improved?;
         }
+
         // A node still improved after as many rounds as there are nodes, so its predecessors lead
         // into a cycle.
         let back = |node: Node| predecessor[node].expect("a node on a cycle has a predecessor");

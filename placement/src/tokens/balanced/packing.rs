@@ -54,7 +54,8 @@ impl<'a> Packing<'a> {
         sizes: &'a [u64],
         before: &'a Rows,
     ) -> Self {
-        let (nodes, total) = (layout.nodes(), sizes.iter().sum());
+        let nodes = layout.nodes();
+        let total = sizes.iter().sum();
         let (quota, share): (_, Vec<u64>) = match kind {
             Kind::Replicas => {
                 let shares = layout.shares(SHARE_RESOLUTION, &[]).into_iter();
@@ -73,8 +74,10 @@ impl<'a> Packing<'a> {
             }
         };
         let capacity = capacities(layout, kind, &share, sizes.iter().copied().max().unwrap_or(0));
-        let (rows, units, load) =
-            (vec![Vec::new(); sizes.len()], vec![BTreeSet::new(); nodes], vec![0; nodes]);
+
+        let rows = vec![Vec::new(); sizes.len()];
+        let units = vec![BTreeSet::new(); nodes];
+        let load = vec![0; nodes];
         let mut packing = Self {
             layout,
             kind,
@@ -89,10 +92,12 @@ impl<'a> Packing<'a> {
             moved: 0,
             crowded: Vec::new(),
         };
+
         for (partition, row) in before.iter().enumerate() {
             row.iter().for_each(|node| packing.add(partition, *node));
         }
         packing.complete();
+
         if before.iter().any(|row| row.len() > layout.owners_per_partition) {
             packing.crowded =
                 (0..nodes).filter(|it| packing.count(*it) >= packing.count_max(*it)).collect();

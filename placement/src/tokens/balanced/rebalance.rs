@@ -131,6 +131,7 @@ fn shortest_chain(units: &impl Units, from: Node) -> Option<Vec<Node>> {
     let mut unreached: Vec<Node> = (0..units.nodes()).filter(|node| *node != from).collect();
     let mut queue = VecDeque::from([from]);
     let mut targets = Vec::new();
+
     while let Some(source) = queue.pop_front() {
         for &partition in units.partitions_of(source).iter().rev() {
             targets.clear();
@@ -138,6 +139,7 @@ fn shortest_chain(units: &impl Units, from: Node) -> Option<Vec<Node>> {
             if targets.is_empty() {
                 continue;
             }
+
             for &target in &targets {
                 predecessor[target] = Some(source);
                 queue.push_back(target);
@@ -148,6 +150,7 @@ fn shortest_chain(units: &impl Units, from: Node) -> Option<Vec<Node>> {
                 chain.reverse();
                 return Some(chain);
             }
+
             unreached.retain(|&node| predecessor[node].is_none());
             if unreached.is_empty() {
                 return None;

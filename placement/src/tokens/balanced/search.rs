@@ -63,11 +63,14 @@ impl<'s, 'a> Search<'s, 'a> {
 
     /// Finds the lowest level that a node can reach, by bisection.
     fn relieve_partly(&mut self, node: Node, unreachable: Level) {
-        let (mut low, mut high, mut best) = (unreachable, self.packing.level(node), Vec::new());
+        let mut low = unreachable;
+        let mut high = self.packing.level(node);
+        let mut best = Vec::new();
         while high > low + low / 100 {
             let middle = low.midpoint(high);
             if self.relieve(node, middle, DEPTH_MAX) {
-                (high, best) = (middle, self.trail.clone());
+                high = middle;
+                best = self.trail.clone();
                 self.undo(0);
             } else {
                 low = middle;
@@ -138,28 +141,33 @@ impl<'s, 'a> Search<'s, 'a> {
         if self.effort > EFFORT_MAX {
             return false;
         }
+
         let packing = &*self.packing;
-        let (size, load, start) =
-            (packing.sizes[partition], packing.load[source], self.trail.len());
+        let size = packing.sizes[partition];
+        let load = packing.load[source];
+        let start = self.trail.len();
+
         let is_eligible = |it: &Node| {
             self.may_move(partition, source, *it) && size <= packing.load_at(*it, level)
         };
         let mut targets: Vec<Node> = self.neighbors(source).filter(is_eligible).collect();
         targets.sort_by_cached_key(|it| {
-            let (largest, limit) =
-                (packing.units[*it].last().map_or(0, |unit| unit.0), packing.load_at(*it, level));
+            let largest = packing.units[*it].last().map_or(0, |unit| unit.0);
+            let limit = packing.load_at(*it, level);
             (largest + size > limit, (packing.load[*it] + size).saturating_sub(limit))
         });
+
         self.arriving.push(partition);
-        let is_done = targets.into_iter().take(BREADTH_MAX).any(|target| {
+        let mut is_done = false;
+        for target in targets.into_iter().take(BREADTH_MAX) {
             self.reassign(partition, source, target);
             self.return_smallest(target, source);
-            let is_done = self.relieve(target, level, depth) && self.packing.load[source] < load;
-            if !is_done {
-                self.undo(start);
+            is_done = self.relieve(target, level, depth) && self.packing.load[source] < load;
+            if is_done {
+                break;
             }
-            is_done
-        });
+            self.undo(start);
+        }
         self.arriving.pop();
         is_done
     }

@@ -77,6 +77,7 @@ impl From<object_store::Error> for Failure {
             .unwrap_or_default();
         let transport =
             sources().find_map(|it| it.downcast_ref::<HttpError>()).map(HttpError::kind);
+
         let cause = match (code, status) {
             ("InvalidObjectState", _) => Cause::Archived,
             ("RequestTimeTooSkewed", _) => Cause::Clock,
@@ -93,6 +94,7 @@ impl From<object_store::Error> for Failure {
             _ if transport.is_some_and(|it| it != HttpErrorKind::Connect) => Cause::Temporary,
             _ => Cause::Settings,
         };
+
         let reason = element(&text, "Message")
             .map_or_else(|| text.clone(), |message| format!("{message} ({code})"));
         Self { cause, reason }

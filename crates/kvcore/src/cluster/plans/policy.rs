@@ -41,11 +41,14 @@ pub(super) fn policy_change(
     let mut after = Policy { balanced_by: state.balanced_by_after(&proposal.changes), ..before };
     let mut is_rebalance = proposal.changes.iter().any(|it| it.rebalance().is_some());
     let mut is_overridden = proposal.may_lower_factor;
+
     for change in &proposal.changes {
         if let Change::ReplicationFactor { factor, may_lower } = *change {
-            (after.factor, is_overridden) = (factor, may_lower);
+            after.factor = factor;
+            is_overridden = may_lower;
         }
     }
+
     if let PlanKind::Rollback(of) = proposal.kind
         && let Some(undone) = state.plan(of)
     {
@@ -54,6 +57,7 @@ pub(super) fn policy_change(
         // A later plan may have changed the factor, and have finished first.
         after.factor = undone.base.as_ref().map_or(after.factor, |it| it.replication_factor());
     }
+
     if after.factor < before.factor && !is_overridden {
         return Err(unprotected(&PlanRejection::LowerFactor {
             from: before.factor,

@@ -25,12 +25,14 @@ pub(crate) fn advance(
         if retires && lose.is_some_and(|lose| state.is_reused(lose)) {
             continue;
         }
+
         let Some(plan) = state.plans.iter_mut().find(|plan| plan.id == id.plan) else { continue };
         let Some(mv) = plan.move_mut(id.number) else { continue };
         if mv.stage.step() != from || mv.advance(&advance, at_ms).is_err() {
             continue;
         }
         changed = true;
+
         let partition = mv.partition;
         if let Stage::Aborted(reason) = mv.stage.clone()
             && plan.is_moving()
@@ -41,6 +43,7 @@ pub(crate) fn advance(
             }
         }
     }
+
     changed
 }
 
@@ -109,17 +112,21 @@ pub(crate) fn record_signals(
     signals: Signals,
     at_ms: u64,
 ) -> Applied {
-    let (partitions, grace_ms) = (state.ring.partition_bits().count(), state.settings.grace_ms);
+    let partitions = state.ring.partition_bits().count();
+    let grace_ms = state.settings.grace_ms;
+
     // A lost node cannot confirm that its replicas are destroyed, so the plan does not wait for it.
     let are_leaving_nodes_clear = state.plan(id).is_some_and(|plan| {
         let must_confirm = |node: &NodeId| !is_still_lost(state, plan, *node);
         plan.leaving().filter(must_confirm).all(|node| !state.open_moves().any(|mv| mv.is_on(node)))
     });
+
     let plan = plan_mut(state, id)?;
     let Phase::Published { epoch, .. } = plan.phase else {
         let phase = plan.phase.name().to_owned();
         return Err(ClusterRejection::WrongPhase { plan: id, phase });
     };
+
     plan.signals = Some(signals);
     if signals.pass(partitions) && are_leaving_nodes_clear && plan.is_complete(grace_ms, at_ms) {
         plan.phase = Phase::Finished { epoch, at_ms };
@@ -130,6 +137,7 @@ pub(crate) fn record_signals(
             record_departure(state, node, is_evicted, epoch);
         }
     }
+
     Ok(ClusterOutcome::Done)
 }
 

@@ -51,6 +51,7 @@ impl Deferral {
         else {
             return;
         };
+
         let committed = raft.committed();
         // Only writes are deferred. This also preserves Raft's rule that a replica with a
         // configuration change in its log knows that the previous change is committed.
@@ -60,9 +61,11 @@ impl Deferral {
         if raft.gate.take_reader() {
             self.eager_until = now + EAGER_AFTER_READ;
         }
+
         let before = if self.pending_bytes.0 == committed { self.pending_bytes.1 } else { 0 };
         let bytes = before + message.entries.iter().map(|it| it.data.len()).sum::<usize>();
         self.pending_bytes = (committed, bytes);
+
         let is_small = last.index <= committed.get() + ENTRIES_MAX && bytes <= BYTES_MAX;
         let has_readers = now < self.eager_until || raft.log().progress.state.events.are_kept();
         let is_following =

@@ -122,7 +122,9 @@ impl StateMachine {
                     });
                 };
                 let next = Arc::make_mut(current);
-                let (from, to, level) = (next.revision, Revision(entry.index), next.level);
+                let from = next.revision;
+                let to = Revision(entry.index);
+                let level = next.level;
                 let outcomes =
                     commands.into_iter().map(|command| cluster::apply(next, to, command)).collect();
                 if next.revision > from {
@@ -152,7 +154,8 @@ impl StateMachine {
 
                 let record_bytes = turn.record_bytes;
                 let mut state = raft.raw.store().progress.state;
-                let (version, last_ticket) = (state.version, state.transactions.last_ticket);
+                let version = state.version;
+                let last_ticket = state.transactions.last_ticket;
                 let mut records =
                     TurnRecords { partition, generation, version, store, overlay, turn };
                 state.apply_entry_time(payload.entry_time());
@@ -168,7 +171,8 @@ impl StateMachine {
                     }
                 }
                 let changes = overlay.end_entry();
-                let (locks, index) = (raft.gate.locks(), LogIndex(entry.index));
+                let locks = raft.gate.locks();
+                let index = LogIndex(entry.index);
                 if state.transactions.last_ticket != last_ticket {
                     locks.note_locked(&state.transactions);
                 }
@@ -202,7 +206,8 @@ impl StateMachine {
         else {
             unreachable!("group 0 reads no rows");
         };
-        let (state, generation) = (&raft.log().progress.state, raft.log().record.generation);
+        let state = &raft.log().progress.state;
+        let generation = raft.log().record.generation;
         let mut forecast = Forecast::new(state);
         forecast.rows.push(missing);
         if state.transactions.intents > 0

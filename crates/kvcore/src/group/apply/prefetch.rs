@@ -104,7 +104,8 @@ impl Prefetched {
             }
         }
         let partition = raft.group.partition().expect("group 0 reads no rows");
-        let (generation, applied) = (log.record.generation, log.progress.applied.index);
+        let generation = log.record.generation;
+        let applied = log.progress.applied.index;
         let ticket = PrefetchTicket { partition, generation, applied };
         let request = self.request(ticket, forecast.rows, turn.prefetch_bytes);
         turn.effects.push(Effect::Prefetch(request));
@@ -173,7 +174,8 @@ pub(crate) fn warm<R>(raft: &RaftGroup, entries: &[Entry], turn: &mut Turn<'_, R
         let mut forecast = Forecast::new(&log.progress.state);
         add_entry(&mut forecast, entry);
         if (1..=WARM_ROWS_MAX).contains(&forecast.rows.len()) {
-            let (generation, rows) = (log.record.generation, forecast.rows);
+            let generation = log.record.generation;
+            let rows = forecast.rows;
             turn.effects.push(Effect::Warm { partition, generation, rows });
         }
     }

@@ -116,12 +116,14 @@ impl WriteOverlay {
             };
             Some(key)
         }
+
         let op = move |generation| {
             move |(key, row): (Bytes, Row)| match row.value {
                 Some(record) => WriteOp::PutRecord { partition, generation, key, record },
                 None => WriteOp::DeleteRecord { partition, generation, key },
             }
         };
+
         for (rows, generation) in
             [(&mut self.records, generation), (&mut self.system, generation.system())]
         {

@@ -97,12 +97,14 @@ impl LogFetches {
         if self.peers.is_empty() {
             return;
         }
+
         self.peers.retain(|_, peer| {
             peer.credits.retain(|credit| {
                 raft_of(credit.follower.group).is_some_and(|it| credit.is_in_flight(it, turn.now))
             });
             !peer.credits.is_empty() || !peer.waiting.is_empty()
         });
+
         while self.reads.len() < READS_MAX
             && let Some(follower) = self.next_follower(turn)
         {
@@ -113,8 +115,10 @@ impl LogFetches {
                 self.queued.remove(&follower);
                 continue;
             };
+
             self.reads.push(Read { follower, low });
-            let (high, bytes_max) = (raft.log().last().next(), turn.settings.append_bytes_max);
+            let high = raft.log().last().next();
+            let bytes_max = turn.settings.append_bytes_max;
             turn.effects.push(Effect::FetchEntries { group: raft.group, low, high, bytes_max });
         }
     }

@@ -83,22 +83,26 @@ impl GroupLog {
         let old_last = self.last;
         assert!(first <= old_last.next(), "raft-rs leaves no gap in the log");
         assert!(first > self.progress.applied.index, "raft-rs never overwrites applied entries");
+
         while self.tail.back().is_some_and(|entry| entry.index >= first.get()) {
             let dropped = entry_bytes(&self.tail.pop_back().expect("the tail is not empty"));
             self.tail_bytes -= dropped;
             self.progress.log_bytes = self.progress.log_bytes.saturating_sub(dropped);
         }
+
         let known = self.record.terms.len();
         while self.record.terms.last().is_some_and(|run| run.index >= first) {
             self.record.terms.pop();
         }
         let mut terms_changed = self.record.terms.len() < known;
+
         for entry in entries {
             let term = Term(entry.term);
             if self.record.terms.last().is_none_or(|run| run.term != term) {
                 self.record.terms.push(LogPosition { index: LogIndex(entry.index), term });
                 terms_changed = true;
             }
+
             let bytes = entry_bytes(entry);
             // Among entries of similar size, track the newest, because it stays in the log longest.
             if bytes >= self.large_entry_bytes() / 2 {
@@ -108,6 +112,7 @@ impl GroupLog {
             self.progress.log_bytes += bytes;
             self.tail.push_back(entry.clone());
         }
+
         self.last = LogIndex(entries.last().expect("the entries are not empty").index);
         let stale_last = (self.last < old_last).then_some(old_last);
         (stale_last, terms_changed)
@@ -269,11 +274,13 @@ impl Storage for GroupLog {
             return Err(StorageError::Compacted.into());
         }
         assert!(high <= self.last.get() + 1, "raft-rs requests only entries that exist");
+
         if low >= self.first_in_tail().get() {
             let skip = usize::try_from(low - self.first_in_tail().get()).expect("fits memory");
             let count = usize::try_from(high - low).expect("fits memory");
             return Ok(limit_size(self.tail.iter().skip(skip).take(count), bytes_max));
         }
+
         if let Some((from, entries)) = &self.fetched
             && from.get() == low
             && !entries.is_empty()
@@ -281,10 +288,12 @@ impl Storage for GroupLog {
             let wanted = entries.iter().take_while(|entry| entry.index < high);
             return Ok(limit_size(wanted, bytes_max));
         }
+
         if context.can_async() {
             self.wanted_entries.set(true);
             return Err(StorageError::LogTemporarilyUnavailable.into());
         }
+
         // raft-rs requests only unapplied entries synchronously, and those are always in memory.
         Err(StorageError::Unavailable.into())
     }

@@ -40,6 +40,7 @@ pub(crate) fn truncation_index<R>(
     let log = raft.log();
     let followers = raft.raw.raft.prs().iter().filter(|(id, _)| **id != raft.id.get());
     let behind = followers.filter(|(_, it)| it.matched < log.progress.applied.index.get());
+
     let earlier = std::mem::take(lagging_since);
     let needed = behind.filter_map(|(id, progress)| {
         let id = ReplicaId(*id);
@@ -50,6 +51,7 @@ pub(crate) fn truncation_index<R>(
         };
         kept_after(raft, id, progress, is_lag_tolerated, turn)
     });
+
     let disks_allow = |replica, is_running| {
         let claim = match (raft.is_alive(replica, turn.now), is_running) {
             (false, _) => RetentionReason::Absent,
@@ -59,6 +61,7 @@ pub(crate) fn truncation_index<R>(
         bytes_allowed_by_disks(raft, replica, claim, turn)
     };
     let floor = transfers.log_floor(log.progress.log_bytes, disks_allow);
+
     needed.chain(floor).fold(log.progress.applied.index, LogIndex::min)
 }
 
@@ -72,11 +75,14 @@ fn kept_after<R>(
     turn: &Turn<'_, R>,
 ) -> Option<LogIndex> {
     let log = raft.log();
-    let (truncated, last) = (log.record.truncated.index.get(), log.last().get());
-    let (bytes, entries) = (log.progress.log_bytes, last - truncated);
+    let truncated = log.record.truncated.index.get();
+    let last = log.last().get();
+    let bytes = log.progress.log_bytes;
+    let entries = last - truncated;
     let lag_bytes = bytes / entries.max(1) * (last - progress.matched.max(truncated));
     let retained = retained_bytes_max(raft, turn);
     let disks_allow = |claim| bytes_allowed_by_disks(raft, follower, claim, turn);
+
     // On a new leader `matched` is still 0, and only `next_idx` bounds the follower's log.
     let is_cut_off = progress.next_idx <= truncated || (1..truncated).contains(&progress.matched);
     if !raft.is_alive(follower, turn.now) {
@@ -84,12 +90,14 @@ fn kept_after<R>(
             !is_cut_off && lag_bytes <= retained.min(disks_allow(RetentionReason::Absent));
         return is_kept.then_some(LogIndex(progress.matched));
     }
+
     // Keep some log even for a follower that needs a snapshot, or the snapshot would be outdated
     // before it is offered. A single entry can exceed the partition's limit, and a follower that
     // drops it must be able to receive it again.
     let in_flight = MESSAGES_BEHIND_MIN * log.large_entry_bytes();
     let own_limit = retained.max(in_flight);
     let allowed = own_limit.min(disks_allow(RetentionReason::Lagging));
+
     // A healthy follower must not need a snapshot. The memory pools bound the entries in flight for
     // the whole node.
     let is_close = !is_cut_off && lag_bytes <= own_limit.min(in_flight_bytes_max(turn));
@@ -97,6 +105,7 @@ fn kept_after<R>(
     if lag_bytes <= allowed || (is_close && (is_all_sent || is_lag_tolerated())) {
         return Some(LogIndex(progress.matched));
     }
+
     let kept = allowed / 2 * entries / bytes;
     Some(LogIndex(last.saturating_sub(kept).max(progress.matched)))
 }

@@ -37,6 +37,7 @@ impl ReplicaInit {
             Self::Restart(version, configuration) => (BOOTSTRAP_POSITION, configuration, version),
             Self::Uninitialized => (LogPosition::default(), Configuration::default(), Version(0)),
         };
+
         let record = ReplicaRecord {
             replica,
             rank,
@@ -48,6 +49,7 @@ impl ReplicaInit {
             term_ranges: Vec::new(),
             is_set_aside: false,
         };
+
         let progress = Progress {
             term: position.term,
             commit: position.index,

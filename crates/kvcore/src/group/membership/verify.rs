@@ -244,11 +244,13 @@ impl Verifier {
         if !raft.is_leader() || !raft.may_serve(turn) || leadership.is_transferring() {
             return;
         }
+
         let command = if scrub_due_ms.is_some() { Command::Scrub } else { Command::Verify };
         let payload = EntryPayload { commands: vec![command], ..EntryPayload::default() };
         if raft.raw.propose(Vec::new(), payload.encode()).is_err() {
             return;
         }
+
         proposer.note_proposal(raft, vec![None], turn.now);
         self.pending = Some(PendingComparison {
             term: raft.term(),
@@ -315,6 +317,7 @@ impl Verifier {
         if self.pending.is_none() && self.difference.is_none() {
             return;
         }
+
         let is_sending_snapshot = raft.is_sending_snapshot();
         if let Some((_, recheck_at)) = &mut self.difference
             && is_sending_snapshot
@@ -322,6 +325,7 @@ impl Verifier {
             // The snapshot may resolve the difference.
             *recheck_at = turn.now;
         }
+
         let Some(pending) = &self.pending else { return };
         let for_move = turn.settings.scaled(turn.settings.verify_timeout);
         let first = if pending.is_scrub() { SCRUB_TIMEOUT } else { for_move };
@@ -332,9 +336,11 @@ impl Verifier {
                 || (!pending.digests.contains_key(&member.replica)
                     && !raft.is_alive(member.replica, turn.now))
         };
+
         if !pending.is_scrub() && pending.is_late(SLOWDOWN_MAX, for_move, turn.now) {
             self.late = pending.missing(raft.id).first().copied();
         }
+
         if pending.term == raft.term() && pending.is_sufficient(raft.id) {
             if pending.is_late(DEPARTING_SLOWDOWN_MAX, for_move, turn.now)
                 || pending.replicas.iter().any(silent)
@@ -372,14 +378,17 @@ impl Verifier {
             self.pending = None;
             return;
         }
+
         let is_reported = turn.level >= Level::GATE_REUSE;
         let last_digest = self.last_digest.filter(|(at, _)| *at == index && is_reported);
         let generation = DigestGeneration(last_digest.map(|(_, generation)| generation));
+
         if raft.is_leader() {
             self.note_generation(raft.id, index, generation);
             self.digest_arrived(raft, proposer, raft.id, index, digest, turn);
         } else if let Some(to) = raft.leader_node() {
-            let (group, replica) = (raft.group, raft.id);
+            let group = raft.group;
+            let replica = raft.id;
             let message = PeerMessage::Digest {
                 group,
                 replica,
@@ -409,6 +418,7 @@ impl Verifier {
         if !is_leader || pending.term != term || pending.index != index {
             return;
         }
+
         let has_source = raft.configuration().voters.iter().any(|voter| *voter != replica);
         if digest.is_none() && has_source && !pending.is_scrub() {
             // Unreadable data is not a difference here: the replica receives a snapshot, and the
@@ -416,6 +426,7 @@ impl Verifier {
             self.pending = None;
             return;
         }
+
         if replica == own {
             pending.own_duration = Some(turn.now.since(pending.since));
         }
@@ -423,6 +434,7 @@ impl Verifier {
             pending.slowest = Some(turn.now.since(pending.since));
             pending.digests.insert(replica, digest);
         }
+
         if pending.missing(own).is_empty() {
             self.conclude(raft, proposer, turn);
         }
@@ -440,12 +452,15 @@ impl Verifier {
         self.late = None;
         self.timeouts = 0;
         self.scrubbed_ms = self.scrubbed_ms.max(pending.scrub_due_ms.unwrap_or_default());
+
         let found = compare(raft, &pending);
         let voters = &raft.configuration().voters;
         let is_complete = voters.iter().all(|voter| pending.digests.contains_key(voter));
         match &found {
             Verification::Differs { index: _, member, range } => {
-                let (group, node, range) = (raft.group, member.node, range.clone());
+                let group = raft.group;
+                let node = member.node;
+                let range = range.clone();
                 let difference =
                     Difference { range: range.clone(), matching: matching(raft, &pending) };
                 self.difference = Some((difference, turn.now + DIFFERENCE_AGE_MAX));
@@ -458,6 +473,7 @@ impl Verifier {
             // Voters outside this comparison may still differ.
             Verification::Agreed { .. } => {}
         }
+
         let compared = raft.log().record.compared;
         let differ = self.difference.is_some() || (compared.differ && !is_complete);
         // A replica that started from a snapshot has no record of earlier comparisons, so `at_ms`
@@ -472,6 +488,7 @@ impl Verifier {
                 turn,
             );
         }
+
         if !pending.is_scrub() {
             self.last = Some(found);
         }
@@ -516,7 +533,8 @@ mod tests {
 
     #[test]
     fn a_match_is_dropped_when_a_compared_replica_discards_its_data() {
-        let (index, replicas) = (LogIndex(7), vec![ReplicaId(1), ReplicaId(2)]);
+        let index = LogIndex(7);
+        let replicas = vec![ReplicaId(1), ReplicaId(2)];
         let agreed = Verification::Agreed { index, digest: 1, replicas, generations: Vec::new() };
         let mut verifier = Verifier { last: Some(agreed), ..Verifier::default() };
         verifier.data_discarded(ReplicaId(3));

@@ -173,14 +173,15 @@ pub(crate) struct HeartbeatTimes {
 impl HeartbeatTimes {
     /// Extracts the timestamps from a Raft heartbeat or heartbeat response.
     pub fn of(message: &Message) -> Option<Self> {
-        let (log_term, hint) =
-            (Time::from_nanos(message.log_term), Time::from_nanos(message.reject_hint));
+        let log_term = Time::from_nanos(message.log_term);
+        let hint = Time::from_nanos(message.reject_hint);
         let (is_response, sent, returned) = match message.get_msg_type() {
             MessageType::MsgHeartbeat => (false, log_term, hint),
             MessageType::MsgHeartbeatResponse => (true, hint, log_term),
             _ => return None,
         };
-        let (from, term) = (ReplicaId(message.from), Term(message.term));
+        let from = ReplicaId(message.from);
+        let term = Term(message.term);
         Some(Self { is_response, from, term, sent, returned, last: LogIndex(message.index) })
     }
 

@@ -43,11 +43,13 @@ impl<R> Replica<R> {
                 self.machine.committed.clear();
                 break;
             }
+
             let position = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
             let applied = self.raft.log().progress.applied;
             assert_eq!(position.index, applied.index.next(), "entries are applied in order");
             assert!(position.term >= applied.term, "terms never decrease along a log");
             assert!(position.index <= self.raft.committed(), "only committed entries are applied");
+
             let outcomes = match entry.get_entry_type() {
                 EntryType::EntryNormal if entry.data.is_empty() => Outcomes::Empty,
                 EntryType::EntryNormal => match self.machine.apply_commands(
@@ -73,25 +75,30 @@ impl<R> Replica<R> {
                     self.apply_change(&entry, turn)?
                 }
             };
+
             log_comparison::note_term_range(&mut self.raft, &entry);
             let progress = &mut self.raft.raw.mut_store().progress;
             progress.applied = position;
             progress.commit = progress.commit.max(position.index);
             self.raft.progress_dirty = true;
+
             self.proposer.note_applied(&self.raft, &entry, &outcomes, turn);
             if let Some(through) = outcomes.truncation() {
                 self.raft.truncate_log(through, turn);
             }
+
             if !self.raft.configuration().contains(self.raft.id) {
                 self.is_removed = !turn.faults.removed_replica_votes();
                 self.machine.committed.clear();
                 break;
             }
+
             // A digest covers the state at exactly one index, so later entries wait for the next
             // batch.
             self.verifier.note_applied(&mut self.raft, position.index, &outcomes);
             self.cut = outcomes.cut();
         }
+
         if let MachineKind::Partition { overlay } = &mut self.machine.kind
             && self.machine.committed.is_empty()
         {
@@ -109,6 +116,7 @@ impl<R> Replica<R> {
             // The change predates a recovery, which has replaced the configuration.
             return Ok(Outcomes::ConfigurationChanged);
         }
+
         let mut change = ConfChangeV2::default();
         change.merge_from_bytes(&entry.data).map_err(|error| undecodable(entry, &error))?;
         let context = if change.context.is_empty() {
@@ -116,11 +124,13 @@ impl<R> Replica<R> {
         } else {
             codec::decode(&change.context).map_err(|error| undecodable(entry, &error))?
         };
+
         // A correct leader never proposes an invalid change, but a faulty node might. All replicas
         // skip the change deterministically.
         let Ok(conf_state) = self.raft.raw.apply_conf_change(&change) else {
             return Ok(Outcomes::Empty);
         };
+
         let learners = self.raft.configuration().learners.clone();
         conf_change::configuration_changed(
             &mut self.raft,
@@ -129,6 +139,7 @@ impl<R> Replica<R> {
             LogIndex(entry.index),
         );
         self.reads.end_lease(&self.raft);
+
         // A quorum may need a promoted learner's acknowledgement, so send its held append now.
         let configuration = self.raft.configuration();
         let promoted = learners.iter().filter(|it| !configuration.learners.contains(it));
@@ -143,9 +154,11 @@ impl<R> Replica<R> {
         let metadata = snapshot.get_metadata();
         let position = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
         let group = self.raft.group;
+
         self.machine.committed.clear();
         let (from, to) = self.raft.raw.mut_store().restore(position);
         turn.write(WriteOp::DropEntries { group, from, to });
+
         match &mut self.machine.kind {
             MachineKind::Cluster(state) => {
                 let decoded: ClusterSnapshot = codec::decode(&snapshot.data)
@@ -154,13 +167,14 @@ impl<R> Replica<R> {
                 turn.write(WriteOp::Cluster { state: Arc::clone(&new_state) });
                 *state = Some(new_state);
                 let record = &mut self.raft.raw.mut_store().record;
-                (record.configuration, record.term_ranges) =
-                    (decoded.configuration, decoded.term_ranges);
+                record.configuration = decoded.configuration;
+                record.term_ranges = decoded.term_ranges;
             }
             MachineKind::Partition { overlay } => {
                 overlay.clear();
                 let (generation, manifest) = self.incoming.take_complete();
                 self.raft.gate.locks().note_replaced(&manifest.state.transactions, position.index);
+
                 let log = self.raft.raw.mut_store();
                 let old = log.record.generation;
                 assert!(generation > old, "a snapshot is installed into a newer generation");
@@ -168,12 +182,14 @@ impl<R> Replica<R> {
                 log.record.configuration = manifest.configuration;
                 log.record.term_ranges = manifest.term_ranges;
                 log.progress.state = manifest.state;
+
                 self.expiry.reset();
                 let partition =
                     group.partition().expect("only partitions have a partition state machine");
                 turn.after_sync.push(Effect::SweepGeneration { partition, generation: old });
             }
         }
+
         self.raft.data_replaced(turn);
         self.offers.drop_all(&mut self.raft, turn);
         self.raft.record_dirty = true;

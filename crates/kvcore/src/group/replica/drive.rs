@@ -39,13 +39,16 @@ impl<R> Replica<R> {
         if self.is_paused() {
             return Ok(true);
         }
+
         self.apply(turn, store)?;
         self.raft.advance_applied();
+
         self.proposer.propose_waiting(&mut self.raft, &self.leadership, &mut self.transfers, turn);
         if !self.raft.is_leader() {
             self.reads.reject(&self.raft, turn);
         }
         self.reads.start_round(&mut self.raft, turn);
+
         let mut readies = 0;
         while !self.is_paused() && self.raft.raw.has_ready() && !self.is_removed {
             if readies == READIES_PER_TURN {
@@ -53,11 +56,13 @@ impl<R> Replica<R> {
             }
             readies += 1;
             self.handle_ready(turn, store)?;
+
             // Applying may have released commands that waited for a lock.
             let Self { proposer, raft, leadership, transfers, .. } = self;
             proposer.propose_waiting(raft, leadership, transfers, turn);
             self.reads.start_round(&mut self.raft, turn);
         }
+
         self.reads.release(&self.raft, turn);
         self.offers.build_snapshot_if_requested(&mut self.raft, &self.machine, turn);
         Ok((!self.machine.committed.is_empty() && !self.machine.is_parked()) || self.is_paused())

@@ -22,6 +22,7 @@ impl<R> Replica<R> {
         if message.to != self.raft.id.get() || message.from == 0 {
             return;
         }
+
         self.process_completed_syncs(turn);
         let contents =
             match validate::check_message(&self.raft, self.is_log_confirmed, from, &message) {
@@ -34,6 +35,7 @@ impl<R> Replica<R> {
                     });
                 }
             };
+
         if !self.log_matcher.admits(&self.raft, from, &message, turn) {
             return;
         }
@@ -47,6 +49,7 @@ impl<R> Replica<R> {
         if self.raft.has_lost_entries(&message) {
             return;
         }
+
         if message.get_msg_type() == MessageType::MsgAppend
             && !message.entries.is_empty()
             && throttle::rejects_entries(&self.raft, turn)
@@ -56,6 +59,7 @@ impl<R> Replica<R> {
         }
         let is_urgent = self.freshness.awaits_entries();
         self.deferral.defer(&self.raft, &mut message, (contents, is_urgent), turn.now);
+
         // Group 0's snapshot is complete in the message. A partition's snapshot must be downloaded
         // first.
         if message.get_msg_type() == MessageType::MsgSnapshot && self.raft.group != GroupId::CLUSTER
@@ -68,6 +72,7 @@ impl<R> Replica<R> {
                 OfferResult::Started(_) | OfferResult::Ignored => return,
             }
         }
+
         self.step_raft(message, turn);
     }
 
@@ -109,6 +114,7 @@ impl<R> Replica<R> {
         }
         self.proposer.proposals.note_contact();
         self.reads.note_response(&message);
+
         let from_leader = matches!(
             message.get_msg_type(),
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
@@ -120,6 +126,7 @@ impl<R> Replica<R> {
         if self.raft.is_leader() && message.request_snapshot != INVALID_INDEX {
             self.verifier.data_discarded(ReplicaId(sender));
         }
+
         throttle::step_throttled(&mut self.raft, message, turn);
         if from_leader && self.raft.raw.raft.term == term && self.raft.raw.raft.leader_id == sender
         {
@@ -130,6 +137,7 @@ impl<R> Replica<R> {
         if let Some(times) = times {
             self.freshness.note_times(&self.raft, &times, turn.now);
         }
+
         self.leadership.pin_election_timeout(&mut self.raft, turn.settings);
     }
 

@@ -108,7 +108,8 @@ impl<R> Replica<R> {
         gate: ReadGate,
         context: &BootContext<'_>,
     ) -> Self {
-        let (rank, now) = (boot.record.rank, context.now);
+        let rank = boot.record.rank;
+        let now = context.now;
         let last = boot.tail.last().map_or(LogIndex(0), |entry| LogIndex(entry.index));
         let mut replica = Self {
             incoming: IncomingSnapshots::new(boot.generation_max.max(boot.record.generation)),
@@ -140,6 +141,7 @@ impl<R> Replica<R> {
             is_log_confirmed: false,
             is_removed: false,
         };
+
         replica.leadership.pin_election_timeout(&mut replica.raft, context.settings);
         replica
     }

@@ -31,7 +31,8 @@ impl<R> Replica<R> {
 
     /// Returns whether anything other than raft-rs's persisted index is waiting for a sync.
     fn is_blocked_on_sync(&self) -> bool {
-        let (inner, configuration) = (&self.raft.raw.raft, self.raft.configuration());
+        let inner = &self.raft.raw.raft;
+        let configuration = self.raft.configuration();
         let persisted = inner.raft_log.persisted;
         let may_commit = || {
             configuration.voters.len() < 2
@@ -56,6 +57,7 @@ impl<R> Replica<R> {
         if must_sync {
             turn.sync_needed = true;
         }
+
         let sync = if must_sync { Some(turn.sync) } else { self.held.back().map(|held| held.sync) };
         let Some(sync) = sync else {
             self.raft.raw.on_persist_ready(ready);
@@ -64,6 +66,7 @@ impl<R> Replica<R> {
             }
             return;
         };
+
         if turn.faults.send_before_persist() {
             for message in messages {
                 self.send(message, turn);
@@ -71,6 +74,7 @@ impl<R> Replica<R> {
             self.held.push_back(HeldReady { sync, ready, messages: Vec::new() });
             return;
         }
+
         let is_acknowledgement = |it: &Message| it.get_msg_type() == MessageType::MsgAppendResponse;
         let is_first = self.held.iter().all(|held| held.messages.is_empty());
         if must_sync && is_first && messages.iter().all(is_acknowledgement) {
@@ -116,12 +120,14 @@ impl<R> Replica<R> {
         if turn.is_disk_hung && from_leader {
             return;
         }
+
         self.freshness.attach_times(
             &mut message,
             self.raft.raw.raft.raft_log.last_index(),
             turn.now,
         );
         self.leadership.attach_promise(&mut message, turn);
+
         let receiver = ReplicaId(message.to);
         let Some(to) = self.raft.node_of(receiver) else { return };
         if message.get_msg_type() == MessageType::MsgAppend {
@@ -143,6 +149,7 @@ impl<R> Replica<R> {
             // keep the order.
             turn.learner_batches.release_group(to, self.raft.group, turn.effects);
         }
+
         let message = PeerMessage::Raft { group: self.raft.group, message };
         turn.effects.push(Effect::Send { to, message });
     }

@@ -43,6 +43,7 @@ impl<R> Replica<R> {
             }
             StateRole::Follower => Role::Learner,
         };
+
         GroupSummary {
             group: self.raft.group,
             replica: self.raft.id,
@@ -70,11 +71,13 @@ impl<R> Replica<R> {
     /// Reports this replica's generation and applied index to its leader, unless its data cannot be
     /// trusted.
     pub fn report_installation(&self, to: NodeId, turn: &mut Turn<'_, R>) {
-        let (raft, log) = (&self.raft, self.raft.log());
+        let raft = &self.raft;
+        let log = self.raft.log();
         if raft.leader_node() != Some(to) || raft.is_damaged() || raft.is_set_aside() {
             return;
         }
-        let (generation, applied) = (log.record.generation.get(), log.progress.applied.index);
+        let generation = log.record.generation.get();
+        let applied = log.progress.applied.index;
         let installation = Installation { replica: raft.id, generation, applied };
         let message = PeerMessage::Installation { group: raft.group, installation };
         turn.effects.push(Effect::Send { to, message });
@@ -92,6 +95,7 @@ impl<R> Replica<R> {
         let configuration = self.raft.configuration();
         let others = configuration.members.iter().filter(|member| member.replica != self.raft.id);
         let learners = configuration.learners.iter().chain(&configuration.learners_next);
+
         Observed {
             leader: self.raft.id,
             last_index: LogIndex(self.raft.raw.raft.raft_log.last_index()),

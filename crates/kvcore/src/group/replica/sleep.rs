@@ -50,7 +50,8 @@ impl<R> Replica<R> {
     }
 
     pub(super) fn note_quiet_tick(&mut self) {
-        let ((ticks, before), last) = (self.quiet, self.raft.log().last());
+        let (ticks, before) = self.quiet;
+        let last = self.raft.log().last();
         self.quiet = (if last == before { ticks.saturating_add(1) } else { 0 }, last);
     }
 
@@ -77,8 +78,8 @@ impl<R> Replica<R> {
         if !self.depends_on_clock() {
             return Some(Time::NEVER);
         }
-        let (state, now_ms) =
-            (&self.raft.log().progress.state, self.raft.entry_time(turn)?.clock_ms);
+        let state = &self.raft.log().progress.state;
+        let now_ms = self.raft.entry_time(turn)?.clock_ms;
         let expiry_ms = if state.has_expiring_rows() { self.expiry.next_ms() } else { u64::MAX };
         let remaining =
             Duration::from_millis(expiry_ms.min(state.events.end_ms()).saturating_sub(now_ms));
@@ -101,7 +102,9 @@ impl<R> Replica<R> {
     ) {
         self.raft.gate.note_awake();
         self.note_followers(contact, silent_ticks_max);
-        (self.quiet.0, self.is_coalescing, self.is_dirty) = (0, false, true);
+        self.quiet.0 = 0;
+        self.is_coalescing = false;
+        self.is_dirty = true;
     }
 
     fn note_followers(&mut self, contact: impl Fn(NodeId) -> LastContact, silent_ticks_max: usize) {

@@ -33,6 +33,7 @@ impl<R> Replica<R> {
             self.proposer.release_unblocked(&self.raft, turn);
             self.is_dirty = true;
         }
+
         // The election timer pauses while this replica's own vote is waiting for a sync.
         if self.raft.is_set_aside() || (self.vote_sync.is_some() && !self.raft.is_leader()) {
             return;
@@ -42,6 +43,7 @@ impl<R> Replica<R> {
             self.freshness.publish(&self.raft);
             return;
         }
+
         // raft-rs randomizes the timeout again when a leader loses its quorum or a replica
         // campaigns.
         self.leadership.pin_election_timeout(&mut self.raft, turn.settings);
@@ -53,10 +55,12 @@ impl<R> Replica<R> {
             inner.election_elapsed += 1;
             return;
         }
+
         self.is_dirty = true;
         if would_campaign && (self.leadership.has_promised(turn) || !self.raft.is_log_durable()) {
             return;
         }
+
         self.raft.raw.tick();
         if turn.heartbeats_due == HeartbeatsDue::All {
             self.raft.raw.ping();
@@ -137,8 +141,10 @@ impl<R> Replica<R> {
 
     /// Returns this leader's coalesced heartbeats, one per other member.
     pub fn heartbeats(&self) -> impl Iterator<Item = (NodeId, GroupHeartbeat)> {
-        let (group, from, term, commit) =
-            (self.raft.group, self.raft.id, self.raft.term(), self.raft.committed());
+        let group = self.raft.group;
+        let from = self.raft.id;
+        let term = self.raft.term();
+        let commit = self.raft.committed();
         let others = self.raft.configuration().members.iter().filter(move |it| it.replica != from);
         others.map(move |member| {
             let to = member.replica;
@@ -163,7 +169,8 @@ impl<R> Replica<R> {
     /// the leader's term. Returns whether the commit index advanced. When writes are rare,
     /// followers learn of every commit this way.
     pub fn learn_commit(&mut self, heartbeat: &GroupHeartbeat) -> bool {
-        let (log, commit) = (&self.raft.raw.raft.raft_log, heartbeat.commit.get());
+        let log = &self.raft.raw.raft.raft_log;
+        let commit = heartbeat.commit.get();
         let is_new_commit = log.committed < commit
             && log.last_index() == commit
             && log.last_term() == heartbeat.term.get()
@@ -193,7 +200,8 @@ impl<R> Replica<R> {
             turn.now,
         );
         self.freshness.publish(&self.raft);
-        let (to, from) = (heartbeat.from, self.raft.id);
+        let to = heartbeat.from;
+        let from = self.raft.id;
         Some(GroupHeartbeat { from, to, echoed: sent, ..*heartbeat })
     }
 
@@ -218,9 +226,11 @@ impl<R> Replica<R> {
                 && !progress.ins.full()
         });
         let Some(progress) = progress else { return false };
+
         progress.update_committed(response.commit.get());
         progress.recent_active = true;
         progress.resume();
+
         self.raft.note_alive(response.from, turn);
         self.freshness.note_times(
             &self.raft,

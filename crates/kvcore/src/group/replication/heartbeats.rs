@@ -18,7 +18,8 @@ use crate::time::Time;
 impl GroupHeartbeat {
     /// Converts a coalesced heartbeat to the equivalent `MsgHeartbeat`.
     pub fn to_request(self, sent: Time) -> Message {
-        let (log_term, reject_hint) = (sent.as_nanos(), self.echoed.as_nanos());
+        let log_term = sent.as_nanos();
+        let reject_hint = self.echoed.as_nanos();
         let index = self.commit.get();
         self.message(
             MessageType::MsgHeartbeat,
@@ -28,7 +29,8 @@ impl GroupHeartbeat {
 
     /// Converts a coalesced response to the equivalent `MsgHeartbeatResponse`.
     pub fn to_response(self, sent: Time) -> Message {
-        let (log_term, reject_hint) = (self.echoed.as_nanos(), sent.as_nanos());
+        let log_term = self.echoed.as_nanos();
+        let reject_hint = sent.as_nanos();
         let times = Message { log_term, reject_hint, ..Message::default() };
         self.message(MessageType::MsgHeartbeatResponse, times)
     }

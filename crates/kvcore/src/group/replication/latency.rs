@@ -25,7 +25,8 @@ struct Voter {
 impl AppendLatencies {
     /// Starts to time the leader's last entry, for each voter that has acknowledged its previous sample.
     pub fn note_appended(&mut self, raft: &RaftGroup, now: Time) {
-        let (voters, last) = (&raft.configuration().voters, raft.log().last());
+        let voters = &raft.configuration().voters;
+        let last = raft.log().last();
         if !self.0.iter().map(|it| &it.replica).eq(voters) {
             let new = |replica| Voter { replica, timed: None, samples: [None; 2], first: None };
             self.0 = voters.iter().map(|&it| self.voter(it).copied().unwrap_or(new(it))).collect();

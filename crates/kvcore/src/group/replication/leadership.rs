@@ -214,8 +214,10 @@ impl<R> Leadership<R> {
             turn.reply_all(reply, &rejection);
             return;
         }
+
         raft.gate.set_lease(Time::ZERO);
         self.no_lease_in = Some(raft.term());
+
         let timeout = turn.settings.leader_transfer_timeout(self.latencies.of(to));
         let catching_up = Some(to).filter(|_| !raft.is_caught_up(to));
         self.transfer = Some(Transfer { since: turn.now, timeout, catching_up, reply });

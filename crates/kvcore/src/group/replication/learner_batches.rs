@@ -66,8 +66,10 @@ impl LearnerBatches {
             held.bytes -= bytes_of(&first);
             effects.push(send_effect(to, group, first));
         }
+
         let entries = next.entries.len();
         held.appends.insert(group, HeldAppend { append: next, due });
+
         if held.bytes >= BYTES_MAX {
             self.release(to, effects);
         } else if entries >= ENTRIES_MAX {
@@ -187,7 +189,8 @@ mod tests {
 
     #[test]
     fn contiguous_appends_are_merged_and_sent_in_order() {
-        let (mut batches, mut effects) = (LearnerBatches::default(), Vec::new());
+        let mut batches = LearnerBatches::default();
+        let mut effects = Vec::new();
         batches.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
         batches.hold(NODE, GROUP, append(12, 1, 5), DUE, &mut effects);
         assert!(effects.is_empty());
@@ -202,7 +205,8 @@ mod tests {
 
     #[test]
     fn a_held_append_carries_the_commit_index_of_its_own_term() {
-        let (mut batches, mut effects) = (LearnerBatches::default(), Vec::<Effect<()>>::new());
+        let mut batches = LearnerBatches::default();
+        let mut effects = Vec::<Effect<()>>::new();
         batches.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
         batches.note_commits(|_, term| (term == Term(6)).then_some(LogIndex(13)));
         batches.note_commits(|_, term| (term == Term(5)).then_some(LogIndex(12)));
@@ -216,7 +220,8 @@ mod tests {
 
     #[test]
     fn appends_of_two_terms_are_not_merged() {
-        let (mut batches, mut effects) = (LearnerBatches::default(), Vec::new());
+        let mut batches = LearnerBatches::default();
+        let mut effects = Vec::new();
         batches.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
         batches.hold(NODE, GROUP, append(12, 1, 6), DUE, &mut effects);
         batches.release_due(DUE, &mut effects);
@@ -225,7 +230,8 @@ mod tests {
 
     #[test]
     fn a_merged_append_is_sent_when_its_first_part_is_due() {
-        let (mut batches, mut effects) = (LearnerBatches::default(), Vec::new());
+        let mut batches = LearnerBatches::default();
+        let mut effects = Vec::new();
         let later = DUE + DEFERRED_APPEND_DELAY;
         let other_group = GroupId::of_partition(placement::PartitionId::new(1));
         batches.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
@@ -239,7 +245,8 @@ mod tests {
 
     #[test]
     fn reaching_the_entry_or_byte_limit_sends_immediately() {
-        let (mut batches, mut effects) = (LearnerBatches::default(), Vec::new());
+        let mut batches = LearnerBatches::default();
+        let mut effects = Vec::new();
         let most = ENTRIES_MAX as u64;
         batches.hold(NODE, GROUP, append(0, most - 1, 5), DUE, &mut effects);
         assert!(effects.is_empty());

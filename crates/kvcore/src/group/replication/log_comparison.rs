@@ -83,9 +83,11 @@ impl LogMatcher {
         message: &Message,
         turn: &mut Turn<'_, R>,
     ) -> bool {
-        let (sender, term) = (ReplicaId(message.from), Term(message.term));
+        let sender = ReplicaId(message.from);
+        let term = Term(message.term);
         let leader = Member { replica: sender, node: from };
         let is_empty = raft.log().last() == LogIndex(0);
+
         match message.get_msg_type() {
             _ if raft.is_set_aside() => false,
             // An empty replica does not vote, because it may have replaced a replica that
@@ -103,6 +105,7 @@ impl LogMatcher {
                     self.note_match(leader, term);
                     return true;
                 }
+
                 let is_recent = |(of, at)| of == sender && turn.now.since(at) < turn.settings.tick;
                 if !self.last_request.is_some_and(is_recent) {
                     self.last_request = Some((sender, turn.now));
@@ -131,7 +134,8 @@ impl LogMatcher {
         let unstable =
             inner.r.raft_log.unstable.entries.iter_mut().find(|it| it.term == term.get());
         let Some(first) = unstable else { return };
-        let (index, context) = (first.index, TermRange::context(turn.incarnation.id));
+        let index = first.index;
+        let context = TermRange::context(turn.incarnation.id);
         first.context = context.clone();
         let sent = inner.msgs.iter_mut().flat_map(|message| message.mut_entries().iter_mut());
         for entry in sent.filter(|entry| entry.index == index && entry.term == term.get()) {
@@ -168,7 +172,9 @@ impl LogMatcher {
         to: ReplicaId,
         turn: &mut Turn<'_, R>,
     ) {
-        let (group, from, log_summary) = (raft.group, raft.id, log_summary(raft));
+        let group = raft.group;
+        let from = raft.id;
+        let log_summary = log_summary(raft);
         let message = PeerMessage::LogSummary { group, from, to, log_summary };
         turn.effects.push(Effect::Send { to: node, message });
     }
@@ -188,17 +194,20 @@ impl LogMatcher {
         if is_known || raft.is_set_aside() || raft.raw.raft.snap().is_some() {
             return false;
         }
+
         if turn.faults.logs_not_compared() || !log_summary(raft).contradicts(leader_summary) {
             self.note_match(leader, leader_summary.term);
             self.disputed.remove(&leader.replica);
             return false;
         }
+
         // A leader without a majority may be the replica that has diverged.
         let has_leader = raft.is_established_leader() || leadership.has_recent_leader(turn);
         if leader_summary.has_authority() && !has_leader {
             self.disputed.clear();
             return true;
         }
+
         if raft.configuration().contains(leader.replica) {
             self.disputed.insert(leader.replica, turn.now);
         }
@@ -217,8 +226,10 @@ impl LogMatcher {
 
 /// Returns the summary of this log, including raft-rs's unstable entries.
 fn log_summary(raft: &RaftGroup) -> LogSummary {
-    let (log, raft_log) = (raft.log(), &raft.raw.raft.raft_log);
-    let (record, unstable) = (&log.record, &raft_log.unstable);
+    let log = raft.log();
+    let raft_log = &raft.raw.raft.raft_log;
+    let record = &log.record;
+    let unstable = &raft_log.unstable;
     let known_from =
         record.term_ranges.first().map_or(log.progress.applied.index.next(), |it| it.first);
     let unmarked = std::iter::once(&record.truncated).chain(&record.terms);
@@ -241,7 +252,8 @@ fn log_summary(raft: &RaftGroup) -> LogSummary {
 /// to the entry.
 pub(crate) fn note_term_range(raft: &mut RaftGroup, entry: &Entry) {
     let log = raft.raw.mut_store();
-    let (term_range, term_ranges) = (TermRange::starting_at(entry), &mut log.record.term_ranges);
+    let term_range = TermRange::starting_at(entry);
+    let term_ranges = &mut log.record.term_ranges;
     if term_range.term == log.progress.applied.term
         || (term_range.mark == 0 && term_ranges.is_empty())
     {

@@ -41,11 +41,13 @@ pub(crate) fn check_message(
     from: NodeId,
     message: &Message,
 ) -> Result<Contents, InvalidMessage> {
-    let (inner, kind) = (&raft.raw.raft, message.get_msg_type());
+    let inner = &raft.raw.raft;
+    let kind = message.get_msg_type();
     let sender = ReplicaId(message.from);
     if !raft.may_send_as(from, sender) {
         return Err(InvalidMessage::WrongSender(sender));
     }
+
     let Message { term, index, commit, reject_hint, request_snapshot, .. } = *message;
     let numbers = [term, index, commit, reject_hint, request_snapshot];
     let is_ahead = term > inner.term.saturating_add(TERMS_AHEAD_MAX);
@@ -53,6 +55,7 @@ pub(crate) fn check_message(
     if term == 0 || is_ahead || numbers.iter().any(|number| *number >= COUNTER_MAX) {
         return Err(InvalidMessage::OutOfRange);
     }
+
     // raft-rs reports term 0 for an index beyond its log, so such a position would appear to match.
     let is_beyond_log = |index: u64, term: u64| term == 0 && index > inner.raft_log.last_index();
     match kind {
@@ -80,10 +83,12 @@ pub(crate) fn check_message(
             if is_beyond_log(metadata.index, metadata.term) || is_conflicting {
                 return Err(InvalidMessage::OutOfRange);
             }
+
             let is_in_range = metadata.index < COUNTER_MAX && metadata.term <= term;
             if !is_in_range || !is_valid_conf_state(metadata.get_conf_state()) {
                 return Err(InvalidMessage::BadConfiguration);
             }
+
             match is_valid_snapshot(raft, message.get_snapshot()) {
                 true => Ok(Contents::Other),
                 false => Err(InvalidMessage::BadSnapshot),
@@ -105,7 +110,8 @@ pub(crate) fn check_message(
 
 fn check_entries(raft: &RaftGroup, message: &Message) -> Result<Contents, InvalidMessage> {
     let mut all = Contents::OnlyWrites;
-    let (mut index, mut term) = (message.index, message.log_term);
+    let mut index = message.index;
+    let mut term = message.log_term;
     for entry in &message.entries {
         if entry.index != index + 1 || entry.term < term || entry.term > message.term {
             return Err(InvalidMessage::BadEntries);
@@ -115,7 +121,8 @@ fn check_entries(raft: &RaftGroup, message: &Message) -> Result<Contents, Invali
         {
             all = Contents::Other;
         }
-        (index, term) = (entry.index, entry.term);
+        index = entry.index;
+        term = entry.term;
     }
     Ok(all)
 }
@@ -165,8 +172,10 @@ fn classify_entry(raft: &RaftGroup, entry: &Entry) -> Option<Contents> {
 
 /// Returns whether raft-rs can restore a configuration. It panics on an invalid one.
 fn is_valid_conf_state(state: &ConfState) -> bool {
-    let (voters, outgoing) = (state.get_voters(), state.get_voters_outgoing());
-    let (learners, next) = (state.get_learners(), state.get_learners_next());
+    let voters = state.get_voters();
+    let outgoing = state.get_voters_outgoing();
+    let learners = state.get_learners();
+    let next = state.get_learners_next();
     let is_set = |ids: &[u64]| {
         ids.iter().enumerate().all(|(position, id)| *id != 0 && !ids[..position].contains(id))
     };

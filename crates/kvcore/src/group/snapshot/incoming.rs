@@ -137,14 +137,17 @@ impl IncomingSnapshots {
         if is_known || message.term < inner.term {
             return OfferResult::Outdated;
         }
+
         let Ok(manifest) = codec::decode::<SnapshotManifest>(&message.get_snapshot().data) else {
             return OfferResult::Ignored;
         };
+
         // The offer counts as contact from the leader, although raft-rs does not see it until the
         // download ends.
         if inner.term == message.term && inner.leader_id == message.from {
             leadership.note_leader_contact(turn);
         }
+
         if let Some(incoming) = &mut self.current {
             if incoming.manifest == manifest {
                 incoming.offer = message.clone();
@@ -155,10 +158,12 @@ impl IncomingSnapshots {
                 self.report_progress(raft, turn);
                 return OfferResult::Ignored;
             }
+
             let generation = incoming.generation;
             self.current = None;
             raft.sweep_generation(generation, turn);
         }
+
         OfferResult::Started(self.begin(raft, message, manifest, turn))
     }
 
@@ -179,6 +184,7 @@ impl IncomingSnapshots {
                 self.generation_max
             }
         };
+
         turn.effects.push(Effect::ReceiveSnapshot {
             group: raft.group,
             manifest: manifest.clone(),
@@ -192,6 +198,7 @@ impl IncomingSnapshots {
             last_report: (Time::ZERO, None),
             complete: false,
         });
+
         self.report_progress(raft, turn);
         generation
     }
@@ -210,7 +217,8 @@ impl IncomingSnapshots {
         let leader = raft.leader();
         let offerer = self.current.as_ref().map(|incoming| ReplicaId(incoming.offer.from));
         let to: Option<NodeId> = leader.or(offerer).and_then(|replica| raft.node_of(replica));
-        let (group, replica) = (raft.group, raft.id);
+        let group = raft.group;
+        let replica = raft.id;
         let Some(incoming) = &mut self.current else { return };
         incoming.last_report = (turn.now, leader);
         if let Some(to) = to {
@@ -237,15 +245,18 @@ impl IncomingSnapshots {
             raft.sweep_generation(generation, turn);
             return None;
         };
+
         if let Err(reason) = outcome {
             let offerer = ReplicaId(incoming.offer.from);
             let to = raft.leader_node().or_else(|| raft.node_of(offerer));
             if let Some(to) = to {
-                let (group, replica) = (raft.group, raft.id);
+                let group = raft.group;
+                let replica = raft.id;
                 let message =
                     PeerMessage::SnapshotFailed { group, replica, reason: reason.clone() };
                 turn.effects.push(Effect::Send { to, message });
             }
+
             if let TransferFailure::Storage(_) = reason {
                 // After a storage error, the state of the chunks is unknown.
                 raft.sweep_generation(generation, turn);
@@ -255,6 +266,7 @@ impl IncomingSnapshots {
             self.partial = Some(Partial { manifest, generation, since: turn.now });
             return None;
         }
+
         let mut offer = incoming.offer.clone();
         let is_streamed = incoming.manifest.is_streamed;
         let bytes = if is_streamed { incoming.bytes } else { incoming.manifest.bytes };
@@ -262,6 +274,7 @@ impl IncomingSnapshots {
         if is_streamed {
             self.report_progress(raft, turn);
         }
+
         // A snapshot contains only committed state, so an earlier leader's offer is as valid as the
         // current leader's.
         if offer.term < raft.raw.raft.term

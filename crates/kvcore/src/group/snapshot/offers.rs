@@ -101,6 +101,7 @@ impl Offers {
         {
             return;
         }
+
         match &machine.kind {
             MachineKind::Cluster(Some(state)) => {
                 let data = codec::encode(&ClusterSnapshot {

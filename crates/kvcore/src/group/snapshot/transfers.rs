@@ -300,6 +300,7 @@ impl Transfers {
         if !raft.is_leader() || raft.raw.raft.prs().get(replica.get()).is_none() {
             return;
         }
+
         let truncated = raft.log().record.truncated.index;
         let transfer = self.entry(replica, turn.now, turn.settings);
         let index = transfer.index;
@@ -310,6 +311,7 @@ impl Transfers {
             }
             reason => reason,
         };
+
         let is_snapshot_bad = match &reason {
             TransferFailure::CorruptChunk { .. } | TransferFailure::SnapshotMissing => true,
             TransferFailure::DiskFull
@@ -317,6 +319,7 @@ impl Transfers {
             | TransferFailure::LogOverrun { .. }
             | TransferFailure::Storage(_) => false,
         };
+
         transfer.failed(reason, turn.now, turn.settings);
         if is_snapshot_bad {
             offers.drop_at(raft, index, turn);
@@ -366,6 +369,7 @@ impl Transfers {
         let FollowerProgress { replica, matched, pending } = tracked;
         let truncated = raft.log().record.truncated.index;
         let last = raft.log().last();
+
         let offered = pending.map(|index| TransferProgress {
             index,
             bytes_done: 0,
@@ -388,6 +392,7 @@ impl Transfers {
                 }
             }
         }
+
         let transfer = self.by_replica.get_mut(&replica)?;
         match transfer.phase {
             Phase::Receiving if matched >= transfer.index => {

@@ -51,7 +51,8 @@ impl RaftGroup {
         }
         let configuration = self.configuration();
         let node = |id: &ReplicaId| configuration.node_of(*id);
-        let (local_node, voters) = (node(&self.id)?, configuration.voters.iter().filter_map(node));
+        let local_node = node(&self.id)?;
+        let voters = configuration.voters.iter().filter_map(node);
         let before_ms = before_ms.max(self.log().progress.state.wall_ms());
         turn.clocks.median_ms(local_node, voters, before_ms, turn.now)
     }

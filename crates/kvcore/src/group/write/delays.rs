@@ -52,8 +52,8 @@ impl Delays {
         if self.is_empty() || turn.now + TIMER_SLACK > waiter.delay_until {
             return false;
         }
-        let (mask, last) =
-            (LockMask::of_hashes(keys), waiter.last_reader.unwrap_or(self.last_number));
+        let mask = LockMask::of_hashes(keys);
+        let last = waiter.last_reader.unwrap_or(self.last_number);
         let disturbs = |(_, delay): &(u64, WriteDelay)| {
             delay.mask.0 & mask.0 != 0
                 && (keys.iter().any(|key| delay.keys.binary_search(key).is_ok())

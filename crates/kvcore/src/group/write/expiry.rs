@@ -141,8 +141,10 @@ impl ExpiryTracker {
     /// Requests a search for this many batches of expired rows, or for more if writes have earned that.
     pub fn start_search<R>(&mut self, raft: &RaftGroup, batches: usize, turn: &mut Turn<'_, R>) {
         self.note_search_started(turn.now);
-        let (group, generation) = (raft.group, raft.log().record.generation);
-        let (from_ms, through_ms) = (self.removed_ms, raft.partition_ms(turn));
+        let group = raft.group;
+        let generation = raft.log().record.generation;
+        let from_ms = self.removed_ms;
+        let through_ms = raft.partition_ms(turn);
         let rows_max = std::mem::take(&mut self.credit).max(batches * EXPIRY_BATCH_ROWS);
         turn.effects.push(Effect::FindExpired { group, generation, from_ms, through_ms, rows_max });
     }
@@ -189,7 +191,8 @@ mod tests {
 
     #[test]
     fn an_expiry_written_during_a_search_is_not_lost() {
-        let (now, mut expiry) = (Time::from_nanos(1), ExpiryTracker::default());
+        let now = Time::from_nanos(1);
+        let mut expiry = ExpiryTracker::default();
         assert!(expiry.is_due(10, now));
         expiry.note_search_started(now);
         assert!(!expiry.is_due(10, now));

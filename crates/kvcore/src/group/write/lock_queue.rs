@@ -107,20 +107,25 @@ impl<R> LockQueue<R> {
         if let Some(id) = ended_by(&command) {
             // An abandoned prepare would lock its keys until it is overdue.
             let is_abandoned = |it: &mut Entry<R>| it.holder().is_some_and(|it| it.id == id);
-            self.entries.extract_if(.., is_abandoned).for_each(|it| reject(it.waiter, false, turn));
+            for abandoned in self.entries.extract_if(.., is_abandoned) {
+                reject(abandoned.waiter, false, turn);
+            }
             if prepare_of(&command).is_none() {
                 self.locks.retain(|_, holder| holder.id != id);
             }
+
             let mut released = self.release(turn);
             released.commands.insert(0, (command, waiter));
             return released;
         }
+
         let mut entry = Entry::new(command, waiter);
         let is_locked = entry.keys.iter().any(|key| self.locks.contains_key(key));
         if matches!(&entry.command, Command::Transaction(step) if step.spans_partitions()) {
             self.insert(entry, turn);
             return self.release(turn);
         }
+
         // Any other command neither wounds nor waits for claims, so it needs no pass over the queue.
         let mut released = Released { commands: Vec::new(), to_wound: BTreeSet::new() };
         if !is_locked && !entry.is_delayed(&self.delays, turn) {
@@ -174,12 +179,15 @@ impl<R> LockQueue<R> {
         let mut released = Released { commands: Vec::new(), to_wound: BTreeSet::new() };
         self.delays.expire(turn.now);
         self.deadline = Time::NEVER;
+
         // A prepare waits if one of its keys is claimed with a lower rank.
         let mut claims: BTreeMap<u64, Rank> = BTreeMap::new();
         for mut entry in std::mem::take(&mut self.entries) {
-            let (own, rank) = (entry.holder(), entry.rank());
+            let own = entry.holder();
+            let rank = entry.rank();
             let holders = entry.keys.iter().filter_map(|key| self.locks.get(key).copied());
             let holders: Vec<_> = holders.filter(|holder| Some(*holder) != own).collect();
+
             // A step wounds even if it cannot wait, because it is sent again.
             let claim = entry.wait_for(&holders, &mut released.to_wound);
             let is_claimed = |key| claims.get(key).is_some_and(|claim| *claim < rank);
@@ -202,6 +210,7 @@ impl<R> LockQueue<R> {
                 reject(entry.waiter, false, turn);
             }
         }
+
         if self.entries.is_empty() {
             self.locks.clear();
         }

@@ -198,7 +198,8 @@ impl<R> Proposals<R> {
     /// Times out writes that cannot reach a majority, so that they release the node's write budget.
     /// Their entries can still commit, so the outcome is unknown.
     pub fn expire(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
-        let (now, timeout) = (turn.now, turn.settings.election_timeout);
+        let now = turn.now;
+        let timeout = turn.settings.election_timeout;
         self.leaderless_since = (!self.orphans.is_empty() && raft.leader().is_none())
             .then(|| self.leaderless_since.unwrap_or(now));
         if raft.group.partition().is_none() {
@@ -285,6 +286,7 @@ fn respond<R>(
         Waiter::reply_all(proposal.replies, &Reply::Rejected(Rejection::Overwritten), turn);
         return blocked;
     }
+
     let synced = proposal.synced.unwrap_or(turn.now);
     let commit_times = Some(CommitTimes { proposed: proposal.at, synced, committed: turn.now });
     for (position, waiter) in proposal.replies.into_iter().enumerate() {
@@ -295,6 +297,7 @@ fn respond<R>(
             blocked.push((position, *blocker, waiter));
             continue;
         }
+
         let reply = match outcomes {
             Outcomes::Partition(outcomes) => outcomes
                 .get(position)

@@ -134,6 +134,7 @@ impl<R> Proposer<R> {
                 Err(limit) => Some(Reply::Rejected(Rejection::Throttled(limit))),
             }
         };
+
         match (rejection, command, waiter) {
             (None, GroupCommand::Partition(command), Some(waiter))
                 if !self.lock_queue.is_empty() =>
@@ -232,17 +233,20 @@ impl<R> Proposer<R> {
         if self.waiting.not_before > turn.now + turn.settings.tick {
             return;
         }
+
         let entry_time = raft.entry_time(turn);
         let has_expiring_rows = raft.log().progress.state.has_expiring_rows();
         if entry_time.is_none() && self.waiting.needs_time(has_expiring_rows) {
             // A new leader learns the clocks of most voters within two heartbeats.
             return;
         }
+
         self.piggyback_truncation(raft, transfers, turn);
         while !self.waiting.commands.is_empty() {
             let bytes_max = turn.settings.entry_bytes_max;
             let (data, replies) =
                 self.next_payload(raft, bytes_max, entry_time.unwrap_or_default());
+
             match raft.raw.propose(Vec::new(), data) {
                 Ok(()) => {
                     raft.proposed_time =

@@ -27,11 +27,13 @@ pub(crate) fn admit<R>(
         }
         GroupCommand::Partition(_) | GroupCommand::Cluster(_) => return Ok(turn.now),
     };
+
     let own = turn.flow.local();
     if turn.level < Level::FLOW_CONTROL {
         // Below level 7, other nodes do not report their load.
         return turn.flow.admit(own.pressure, bytes, turn.now);
     }
+
     let voter = |&id: &ReplicaId| {
         if id == raft.id {
             return Voter { load: own, is_following: true };
@@ -44,6 +46,7 @@ pub(crate) fn admit<R>(
             && progress.is_some_and(|it| it.state == ProgressState::Replicate);
         Voter { load: load.unwrap_or_default(), is_following }
     };
+
     let voters: Vec<Voter> = raft.configuration().voters.iter().map(voter).collect();
     turn.flow.admit(flow::pressure_of_group(own, &voters), bytes, turn.now)
 }
@@ -69,22 +72,26 @@ pub(crate) fn step_throttled<R>(raft: &mut RaftGroup, message: Message, turn: &T
             && raft.node_of(ReplicaId(from)).is_some_and(|node| {
                 turn.flow.of(node, turn.now).is_some_and(flow::Load::rejects_entries)
             });
+
     let last = raft.raw.raft.raft_log.last_index();
     let progress = raft.raw.raft.mut_prs().get_mut(from);
     let throttled = progress
         .filter(|it| is_throttled && it.state != ProgressState::Snapshot && it.matched < last);
+
     // `Snapshot` is the only state in which a heartbeat response does not resume the follower, so
     // use it during this step.
-    let is_throttled = throttled.is_some_and(|progress| {
+    let is_throttled = throttled.is_some();
+    if let Some(progress) = throttled {
         if progress.state == ProgressState::Replicate {
             progress.become_probe();
         }
         progress.state = ProgressState::Snapshot;
-        true
-    });
+    }
+
     // A message that raft-rs rejects, for example from an unknown replica, changes nothing. The
     // sender learns the current state from other responses.
     let _ = raft.raw.step(message);
+
     if is_throttled && let Some(progress) = raft.raw.raft.mut_prs().get_mut(from) {
         progress.state = ProgressState::Probe;
         progress.pause();

@@ -112,12 +112,14 @@ impl<R> Control<R> {
         self.next_heartbeat = turn.now + heartbeat_interval(&view, turn);
         let sends_level2_fields = view.level >= Level::DISK_REPORTS || turn.faults.level_ignored();
         self.announced = view.revision;
+
         let disk_ok = !turn.is_disk_stalled;
         let mut load = turn.flow.local();
         if self.host.is_handing_over {
             // Otherwise peers would transfer the leaderships back to this node.
             load.pace = Pace::Behind;
         }
+
         let heartbeat = NodeHeartbeat {
             revision: view.revision,
             disk_ok,
@@ -140,8 +142,10 @@ impl<R> Control<R> {
             },
             health: HealthReport::default(),
         };
+
         self.host.peers.record(self.host.node, heartbeat, turn);
         self.monitor.note_own_heartbeat(disk_ok, turn.now);
+
         for &to in view.nodes.keys().filter(|&&node| node != self.host.node) {
             let clock = match sends_level2_fields {
                 true => turn.clocks.sample_for(to, turn.now),
@@ -153,6 +157,7 @@ impl<R> Control<R> {
             let message = PeerMessage::Heartbeat(NodeHeartbeat { clock, health, ..heartbeat });
             turn.effects.push(Effect::Send { to, message });
         }
+
         self.evaluate_health(disk_ok, turn);
     }
 

@@ -34,12 +34,14 @@ impl<R> Control<R> {
         if current.recoveries == next.recoveries || turn.faults.recoveries_believed() {
             return true;
         }
+
         let divergence = Divergence::of(&current.group0_recoveries(), &next.group0_recoveries());
         let is_later =
             divergence.as_ref().map_or(next.revision > current.revision, |it| it.remote.is_some());
         if !is_later {
             return false;
         }
+
         let added: Vec<&Recovery> = current.recoveries_added_by(next).collect();
         if let Some(divergence) = divergence {
             let is_overruled = self.identity.decisions.chosen_ms(&divergence) > 0;
@@ -58,17 +60,19 @@ impl<R> Control<R> {
                 return false;
             }
         }
+
         // An evicted node's data is never modified.
         let added = || added.iter().filter(|_| !next.is_evicted(self.host.node));
         // One `kvctl recover` can produce two recoveries that leave out the same replicas.
         let discarded = added().flat_map(|recovery| {
-            let (id, mut replicas) =
-                (recovery.id(), self.left_out_by(recovery, next, surviving_replicas));
+            let id = recovery.id();
+            let mut replicas = self.left_out_by(recovery, next, surviving_replicas);
             let decisions = &self.identity.decisions;
             replicas.retain(|&(partition, replica)| decisions.accepts(id, partition, replica));
             replicas
         });
         let discarded: BTreeSet<_> = discarded.collect();
+
         let left_out = added().find_map(|recovery| {
             let left_out = self.left_out_by(recovery, next, surviving_replicas).into_iter();
             let (partitions, mut replicas): (Vec<_>, Vec<_>) =
@@ -84,7 +88,10 @@ impl<R> Control<R> {
                 replicas,
             })
         });
-        left_out.map(|fence| self.fence(fence, turn)).is_none()
+
+        let Some(fence) = left_out else { return true };
+        self.fence(fence, turn);
+        false
     }
 
     /// Whether a recovery of group 0 was made by a clone of a node, rather than by the incarnation
@@ -176,6 +183,7 @@ impl<R> Control<R> {
         else {
             return;
         };
+
         let has_later_ring = |view: &&Arc<ClusterState>| {
             view.epoch() > state.epoch() && view.recoveries == state.recoveries
         };
@@ -183,6 +191,7 @@ impl<R> Control<R> {
             let command = ClusterCommand::KeepLaterRing(Box::new(ClusterState::clone(lost)));
             return self.propose(command, turn);
         }
+
         let peers = state.nodes.keys().filter(|node| self.host.peers.is_healthy(**node, turn.now));
         let peers = peers.filter_map(|node| self.host.peers.last_heartbeat(*node));
         let own = self.host.view.iter().map(|view| (view.revision, view.epoch()));
@@ -191,6 +200,7 @@ impl<R> Control<R> {
                 && revision >= state.overtaken_at
                 && (revision > state.revision || epoch > state.epoch())
         };
+
         // Nodes adopt only a higher revision, so matching the revision of a lost view is not
         // enough.
         let marks = |it: &ClusterState| (it.overtaken_at, it.directory_revision);
@@ -199,6 +209,7 @@ impl<R> Control<R> {
             .view
             .as_ref()
             .is_some_and(|view| view.revision == state.revision && marks(view) != marks(state));
+
         if is_tied || peers.map(|it| (it.revision, it.epoch)).chain(own).any(is_lost) {
             self.propose(ClusterCommand::Overtake, turn);
         }

@@ -80,18 +80,21 @@ impl PlanController {
             *self = Self::default();
             return Vec::new();
         };
+
         if let Some((revision, at)) = self.proposed
             && revision == state.revision
             && turn.now.since(at) < COMMAND_RETRY_AFTER
         {
             return Vec::new();
         }
+
         let evaluation = Evaluation { plans: self, host };
         let mut commands = evaluation.plan_commands(state, at_ms, turn);
         if turn.now >= self.signals_due {
             commands.extend(evaluation.signal_commands(state, at_ms));
             self.signals_due = turn.now + SIGNALS_INTERVAL;
         }
+
         if !commands.is_empty() {
             self.proposed = Some((state.revision, turn.now));
         }
@@ -121,6 +124,7 @@ impl<R> Evaluation<'_, R> {
     ) -> Vec<ClusterCommand> {
         let unavailable = self.unavailable(state);
         let stuck = state.without_majority();
+
         let mut commands = Vec::new();
         let mut moves: Advances = Vec::new();
         for plan in state.plans.iter().filter(|plan| !plan.is_over()) {
@@ -128,6 +132,7 @@ impl<R> Evaluation<'_, R> {
                 moves.insert(0, abort);
                 continue;
             }
+
             moves.extend(self.admissions(state, plan));
             moves.extend(self.advances(state, plan, &unavailable, at_ms, turn));
             let reports = |partition| self.fresh_report(partition, turn);
@@ -137,11 +142,13 @@ impl<R> Evaluation<'_, R> {
                 commands.push(ClusterCommand::Publish { plan: plan.id, base_epoch, at_ms });
             }
         }
+
         moves.truncate(ADVANCES_MAX);
         if !moves.is_empty() {
             let epoch = state.epoch();
             commands.insert(0, ClusterCommand::Advance { epoch, moves, at_ms });
         }
+
         if !state.group0_former.is_empty() && self.has_group0_swapped(state) {
             commands.push(ClusterCommand::RetireGroup0 { epoch: state.epoch() });
         }
@@ -276,6 +283,7 @@ impl<R> Evaluation<'_, R> {
 
     fn signals(&self, state: &ClusterState, plan: &Plan) -> Signals {
         let Phase::Published { epoch, .. } = plan.phase else { return Signals::default() };
+
         let mut led = 0_u32;
         let mut signals = Signals::default();
         for (node, record) in &state.nodes {
@@ -286,6 +294,7 @@ impl<R> Evaluation<'_, R> {
             if record.health != Health::Up {
                 continue;
             }
+
             signals.nodes_behind += u32::from(heartbeat.epoch < epoch);
             let LedPartitions { count, under_replicated, backlog } = heartbeat.led;
             signals.under_replicated = signals.under_replicated.saturating_add(under_replicated);
@@ -294,11 +303,13 @@ impl<R> Evaluation<'_, R> {
                 signals.misrouted_per_mille.max(heartbeat.misrouted_per_mille);
             led = led.saturating_add(count);
         }
+
         let partitions = state.ring.partition_bits().count();
         let unsettled =
             u32::from(!self.has_group0_swapped(state) || !state.group0_former.is_empty());
         let missing = partitions.saturating_sub(led) + unsettled;
         signals.under_replicated = signals.under_replicated.saturating_add(missing);
+
         let open = |it: &&Move| !it.is_over();
         for mv in plan.moves.iter().filter(open) {
             signals.unverified += u32::from(mv.after_swap.is_none());

@@ -31,12 +31,14 @@ impl<R> Control<R> {
         let votes = |replica: &&Replica<R>| replica.raft.configuration().is_voter(replica.raft.id);
         let leader = replica.filter(votes).and_then(|it| it.raft.leader());
         let has_leader = leader.is_some() || self.has_group0_majority(turn.now);
+
         let known = replica.and_then(|it| it.machine.cluster_state_at_log_end(&it.raft));
         let newest = self.host.view.clone().into_iter().chain(known).max_by_key(|it| it.revision);
         let Some(state) = newest.filter(|it| !has_leader && it.level >= Level::REPAIRS) else {
             turn.reply(reply, Reply::Rejected(Rejection::NotNow));
             return;
         };
+
         let at_ms = turn.clocks.own_ms(turn.now);
         let state = Arc::new(recover_cluster_state(
             &state,
@@ -45,12 +47,14 @@ impl<R> Control<R> {
             at_ms,
         ));
         let term = Term(replica.map_or(BOOTSTRAP_POSITION.term, |it| it.raft.term()).get() + 1);
+
         self.host.remove_replica(GroupId::CLUSTER, turn);
         self.install_view(Arc::clone(&state), turn);
         let position = LogPosition { index: LogIndex(state.revision.get()), term };
         let init = ReplicaInit::Bootstrap(position, Configuration::of_voters(&state.group0));
         turn.write(WriteOp::Cluster { state: Arc::clone(&state) });
         self.host.create_replica(GroupId::CLUSTER, state.group0[0].replica, 0, init, turn);
+
         turn.reply(reply, Reply::Done);
     }
 

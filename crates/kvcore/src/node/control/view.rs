@@ -76,7 +76,8 @@ impl<R> Control<R> {
         turn: &mut Turn<'_, R>,
     ) {
         let OfferedView { view, from, changes } = offered;
-        let (before, revision) = (self.host.view_revision(), view.revision);
+        let before = self.host.view_revision();
+        let revision = view.revision;
         if self.may_adopt(&view, from, surviving_replicas, turn) {
             self.adopt_view(view, turn);
         }

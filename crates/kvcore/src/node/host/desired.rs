@@ -47,6 +47,7 @@ impl DesiredReplicas {
     ) {
         self.moves.clear();
         self.wanted.clear();
+
         for plan in &view.plans {
             let lost: Vec<NodeId> = plan.lost().collect();
             let is_open = |mv: &&Move| !mv.is_over() && holds(GroupId::of_partition(mv.partition));
@@ -56,15 +57,18 @@ impl DesiredReplicas {
                     let group = GroupId::of_partition(mv.partition);
                     self.wanted.push((group, gain.replica));
                 }
+
                 let open = OpenMove { mv: mv.clone(), lost: lost.clone() };
                 self.moves.entry(mv.partition).or_default().push(open);
             }
         }
+
         for group in view.groups().filter(|group| holds(*group)) {
             let local = view.members(group).iter().find(|member| member.node == node);
             self.wanted.extend(local.map(|member| (group, member.replica)));
         }
         self.may_be_missing = true;
+
         let moves = &self.moves;
         self.reported.retain(|partition, _| moves.contains_key(partition));
         self.destroyed

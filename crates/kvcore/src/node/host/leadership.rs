@@ -28,6 +28,7 @@ impl<R> Host<R> {
             && (turn.level >= Level::FLOW_CONTROL || turn.flow.store == Pressure::STALLED);
         let own = self.fitness(self.node, is_behind);
         let avoids_leading = own.sheds_leaderships() || self.is_leaving(self.node);
+
         let all: Vec<GroupId>;
         let groups = if transfer_all || avoids_leading {
             all = self.replicas.iter().map(|it| it.raft.group).collect();
@@ -35,6 +36,7 @@ impl<R> Host<R> {
         } else {
             &self.checked
         };
+
         let mut in_progress = self.transferring.len();
         let in_progress_max = self.shards().share(TRANSFERS_MAX);
         let mut moves = Vec::new();
@@ -43,6 +45,7 @@ impl<R> Host<R> {
             if !replica.raft.is_leader() || !replica.leadership.may_transfer(turn.now) {
                 continue;
             }
+
             // If all disks are slow, leaderships would otherwise move in circles.
             let is_better = |node| {
                 self.is_handing_over
@@ -53,6 +56,7 @@ impl<R> Host<R> {
             let fittest_above = |floor| {
                 fittest_successor(replica, |id| fitness_of(id).filter(|it| Some(*it) > floor), turn)
             };
+
             let outside = !replica.raft.configuration().is_staying_voter(replica.raft.id)
                 && !replica.raft.configuration().is_joint();
             if transfer_all
@@ -74,6 +78,7 @@ impl<R> Host<R> {
                 moves.push((*group, primary));
             }
         }
+
         for (group, to) in moves {
             if let Some(replica) = self.touch(group) {
                 replica.leadership.transfer(&mut replica.raft, to, None, turn);

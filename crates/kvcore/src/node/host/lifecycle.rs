@@ -168,8 +168,8 @@ impl<R> Host<R> {
     /// and cannot vote until it has installed one.
     pub fn wipe_replica(&mut self, group: GroupId, turn: &mut Turn<'_, R>) {
         let Some(old) = self.take_replica(group) else { return };
-        let (log, generation) =
-            (old.raft.log(), Generation(old.incoming.generation_max().get() + 1));
+        let log = old.raft.log();
+        let generation = Generation(old.incoming.generation_max().get() + 1);
         let (record, empty) =
             ReplicaInit::Uninitialized.records(old.raft.id, log.record.rank, generation);
         let progress = Progress { term: log.progress.term, vote: log.progress.vote, ..empty };

@@ -51,7 +51,8 @@ impl LogUsage {
     }
 
     pub fn begin_tick(&mut self) {
-        let (admitted_bytes, large_bytes) = (self.admitted_bytes, self.large_bytes);
+        let admitted_bytes = self.admitted_bytes;
+        let large_bytes = self.large_bytes;
         *self = Self { admitted_bytes, large_bytes, ..Self::default() };
     }
 

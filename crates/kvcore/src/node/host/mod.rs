@@ -131,6 +131,7 @@ impl<R> Host<R> {
             checked: Vec::new(),
             logger: origin.logger.clone(),
         };
+
         for replica in boot.replicas.extract_if(.., |replica| scope.has(replica.group)) {
             let machine = match scope.shard {
                 // A wiped replica's old cluster state stays on disk until a snapshot replaces it,
@@ -143,12 +144,14 @@ impl<R> Host<R> {
             let gate = ReadGate::new(faults.no_lease_check());
             host.add(Replica::boot(replica, machine, gate, origin), effects);
         }
+
         for transfer in boot.partial_transfers.extract_if(.., |transfer| scope.has(transfer.group))
         {
             if let Some(replica) = host.replicas.get_mut(transfer.group) {
                 replica.incoming.recover_partial(transfer, origin.now);
             }
         }
+
         host.apply_view(origin.settings);
         host
     }

@@ -125,6 +125,7 @@ impl<R> Host<R> {
         let is_deferrable = moves.iter().all(|open| may_defer_learners(&open.mv));
         let replica = self.replicas.get_mut(group)?;
         replica.set_defer_learner_appends(is_deferrable, turn);
+
         let is_current = view.revision >= replica.raft.configuration().revision;
         let term = replica.raft.term();
         if is_current {
@@ -135,6 +136,7 @@ impl<R> Host<R> {
                 None => view.desired(group),
             };
             let desired = desired.without_conflicts(&replica.raft.configuration().members);
+
             let step = match reconcile(&desired, &observed) {
                 Next::Step(step) => Some(step),
                 Next::Wait(_) if turn.faults.publish_unverified() => {
@@ -145,11 +147,13 @@ impl<R> Host<R> {
             if let Some(step) = step.filter(|step| !self.is_held(step, &moves)) {
                 self.take_step(group, step, turn);
             }
+
             self.verify_if_wanted(view, group, &observed, &moves, turn);
             if resend {
                 self.destroy_condemned(view, group, &moves, turn);
             }
         }
+
         let partition = group.partition()?;
         self.time_stall(view, group, &observed, &moves, turn);
         // Every write changes some log index. Such changes are reported immediately only if a move
@@ -161,6 +165,7 @@ impl<R> Host<R> {
         if moves.is_empty() || !is_report_due {
             return None;
         }
+
         self.desired.reported.insert(partition, (observed.clone(), turn.now));
         Some(GroupReport { partition, term, observed })
     }
@@ -174,8 +179,8 @@ impl<R> Host<R> {
         turn: &Turn<'_, R>,
     ) {
         let Some(replica) = self.replicas.get_mut(group) else { return };
-        let (mut staying, mut moves) =
-            (view.members(group).to_vec(), moves.iter().map(|open| &open.mv));
+        let mut staying = view.members(group).to_vec();
+        let mut moves = moves.iter().map(|open| &open.mv);
         let roles = ComparisonRoles::of(&staying, moves.clone());
         staying.retain(|it| !roles.is_departing(it.replica));
         let late_digest = replica.verifier.late_node(&replica.raft);
@@ -205,6 +210,7 @@ impl<R> Host<R> {
     fn take_step(&mut self, group: GroupId, step: GroupStep, turn: &mut Turn<'_, R>) {
         let revision = self.view_revision();
         let Some(replica) = self.touch(group) else { return };
+
         let change = match step {
             GroupStep::AddLearner(member) => ConfigurationChange::AddLearner(member),
             GroupStep::Swap { promote, demote } => {
@@ -232,6 +238,7 @@ impl<R> Host<R> {
                 return;
             }
         };
+
         replica.changes.propose(
             &mut replica.raft,
             &replica.leadership,
@@ -264,10 +271,12 @@ impl<R> Host<R> {
         if group == GroupId::CLUSTER {
             return;
         }
+
         for member in moves.iter().filter_map(|open| installation_wanted(&open.mv, observed)) {
             let message = PeerMessage::InstallationRequest { group };
             turn.effects.push(Effect::Send { to: member.node, message });
         }
+
         let open = moves.iter().map(|open| (&open.mv, open.lost.as_slice()));
         let wanted = is_comparison_wanted(view.members(group), open, observed);
         let busy = || self.replicas.awake().filter(|it| it.verifier.is_busy()).count();
@@ -277,6 +286,7 @@ impl<R> Host<R> {
         if self.is_gate_delayed(group, observed, moves, turn) {
             return;
         }
+
         let Some(replica) = self.touch(group) else { return };
         let close = |member: &&Member| {
             member.replica != observed.leader

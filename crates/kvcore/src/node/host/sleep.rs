@@ -200,9 +200,9 @@ impl<R> Host<R> {
             return;
         }
         self.replicas.set_asleep(group, false);
-        let (Some(replica), sleep) = (self.replicas.get_mut(group), &mut self.sleep) else {
-            return;
-        };
+        let Some(replica) = self.replicas.get_mut(group) else { return };
+        let sleep = &mut self.sleep;
+
         let Some(wake_at) = sleep.led.remove(&group) else {
             let sets =
                 replica.raft.leader_node().map(|node| sleep.leaders.range_mut(shards_of(node)));
@@ -211,12 +211,14 @@ impl<R> Host<R> {
             leader.awake.insert(group);
             return replica.wake_as_follower(leader.contact);
         };
+
         sleep.wake_times.remove(&(wake_at, group));
         let contact = |node| {
             let follower = sleep.followers.range(shards_of(node)).find(|(_, it)| it.set.has(group));
             follower.map(|(_, it)| it.contact).unwrap_or_default()
         };
         replica.wake_as_leader(contact, SILENT_TICKS);
+
         for member in &replica.raft.configuration().members {
             let mut followers = sleep.followers.range_mut(shards_of(member.node));
             if let Some((_, follower)) = followers.find(|(_, it)| it.set.has(group)) {
@@ -307,28 +309,36 @@ impl<R> Host<R> {
             contact.silent_ticks += if is_silent { 0 } else { ticks };
             is_silent
         };
+
         let leaders = self.sleep.leaders.iter_mut();
         let silent = leaders.filter_map(|(peer, it)| is_silent(&mut it.contact).then_some(*peer));
-        silent.collect::<Vec<_>>().into_iter().for_each(|peer| self.wake_led_by(peer));
+        for peer in silent.collect::<Vec<_>>() {
+            self.wake_led_by(peer);
+        }
+
         let followers = self.sleep.followers.iter_mut();
         let lost = followers.filter_map(|(peer, it)| {
             (is_silent(&mut it.contact) || !self.peers.is_healthy(peer.0, turn.now))
                 .then_some(*peer)
         });
-        lost.collect::<Vec<_>>().into_iter().for_each(|peer| self.wake_followed_by(peer));
+        for peer in lost.collect::<Vec<_>>() {
+            self.wake_followed_by(peer);
+        }
+
         while let Some(&(at, group)) = self.sleep.wake_times.first()
             && at <= turn.now
         {
             self.wake(group);
         }
+
         if turn.is_disk_hung {
             // The disk hangs, so leaders stop sending heartbeats to let other nodes take over.
             self.wake_where(|_, replica| replica.raft.is_leader());
             self.sleep.followers.clear();
         }
-        if std::mem::replace(&mut self.sleep.clock_shifts, turn.clocks.shifts())
-            != turn.clocks.shifts()
-        {
+
+        if self.sleep.clock_shifts != turn.clocks.shifts() {
+            self.sleep.clock_shifts = turn.clocks.shifts();
             self.wake_where(|_, replica| replica.depends_on_clock());
         }
     }
@@ -370,7 +380,8 @@ impl<R> Host<R> {
 
     /// Handles the heartbeat of the sleeping groups that a peer leads.
     pub fn sleep_heartbeat(&mut self, from: NodeId, beat: &SleepHeartbeat, turn: &mut Turn<'_, R>) {
-        let (peer, shards) = ((from, beat.shards.leader), beat.shards);
+        let peer = (from, beat.shards.leader);
+        let shards = beat.shards;
         if !self.may_communicate(from) || shards.follower != self.shard() {
             return;
         }

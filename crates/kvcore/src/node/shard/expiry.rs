@@ -32,29 +32,33 @@ impl ExpiryRound {
         if turn.level < Level::TTL_AND_BATCHES {
             return;
         }
+
         let all = host.replicas.awake_after(self.last);
-        let [searches, late_searches] =
-            [SEARCHES_PER_TICK, LATE_SEARCHES_PER_TICK].map(|it| host.shards().share(it));
-        let (mut due, mut scheduled, mut late) = (Vec::new(), 0, 0);
+        let searches = host.shards().share(SEARCHES_PER_TICK);
+        let late_searches = host.shards().share(LATE_SEARCHES_PER_TICK);
+
+        let mut due = Vec::new();
+        let mut scheduled = 0;
+        let mut late = 0;
         for replica in all.filter(|replica| replica.expiry.has_expired(&replica.raft, turn)) {
             let is_late = replica.expiry.is_removal_late(&replica.raft, turn);
-            if scheduled < if is_late { late_searches } else { searches } {
-                (scheduled, late) = (scheduled + 1, late + usize::from(is_late));
+            let limit = if is_late { late_searches } else { searches };
+            if scheduled < limit {
+                scheduled += 1;
+                late += usize::from(is_late);
                 self.last = replica.raft.group;
                 due.push((replica.raft.group, is_late));
             } else if replica.expiry.has_credit() {
                 due.push((replica.raft.group, false));
             }
         }
+
         // A few late partitions share the batches that many would get.
         let spare = (late_searches - scheduled) / late.max(1);
         for (group, is_late) in due {
             if let Some(replica) = host.replicas.get_mut(group) {
-                replica.expiry.start_search(
-                    &replica.raft,
-                    if is_late { 1 + spare } else { 1 },
-                    turn,
-                );
+                let batches = if is_late { 1 + spare } else { 1 };
+                replica.expiry.start_search(&replica.raft, batches, turn);
             }
         }
     }

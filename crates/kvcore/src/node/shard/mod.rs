@@ -38,8 +38,9 @@ enum State {
 impl<R> Shard<R> {
     pub fn new(host: Host<R>, gauges: Gauges) -> Self {
         let survivors = host.view.as_ref().map(|view| Survivors::of(view, &host));
-        let (survivors, scrubber, expiry) =
-            (survivors.unwrap_or_default(), Scrubber::default(), ExpiryRound::default());
+        let survivors = survivors.unwrap_or_default();
+        let scrubber = Scrubber::default();
+        let expiry = ExpiryRound::default();
         Self { host, survivors, scrubber, expiry, gauges, state: State::Running }
     }
 

@@ -42,15 +42,18 @@ impl Scrubber {
         let Some(view) = host.view.clone().filter(|view| view.level >= Level::SCRUBS) else {
             return;
         };
+
         let requested_ms = view.scrub_requested_ms;
         if requested_ms != self.requested_ms {
-            (self.requested_ms, self.next_check) = (requested_ms, turn.now);
+            self.requested_ms = requested_ms;
+            self.next_check = turn.now;
             // The running scrub may be waiting for a lost digest, and must not block the requested
             // scrub.
             if let Some(replica) = self.last.and_then(|last| host.replicas.get_mut(last)) {
                 replica.verifier.abandon_scrub();
             }
         }
+
         let last = self.last;
         let is_busy = last.is_some_and(|last| {
             host.replicas.get(last).is_some_and(|replica| replica.verifier.is_scrubbing())
@@ -58,6 +61,7 @@ impl Scrubber {
         if is_busy {
             return;
         }
+
         if std::mem::take(&mut self.has_permit) {
             gauges.end_scrub();
             if host.shards() != Shards::ONE {
@@ -68,6 +72,7 @@ impl Scrubber {
         if turn.now < self.next_check || !gauges.begin_scrub() {
             return;
         }
+
         let every = view
             .settings
             .scrub_every()
@@ -77,6 +82,7 @@ impl Scrubber {
         let created_ms = first.map_or(0, |first| first.activated_at_ms);
         let scheduled_ms = Some(now_ms.saturating_sub(every)).filter(|due| *due > created_ms);
         let due_ms = scheduled_ms.unwrap_or(0).max(requested_ms);
+
         // Go round-robin, so that a partition that cannot be scrubbed does not starve the others.
         let last = last.unwrap_or(GroupId::CLUSTER);
         let is_healthy = |node| node == host.node || host.peers.is_healthy(node, turn.now);
@@ -85,9 +91,11 @@ impl Scrubber {
                 && replica.raft.is_leader()
                 && replica.verifier.is_scrub_due(&replica.raft, due_ms, is_healthy, turn)
         });
+
         match next.map(|it| it.raft.group) {
             Some(group) => {
-                (self.last, self.has_permit) = (Some(group), true);
+                self.last = Some(group);
+                self.has_permit = true;
                 if let Some(replica) = host.touch(group) {
                     replica.verifier.start_scrub(
                         &mut replica.raft,

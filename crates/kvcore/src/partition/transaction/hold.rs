@@ -32,7 +32,8 @@ pub(super) fn cut(state: &mut PartitionState, id: CutId, ticket: Ticket) -> Tran
     if !is_held || transactions.writing_intents > 0 {
         return TransactionOutcome::CutFailed;
     }
-    (transactions.hold, transactions.last_cut) = (None, ticket);
+    transactions.hold = None;
+    transactions.last_cut = ticket;
     TransactionOutcome::Cut { id, is_repeat: false }
 }
 

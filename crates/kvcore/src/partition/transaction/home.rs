@@ -32,7 +32,8 @@ pub(super) fn commit<R: Records>(
     records: &mut R,
     mut commit: Commit,
 ) -> Result<TransactionOutcome, R::Error> {
-    let (id, needs_decision) = (commit.id, commit.needs_decision());
+    let id = commit.id;
+    let needs_decision = commit.needs_decision();
     if commit.valid_until_ms.is_some_and(|until_ms| until_ms <= state.wall_ms()) {
         return Ok(abort(state, records, id));
     }
@@ -111,12 +112,14 @@ fn execute_once<R: Records>(
     let Some(request) = commit.idempotency.take() else {
         return execute_operations(state, records, commit);
     };
+
     let row = idempotency::row_of_batch(state, records, &request.scope, &request.key)?;
     match idempotency::look_up(state, records, &row, &request.key, request.fingerprint)? {
         Err(error) => return Ok(TransactionOutcome::Rejected(error)),
         Ok(Some(stored_result)) => return Ok(TransactionOutcome::Replayed(stored_result)),
         Ok(None) => {}
     }
+
     let positions = commit.positions.clone();
     let outcome = execute_operations(state, records, commit)?;
     let stored_result = if let TransactionOutcome::Committed(results, committed_ms) = &outcome {
@@ -132,6 +135,7 @@ fn execute_once<R: Records>(
     } else {
         return Ok(outcome);
     };
+
     let record = (request.fingerprint, request.key.window_ms, request.key.is_packed);
     idempotency::store(state, records, row, record, &stored_result);
     Ok(outcome)
@@ -143,7 +147,8 @@ fn execute_operations<R: Records>(
     records: &mut R,
     Commit { writes, positions, read_bytes_max, failure, starts_ttls, .. }: Commit,
 ) -> Result<TransactionOutcome, R::Error> {
-    let (mut after, mut staged) = (*state, Staged::new(records));
+    let mut after = *state;
+    let mut staged = Staged::new(records);
     Ok(match (execute_all(&mut after, &mut staged, writes, read_bytes_max)?, failure) {
         (Err(Stop::Failed(index, result)), _) => {
             let position = positions.get(index).copied().unwrap_or(u32::MAX);

@@ -105,7 +105,8 @@ pub(in crate::partition) fn blocker<R: Records>(
         let is_expired = || Ok(records.head(key)?.is_some_and(|it| !it.is_live(state.clock_ms)));
         if is_exclusive || !lock.is_read_only || is_expired()? {
             let is_overdue = lock.is_overdue(state.clock_ms);
-            let (holder, key_hash) = (lock.into(), lock_hash(key));
+            let holder = lock.into();
+            let key_hash = lock_hash(key);
             return Ok(Some(Blocker::Lock { holder, key_hash, is_overdue }));
         }
     }

@@ -51,7 +51,8 @@ pub(super) fn prepare<R: Records>(
         Err(outcome) => return Ok(outcome),
     };
     let Prepare { id, home, writes, ttl_ms, priority, .. } = prepare;
-    let (since_ms, transactions) = (state.clock_ms, &mut state.transactions);
+    let since_ms = state.clock_ms;
+    let transactions = &mut state.transactions;
     let overdue_ms = since_ms.saturating_add(ttl_ms.min(TTL_MS_MAX));
     let intent = Intent {
         lock: Lock { holder: id, home, since_ms, overdue_ms, priority, is_read_only: false },
@@ -92,17 +93,20 @@ pub(super) fn resolve<R: Records>(
     let Some(intent) = intent_of(state, records, id)? else {
         return Ok(TransactionOutcome::Resolved(None));
     };
+
     // With another ticket, the intent comes from a duplicate prepare that arrived after the
     // committed intent was resolved.
     let is_committed =
         ticket.is_some_and(|it| it == intent.ticket || records.faults().tickets_ignored());
     let results =
         is_committed.then(|| apply_writes(state, records, &intent, committed_ms)).transpose()?;
+
     for key in locks_of(records, &intent).into_keys() {
         records.delete_system(Lock::row(key));
         restore_expiry(state, records, key)?;
     }
     records.delete_system(Intent::row(id));
+
     let transactions = &mut state.transactions;
     transactions.intents -= 1;
     transactions.writing_intents =
@@ -110,6 +114,7 @@ pub(super) fn resolve<R: Records>(
     if transactions.intents == 0 {
         transactions.locks = LockMask::default();
     }
+
     Ok(TransactionOutcome::Resolved(results))
 }
 
@@ -156,7 +161,8 @@ fn dry_run<R: Records>(
         if has_one_time { time::valid_until(state, records, &prepare.writes)? } else { None };
     let mut state =
         PartitionState { version: Version::PROVISIONAL, events: Events::default(), ..*state };
-    let (mut staged, writes) = (Staged::new(records), prepare.writes.iter().cloned());
+    let mut staged = Staged::new(records);
+    let writes = prepare.writes.iter().cloned();
     let writes = writes.map(|it| if has_one_time { time::with_provisional_expiry(it) } else { it });
     let results = execute_all(&mut state, &mut staged, writes, prepare.read_bytes_max)?;
     Ok(results.map(|results| (results, valid_until_ms)).map_err(|stop| match stop {

@@ -49,8 +49,8 @@ pub(super) fn with_provisional_expiry(write: Write) -> Write {
 
 /// Makes a TTL start at the commit, for a write that is executed as of the time of its prepare.
 pub(super) fn with_ttl_from(committed_ms: u64, intent: &Intent, write: Write) -> Write {
-    let (prepared_ms, committed_ms) =
-        (intent.lock.since_ms, intent.offset.to_partition(committed_ms));
+    let prepared_ms = intent.lock.since_ms;
+    let committed_ms = intent.offset.to_partition(committed_ms);
     let plausible =
         prepared_ms.saturating_sub(JITTER_MS)..=prepared_ms.saturating_add(COMMIT_DELAY_MS_MAX);
     let start_ms = if plausible.contains(&committed_ms) { committed_ms } else { prepared_ms };
@@ -66,7 +66,8 @@ pub(super) fn valid_until<R: Records>(
     records: &R,
     writes: &[Write],
 ) -> Result<Option<u64>, R::Error> {
-    let (mut replaced, mut times) = (BTreeSet::new(), Vec::new());
+    let mut replaced = BTreeSet::new();
+    let mut times = Vec::new();
     for write in writes.iter().filter(|_| state.expiring > 0) {
         let is_blind = match write.action {
             Action::Put { lifetime, .. } => lifetime != Lifetime::Kept,

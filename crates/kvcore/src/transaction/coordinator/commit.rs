@@ -22,12 +22,16 @@ impl Coordinator {
             }
             self.release(actions);
         }
-        let (mut tickets, mut idempotency) = (Vec::new(), self.idempotency.clone());
+
+        let mut tickets = Vec::new();
+        let mut idempotency = self.idempotency.clone();
         let writes = || {
             self.home.changes_keys() || self.participants.iter().any(|it| it.part.changes_keys())
         };
         let is_strict = self.expirations < EXPIRATIONS_MAX || !writes();
-        let (mut expiry_times, mut starts_ttls) = (Vec::new(), false);
+
+        let mut expiry_times = Vec::new();
+        let mut starts_ttls = false;
         for Participant { part, progress } in &self.participants {
             let Progress::Prepared { ticket, results, valid_until_ms } = progress else { continue };
             expiry_times.extend(valid_until_ms.filter(|_| is_strict || part.has_conditions()));
@@ -42,10 +46,12 @@ impl Coordinator {
                 idempotency.results.extend(part.positions.iter().copied().zip(results));
             }
         }
+
         if let Some(CommitIdempotency { results, .. }) = &mut idempotency {
             results.sort_by_key(|(position, _)| *position);
             packed::omit_values(results.iter_mut().map(|(_, it)| it), packed::KEPT_BYTES_MAX);
         }
+
         let count = self.home.count_before(self.failure.as_ref());
         // After a failure, the home returns no values, but must reach an earlier failure.
         let read_bytes_max =
@@ -63,6 +69,7 @@ impl Coordinator {
             starts_ttls,
             replaces: self.replaced_in(self.home.partition),
         };
+
         self.phase = Phase::Committing;
         actions.push(self.send(self.home.partition, TransactionCommand::Commit(Box::new(commit))));
     }
@@ -109,6 +116,7 @@ impl Coordinator {
             Ok(_) | Err(StepError::Unknown) => return self.on_commit_lost(actions),
             Err(error) => return self.stop(home, error, actions),
         };
+
         if self.has_tickets() {
             actions.push(Action::Forget { home, id: self.id });
         }

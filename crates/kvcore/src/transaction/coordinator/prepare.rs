@@ -19,6 +19,7 @@ impl Coordinator {
         if response.is_ok() {
             self.note_replaced(self.participants[index].part.partition);
         }
+
         let part = &self.participants[index].part;
         let progress = match response {
             Ok(TransactionOutcome::Prepared { ticket, results, valid_until_ms })
@@ -43,6 +44,7 @@ impl Coordinator {
             Err(error) => Progress::Stopped(error),
         };
         self.participants[index].progress = progress;
+
         // Wait for all prepares. A prepare could otherwise arrive after the attempt's release.
         if self.participants.iter().all(|it| it.progress != Progress::Preparing) {
             self.prepare_next(actions);
@@ -51,7 +53,8 @@ impl Coordinator {
 
     /// Sends the next prepares or the commit, or ends the attempt.
     pub(super) fn prepare_next(&mut self, actions: &mut Vec<Action>) {
-        let (mut idle, mut over_limit) = (Vec::new(), Vec::new());
+        let mut idle = Vec::new();
+        let mut over_limit = Vec::new();
         let mut conflict = None;
         for (index, Participant { part, progress }) in self.participants.iter().enumerate() {
             let partition = part.partition;
@@ -70,6 +73,7 @@ impl Coordinator {
                 | Progress::Resolved { .. } => {}
             }
         }
+
         if let Some(partition) = conflict {
             self.is_ordered |= self.priority.is_none();
             return self.retry(partition, Setback::Conflict, actions);
@@ -87,12 +91,15 @@ impl Coordinator {
         if idle.is_empty() {
             return self.commit(actions);
         }
+
         if self.is_ordered && !self.faults.prepares_unordered() {
             idle.truncate(1);
         }
         let readers = idle.iter().filter(|index| self.participants[**index].part.has_reads());
         self.read_share = self.read_bytes_left() / readers.count().max(1);
-        idle.into_iter().for_each(|index| self.prepare(index, actions));
+        for index in idle {
+            self.prepare(index, actions);
+        }
     }
 
     /// Divides what is left of the read limit among the participants that have exceeded their shares.
@@ -112,7 +119,8 @@ impl Coordinator {
         // home must be asked, as after any failure.
         for index in over_limit {
             let Participant { part, progress } = &mut self.participants[index];
-            let (position, result) = (part.positions[0], WriteResult::ReadSkipped);
+            let position = part.positions[0];
+            let result = WriteResult::ReadSkipped;
             self.failure.get_or_insert(Failure { position, result });
             *progress = Progress::Failed;
         }

@@ -63,7 +63,8 @@ pub async fn reserve<C: Cluster>(
     reads: Vec<Write>,
     deadline: Instant,
 ) -> Response<C> {
-    let (bytes, ttl_ms) = (reads.iter().map(Write::size).sum(), millis(cluster.scaled(LOCK_TTL)));
+    let bytes = reads.iter().map(Write::size).sum();
+    let ttl_ms = millis(cluster.scaled(LOCK_TTL));
     let coordinator = Coordinator::reserving(reads, cluster.partitioner()?, ttl_ms);
     spawn(cluster, coordinator, bytes, deadline.into()).await
 }
@@ -100,7 +101,8 @@ async fn spawn<C: Cluster>(
     bytes: usize,
     allowance: Allowance,
 ) -> Response<C> {
-    let (owned, (client, response)) = (Arc::clone(cluster), oneshot::channel());
+    let owned = Arc::clone(cluster);
+    let (client, response) = oneshot::channel();
     cluster.spawn(Box::pin(async move {
         let mut run = Run {
             cluster: &owned,
@@ -163,6 +165,7 @@ impl<C: Cluster> Run<'_, C> {
         let partitions: Vec<_> = self.coordinator.partitions().collect();
         self.step_timeout *= 1 + (partitions.len() / PARTITIONS_PER_TIMEOUT) as u32;
         let cutoff = cutoff(cluster.now(), self.deadline);
+
         if let Some(partition) = cluster.first_failing(&partitions).filter(|_| partitions.len() > 1)
         {
             self.wait_for_leader(partition);
@@ -171,6 +174,7 @@ impl<C: Cluster> Run<'_, C> {
         } else {
             self.fail(partitions[0], C::Error::CONTENDED);
         }
+
         let next_timer = || {
             let renewal = cluster.now() + cluster.scaled(LOCK_TTL) * RENEWAL_PERCENT / 100;
             cluster.sleep_until(renewal.min(cutoff)).fuse()
@@ -194,6 +198,7 @@ impl<C: Cluster> Run<'_, C> {
                 }
             }
         }
+
         assert!(self.coordinator.is_done(), "nothing is outstanding for an unfinished transaction");
     }
 
@@ -221,7 +226,8 @@ impl<C: Cluster> Run<'_, C> {
     }
 
     fn listen_for_wound(&mut self, id: TransactionId) {
-        let ((sender, wounded), earlier) = (oneshot::channel(), self.preparing.replace(id));
+        let (sender, wounded) = oneshot::channel();
+        let earlier = self.preparing.replace(id);
         self.cluster.with_state(|state| {
             earlier.and_then(|earlier| state.preparing.remove(&earlier));
             state.preparing.insert(id, sender);
@@ -238,7 +244,8 @@ impl<C: Cluster> Run<'_, C> {
             return self.time_out();
         }
         self.is_queued = false;
-        let (now_ms, random) = (self.cluster.clock_ms(), self.cluster.random());
+        let now_ms = self.cluster.clock_ms();
+        let random = self.cluster.random();
         let (id, sequence) = self.cluster.with_state(|state| {
             state.sequence += 1;
             (state.ids.next(now_ms, random), state.sequence)
@@ -309,7 +316,8 @@ impl<C: Cluster> Run<'_, C> {
     }
 
     fn send(&mut self, step: Step, command: Command) {
-        let (cluster, began) = (&**self.cluster, self.cluster.now());
+        let cluster = &**self.cluster;
+        let began = self.cluster.now();
         let step_deadline = self.deadline.min(began + self.step_timeout);
         let (deadline, may_wait) = match &command {
             // A call that times out would mark a healthy partition as failing. The coordinator
@@ -324,11 +332,13 @@ impl<C: Cluster> Run<'_, C> {
             }
             _ => (cleanup::deadline(cluster), false),
         };
+
         let request_deadline = self.deadline;
         self.pending.push(Box::pin(async move {
             let response =
                 send_until_admitted(cluster, step.partition, command, deadline, request_deadline)
                     .await;
+
             // The coordinator sends the step again immediately.
             let is_resent = match response.as_ref().map_err(CallError::kind) {
                 Err(StepError::Locked { is_overdue }) => may_wait && !is_overdue,
@@ -343,8 +353,11 @@ impl<C: Cluster> Run<'_, C> {
     }
 
     fn retry(&mut self, partition: PartitionId, setback: Setback) {
-        let (cluster, bytes, deadline) = (&**self.cluster, self.bytes, self.deadline);
+        let cluster = &**self.cluster;
+        let bytes = self.bytes;
+        let deadline = self.deadline;
         cluster.observe(Observation::Retry(setback));
+
         match setback {
             Setback::Conflict | Setback::Aborted => self.begin(),
             Setback::BelowFloor { floor_ms } => {

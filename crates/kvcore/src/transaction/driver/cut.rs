@@ -34,11 +34,15 @@ pub async fn take_cut<C: Cluster>(
     (timeout, is_instant): (Duration, bool),
     deadline: Instant,
 ) -> Result<(), (PartitionId, Option<C::Error>)> {
-    let (deadline, hold) = (deadline.min(cluster.now() + timeout), (millis(timeout), is_instant));
+    let deadline = deadline.min(cluster.now() + timeout);
+    let hold = (millis(timeout), is_instant);
     let (mut coordinator, actions) =
         CutCoordinator::start(id, partitions.iter().copied(), hold, cluster.faults());
-    let (mut actions, mut pending) = (VecDeque::from(actions), FuturesUnordered::new());
-    let (mut first_error, mut finished) = (None, Err(partitions[0]));
+
+    let mut actions = VecDeque::from(actions);
+    let mut pending = FuturesUnordered::new();
+    let mut first_error = None;
+    let mut finished = Err(partitions[0]);
     loop {
         while pending.len() < CONCURRENCY_MAX
             && let Some(action) = actions.pop_front()
@@ -64,20 +68,24 @@ pub async fn take_cut<C: Cluster>(
             };
             pending.push(step);
         }
-        let mut note = |error: C::Error| {
-            let kind = error.kind();
-            first_error.get_or_insert(error);
-            kind
-        };
-        actions.extend(match pending.next().await {
-            Some(Completion::Response(partition, response)) => {
-                coordinator.on_response(partition, response.map_err(&mut note))
+
+        let next_actions = match pending.next().await {
+            Some(Completion::Response(partition, Ok(outcome))) => {
+                coordinator.on_response(partition, Ok(outcome))
             }
-            Some(Completion::Drained(partition, drained)) => {
-                coordinator.on_drained(partition, drained.map_err(&mut note).is_ok())
+            Some(Completion::Response(partition, Err(error))) => {
+                let kind = error.kind();
+                first_error.get_or_insert(error);
+                coordinator.on_response(partition, Err(kind))
+            }
+            Some(Completion::Drained(partition, Ok(_))) => coordinator.on_drained(partition, true),
+            Some(Completion::Drained(partition, Err(error))) => {
+                first_error.get_or_insert(error);
+                coordinator.on_drained(partition, false)
             }
             Some(Completion::Released) => Vec::new(),
             None => return finished.map_err(|partition| (partition, first_error)),
-        });
+        };
+        actions.extend(next_actions);
     }
 }

@@ -67,8 +67,12 @@ pub async fn read<C: Cluster>(
         delay: None,
         budget: ReadBudget::new(&**cluster, has_reads, allowance),
     };
-    let (cutoff, mut passes, mut backoff) = (cutoff(cluster.now(), deadline), 0, BACKOFF_MIN);
-    let (admit_until, mut slot) = (admission_deadline(&**cluster, deadline), None);
+
+    let cutoff = cutoff(cluster.now(), deadline);
+    let mut passes = 0;
+    let mut backoff = BACKOFF_MIN;
+    let admit_until = admission_deadline(&**cluster, deadline);
+    let mut slot = None;
     loop {
         let began = cluster.now();
         let passed = release_if_slow(&**cluster, &mut slot, pin!(reader.next_pass())).await;
@@ -86,16 +90,19 @@ pub async fn read<C: Cluster>(
             Err(PassError::TooLarge(_)) => return Ok(Outcome::ReadLimit),
             Err(PassError::Call(error)) => return Err(error),
         }
+
         if passes == 2 && slot.is_none() {
             let admitted =
                 timeout_at(&**cluster, admit_until, cluster.admit_contended(writes.len()));
             slot = Some(Box::pin(admitted).await.ok_or(C::Error::CONTENDED)?);
         }
+
         let meets_writers = holders(&reader.previous).next().is_some();
         let optimistic = OPTIMISTIC_PASSES + if meets_writers { PASSES_FOR_WRITERS } else { 0 };
         if passes < optimistic && reader.delay.is_none() {
             continue;
         }
+
         if cluster.now() >= cutoff {
             return Err(C::Error::CONTENDED);
         }
@@ -107,6 +114,7 @@ pub async fn read<C: Cluster>(
             reader.delay_writes(DELAY_MIN + 2 * cluster.now().duration_since(began));
             continue;
         }
+
         reader.resume_writes();
         slot = None;
         reader.previous.clear();
@@ -114,8 +122,10 @@ pub async fn read<C: Cluster>(
         if let Some(outcome) = Box::pin(read_with_locks(cluster, &writes, allowance)).await? {
             return Ok(outcome);
         }
+
         cluster.sleep_until(cutoff.min(cluster.now() + backoff)).await;
-        (passes, backoff) = (0, BACKOFF_MAX.min(2 * backoff));
+        passes = 0;
+        backoff = BACKOFF_MAX.min(2 * backoff);
     }
 }
 
@@ -226,7 +236,8 @@ impl<C: Cluster> Reader<'_, C> {
         if holders.is_empty() {
             return BTreeMap::new();
         }
-        let (cluster, deadline) = (&**self.cluster, lock_deadline(&**self.cluster, self.deadline));
+        let cluster = &**self.cluster;
+        let deadline = lock_deadline(&**self.cluster, self.deadline);
         let query =
             |holder| async move { (holder, cluster.is_uncommitted(holder, deadline).await) };
         join_all(holders.into_iter().map(query)).await.into_iter().collect()
@@ -236,8 +247,8 @@ impl<C: Cluster> Reader<'_, C> {
     /// then share what is left.
     async fn read_parts(&self) -> Result<Vec<SnapshotRead>, PassError<C::Error>> {
         let parts = self.transaction.parts();
-        let (mut reads, mut missing) =
-            (vec![None::<SnapshotRead>; parts.len()], Vec::from_iter(0..parts.len()));
+        let mut reads = vec![None::<SnapshotRead>; parts.len()];
+        let mut missing = Vec::from_iter(0..parts.len());
         while !missing.is_empty() {
             let held = reads
                 .iter()
@@ -251,6 +262,7 @@ impl<C: Cluster> Reader<'_, C> {
             for (_, request) in requests.iter_mut().filter(|(_, it)| it.has_values()) {
                 request.bytes_max = u32::try_from(share).unwrap_or(u32::MAX);
             }
+
             let mut sample = 0;
             let responses = self.cluster.read_snapshots(requests, self.deadline).await;
             for (&index, response) in missing.iter().zip(responses.map_err(PassError::Call)?) {
@@ -270,6 +282,7 @@ impl<C: Cluster> Reader<'_, C> {
                     }
                 }
             }
+
             let has_progressed =
                 missing.extract_if(.., |index| reads[*index].is_some()).count() > 0;
             if !missing.is_empty() {
@@ -279,6 +292,7 @@ impl<C: Cluster> Reader<'_, C> {
                 }
             }
         }
+
         Ok(reads.into_iter().flatten().collect())
     }
 
@@ -294,7 +308,8 @@ impl<C: Cluster> Reader<'_, C> {
 
     /// Returns the next request for a part. It fetches only the values that the last pass lacks.
     fn request(&self, part: usize) -> SnapshotRequest {
-        let (parts, previous) = (self.transaction.parts(), self.previous.get(part));
+        let parts = self.transaction.parts();
+        let previous = self.previous.get(part);
         let needs_value = |index: usize| {
             let before = previous.map(|read| &read.keys[index]);
             self.values == Values::Needed

@@ -29,7 +29,8 @@ impl Popularity {
         }
         let count = |(label, hash): (T, u64)| {
             let count = &mut self.counts[hash as usize % COUNTERS];
-            (*count, self.uses) = (*count + 1, self.uses + 1);
+            *count += 1;
+            self.uses += 1;
             (label, *count)
         };
         let counts: Vec<_> = keys.into_iter().map(count).collect();

@@ -42,7 +42,8 @@ pub async fn read_key<S: Store>(
     wait_until: Instant,
     deadline: Instant,
 ) -> Result<Option<Bytes>, Rejection> {
-    let (mut waited_for, mut has_ticked) = (None, false);
+    let mut waited_for = None;
+    let mut has_ticked = false;
     loop {
         let Stored { record, lock, is_expired, needs_tick } =
             as_leader(store, partition, 1, deadline, |it| look_up(store, it, key)).await?;

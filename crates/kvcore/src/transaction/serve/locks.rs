@@ -69,7 +69,8 @@ pub fn reject_if_stuck(
     command: &Command,
     cached_lock: impl Fn(&Bytes) -> Option<Lock>,
 ) -> Result<(), Rejection> {
-    let (mask, mut result) = (gate.locks().mask(), Ok(()));
+    let mask = gate.locks().mask();
+    let mut result = Ok(());
     if mask.is_empty() {
         return result;
     }

@@ -137,21 +137,27 @@ pub async fn read_snapshot<S: Store>(
     {
         return Ok(SnapshotResponse::Unchanged);
     }
-    let (wait_until, mut has_ticked, mut lock_waits) = (lock_deadline(store, deadline), false, 0);
+
+    let wait_until = lock_deadline(store, deadline);
+    let mut has_ticked = false;
+    let mut lock_waits = 0;
     for _ in 0..ATTEMPTS_MAX {
         let take = |replica: Replica| async move {
-            let (gate, request) = (&replica.gate, Arc::clone(request));
+            let gate = &replica.gate;
+            let request = Arc::clone(request);
             let applied = gate.applied();
             let logged_ms = (!has_ticked).then(|| gate.applied_clock_ms());
             let probe = gate.locks().probe();
             let point = store.read_point(&replica).await;
-            let (locks, clock_ms) = (gate.locks().mask_since(probe), replica.clock_ms(store));
+            let locks = gate.locks().mask_since(probe);
+            let clock_ms = replica.clock_ms(store);
             let locks = if store.faults().locks_ignored() { LockMask::default() } else { locks };
             let limit = limit.clone();
             let query =
                 Query { replica, deadline, request, filter, limit, logged_ms, clock_ms, locks };
             Ok((point, query, applied))
         };
+
         let (point, query, applied) =
             as_leader(store, partition, request.keys.len(), deadline, take).await?;
         let replica = query.replica.clone();
@@ -160,6 +166,7 @@ pub async fn read_snapshot<S: Store>(
         else {
             return Ok(limit.exceeded_by(request));
         };
+
         let may_pass = blocking.is_empty();
         if request.locks == LockPolicy::Wait {
             blocking.append(&mut writers);
@@ -170,6 +177,7 @@ pub async fn read_snapshot<S: Store>(
                 return Ok(SnapshotResponse::Contended);
             }
             lock_waits += 1;
+
             // Large values are not kept while the read waits.
             if !may_pass || bytes > KEPT_BYTES_MAX {
                 drop(keys);
@@ -180,6 +188,7 @@ pub async fn read_snapshot<S: Store>(
                 continue;
             }
         }
+
         if needs_tick && !has_ticked {
             drop(keys);
             Box::pin(store.commit_tick(partition, deadline)).await?;
@@ -187,7 +196,8 @@ pub async fn read_snapshot<S: Store>(
         } else if !limit.take(bytes) {
             return Ok(limit.exceeded_by(request));
         } else {
-            let (gate, requested) = (&replica.gate, request.keys.iter().map(|it| &it.key[..]));
+            let gate = &replica.gate;
+            let requested = request.keys.iter().map(|it| &it.key[..]);
             let (last_removal, last_touch) = gate.locks().last_changes(requested);
             let holders = writers.into_values().map(|(_, lock)| lock.into()).collect();
             let read = SnapshotRead {
@@ -201,6 +211,7 @@ pub async fn read_snapshot<S: Store>(
             return Ok(SnapshotResponse::Read(read));
         }
     }
+
     Err(Rejection::Overloaded(Overload::ReplicaChanged))
 }
 
@@ -212,7 +223,8 @@ fn is_unchanged(
 ) -> Result<bool, Rejection> {
     let gate = store.gate(partition)?;
     let Some(ticket) = store.begin_lease_read(&gate, partition) else { return Ok(false) };
-    let (applied, now) = (gate.applied(), store.core_time());
+    let applied = gate.applied();
+    let now = store.core_time();
     Ok(applied == known.applied
         && gate.clock_ms(now) < known.expires_ms
         && gate.is_lease_still_valid(&ticket, now))
@@ -233,6 +245,7 @@ impl Query {
         if self.bytes_max() == 0 && self.request.bytes_max > 0 {
             return Err(QueryError::TooLarge);
         }
+
         let mut found = Found::default();
         for KeyRequest { key, with_value } in &self.request.keys {
             let row = rows.record(key, if *with_value { Need::Whole } else { Need::Head })?;
@@ -240,6 +253,7 @@ impl Query {
             let is_live = head.is_some_and(|head| head.is_live(logged_ms));
             let is_expired = head.is_some_and(|it| !it.is_live(logged_ms.max(self.clock_ms)));
             found.needs_tick |= is_live && is_expired;
+
             if self.locks.may_contain(key)
                 && let Some(lock) = rows.lock(key)?.filter(|lock| lock.affects_read(is_expired))
             {
@@ -250,6 +264,7 @@ impl Query {
                 let holders = if blocks { &mut found.blocking } else { &mut found.writers };
                 holders.insert((self.replica.partition, lock.holder), (key.clone(), lock));
             }
+
             let row = row.filter(|_| is_live && *with_value);
             let record = row.clone().map(Record::decode).transpose().map_err(invalid)?;
             let record = record.filter(self.filter);
@@ -261,6 +276,7 @@ impl Query {
                     .store(found.bytes / (found.keys.len() + 1), Ordering::Relaxed);
                 return Err(QueryError::TooLarge);
             }
+
             found.keys.push(KeyRead { head, is_live, record: record.and(row) });
         }
         Ok(found)
