@@ -47,7 +47,7 @@ pub struct Point {
     pub parts: Vec<PartRef>,
     pub images: Vec<Image>,
     /// The previous point's sum, or else a random number, plus the [fingerprints](PartName::fingerprint)
-    /// of all parts of this point. Two sums show whether a listing has all parts between their points.
+    /// and sizes of all parts of this point. Two sums show whether a listing has all parts between their points.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parts_sum: Option<u64>,
     /// Whether the target lets one archiver overwrite the change file of another.
@@ -90,6 +90,9 @@ pub struct PartRef {
     pub id: ChunkId,
     pub partitions: Vec<u32>,
     pub records: u64,
+    /// The size of the file before encryption.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
 }
 
 /// What a listing shows of a part.
@@ -229,7 +232,14 @@ impl RunBuffer {
     pub fn into_part(self, number: u64, naming: Naming) -> (PartRef, Bytes) {
         let ChunkFile { id, bytes } =
             ChunkFile::compress(&[PART_MAGIC, &self.bytes].concat(), naming);
-        (PartRef { number, id, partitions: self.partitions, records: self.records }, bytes)
+        let part = PartRef {
+            number,
+            id,
+            partitions: self.partitions,
+            records: self.records,
+            bytes: Some(bytes.len() as u64),
+        };
+        (part, bytes)
     }
 
     /// Returns a change file with its checksum.

@@ -100,8 +100,14 @@ impl Backup {
     }
 }
 
-/// Returns a time after which a backup has no writes. The clock of its `kvctl` may have been behind the partitions.
+/// Returns a time after which a backup has no writes.
 pub fn ended_ms(manifest: &Manifest) -> u64 {
+    // A partition's clock stays ahead when the cluster's clock is set back.
+    if manifest.has_cluster_time {
+        return manifest.ended_ms;
+    }
+
+    // The clock of the backup's `kvctl` may have been behind the partitions.
     manifest.partitions.iter().map(|it| it.clock_ms).fold(manifest.ended_ms, u64::max)
 }
 

@@ -325,10 +325,14 @@ async fn compare(
         return Err(Error::conflict("another `kvctl restore` has finished this restore"));
     }
     if actual != want {
+        // The counts leave out the marker.
         let message = format!(
             "the cluster has {} records with digest {}, but the backup has {} records with \
              digest {}",
-            actual.records, actual.sum, want.records, want.sum
+            actual.records.saturating_sub(1),
+            actual.sum,
+            content.records,
+            want.sum
         );
         return Err(Error::other(message).with_hint(
             "this is expected if clients wrote during the restore; otherwise restore into a new \

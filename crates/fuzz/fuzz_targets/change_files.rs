@@ -13,7 +13,7 @@ const PARTITIONS: usize = 2;
 fuzz_target!(|input: &[u8]| {
     let file = fuzz::backups::compress(input);
 
-    let part = PartRef { number: 0, id: file.id, partitions: Vec::new(), records: 0 };
+    let part = PartRef { number: 0, id: file.id, partitions: Vec::new(), records: 0, bytes: None };
     if let Ok(runs) = part.unpack(&file.bytes, Naming::PLAIN) {
         let _ = merge(&[], &runs);
     }

@@ -99,6 +99,8 @@ async fn open(globals: &Globals, args: &Args, reader: &Reader) -> Result<Backup,
             .await;
     };
 
+    check_location(reader, &unfinished, args).await?;
+
     let RestoreRequest { name, at, allow_incomplete } =
         unfinished.effective_request(&args.request());
     let at = at.map(|time| time.parse()).transpose().map_err(Failure::usage)?;
@@ -121,6 +123,25 @@ async fn open(globals: &Globals, args: &Args, reader: &Reader) -> Result<Backup,
         output::note("resuming the unfinished restore");
     }
     Ok(backup)
+}
+
+async fn check_location(
+    reader: &Reader,
+    unfinished: &UnfinishedRestore,
+    args: &Args,
+) -> Result<(), Failure> {
+    let found = reader.find(unfinished.exact_request().name.as_deref()).await;
+    if !found.is_err_and(|error| error.kind() == kvapi::ErrorKind::NotFound) {
+        return Ok(());
+    }
+
+    let message = format!(
+        "the restore of {} into this cluster is not finished, and that backup is not in {}",
+        unfinished.label,
+        args.target.display()
+    );
+    let hint = "resume it from its own location; for other data, restore into a new cluster";
+    Err(Failure::new(Exit::Conflict, message).with_hint(hint))
 }
 
 fn resume_command(args: &Args, unfinished: &UnfinishedRestore) -> String {

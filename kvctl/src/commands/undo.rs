@@ -186,11 +186,23 @@ fn undecided_hint(document: &Document, args: &Args) -> String {
     let action = match &document.next {
         Some(next) => format!("pass --at {} --until {}", at.time, next.time),
         None => format!(
-            "save a point with `kvctl backup follow --once`, and pass --at {} --until latest",
+            "save a point with `{}`, and pass --at {} --until latest",
+            save_command(args),
             at.time
         ),
     };
     format!("to revert the undecided keys too, {action}")
+}
+
+/// Returns the command that saves a recovery point.
+fn save_command(args: &Args) -> String {
+    let target = args.target.as_deref().map(output::shell_word).unwrap_or_default();
+    match &args.encryption.key_file {
+        Some(file) => {
+            format!("kvctl backup follow --once {target} --key-file {}", output::shell_word(file))
+        }
+        None => format!("kvctl backup follow --once {target}"),
+    }
 }
 
 /// Returns whether to apply the plan.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use backup_format::changes::Point;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::load::READS_MAX;
@@ -33,6 +34,29 @@ pub async fn points_without_parts(
             search.add(number, file.as_ref().map(|file| &file.point));
         }
     }
+}
+
+/// Marks the points on the base of `last` that lack a part.
+pub async fn mark_points_without_parts(listing: &mut Listing, last: &Point) -> Result<(), Error> {
+    let chain = &listing.chain;
+    let Some(base) = last.base.as_ref().filter(|base| base.after < last.number) else {
+        return Ok(());
+    };
+
+    // Without sums, the search would read every file.
+    let first = base.after + 1;
+    if !chain.read(first).await?.is_ok_and(|file| file.point.parts_sum.is_some()) {
+        return Ok(());
+    }
+
+    let stored = chain.list_parts().await?.into_iter().collect();
+    for number in points_without_parts(chain, &stored, first..=last.number).await? {
+        if !listing.is_broken(number) {
+            chain.mark_damaged(number).await?;
+            listing.damaged.insert(number);
+        }
+    }
+    Ok(())
 }
 
 /// Returns the files in a range that may have been overwritten after the next file was written.

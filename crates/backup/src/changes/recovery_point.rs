@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use backup_format::Manifest;
 use backup_format::changes::{Base, ChangeFile, PartitionProgress, Point};
 use backup_format::layout::cluster_in;
 use kvapi::ErrorKind;
@@ -63,8 +64,28 @@ impl Reader {
         self.open(Some(&name), None).await
     }
 
-    /// Opens the first complete point after `earlier` that has all writes up to a time, if there is one.
+    /// Opens the first complete point after `earlier` that has all writes up to a time, or else the first such backup.
     pub async fn open_next(&self, earlier: &Backup, at_ms: u64) -> Result<Option<Backup>, Error> {
+        if let Some(point) = self.open_next_point(earlier, at_ms).await? {
+            return Ok(Some(point));
+        }
+
+        let mut files = catalog::manifests(&self.target).await?;
+        files.retain(|file| cluster_in(&file.name) == cluster_in(&earlier.name));
+
+        for file in files.iter().skip_while(|file| file.name != earlier.name) {
+            if let Some(Ok(manifest)) = catalog::load(&self.target, &file.name).await?
+                && manifest.has_cluster_time
+                && manifest.began_ms >= at_ms
+                && is_complete(&manifest)
+            {
+                return self.open(Some(&file.name), None).await.map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    async fn open_next_point(&self, earlier: &Backup, at_ms: u64) -> Result<Option<Backup>, Error> {
         let listing = earlier.chain().list().await?;
         let first = earlier.changes.as_ref().map_or(0, |changes| changes.point.number + 1);
 
@@ -209,9 +230,7 @@ impl Reader {
                 continue;
             };
 
-            let is_complete =
-                State::if_intact(&manifest) == State::Complete && !manifest.may_split_transactions;
-            let is_usable = is_complete || request.incomplete == IncompletePoints::Use;
+            let is_usable = is_complete(&manifest) || request.incomplete == IncompletePoints::Use;
             let is_early = request.at_ms.is_none_or(|at_ms| catalog::ended_ms(&manifest) <= at_ms);
 
             // A newer backup with an earlier time may have writes from after the requested time.
@@ -259,6 +278,10 @@ impl Reader {
         let changes = RecoveryPoint { point, chain: listing.chain, base, progress };
         Ok(Backup { changes: Some(Arc::new(changes)), ..backup })
     }
+}
+
+fn is_complete(manifest: &Manifest) -> bool {
+    State::if_intact(manifest) == State::Complete && !manifest.may_split_transactions
 }
 
 /// Returns `None` unless the stored changes lead from a backup to a point.

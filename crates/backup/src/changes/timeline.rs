@@ -72,7 +72,7 @@ pub async fn periods(
 
 async fn add_unmarked_damage(listing: &mut Listing, spans: &[Point]) -> Result<(), Error> {
     // Parts are written before their points, so they must be listed after them.
-    let parts = listing.chain.list_parts().await?.into_keys().collect();
+    let parts = listing.chain.list_parts().await?.into_iter().collect();
 
     let last_by_first: BTreeMap<u64, &Point> =
         spans.iter().filter_map(|last| Some((last.base.as_ref()?.after + 1, last))).collect();

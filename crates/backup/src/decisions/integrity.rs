@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use backup_format::ChunkId;
-use backup_format::changes::{PartName, Point};
+use backup_format::changes::{PartName, PartRef, Point};
 
-/// The parts in a listing, by their numbers.
+/// The parts in a listing, with their sizes, by their numbers.
 #[derive(Debug, Default)]
-pub struct StoredParts(BTreeMap<u64, Vec<PartName>>);
+pub struct StoredParts(BTreeMap<u64, BTreeMap<PartName, u64>>);
 
 /// Finds the points that lack a part, by bisecting the ranges whose sums differ from the listing.
 #[derive(Debug)]
@@ -21,21 +21,25 @@ pub struct PartSearch<'a> {
     missing: BTreeMap<u64, u64>,
 }
 
-impl FromIterator<PartName> for StoredParts {
-    fn from_iter<I: IntoIterator<Item = PartName>>(parts: I) -> Self {
+impl FromIterator<(PartName, u64)> for StoredParts {
+    fn from_iter<I: IntoIterator<Item = (PartName, u64)>>(parts: I) -> Self {
         let mut stored = Self::default();
-        parts.into_iter().for_each(|part| stored.0.entry(part.number).or_default().push(part));
+        for (name, bytes) in parts {
+            stored.0.entry(name.number).or_default().insert(name, bytes);
+        }
         stored
     }
 }
 
 impl StoredParts {
-    fn has(&self, part: PartName) -> bool {
-        self.0.get(&part.number).is_some_and(|parts| parts.contains(&part))
+    fn has(&self, part: &PartRef) -> bool {
+        let listed = self.0.get(&part.number).and_then(|parts| parts.get(&part.name()));
+        listed.is_some_and(|listed| part.bytes.is_none_or(|bytes| bytes == *listed))
     }
 
-    fn with_numbers(&self, numbers: RangeInclusive<u64>) -> impl Iterator<Item = PartName> {
-        self.0.range(numbers).flat_map(|(_, parts)| parts).copied()
+    fn add_to_sum(&self, sum: u64, numbers: RangeInclusive<u64>) -> u64 {
+        let parts = self.0.range(numbers).flat_map(|(_, parts)| parts);
+        parts.fold(sum, |sum, (name, bytes)| add_part(sum, *name, *bytes))
     }
 }
 
@@ -54,8 +58,7 @@ impl<'a> PartSearch<'a> {
         for ((&first, first_sum), (&last, last_sum)) in
             self.sums.iter().zip(self.sums.iter().skip(1))
         {
-            let listed =
-                first_sum.map(|sum| add_parts(sum, self.stored.with_numbers(first + 1..=last)));
+            let listed = first_sum.map(|sum| self.stored.add_to_sum(sum, first + 1..=last));
             let is_proven = listed.is_some() && listed == *last_sum;
 
             if !is_proven && last - first > 1 {
@@ -70,7 +73,7 @@ impl<'a> PartSearch<'a> {
         self.sums.insert(number, point.and_then(|point| point.parts_sum));
 
         let parts = point.into_iter().flat_map(Point::all_parts);
-        let missing = parts.filter(|part| !self.stored.has(part.name()));
+        let missing = parts.filter(|part| !self.stored.has(part));
         if let Some(highest) = missing.map(|part| part.number).max() {
             self.missing.insert(number, highest);
         }
@@ -83,8 +86,12 @@ impl<'a> PartSearch<'a> {
 }
 
 /// Continues a [`Point::parts_sum`].
-pub fn add_parts(sum: u64, parts: impl Iterator<Item = PartName>) -> u64 {
-    parts.fold(sum, |sum, part| sum.wrapping_add(part.fingerprint()))
+pub fn add_parts(sum: u64, point: &Point) -> u64 {
+    point.all_parts().fold(sum, |sum, part| add_part(sum, part.name(), part.bytes.unwrap_or(0)))
+}
+
+fn add_part(sum: u64, name: PartName, bytes: u64) -> u64 {
+    sum.wrapping_add(name.fingerprint()).wrapping_add(bytes)
 }
 
 /// Returns whether `next` was written after another change file than the one with this checksum.

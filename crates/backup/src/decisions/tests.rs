@@ -107,14 +107,13 @@ fn search_parts(chain: &[(Vec<PartFile>, bool)]) -> (Vec<u64>, usize) {
         let mut point = Point { number, ..Point::default() };
         for (index, file) in files.iter().enumerate() {
             let id = ChunkId::of(format!("{number} {index}").as_bytes(), Naming::PLAIN);
-            let part = PartRef { number, id, partitions: Vec::new(), records: 1 };
-            stored.extend((*file != PartFile::Missing).then(|| part.name()));
+            let part = PartRef { number, id, partitions: Vec::new(), records: 1, bytes: Some(9) };
+            stored.extend((*file != PartFile::Missing).then(|| (part.name(), 9)));
             point.parts.extend((*file != PartFile::Unused).then_some(part));
         }
 
         let previous = points.last().and_then(|last| last.parts_sum).unwrap_or(number);
-        point.parts_sum =
-            has_sum.then(|| add_parts(previous, point.all_parts().map(PartRef::name)));
+        point.parts_sum = has_sum.then(|| add_parts(previous, &point));
         points.push(point);
     }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use backup_format::ChunkId;
-use backup_format::changes::{History, PartRef, PartitionProgress, Point, SpanStart};
+use backup_format::changes::{History, PartitionProgress, Point, SpanStart};
 use kvapi::last_backup::{BackupReport, LAST_BACKUP_PATH};
 
 use super::bases::Bases;
@@ -12,6 +12,7 @@ use super::full_reads::WantedImage;
 use super::reading::PartitionReader;
 use super::{Archiver, Saved, sleep_until};
 use crate::chain::Chain;
+use crate::changes::inspect::mark_points_without_parts;
 use crate::decisions::integrity::add_parts;
 use crate::target::Atomicity;
 use crate::tasks::run_blocking;
@@ -67,7 +68,7 @@ impl Session {
 
         let cluster = kvapi::history::History::new(pinned.cluster, None).to_string();
         let chain = Chain { target: archiver.target.clone(), cluster };
-        let (listing, newest) = super::standby::wait_for_turn(archiver, &chain).await?;
+        let (mut listing, newest) = super::standby::wait_for_turn(archiver, &chain).await?;
 
         let partitions = source.partitions().await?.len();
         let recoveries = pinned.recoveries.unwrap_or(0);
@@ -103,6 +104,7 @@ impl Session {
             {
                 session.history = point.history;
                 session.bases = Bases::resume(&session.chain, point.base.clone()).await?;
+                mark_points_without_parts(&mut listing, point).await?;
                 session.bases.check_files(&listing, archiver.observer.as_ref());
                 session.discard_draft();
             }
@@ -276,7 +278,7 @@ impl Session {
         point.may_be_overwritten = archiver.links.may_be_overwritten();
 
         let parts_sum = last.and_then(|last| last.parts_sum).unwrap_or_else(rand::random);
-        point.parts_sum = Some(add_parts(parts_sum, point.all_parts().map(PartRef::name)));
+        point.parts_sum = Some(add_parts(parts_sum, point));
 
         let records =
             self.draft.runs.records() + point.all_parts().map(|part| part.records).sum::<u64>();

@@ -59,6 +59,10 @@ pub async fn compare_period(
 
     let mut saved = SavedStates::read(source, accident, observer).await?;
     let versions = is_of_cluster(after, client).then(|| after.versions());
+    let next_versions = match remainder {
+        Remainder::InPoint(next) => is_of_cluster(next, client).then(|| next.versions()),
+        Remainder::None | Remainder::InCluster => None,
+    };
     let end_ms = after.times_ms().1;
     let clock = client.clock().await?;
 
@@ -71,9 +75,10 @@ pub async fn compare_period(
         tokio::task::consume_budget().await;
 
         let mut history = saved.take(&key)?;
-        history.version_at_end = versions
-            .as_ref()
-            .map(|versions| versions[Position::of(&key).partition(versions.len())]);
+        let of_partition =
+            |versions: &[u64]| versions[Position::of(&key).partition(versions.len())];
+        history.version_at_end = versions.as_deref().map(of_partition);
+        history.version_at_next = next_versions.as_deref().map(of_partition);
         if let Some((_, live)) = next_live.take_if(|(live_key, _)| *live_key == key) {
             history.live = Some(live);
             next_live = live_keys.try_next().await?;
@@ -85,6 +90,7 @@ pub async fn compare_period(
             Remainder::InPoint(next) => next.times_ms().1,
             Remainder::InCluster => {
                 history.at_next = history.live.as_ref().map(|live| live.record.clone());
+                history.version_at_next = Some(u64::MAX);
                 now_ms
             }
         };

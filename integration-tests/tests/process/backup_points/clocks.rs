@@ -110,3 +110,18 @@ async fn an_ambiguous_period_keeps_its_longer_reading() -> anyhow::Result<()> {
     }
     site.cluster.finish()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_is_selected_by_its_time_after_the_clock_was_ahead() -> anyhow::Result<()> {
+    let (site, clock) = start_with_clock().await?;
+    site.back_up("old").await?;
+    shift(&site, &clock, 24 * 60).await?;
+    site.run("backup follow U --once").await?;
+
+    shift(&site, &clock, 0).await?;
+    site.back_up("new").await?;
+
+    let export = format!("backup export T --at {}", now_ms() + 1000);
+    ensure!(site.exported(&export).await? == site.contents().await?);
+    site.cluster.finish()
+}

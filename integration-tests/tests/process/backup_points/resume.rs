@@ -38,7 +38,9 @@ async fn the_same_request_resumes_although_there_is_a_newer_backup() -> anyhow::
 
     drop(other.kvctl("restore T").held_at("T/chunks", Calls::Reads).await?);
     site.back_up("2").await?;
+    site.run("backup create U").await?;
 
+    other.kvctl("restore U").exits(4, "is not finished").await?;
     other.kvctl("restore T").exits(0, "resuming").await?;
     ensure!(other.contents().await? == contents);
     site.cluster.finish()

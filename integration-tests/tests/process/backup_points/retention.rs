@@ -102,9 +102,17 @@ async fn a_missing_part_makes_its_point_and_the_later_points_damaged() -> anyhow
     }
     ensure!(periods(&site).await? == "complete");
 
-    fs::remove_dir_all(change_files(&site)[0].with_file_name("parts"))?;
-
+    let parts = change_files(&site)[0].with_file_name("parts");
+    for part in fs::read_dir(&parts)? {
+        fs::write(part?.path(), "truncated")?;
+    }
     ensure!(periods(&site).await? == "complete damaged");
+
+    fs::remove_dir_all(parts)?;
+    ensure!(periods(&site).await? == "complete damaged");
+
+    site.kvctl(ONCE).exits(0, "taking a base backup").await?;
+    check_newest(&site).await?;
     site.cluster.finish()
 }
 

@@ -134,7 +134,7 @@ async fn an_undo_until_now_without_an_archiver_says_how_to_save_a_point() -> any
     shift(&site, &clock, 20).await?;
 
     let ended = site.kvctl(&format!("{undo} --until now")).exits(4, "follow --once").await?;
-    save(&site).await?;
+    site.run(&advice(&ended, "a point with `kvctl ")?).await?;
 
     site.run(&format!("undo T --prefix k/ --yes {}", advice(&ended, "and pass ")?)).await?;
     ensure!(damaged_keys(&site).await? == 0);
@@ -179,4 +179,27 @@ async fn an_undo_advises_only_flags_that_it_accepts() -> anyhow::Result<()> {
         ensure!(ended.stderr.contains("--skip-damaged") == flags.is_empty(), "{ended:?}");
     }
     site.cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_write_is_undecided_until_the_next_point_or_backup() -> anyhow::Result<()> {
+    for saving in [super::ONCE, "backup create T"] {
+        let site = Site::start().await?;
+        site.fill("k/", 2, "good").await?;
+        site.run(saving).await?;
+        site.fill("k/", 2, "bad").await?;
+        let at = now_ms();
+        site.run(saving).await?;
+
+        site.fill("k/", 2, "bad").await?;
+        let undo = format!("undo T --prefix k/ --yes --at {at} --until {}", now_ms());
+        site.kvctl(&undo).exits(4, "follow --once").await?;
+
+        site.run(saving).await?;
+        let ended = site.kvctl(&undo).exits(4, "skipped 2 undecided keys").await?;
+        site.run(&format!("undo T --prefix k/ --yes {}", advice(&ended, "too, pass ")?)).await?;
+        ensure!(damaged_keys(&site).await? == 0);
+        site.cluster.finish()?;
+    }
+    Ok(())
 }

@@ -89,6 +89,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             state.as_str()
         ));
     }
+    if args.dry_run {
+        output::note("This is a dry run, so nothing is deleted.");
+    }
     match globals.output {
         Format::Json => output::json(&pruned),
         Format::Table => output::text(&description(&pruned)),

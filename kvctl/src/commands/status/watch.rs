@@ -54,7 +54,7 @@ pub async fn run(globals: &Globals, client: Client, first: Report) -> Result<(),
     let _ = client.refresh().await;
     match globals.output == Format::Table && Screen::is_available() {
         true => in_place(globals, client, first).await,
-        false => print_changes(globals, &client, first).await,
+        false => Box::pin(print_changes(globals, &client, first)).await,
     }
 }
 

@@ -6,9 +6,9 @@ use backup::undo::{self, Accident, ExpiredValues, PlanWriter, Remainder};
 use backup::{Backup, Keys, ReadOptions, Reader, Source};
 use kvapi::Client;
 
-use super::Args;
 use super::planning::check_origin;
 use super::print::Document;
+use super::{Args, save_command};
 use crate::commands::backup::{Origin, PointArgs, UsedTime};
 use crate::exit::{Exit, Failure};
 use crate::libraries::Stderr;
@@ -56,7 +56,10 @@ impl PeriodUndo<'_> {
                 Exit::NotFound,
                 "there is no recovery point between --at and --until",
             )
-            .with_hint("pass a later --until; `kvctl backup follow --once` saves a point now"));
+            .with_hint(format!(
+                "pass a later --until; `{}` saves a point now",
+                save_command(self.args)
+            )));
         }
         plan.finish()?;
 

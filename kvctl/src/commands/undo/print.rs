@@ -89,12 +89,13 @@ pub fn preview(Document { preview, at, until, .. }: &Document, args: &Args) -> S
 pub fn why_nothing_to_do(preview: &Preview, args: &Args) -> &'static str {
     if args.apply.is_some() {
         "The plan has already been applied, or is empty. Each change is made only once."
+    } else if preview.undecided.count > 0 {
+        "No key can be reverted with this --until."
     } else if args.revert.is_some()
         || preview.changed.count
             + preview.new.count
             + preview.expired.count
             + preview.rewritten.count
-            + preview.undecided.count
             > 0
     {
         "There is nothing to do."

@@ -14,6 +14,8 @@ pub(super) struct KeyHistory {
     pub live: Option<Live>,
     /// The partition's version for `at_end`, if the live versions are comparable.
     pub version_at_end: Option<u64>,
+    /// The same for `at_next`, if that is a later state.
+    pub version_at_next: Option<u64>,
     /// Whether the key got a value after `at_end`.
     pub was_put: bool,
     /// A time after `at_end` by which the key was deleted or had expired.
@@ -65,6 +67,8 @@ impl KeyHistory {
         let has_merely_expired = needs_no_write(original, self.at_end.as_ref(), times.end_ms);
         if has_merely_expired || needs_no_write(original, live, times.now_ms) {
             Verdict::Unchanged
+        } else if self.was_rewritten_around_end(times) {
+            Verdict::Undecided
         } else {
             Verdict::Conflict
         }
@@ -72,6 +76,16 @@ impl KeyHistory {
 
     fn has_changed_around_end(&self, times: Times) -> bool {
         !needs_no_write(self.at_end.as_ref(), self.at_next.as_ref(), times.next_ms)
+    }
+
+    /// A job that retries writes the same value again, which the states do not show.
+    fn was_rewritten_around_end(&self, times: Times) -> bool {
+        let Some(version_at_next) = self.version_at_next else { return false };
+
+        match &self.live {
+            Some(live) => live.version <= version_at_next,
+            None => self.removed_ms.is_some_and(|by_ms| by_ms <= times.next_ms),
+        }
     }
 
     fn is_untouched(&self, now_ms: u64) -> bool {
