@@ -14,19 +14,24 @@ TEST_BUILD := $(PROFILE) --workspace --locked --features kvnode/faults,integrati
 TEST_PROGRAMS := --bin kvnode --bin kvnode-faults --bin kvctl --example fake_node --example scenario_driver
 LINTS := fmt-check mutants-check shellcheck deny alerts
 DIR ?= ringkv-dev
+MINUTES ?= 30
 
 # These targets run in one snapshot of the checkout, so that they test the code that they have built.
 IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients scenarios redis-libraries
 IN_SNAPSHOT += quick-tests smoke-tests all-tests optimized-clients optimized-redis-libraries released-client fuzz-check
-IN_SNAPSHOT += http-programs quick-http-programs optimized-http-programs
+IN_SNAPSHOT += simulate http-programs quick-http-programs optimized-http-programs
 
-.PHONY: all run setup packages programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
+.PHONY: all help run setup packages programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
 .PHONY: generated-clients kubernetes schemathesis docs dist notices dist-programs audit
 .PHONY: long-runs cuts soak model mutants sanitizers chaos bench capacity fleet clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
 all: setup programs
+
+## make help: list the commands.
+help:
+	@sed -n -e 's/^## make/make/p' -e 's/^## /  /p' Makefile
 
 ## make run: start a local three-zone cluster and run a short demo; Ctrl-C stops it.
 run: setup programs
@@ -59,6 +64,10 @@ unit one-unit:
 ## make one-process NAME=...: run the process tests whose names contain NAME; `make processes` runs them all.
 processes one-process: test-programs
 	@scripts/test process '$(if $(filter one-%,$@),$(NAME))' $(TEST_BUILD) --test process
+
+## make simulate: run the simulator with random seeds for about MINUTES minutes (default: 30).
+simulate: build
+	@scripts/simulate '$(MINUTES)' $(TEST_BUILD) --lib
 
 # scripts/test describes these tiers.
 quick-tests all-tests: %-tests: test-programs
