@@ -23,8 +23,15 @@ pub(super) async fn start_with_clock() -> anyhow::Result<(Site, Clock)> {
 }
 
 /// Sets the cluster's clock this many minutes ahead of the true time.
-pub(super) async fn shift(site: &Site, clock: &Clock, minutes: i64) -> anyhow::Result<()> {
+pub(super) async fn shift(site: &mut Site, clock: &Clock, minutes: i64) -> anyhow::Result<()> {
+    let shown_ms = site.cluster.client().clock().await?.now_ms();
     clock.shift(60 * minutes)?;
+
+    // A running node distrusts a step forward for a minute.
+    if now_ms().saturating_add_signed(60_000 * minutes) > shown_ms + 10_000 {
+        site.cluster.node(0).kill()?;
+        site.cluster.restart(0).await?;
+    }
 
     wait_for("the new time", READY_DEADLINE, async || {
         let shown = site.cluster.client().clock().await.map_err(|error| error.to_string())?;
@@ -38,11 +45,11 @@ pub(super) async fn shift(site: &Site, clock: &Clock, minutes: i64) -> anyhow::R
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_point_can_be_selected_after_clock_steps() -> anyhow::Result<()> {
-    let (site, clock) = start_with_clock().await?;
+    let (mut site, clock) = start_with_clock().await?;
 
     let mut times = Vec::new();
     for (value, minutes) in [0, 0, -60, 0, 60, 0].into_iter().enumerate() {
-        shift(&site, &clock, minutes).await?;
+        shift(&mut site, &clock, minutes).await?;
         site.fill("k/", 1, value.to_string()).await?;
         times.push(save(&site).await?);
         check_newest(&site).await?;
@@ -64,9 +71,9 @@ async fn every_point_can_be_selected_after_clock_steps() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_newest_backup_is_used_and_kept_whatever_its_time() -> anyhow::Result<()> {
-    let (site, clock) = start_with_clock().await?;
+    let (mut site, clock) = start_with_clock().await?;
     site.back_up("1").await?;
-    shift(&site, &clock, -60).await?;
+    shift(&mut site, &clock, -60).await?;
     site.back_up("2").await?;
 
     site.run("backup prune T --keep-last 1 --yes").await?;
@@ -94,10 +101,10 @@ async fn recent_points_are_kept_after_the_clock_of_the_target_is_corrected() -> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ambiguous_period_keeps_its_longer_reading() -> anyhow::Result<()> {
-    let (site, clock) = start_with_clock().await?;
+    let (mut site, clock) = start_with_clock().await?;
     site.back_up("1").await?;
     site.age("T", 24)?;
-    shift(&site, &clock, 24 * 60).await?;
+    shift(&mut site, &clock, 24 * 60).await?;
     site.back_up("2").await?;
 
     for (period, warning, backups) in
@@ -113,12 +120,12 @@ async fn an_ambiguous_period_keeps_its_longer_reading() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_is_selected_by_its_time_after_the_clock_was_ahead() -> anyhow::Result<()> {
-    let (site, clock) = start_with_clock().await?;
+    let (mut site, clock) = start_with_clock().await?;
     site.back_up("old").await?;
-    shift(&site, &clock, 24 * 60).await?;
+    shift(&mut site, &clock, 24 * 60).await?;
     site.run("backup follow U --once").await?;
 
-    shift(&site, &clock, 0).await?;
+    shift(&mut site, &clock, 0).await?;
     site.back_up("new").await?;
 
     let export = format!("backup export T --at {}", now_ms() + 1000);

@@ -13,15 +13,15 @@ use crate::backup_faults::site::Site;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_recording_lasts_for_a_day() -> anyhow::Result<()> {
-    let (site, clock) = start_with_clock().await?;
+    let (mut site, clock) = start_with_clock().await?;
     save(&site).await?;
 
-    shift(&site, &clock, 23 * 60).await?;
+    shift(&mut site, &clock, 23 * 60).await?;
     site.fill("k/", 100, "1").await?;
     site.kvctl("status").exits(0, "changes of 4 partitions").await?;
     ensure!(site.json(ONCE).await?["changes"] == 100 && site.files("T/backups").len() == 1);
 
-    shift(&site, &clock, 48 * 60).await?;
+    shift(&mut site, &clock, 48 * 60).await?;
     wait_for("the end of the recording", READY_DEADLINE, async || {
         let status = site.json("status").await.map_err(|error| error.to_string())?;
         status["recording"].is_null().then_some(()).ok_or_else(|| status["recording"].to_string())
@@ -47,6 +47,7 @@ async fn an_operator_stops_the_recording() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partition_is_read_again_while_a_base_is_running() -> anyhow::Result<()> {
     let site = Site::start().await?;
+    site.fill("k/", 100, "0").await?;
     let first = site.json(ONCE).await?;
     site.fill("k/", 100, "1").await?;
     let mut archiver = site

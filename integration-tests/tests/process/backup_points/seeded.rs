@@ -25,14 +25,15 @@ struct SavedPoint {
 async fn a_restore_that_succeeds_has_the_requested_point() -> anyhow::Result<()> {
     let seed = integration_tests::linearizability::seed_from_environment()?;
     let mut random = StdRng::seed_from_u64(seed);
-    let (site, clock) = start_with_clock().await?;
+    let (mut site, clock) = start_with_clock().await?;
     let other = site.other().await?;
+    std::fs::create_dir_all(site.path("T"))?;
 
     let mut points = Vec::new();
     for round in 0..ROUNDS {
         let minutes = *[0, 0, -60, 60, -3000].choose(&mut random).context("empty")?;
         println!("round {round} of seed {seed}: the clock is {minutes} minutes ahead");
-        shift(&site, &clock, minutes).await?;
+        shift(&mut site, &clock, minutes).await?;
 
         site.fill("k/", random.random_range(30..200), round.to_string()).await?;
         site.run(&format!("del --prefix k/{} --yes", random.random_range(1..3))).await?;

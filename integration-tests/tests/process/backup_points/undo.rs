@@ -129,9 +129,9 @@ async fn an_undo_until_now_waits_for_a_point_that_has_all_writes() -> anyhow::Re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_undo_until_now_without_an_archiver_says_how_to_save_a_point() -> anyhow::Result<()> {
-    let (site, clock) = start_with_clock().await?;
+    let (mut site, clock) = start_with_clock().await?;
     let undo = damage_across_a_point(&site).await?;
-    shift(&site, &clock, 20).await?;
+    shift(&mut site, &clock, 20).await?;
 
     let ended = site.kvctl(&format!("{undo} --until now")).exits(4, "follow --once").await?;
     site.run(&advice(&ended, "a point with `kvctl ")?).await?;
@@ -143,7 +143,7 @@ async fn an_undo_until_now_without_an_archiver_says_how_to_save_a_point() -> any
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_value_is_deleted_if_its_original_has_expired() -> anyhow::Result<()> {
-    let (site, clock) = start_with_clock().await?;
+    let (mut site, clock) = start_with_clock().await?;
     for (key, ttl) in [(0, "10m"), (1, "10m"), (2, "30m")] {
         site.run(&format!("put k/{key} good --ttl {ttl}")).await?;
     }
@@ -152,12 +152,12 @@ async fn a_damaged_value_is_deleted_if_its_original_has_expired() -> anyhow::Res
     let until = save(&site).await?;
     site.run("put k/1 later").await?;
 
-    shift(&site, &clock, 20).await?;
+    shift(&mut site, &clock, 20).await?;
     site.kvctl(&format!("{undo} --until {until} --dry-run --plan P"))
         .exits(0, "1 key, to delete")
         .await?;
 
-    shift(&site, &clock, 40).await?;
+    shift(&mut site, &clock, 40).await?;
     site.run(&format!("{undo} --overwrite --delete-new")).await?;
     ensure!(damaged_keys(&site).await? == 2);
 
