@@ -93,6 +93,9 @@ impl Lines {
             Err(_) if text.trim_ascii() == BARE_END => Line::End(true),
             // A crash has torn the journal.
             Err(_) if self.has_ended && !is_whole => return Ok(None),
+            Err(error) if error.is_eof() && !is_whole => {
+                return Err(invalid(&self.path, &format!("line {} is truncated", self.number)));
+            }
             Err(error) => return Err(self.malformed(&error)),
         };
 
