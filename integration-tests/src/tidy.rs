@@ -85,7 +85,7 @@ mod tests {
                     "webui",
                 ],
             ),
-            ("backup", &["placement", "kvapi", "backup-format", "retry"]),
+            ("backup", &["placement", "kvapi", "kvinput", "backup-format", "retry"]),
             ("loadgen", &["placement", "kvapi"]),
             ("kvinput", &[]),
             ("studies", &["placement", "kvinput"]),
