@@ -1,6 +1,5 @@
 //! The routing loop: tries candidate nodes until one executes the request or the deadline passes.
 
-use std::mem;
 use std::time::{Duration, Instant};
 
 use kvcore::cluster::Health;
@@ -13,6 +12,7 @@ use retry::Backoff;
 use tokio::time::{sleep, sleep_until};
 
 use super::outages::LARGE_REQUEST_BYTES;
+use super::read_attempts::{AttemptResult, ReadAttempts};
 use super::request::Request;
 use super::{RequestOptions, Router};
 use crate::admission;
@@ -23,7 +23,7 @@ use crate::transport::{CallError, NotSent};
 use crate::view::View;
 
 pub(super) const BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-/// Maximum timeout for one attempt of an idempotent request. Scaled with the election timeout.
+/// Maximum timeout for one attempt of an idempotent write. Scaled with the election timeout.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
 /// How long to avoid unhealthy nodes after the first `NotLeader` response, unless they are reported
@@ -71,7 +71,7 @@ impl Router {
         let mut storage_error = None;
         let mut attempt_timeout =
             self.node.view().scaled(ATTEMPT_TIMEOUT).max(admission::time_allowed());
-        let mut has_timed_out_before = false;
+        let mut read_attempts = ReadAttempts::new();
         let mut leader_change_deadline = None;
         let mut capacity_deadline = None;
         let initial_leader = self.known_leader(group);
@@ -115,31 +115,21 @@ impl Router {
                 true => deadline.min(Instant::now() + attempt_timeout),
                 false => deadline,
             };
-            let response = if to == local {
-                Ok(request.clone().execute(&self.store, attempt_deadline).await)
-            } else if let Some(partition) = outage_partition
-                .filter(|_| permit.is_none() && request.bytes() >= LARGE_REQUEST_BYTES)
-            {
-                let message = request.clone().to_peer();
-                Box::pin(self.forward_large(to, partition, message, attempt_deadline))
-                    .await
-                    .map(Q::from_peer)
+            let unbudgeted = outage_partition.filter(|_| permit.is_none());
+            let (to, response) = if Q::IS_READ && !direct {
+                read_attempts.start(to, || self.attempt(to, &request, unbudgeted, deadline));
+                match read_attempts.wait(to, attempt_deadline).await {
+                    Some(ended) => ended,
+                    None if to == local => (to, Ok(Err(Rejection::DeadlineExceeded))),
+                    None => (to, Err(CallError::Deadline)),
+                }
             } else {
-                self.peers
-                    .call(to, request.clone().to_peer(), attempt_deadline)
-                    .await
-                    .map(Q::from_peer)
+                (to, self.attempt(to, &request, unbudgeted, attempt_deadline).await)
             };
 
-            let may_have_written = !Q::IS_READ && may_have_executed(&response);
-            *is_outcome_unknown |= may_have_written;
-            let has_timed_out =
-                !matches!(response, Ok(Ok(_))) && Instant::now() >= attempt_deadline;
-            // Double the attempt timeout. A write may be slow only because of write load, which
-            // each retry adds to. And a leader that times out twice is slow or distant, because a
-            // hung leader would have been replaced by then.
-            if may_have_written || (has_timed_out && mem::replace(&mut has_timed_out_before, true))
-            {
+            if !Q::IS_READ && may_have_executed(&response) {
+                *is_outcome_unknown = true;
+                // A write may be slow only because of write load, which each retry adds to.
                 attempt_timeout =
                     (2 * attempt_timeout).min(self.node.view().scaled(ATTEMPT_TIMEOUT_MAX));
             }
@@ -229,6 +219,27 @@ impl Router {
                 Next::Fail(error) => return Err(error),
             }
         }
+    }
+
+    /// Executes a request on one node. `unbudgeted` is the request's partition, unless the request
+    /// already has a permit to wait for it.
+    async fn attempt<Q: Request>(
+        &self,
+        to: NodeId,
+        request: &Q,
+        unbudgeted: Option<PartitionId>,
+        deadline: Instant,
+    ) -> AttemptResult<Q::Response> {
+        if to == self.node.id() {
+            return Ok(request.clone().execute(&self.store, deadline).await);
+        }
+
+        let message = request.clone().to_peer();
+        let response = match unbudgeted.filter(|_| request.bytes() >= LARGE_REQUEST_BYTES) {
+            Some(partition) => Box::pin(self.forward_large(to, partition, message, deadline)).await,
+            None => self.peers.call(to, message, deadline).await,
+        };
+        response.map(Q::from_peer)
     }
 
     /// Picks the next untried node: the `hint`, then the known leader, then the group's members in
@@ -370,7 +381,7 @@ fn after_unknown_outcome<Q: Request>(request: &Q) -> Next {
 }
 
 /// Whether the attempt's outcome is unknown.
-fn may_have_executed<T>(response: &Result<Result<T, Rejection>, CallError>) -> bool {
+fn may_have_executed<T>(response: &AttemptResult<T>) -> bool {
     matches!(
         response,
         Err(CallError::Lost | CallError::Deadline) | Ok(Err(Rejection::OutcomeUnknown))

@@ -350,14 +350,15 @@ async fn a_transaction_reports_no_leader_only_if_it_has_waited_for_an_election()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_from_a_leader_that_is_always_slow_is_served() {
-    let slow =
-        Script::new((0..100).map(|_| Reaction::Delay(ATTEMPT_TIMEOUT + ATTEMPT_TIMEOUT / 4)));
+async fn a_read_from_a_slow_leader_is_served_by_its_first_attempt() {
+    let slow = Script::new((0..100).map(|_| Reaction::Delay(ATTEMPT_TIMEOUT * 5 / 2)));
     let setup = setup([Script::default(), slow, Script::default()]).await;
     let key = key_of(&setup.router, &[2, 3]);
-    let served =
-        setup.router.read(key, Consistency::Linearizable, within(10 * ATTEMPT_TIMEOUT)).await;
+
+    let served = setup.router.read(key, Consistency::Linearizable, within(LONG)).await;
+
     assert_eq!(served.unwrap().served_by.as_str(), "n2");
+    assert_eq!(setup.scripts[1].requests(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

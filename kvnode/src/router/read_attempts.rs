@@ -1,0 +1,61 @@
+//! Keeps a read's slow attempts running while the router tries other nodes.
+//!
+//! A busy leader responds once it has applied what was committed when the read arrived. A new attempt
+//! would wait for later entries, so a read that is slower than the attempt timeout would never succeed.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use kvcore::Rejection;
+use placement::NodeId;
+use tokio::time::timeout_at;
+
+use crate::transport::CallError;
+
+pub(super) type AttemptResult<T> = Result<Result<T, Rejection>, CallError>;
+
+/// The attempts in progress, at most one on each node.
+pub(super) struct ReadAttempts<F> {
+    running: Vec<(NodeId, Pin<Box<F>>)>,
+}
+
+impl<T, F: Future<Output = AttemptResult<T>>> ReadAttempts<F> {
+    pub fn new() -> Self {
+        Self { running: Vec::new() }
+    }
+
+    /// Starts an attempt on a node, unless one is in progress.
+    pub fn start(&mut self, node: NodeId, attempt: impl FnOnce() -> F) {
+        if self.running.iter().all(|(other, _)| *other != node) {
+            self.running.push((node, Box::pin(attempt())));
+        }
+    }
+
+    /// Waits until the attempt on `node` ends, or another attempt succeeds. Returns `None` at `until`.
+    pub async fn wait(
+        &mut self,
+        node: NodeId,
+        until: Instant,
+    ) -> Option<(NodeId, AttemptResult<T>)> {
+        timeout_at(until.into(), poll_fn(|context| self.poll(node, context))).await.ok()
+    }
+
+    fn poll(
+        &mut self,
+        awaited: NodeId,
+        context: &mut Context<'_>,
+    ) -> Poll<(NodeId, AttemptResult<T>)> {
+        for index in (0..self.running.len()).rev() {
+            let (_, attempt) = &mut self.running[index];
+            let Poll::Ready(result) = attempt.as_mut().poll(context) else { continue };
+
+            let (node, _) = self.running.remove(index);
+            if node == awaited || matches!(result, Ok(Ok(_))) {
+                return Poll::Ready((node, result));
+            }
+        }
+        Poll::Pending
+    }
+}
