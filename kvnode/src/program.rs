@@ -6,7 +6,7 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvcore::identity::{Fence, IdentityConflict};
 use kvcore::{Event, Faults, GroupId};
@@ -37,6 +37,8 @@ use crate::tls::{Credentials, CredentialsError};
 
 /// Maximum duration of a graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_millis(9500);
+/// The final flush is abandoned this long after the signal.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Why the node failed to start or to shut down cleanly.
 #[derive(Debug, thiserror::Error)]
@@ -274,6 +276,7 @@ async fn serve_until_stopped(
             }
         }
     }
+    let flush_deadline = Instant::now() + FLUSH_TIMEOUT;
     let graceful_shutdown = async {
         // Transfer leaderships while open requests drain, since both take time.
         stop.send_replace(true);
@@ -286,7 +289,7 @@ async fn serve_until_stopped(
         traffic.abort();
         upkeep.abort();
         match Arc::into_inner(node) {
-            Some(node) => node.stop().await,
+            Some(node) => node.stop_and_flush(flush_deadline).await,
             None => {
                 tracing::error!(
                     "a request outlived its connection; skipping the graceful shutdown"

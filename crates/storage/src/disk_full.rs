@@ -116,6 +116,6 @@ pub(super) fn open<T>(
     }
 }
 
-fn available(directory: &Path) -> u64 {
+pub(super) fn available(directory: &Path) -> u64 {
     rustix::fs::statvfs(directory).map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize))
 }

@@ -6,6 +6,7 @@
 use rocksdb::{FlushOptions, Range};
 
 use super::database::Database;
+use super::disk_full;
 use super::keys::{self, Family, KeyRange};
 use super::wal;
 
@@ -91,6 +92,23 @@ impl Database {
         let mut options = FlushOptions::default();
         options.set_wait(false);
         self.flush_with(&Family::ALL, &options);
+    }
+
+    /// Returns whether a flush would shorten the next start, and fits on the disk.
+    #[must_use]
+    pub fn should_flush_before_stop(&self) -> bool {
+        /// Replaying this much takes a fraction of a second.
+        const REPLAY_BYTES_MAX: u64 = 16 << 20;
+
+        self.is_flush_due(REPLAY_BYTES_MAX)
+            && disk_full::available(self.path()) >= self.unflushed_bytes() + FLUSH_BYTES_MIN
+    }
+
+    /// Flushes all memtables at full speed, so that the next start replays nothing.
+    pub fn flush_before_stop(&self) {
+        self.inner.write_rate.remove_limits();
+        self.flush(&Family::ALL);
+        self.sync_and_mark();
     }
 
     /// The WAL can be far larger than the memtables: one unflushed row of `meta` pins all later WAL

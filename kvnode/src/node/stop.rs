@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use kvcore::Event;
+use storage::Database;
 use tokio::time::{sleep, timeout, timeout_at};
 
 use super::Node;
@@ -30,6 +31,11 @@ impl Node {
 
     /// Transfers all leaderships, syncs the store and stops, within ten seconds. Returns false if a thread hangs.
     pub async fn stop(self) -> bool {
+        self.stop_and_flush(Instant::now() + JOIN_TIMEOUT).await
+    }
+
+    /// Like [`Node::stop`]. The time left until `flush_deadline` is used to shorten the next start.
+    pub async fn stop_and_flush(self, flush_deadline: Instant) -> bool {
         self.core.deliver_now(Event::HandOver);
         let deadline = Instant::now() + HAND_OVER_TIMEOUT;
         while self.has_transferable_leadership() && Instant::now() < deadline {
@@ -66,15 +72,22 @@ impl Node {
             if let Err(error) = database.sync() {
                 tracing::error!(%error, "the final sync failed");
             }
-            // Aborted tasks release the store shortly afterward.
-            if !database.close(CLOSE_TIMEOUT) {
-                tracing::warn!("the store is still in use");
+
+            if database.should_flush_before_stop() {
+                return Some(database);
             }
+            close(database);
+            None
         });
-        timeout(JOIN_TIMEOUT, end)
-            .await
-            .inspect_err(|_| tracing::error!("the core thread did not stop in time"))
-            .is_ok()
+        let Ok(unflushed) = timeout(JOIN_TIMEOUT, end).await else {
+            tracing::error!("the core thread did not stop in time");
+            return false;
+        };
+
+        if let Ok(Some(database)) = unflushed {
+            flush_and_close(database, flush_deadline).await;
+        }
+        true
     }
 
     /// Waits until no write depends on this node. Only the new leaders can commit its last proposals,
@@ -99,5 +112,26 @@ impl Node {
         groups
             .local()
             .any(|(group, known, _)| known.is_leader && view.state.members(group).len() > 1)
+    }
+}
+
+/// The WAL is synced, so the process may exit in the middle of the flush.
+async fn flush_and_close(database: Database, deadline: Instant) {
+    let flush = tokio::task::spawn_blocking(move || {
+        database.flush_before_stop();
+        close(database);
+    });
+
+    if timeout_at(deadline.into(), flush).await.is_err() {
+        tracing::info!(
+            "the flush did not finish in time: the next start replays the write-ahead log"
+        );
+    }
+}
+
+fn close(database: Database) {
+    // Aborted tasks release the store shortly afterward.
+    if !database.close(CLOSE_TIMEOUT) {
+        tracing::warn!("the store is still in use");
     }
 }

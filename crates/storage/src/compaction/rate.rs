@@ -89,7 +89,7 @@ impl WriteRate {
     }
 
     /// Removes all limits, so that the store can close without waiting for a slow flush.
-    pub(super) fn remove_limits(&self) {
+    pub fn remove_limits(&self) {
         self.state().change(|state| (state.ceiling, state.pace) = (UNLIMITED, None));
     }
 
