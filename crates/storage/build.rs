@@ -2,8 +2,13 @@
 //! version.
 
 fn main() {
-    const SOURCES: [&str; 4] =
-        ["src/compaction/inspect.cc", "src/compaction/rate.cc", "src/memtable.cc", "src/trash.cc"];
+    const SOURCES: [&str; 5] = [
+        "src/compaction/inspect.cc",
+        "src/compaction/rate.cc",
+        "src/memtable.cc",
+        "src/page/without_blobs.cc",
+        "src/trash.cc",
+    ];
     SOURCES.iter().for_each(|source| println!("cargo:rerun-if-changed={source}"));
     println!("cargo:rerun-if-changed=src/backward_iterator.h");
     let sources = std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys sets it");

@@ -196,6 +196,12 @@ impl Level {
     /// Partitions record changes for an absent archiver for a day. Nodes report that, and an operator can
     /// stop it.
     pub const LONG_RECORDING: Self = Self(17);
+    /// A scan can list large values' keys without reading their versions.
+    pub const SCANS_WITHOUT_VERSIONS: Self = Self(17);
+    /// Leaders evaluate reads of a part of a value, and the log carries only the changed parts.
+    pub const PARTIAL_VALUES: Self = Self(17);
+    /// Pipelined Redis commands can share a transaction, and keep their own events.
+    pub const PIPELINE_GROUPS: Self = Self(17);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::OVERLOAD_CAUSES;

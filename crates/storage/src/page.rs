@@ -1,15 +1,19 @@
 //! Pages of records in ascending or descending key order.
 
+mod without_blobs;
+
+use std::ops::ControlFlow;
 use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::Generation;
 use kvcore::partition::RecordHead;
 use placement::PartitionId;
-use rocksdb::DBRawIterator;
 
+use super::data::Tier;
 use super::error::StorageError;
 use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
+use super::options::BLOB_BYTES_MIN;
 use super::read_point::ReadPoint;
 
 /// A page ends after this many expired records, so that the caller can check its deadline.
@@ -53,8 +57,9 @@ pub struct Page {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageRecord {
     pub key: Bytes,
-    /// The version and expiry time.
-    pub head: RecordHead,
+    /// The version and expiry time, or `None` if they are in a blob that was not read. Such a record
+    /// may have expired.
+    pub head: Option<RecordHead>,
     /// The whole stored record, or `None` if it exceeds `record_bytes_max`.
     pub record: Option<Bytes>,
 }
@@ -67,49 +72,141 @@ impl ReadPoint {
         generation: Generation,
         request: PageRequest<'_>,
     ) -> Result<Page, StorageError> {
-        let range =
-            key_range(partition, generation, request.prefix, (request.after, request.before));
-        if range.from >= range.to {
-            return Ok(Page::default());
+        // After a failure, the ordinary iterator reports the error.
+        if let Some(page) = self.page_without_blobs(partition, generation, request, Tier::Disk) {
+            return Ok(page);
         }
+
+        let Some(range) = request.range(partition, generation) else { return Ok(Page::default()) };
         let mut iterator = self.caching_iterator(range, Some(request.deadline));
         match request.reverse {
             false => iterator.seek_to_first(),
             true => iterator.seek_to_last(),
         }
-        let advance = |iterator: &mut DBRawIterator<'_>| match request.reverse {
-            false => iterator.next(),
-            true => iterator.prev(),
-        };
-        let mut page = Page::default();
-        let (mut bytes, mut skipped, mut last) = (0, 0, Vec::new());
-        while let Some((key, record)) = iterator.item() {
-            if page.records.len() >= request.records_max
-                || bytes >= request.bytes_max
-                || skipped >= SKIPPED_MAX
-            {
-                page.more = true;
-                break;
+
+        let mut page = PageBuilder::new(request);
+        while iterator.item().is_some_and(|(key, record)| page.add(key, Some(record)).is_continue())
+        {
+            match request.reverse {
+                false => iterator.next(),
+                true => iterator.prev(),
             }
-            let head = RecordHead::decode(record).map_err(|error| {
-                StorageError::contradiction(Family::Data, key, error.to_string())
-            })?;
-            key[DATA_PREFIX_BYTES..].clone_into(&mut last);
-            if !head.is_live(request.clock_ms) {
-                skipped += 1;
-                advance(&mut iterator);
-                continue;
-            }
-            let is_short = record.len() <= request.record_bytes_max;
-            let record = is_short.then(|| Bytes::copy_from_slice(record));
-            bytes += key.len() + record.as_ref().map_or(0, Bytes::len);
-            let key = Bytes::copy_from_slice(&key[DATA_PREFIX_BYTES..]);
-            page.records.push(PageRecord { key, head, record });
-            advance(&mut iterator);
         }
+
         self.check_end(&iterator, "reading a page of records")?;
-        page.last = (skipped + page.records.len() > 0).then(|| last.into());
-        Ok(page)
+        page.finish()
+    }
+
+    /// Like [`ReadPoint::page`], but returns `None` if the page may need the disk.
+    #[must_use]
+    pub fn cached_page(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        request: PageRequest<'_>,
+    ) -> Option<Page> {
+        self.page_without_blobs(partition, generation, request, Tier::Memory)
+    }
+
+    /// Reads a record that a page has listed without its contents.
+    pub fn get_with_head(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        key: &[u8],
+    ) -> Result<Option<(RecordHead, Bytes)>, StorageError> {
+        let Some(record) = self.get(partition, generation, key)? else { return Ok(None) };
+
+        let head = RecordHead::decode(&record).map_err(|error| {
+            let key = keys::data(partition, generation, key);
+            StorageError::contradiction(Family::Data, &key, error.to_string())
+        })?;
+        Ok(Some((head, record)))
+    }
+
+    fn page_without_blobs(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        request: PageRequest<'_>,
+        tier: Tier,
+    ) -> Option<Page> {
+        if request.record_bytes_max as u64 > BLOB_BYTES_MIN {
+            return None;
+        }
+        let Some(range) = request.range(partition, generation) else {
+            return Some(Page::default());
+        };
+
+        let mut page = PageBuilder::new(request);
+        let is_complete = without_blobs::scan(self, &range, tier, &mut page);
+        page.finish().ok().filter(|_| is_complete)
+    }
+}
+
+impl PageRequest<'_> {
+    /// Returns `None` if the range is empty.
+    fn range(&self, partition: PartitionId, generation: Generation) -> Option<KeyRange> {
+        let range = key_range(partition, generation, self.prefix, (self.after, self.before));
+        (range.from < range.to).then_some(range)
+    }
+}
+
+struct PageBuilder<'a> {
+    request: PageRequest<'a>,
+    page: Page,
+    bytes: usize,
+    skipped: usize,
+    last: Vec<u8>,
+    error: Option<StorageError>,
+}
+
+impl<'a> PageBuilder<'a> {
+    fn new(request: PageRequest<'a>) -> Self {
+        Self { request, page: Page::default(), bytes: 0, skipped: 0, last: Vec::new(), error: None }
+    }
+
+    /// Adds the next row. `record` is `None` for an unread blob.
+    fn add(&mut self, key: &[u8], record: Option<&[u8]>) -> ControlFlow<()> {
+        self.page.more = self.page.records.len() >= self.request.records_max
+            || self.bytes >= self.request.bytes_max
+            || self.skipped >= SKIPPED_MAX;
+        if self.page.more {
+            return ControlFlow::Break(());
+        }
+
+        let head = match record.map(RecordHead::decode).transpose() {
+            Ok(head) => head,
+            Err(error) => {
+                self.error =
+                    Some(StorageError::contradiction(Family::Data, key, error.to_string()));
+                return ControlFlow::Break(());
+            }
+        };
+
+        key[DATA_PREFIX_BYTES..].clone_into(&mut self.last);
+        if head.is_some_and(|head| !head.is_live(self.request.clock_ms)) {
+            self.skipped += 1;
+            return ControlFlow::Continue(());
+        }
+
+        let record = record.filter(|record| record.len() <= self.request.record_bytes_max);
+        self.bytes += key.len() + record.map_or(0, <[u8]>::len);
+        self.page.records.push(PageRecord {
+            key: Bytes::copy_from_slice(&self.last),
+            head,
+            record: record.map(Bytes::copy_from_slice),
+        });
+        ControlFlow::Continue(())
+    }
+
+    fn finish(self) -> Result<Page, StorageError> {
+        if let Some(error) = self.error {
+            return Err(error);
+        }
+
+        let has_rows = self.skipped + self.page.records.len() > 0;
+        Ok(Page { last: has_rows.then(|| self.last.into()), ..self.page })
     }
 }
 

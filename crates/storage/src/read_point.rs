@@ -87,6 +87,14 @@ impl ReadPoint {
         Self { snapshot, database: database.clone(), mark }
     }
 
+    pub(super) fn database(&self) -> &Database {
+        &self.database
+    }
+
+    pub(super) fn sequence(&self) -> u64 {
+        self.snapshot.sequence_number()
+    }
+
     /// Reads the record and progress of a group's replica; `None` if this node has no replica.
     ///
     /// # Errors
@@ -263,7 +271,7 @@ pub(super) fn set_deadline(options: &mut ReadOptions, deadline: Instant) {
 
 /// Converts a deadline to RocksDB's representation: wall clock microseconds.
 #[expect(unsafe_code, reason = "the standard library reads the wall clock by another call")]
-fn deadline_micros(deadline: Instant) -> u64 {
+pub(super) fn deadline_micros(deadline: Instant) -> u64 {
     // RocksDB compares the deadline with `gettimeofday`. If a preloaded library shifts time, other
     // calls may return a different time.
     let mut now = libc::timeval { tv_sec: 0, tv_usec: 0 };

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvapi::claim::is_marker;
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX, ScanOrder};
+use kvcore::Level;
 use kvredis::info::KeyCounts;
 use kvredis::operation::OperationKind;
 use kvredis::reply::REPLY_BYTES_MAX;
@@ -139,6 +140,7 @@ impl Keyspace<'_> {
             keys_max,
             bytes_max: PAGE_BYTES_MAX,
             keys_only,
+            ignores_versions: self.keys.context().level >= Level::SCANS_WITHOUT_VERSIONS,
             ..KeyRange::default()
         };
         let (order, deadline) = (ScanOrder::Partition, self.keys.options.deadline);
@@ -176,11 +178,19 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
     let admitted = frontend.admit(Cost::of_listing(PAGE_KEYS_MAX, 1), Instant::now(), deadline);
     let ticket = admitted.await.map_err(api_error_reply)?;
 
+    let ignores_versions =
+        Keys::new(frontend, caller).context().level >= Level::SCANS_WITHOUT_VERSIONS;
     let mut counts = KeyCounts::default();
     for prefix in prefixes {
         let (keys_max, bytes_max) = (PAGE_KEYS_MAX, PAGE_BYTES_MAX);
-        let mut range =
-            KeyRange { prefix, keys_max, bytes_max, keys_only: true, ..KeyRange::default() };
+        let mut range = KeyRange {
+            prefix,
+            keys_max,
+            bytes_max,
+            keys_only: true,
+            ignores_versions,
+            ..KeyRange::default()
+        };
         loop {
             let order = ScanOrder::Partition;
             let listed =

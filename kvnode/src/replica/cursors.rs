@@ -4,6 +4,8 @@
 //! more than reading the next row. Cached rows are reused only if their partition has applied
 //! nothing since, so every page is as fresh as an uncached read.
 
+mod row;
+
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -12,22 +14,26 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX};
-use kvcore::partition::{ClockOffset, Record, RecordHead};
+use kvcore::partition::ClockOffset;
 use kvcore::transaction::serve::Holders;
 use kvcore::{Generation, LogIndex};
 use placement::PartitionId;
-use storage::{PageRequest, ReadPoint, StorageError};
+use storage::{Page, PageRequest, ReadPoint, StorageError};
 
+use self::row::{Contents, Listed, ROW_BYTES, Row};
 use crate::rpc::scan::{KeyRange, ScanResult};
 use crate::runtime::memory::{Permit, Pool};
+use crate::runtime::threads::map_concurrently;
 
 /// Larger records are read only once they are known to be on the page, because there may be
 /// thousands of partitions.
 const SHORT_RECORD_BYTES: usize = 4 << 10;
 /// Minimum records per read of a partition, since the seek to the first record dominates the cost.
 const RECORDS_MIN: usize = 2;
-/// Approximate overhead of a row, excluding its key and record.
-const ROW_BYTES: usize = 128;
+/// A cloud disk serves many reads at a time, so partitions that are not cached are read concurrently.
+const SEEK_THREADS_MAX: usize = 32;
+/// Starting a thread costs about as much as a seek in the kernel's cache.
+const SEEKS_PER_THREAD_MIN: usize = 4;
 /// How many cursors are cached, and for how long.
 const CURSORS_MAX: usize = 4;
 const CURSOR_TTL: Duration = Duration::from_secs(5);
@@ -92,17 +98,6 @@ pub(super) struct Cursor {
     lanes: Vec<Lane>,
     /// Memory used by `rows`.
     bytes: usize,
-}
-
-#[derive(Debug)]
-struct Row {
-    lane: usize,
-    /// `None` for an expired record at which a read stopped.
-    head: Option<RecordHead>,
-    /// `None` if the record is too large to read ahead, or the scan returns only keys.
-    record: Option<Bytes>,
-    /// Whether this is the last row read from a partition that has more rows.
-    is_last_fetched: bool,
 }
 
 /// The read-ahead state of one partition.
@@ -206,23 +201,11 @@ impl Cursor {
 
     /// Reads a page by merging the partitions' rows in the range.
     pub fn read(&mut self, context: &ReadContext<'_>) -> Result<PageResult, Unreadable> {
-        let ReadContext { point, parts, range, deadline, pool: _ } = *context;
+        let ReadContext { parts, range, deadline, .. } = *context;
         let (keys_max, bytes_max) = context.limits();
 
         self.skip_through(range.start());
-        for (index, part) in parts.iter().enumerate() {
-            let lane = &mut self.lanes[index];
-            if lane.read_at != Some((part.generation, part.applied)) {
-                if Instant::now() >= deadline {
-                    return Ok(PageResult::TimedOut);
-                }
-                for key in lane.keys.drain(..) {
-                    self.bytes -= self.rows.remove(&key).map_or(0, |row| row.bytes(&key));
-                }
-                lane.records = (2 * keys_max / parts.len()).max(RECORDS_MIN).min(keys_max.max(1));
-                self.fill(index, range.start().map(|key| &key[..]), context)?;
-            }
-        }
+        self.refresh(context)?;
 
         let mut result = ScanResult::default();
         let mut bytes = 0;
@@ -235,17 +218,25 @@ impl Cursor {
             {
                 let part = &parts[row.lane];
                 last = Some(key.clone());
-                if row.head.is_some_and(|head| !head.is_live(part.clock_ms.max(part.logged_ms))) {
-                    // The scan restarts once the log has the current time, so skip the rest of this
-                    // partition.
-                    needs_tick.insert(part.partition);
-                    continue;
+                if matches!(row.contents, Contents::Unread) && Instant::now() >= deadline {
+                    return Ok(PageResult::TimedOut);
                 }
 
-                if let Some(record) = row.record(key, part, point, range.keys_only)? {
-                    bytes += key.len() + record.len();
-                    result.records.push((key.clone(), part.offset.encoded_to_wall(record)));
+                let listed = row.contents.list(key, part, context);
+                match listed.map_err(|error| (part.partition, error))? {
+                    Listed::Record(record) => {
+                        bytes += key.len() + record.len();
+                        result.records.push((key.clone(), part.offset.encoded_to_wall(record)));
+                    }
+                    Listed::Nothing => {}
+                    Listed::NeedsTick => {
+                        // The scan restarts once the log has the current time, so skip the rest of
+                        // this partition.
+                        needs_tick.insert(part.partition);
+                        continue;
+                    }
                 }
+
                 lane_to_refill = std::mem::take(&mut row.is_last_fetched).then_some(row.lane);
                 if lane_to_refill.is_some()
                     || result.records.len() >= keys_max
@@ -259,7 +250,8 @@ impl Cursor {
             if Instant::now() >= deadline {
                 return Ok(PageResult::TimedOut);
             }
-            self.fill(lane, last.as_deref(), context)?;
+            let page = self.read_lane(lane, last.as_deref(), context)?;
+            self.fill(lane, page, context);
         }
 
         let rest = beyond(range.reverse, last.as_ref());
@@ -287,14 +279,58 @@ impl Cursor {
         self.start = start.cloned();
     }
 
-    /// Reads the next rows of a partition.
-    fn fill(
-        &mut self,
+    /// Reads the first rows of the partitions that are new or have changed.
+    fn refresh(&mut self, context: &ReadContext<'_>) -> Result<(), Unreadable> {
+        let start = context.range.start().map(|key| &key[..]);
+        let (keys_max, _) = context.limits();
+        let records = (2 * keys_max / context.parts.len()).max(RECORDS_MIN).min(keys_max.max(1));
+
+        let mut uncached = Vec::new();
+        for (index, part) in context.parts.iter().enumerate() {
+            let lane = &mut self.lanes[index];
+            if lane.read_at == Some((part.generation, part.applied)) {
+                continue;
+            }
+
+            for key in lane.keys.drain(..) {
+                self.bytes -= self.rows.remove(&key).map_or(0, |row| row.bytes(&key));
+            }
+            lane.records = records;
+
+            let request = self.request(index, start, context);
+            match context.point.cached_page(part.partition, part.generation, request) {
+                Some(page) => self.fill(index, page, context),
+                None => uncached.push(index),
+            }
+        }
+
+        let threads = (uncached.len() / SEEKS_PER_THREAD_MIN).min(SEEK_THREADS_MAX);
+        let read = |&index: &usize| (index, self.read_lane(index, start, context));
+        for (index, page) in map_concurrently(&uncached, threads, read) {
+            self.fill(index, page?, context);
+        }
+        Ok(())
+    }
+
+    /// Reads the next rows of a partition. May wait for the disk.
+    fn read_lane(
+        &self,
         index: usize,
         start: Option<&[u8]>,
         context: &ReadContext<'_>,
-    ) -> Result<(), Unreadable> {
-        let lane = &mut self.lanes[index];
+    ) -> Result<Page, Unreadable> {
+        let PartitionInfo { partition, generation, .. } = context.parts[index];
+        let page = context.point.page(partition, generation, self.request(index, start, context));
+        page.map_err(|error| (partition, error))
+    }
+
+    fn request<'a>(
+        &'a self,
+        index: usize,
+        start: Option<&'a [u8]>,
+        context: &ReadContext<'_>,
+    ) -> PageRequest<'a> {
+        let lane = &self.lanes[index];
         let part = &context.parts[index];
         let lanes = context.parts.len();
         let read_ahead_bytes = read_ahead_bytes_max(context.pool);
@@ -306,7 +342,7 @@ impl Cursor {
 
         let end = self.end.as_deref();
         let (after, before) = if self.reverse { (end, start) } else { (start, end) };
-        let request = PageRequest {
+        PageRequest {
             prefix: &self.prefix,
             after,
             before,
@@ -316,14 +352,18 @@ impl Cursor {
             record_bytes_max,
             clock_ms: part.logged_ms,
             deadline: context.deadline,
-        };
-        let page = context.point.page(part.partition, part.generation, request);
-        let page = page.map_err(|error| (part.partition, error))?;
+        }
+    }
 
-        let blank = || Row { lane: index, head: None, record: None, is_last_fetched: false };
+    /// Adds the next rows of a partition.
+    fn fill(&mut self, index: usize, page: Page, context: &ReadContext<'_>) {
+        let lane = &mut self.lanes[index];
+        let part = &context.parts[index];
+
+        let blank = || Row { lane: index, contents: Contents::Expired, is_last_fetched: false };
         for found in page.records {
             lane.keys.push_back(found.key.clone());
-            let row = Row { head: Some(found.head), record: found.record, ..blank() };
+            let row = Row { contents: Contents::of(&found), ..blank() };
             self.bytes += row.bytes(&found.key);
             self.rows.insert(found.key, row);
         }
@@ -340,38 +380,9 @@ impl Cursor {
 
         lane.read_at = Some((part.generation, part.applied));
         lane.records = (2 * lane.records)
-            .min(read_ahead_bytes / ROW_BYTES / lanes)
+            .min(read_ahead_bytes_max(context.pool) / ROW_BYTES / context.parts.len())
             .min(context.limits().0)
             .max(1);
-        Ok(())
-    }
-}
-
-impl Row {
-    fn bytes(&self, key: &[u8]) -> usize {
-        ROW_BYTES + key.len() + self.record.as_ref().map_or(0, Bytes::len)
-    }
-
-    /// Returns the record to put on the page, or `None` if it has expired or was just deleted.
-    fn record(
-        &self,
-        key: &[u8],
-        part: &PartitionInfo,
-        point: &ReadPoint,
-        keys_only: bool,
-    ) -> Result<Option<Bytes>, Unreadable> {
-        let Some(RecordHead { version, expires_at_ms }) = self.head else { return Ok(None) };
-        match &self.record {
-            _ if keys_only => {
-                let record =
-                    Record { version, expires_at_ms, content_type: None, value: Bytes::new() };
-                Ok(Some(record.encode()))
-            }
-            Some(record) => Ok(Some(record.clone())),
-            None => {
-                point.get(part.partition, part.generation, key).map_err(|it| (part.partition, it))
-            }
-        }
     }
 }
 

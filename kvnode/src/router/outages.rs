@@ -211,7 +211,12 @@ impl Router {
         false
     }
 
-    async fn leads(&self, node: NodeId, partition: PartitionId, timeout: Duration) -> bool {
+    pub(super) async fn leads(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        timeout: Duration,
+    ) -> bool {
         // Nodes below feature level 4 cannot be probed.
         if self
             .node

@@ -8,6 +8,7 @@
 //! results, and restarts with one of the few permits for large scans.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ use kvcore::partition::Record;
 use kvcore::transaction::driver::LockWait;
 use kvcore::{GroupId, Overload, Rejection};
 use placement::{NodeId, PartitionId, key_tag};
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{sleep, sleep_until, timeout_at};
 
 use super::Router;
 use super::merge::{Merge, Next};
@@ -106,7 +107,7 @@ impl Router {
                 Err(RequestError::Locked { partition, is_overdue }) => {
                     let retry_at = wait.next_attempt(self, (partition, is_overdue), 0, deadline)?;
                     admission::note_waiting();
-                    tokio::time::sleep_until(retry_at.into()).await;
+                    sleep_until(retry_at.into()).await;
                 }
                 page => return page,
             }
@@ -337,9 +338,10 @@ impl Router {
             // page.
             by_node.values_mut().for_each(|partitions| partitions.sort_unstable());
             let began = Instant::now();
-            let attempt_deadline = deadline.min(began + attempt_timeout);
             let calls = by_node.into_iter().map(async |(node, partitions)| {
-                let result = self.fetch_from(node, &partitions, &share, attempt_deadline).await;
+                let result = self
+                    .fetch_while_leading(node, &partitions, &share, attempt_timeout, deadline)
+                    .await;
                 (node, partitions, result.and_then(|result| scan.admit(result)))
             });
 
@@ -383,6 +385,49 @@ impl Router {
         self.admit_in_outage(partition, bytes, scan.deadline).await
     }
 
+    /// Like [`Router::fetch_from`], but the node must confirm a leadership within each `timeout`. A new
+    /// attempt would only repeat the reads of a slow disk.
+    async fn fetch_while_leading(
+        &self,
+        node: NodeId,
+        partitions: &[PartitionId],
+        range: &KeyRange,
+        timeout: Duration,
+        deadline: Instant,
+    ) -> Result<ScanResult, RequestError> {
+        let mut fetch = pin!(self.fetch_from(node, partitions, range, deadline));
+        let mut is_confirmed = false;
+
+        loop {
+            let until = Instant::now() + timeout;
+            let confirm = async {
+                sleep(timeout / 2).await;
+                let confirmed =
+                    timeout_at(until.into(), self.leads(node, partitions[0], timeout)).await;
+                sleep_until(until.into()).await;
+                confirmed.unwrap_or(false)
+            };
+
+            is_confirmed = tokio::select! {
+                biased;
+                result = &mut fetch => {
+                    let is_unserved = result.as_ref().is_ok_and(|result| result.unserved.len() == partitions.len());
+                    let was_too_slow = is_confirmed && is_unserved && Instant::now() + timeout / 2 >= deadline;
+                    return if was_too_slow { Err(RequestError::TimedOut) } else { result };
+                }
+                is_confirmed = confirm => is_confirmed,
+            };
+            if !is_confirmed {
+                break;
+            }
+        }
+
+        if node != self.node.id() {
+            self.unresponsive.add(node);
+        }
+        Ok(all_unserved(partitions))
+    }
+
     /// Scans partitions on one node. If the node does not respond, all of them are returned as
     /// `unserved`.
     async fn fetch_from(
@@ -392,9 +437,9 @@ impl Router {
         range: &KeyRange,
         deadline: Instant,
     ) -> Result<ScanResult, RequestError> {
+        let unserved = all_unserved(partitions);
         let partitions = partitions.to_vec();
         let range = range.clone();
-        let unserved = partitions.iter().map(|partition| (*partition, None)).collect();
         let response = if node == self.node.id() {
             Ok(self.store.scan(partitions, &range, deadline).await)
         } else {
@@ -421,8 +466,13 @@ impl Router {
             Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(node),
             Ok(Err(_)) | Err(CallError::NotSent(_)) => {}
         }
-        Ok(ScanResult { unserved, ..ScanResult::default() })
+        Ok(unserved)
     }
+}
+
+fn all_unserved(partitions: &[PartitionId]) -> ScanResult {
+    let unserved = partitions.iter().map(|partition| (*partition, None)).collect();
+    ScanResult { unserved, ..ScanResult::default() }
 }
 
 /// Returns the range to request from each of `nodes` nodes: 1.5 times an even share, because keys

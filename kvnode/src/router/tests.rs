@@ -85,7 +85,17 @@ impl PeerService for Peer {
     fn messages(&self, _: NodeId, _: Vec<PeerMessage>) {}
 
     fn request(&self, _: NodeId, request: PeerRequest, _: Instant, responder: Responder) {
+        if matches!(request, PeerRequest::ReadIndex { .. })
+            && !self.script.held.lock().unwrap().is_empty()
+        {
+            // A hung node confirms no leadership.
+            return self.script.held.lock().unwrap().push(responder);
+        }
+
         match self.script.next() {
+            Reaction::Apply if matches!(request, PeerRequest::ReadIndex { .. }) => {
+                responder.respond(PeerResponse::ReadIndex(kvcore::LogIndex(1)));
+            }
             Reaction::Apply if matches!(request, PeerRequest::Read { .. }) => {
                 responder.respond(PeerResponse::Value { record: None, staleness_ms: None });
             }
@@ -102,7 +112,10 @@ impl PeerService for Peer {
             Reaction::Delay(by) => {
                 tokio::spawn(async move {
                     tokio::time::sleep(by).await;
-                    responder.respond(PeerResponse::Value { record: None, staleness_ms: None });
+                    responder.respond(match request {
+                        PeerRequest::Scan { .. } => PeerResponse::Scanned(ScanResult::default()),
+                        _ => PeerResponse::Value { record: None, staleness_ms: None },
+                    });
                 });
             }
             Reaction::Reject(rejection) => responder.reject(rejection),

@@ -26,6 +26,9 @@ pub struct KeyRange {
     /// now, instead of waiting for them.
     #[serde(with = "Since::<15>")]
     pub ignore_stuck_locks: bool,
+    /// Whether a scan of only keys may return any version. Large values then need not be read.
+    #[serde(with = "Since::<17>")]
+    pub ignores_versions: bool,
 }
 
 /// An ascending [`KeyRange`] without an upper bound, as nodes below feature level 14 encode it.
@@ -69,9 +72,11 @@ impl KeyRange {
             bytes_max,
             keys_only,
             ignore_stuck_locks,
+            ignores_versions,
         } = self.clone();
         let forward = ForwardRange { prefix, after, keys_max, bytes_max, keys_only };
-        (before.is_none() && !reverse && !ignore_stuck_locks).then_some(forward)
+        (before.is_none() && !reverse && !ignore_stuck_locks && !ignores_versions)
+            .then_some(forward)
     }
 
     /// Returns the size of the prefix and the bounds in bytes.

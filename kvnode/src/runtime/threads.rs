@@ -5,6 +5,9 @@
 //! requests need, and on a busy CPU it would hold them while it waits to be scheduled. The pacer
 //! limits background work instead.
 
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use thiserror::Error;
 use tokio::sync::oneshot;
@@ -55,6 +58,31 @@ impl Threads {
         self.jobs.send(job).map_err(|_| Stopping)?;
         receiver.await.map_err(|_| Stopping)
     }
+}
+
+/// Maps items on up to `threads` threads, including the caller's. The results are in any order.
+pub(crate) fn map_concurrently<I: Sync, T: Send>(
+    items: &[I],
+    threads: usize,
+    map: impl Fn(&I) -> T + Sync,
+) -> Vec<T> {
+    let next = AtomicUsize::new(0);
+    let work = || -> Vec<T> {
+        let claimed = std::iter::from_fn(|| items.get(next.fetch_add(1, Ordering::Relaxed)));
+        claimed.map(&map).collect()
+    };
+
+    std::thread::scope(|scope| {
+        // If a thread cannot be started, the others do its share.
+        let spawn = |_| std::thread::Builder::new().spawn_scoped(scope, work).ok();
+        let helpers: Vec<_> = (1..threads).map_while(spawn).collect();
+
+        let mut results = work();
+        for helper in helpers {
+            results.extend(helper.join().unwrap_or_else(|panic| resume_unwind(panic)));
+        }
+        results
+    })
 }
 
 /// Stops the calling thread from preempting other threads when it wakes up. Its CPU share is

@@ -114,6 +114,7 @@ pub async fn scan(
         bytes_max: PAGE_BYTES_MAX,
         keys_only: params.keys_only,
         ignore_stuck_locks: params.ignore_stuck_locks,
+        ignores_versions: false,
     };
     caller.require(Permission::Read(&range.prefix))?;
     if range.reverse || range.before.is_some() {

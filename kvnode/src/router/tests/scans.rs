@@ -27,3 +27,17 @@ async fn a_node_that_hangs_after_an_election_does_not_use_up_a_scans_deadline() 
     scan(&setup.router).await.unwrap();
     assert_eq!(setup.scripts[2].requests(), 4);
 }
+
+#[tokio::test]
+async fn a_scan_waits_for_a_slow_leader_that_confirms_its_leadership() {
+    let _clock = TestClock::idle_time_of_all_threads();
+
+    for (delay, expected) in [(LONG / 4, Ok(())), (2 * LONG, Err(RequestError::TimedOut))] {
+        let confirmations = (0..20).map(|_| Reaction::Apply);
+        let slow = Script::new([Reaction::Delay(delay)].into_iter().chain(confirmations));
+        let setup = setup([Script::default(), slow, Script::default()]).await;
+
+        assert_eq!(scan(&setup.router).await, expected);
+        assert_eq!(setup.scripts[2].requests(), 0);
+    }
+}
