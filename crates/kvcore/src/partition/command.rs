@@ -330,8 +330,7 @@ impl Command {
     /// Returns the keys whose whole values are rewritten, however small the command is.
     #[must_use]
     pub fn rewritten_keys(&self) -> BTreeSet<&Bytes> {
-        let rewrites =
-            |write: &&Write| matches!(write.action, Action::Append { .. } | Action::Touch { .. });
+        let rewrites = |write: &&Write| write.action.rewrites_value();
         self.writes().iter().filter(rewrites).map(|write| &write.key).collect()
     }
 
@@ -451,6 +450,9 @@ impl Command {
         match self {
             _ if self.idempotency_keys().any(|key| key.hashes_long_key) => {
                 Level::HASHED_IDEMPOTENCY_ROWS
+            }
+            _ if self.writes().iter().any(|write| matches!(write.action, Action::Patch { .. })) => {
+                Level::PARTIAL_VALUES
             }
             _ if self.is_multi_key_series() => Level::MULTI_KEY_SERIES,
             Self::Transaction(step) => step.since(),

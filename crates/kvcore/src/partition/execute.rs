@@ -74,12 +74,7 @@ pub(super) fn execute<R: Records>(
             let Some(record) = live_record(state, records, &key)? else {
                 return Ok(WriteResult::Absent);
             };
-            let expires_at_ms = match lifetime {
-                Lifetime::Kept => record.expires_at_ms,
-                Lifetime::Unlimited | Lifetime::Millis(_) | Lifetime::Until(_) => {
-                    expiry_time(state, lifetime)
-                }
-            };
+            let expires_at_ms = next_expiry_time(state, &record, lifetime);
 
             let version = record.version;
             if state.events.have_touches() {
@@ -88,6 +83,18 @@ pub(super) fn execute<R: Records>(
             }
             store(state, records, key, Record { expires_at_ms, ..record })?;
             Ok(WriteResult::Touched(version))
+        }
+        Action::Patch { patch, lifetime } => {
+            let Some(record) = live_record(state, records, &key)? else {
+                return Ok(WriteResult::Absent);
+            };
+            let expires_at_ms = next_expiry_time(state, &record, lifetime);
+            let value = patch.apply(&record.value);
+
+            let version = state.next_version();
+            events::emit(state, records, Change::Put, &key);
+            store(state, records, key, Record { version, expires_at_ms, value, ..record })?;
+            Ok(WriteResult::Put(version))
         }
         Action::Check => Ok(WriteResult::Checked),
         Action::Read => {
@@ -268,6 +275,10 @@ pub(super) fn expire<R: Records>(
         }
     }
     Ok(())
+}
+
+fn next_expiry_time(state: &PartitionState, record: &Record, lifetime: Lifetime) -> Option<u64> {
+    if lifetime == Lifetime::Kept { record.expires_at_ms } else { expiry_time(state, lifetime) }
 }
 
 fn expiry_time(state: &PartitionState, lifetime: Lifetime) -> Option<u64> {

@@ -209,16 +209,12 @@ impl Forecast {
             Action::Delete => self.head_if(is_conditional || self.keeps_events, key),
             Action::Check | Action::DeleteIfPresent => self.record(key, Need::Head),
             Action::Increment { .. } => self.record(key, Need::Number),
-            Action::Append { .. } | Action::Touch { .. } | Action::Read => {
+            Action::Append { .. } | Action::Touch { .. } | Action::Patch { .. } | Action::Read => {
                 self.record(key, Need::Whole);
             }
         }
-        if let Action::Put { lifetime, .. }
-        | Action::Increment { lifetime, .. }
-        | Action::Touch { lifetime } = action
-        {
-            self.has_expiring |= matches!(lifetime, Lifetime::Millis(_) | Lifetime::Until(_));
-        }
+        self.has_expiring |=
+            matches!(action.lifetime(), Some(Lifetime::Millis(_) | Lifetime::Until(_)));
     }
 
     /// Adds a record's head if the write itself needs it, or if the partition may have expiring

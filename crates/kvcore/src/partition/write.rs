@@ -6,6 +6,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::command::{Condition, SpaceNeed};
+use super::patch::Patch;
 use super::record::RecordHead;
 use crate::codec::{self, Since};
 use crate::ids::Version;
@@ -60,6 +61,8 @@ pub enum Action {
     /// Deletes the key if it is present. Otherwise nothing changes, and the result is
     /// [`WriteResult::Checked`], which does not fail a batch. Since feature level 14.
     DeleteIfPresent,
+    /// Changes parts of an existing value, and keeps its content type. Since feature level 17.
+    Patch { patch: Patch, lifetime: Lifetime },
 }
 
 impl Action {
@@ -68,6 +71,7 @@ impl Action {
         match *self {
             Self::Put { lifetime, .. }
             | Self::Increment { lifetime, .. }
+            | Self::Patch { lifetime, .. }
             | Self::Touch { lifetime } => Some(lifetime),
             Self::Delete
             | Self::DeleteIfPresent
@@ -75,6 +79,12 @@ impl Action {
             | Self::Read
             | Self::Check => None,
         }
+    }
+
+    /// Returns whether the action stores the key's whole value again, however small the action is.
+    #[must_use]
+    pub fn rewrites_value(&self) -> bool {
+        matches!(self, Self::Append { .. } | Self::Touch { .. } | Self::Patch { .. })
     }
 
     /// Returns whether the action may change its key.
@@ -295,9 +305,10 @@ impl Write {
     #[must_use]
     pub fn space_need(&self) -> SpaceNeed {
         match self.action {
-            Action::Put { .. } | Action::Increment { .. } | Action::Append { .. } => {
-                SpaceNeed::ForValues
-            }
+            Action::Put { .. }
+            | Action::Increment { .. }
+            | Action::Append { .. }
+            | Action::Patch { .. } => SpaceNeed::ForValues,
             Action::Delete
             | Action::DeleteIfPresent
             | Action::Touch { .. }
@@ -315,6 +326,7 @@ impl Write {
             | Action::Append { value, content_type, value_bytes_max: _ } => {
                 value.len() + content_type.as_ref().map_or(0, String::len)
             }
+            Action::Patch { patch, lifetime: _ } => patch.size(),
             Action::Delete
             | Action::DeleteIfPresent
             | Action::Increment { .. }

@@ -56,10 +56,8 @@ impl Part {
     pub(super) fn matters(&self, failure: Option<&Failure>) -> bool {
         let may_fail = |write: &Write| {
             write.condition != Condition::Always
-                || matches!(
-                    write.action,
-                    Action::Increment { .. } | Action::Append { .. } | Action::Touch { .. }
-                )
+                || write.action.rewrites_value()
+                || matches!(write.action, Action::Increment { .. })
         };
         failure.is_none() || self.writes[..self.count_before(failure)].iter().any(may_fail)
     }

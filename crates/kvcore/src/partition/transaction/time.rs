@@ -74,6 +74,7 @@ pub(super) fn valid_until<R: Records>(
             Action::Delete | Action::DeleteIfPresent => true,
             Action::Increment { .. }
             | Action::Append { .. }
+            | Action::Patch { .. }
             | Action::Touch { .. }
             | Action::Read
             | Action::Check => false,
@@ -91,6 +92,7 @@ pub(super) fn valid_until<R: Records>(
 fn map_ttl(mut write: Write, map: impl Fn(u64) -> Lifetime) -> Write {
     if let Action::Put { lifetime, .. }
     | Action::Increment { lifetime, .. }
+    | Action::Patch { lifetime, .. }
     | Action::Touch { lifetime } = &mut write.action
         && let Lifetime::Millis(ttl_ms) = *lifetime
     {

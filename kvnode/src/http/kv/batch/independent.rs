@@ -118,8 +118,7 @@ fn split(calls: &Calls<'_>, writes: Vec<Write>, level: Level) -> Vec<Part> {
 impl Part {
     fn can_group(&self, write: &Write) -> bool {
         // Only the leader knows the size of a value that is rewritten.
-        let rewrites_value = matches!(write.action, Action::Append { .. } | Action::Touch { .. });
-        !rewrites_value && self.grouped_bytes + write.size() <= GROUP_BYTES_MAX
+        !write.action.rewrites_value() && self.grouped_bytes + write.size() <= GROUP_BYTES_MAX
     }
 }
 
