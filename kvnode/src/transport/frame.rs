@@ -16,6 +16,7 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use kvcore::level::UnsupportedLevel;
 use kvcore::{ClusterId, Level};
+use metrics::{Counter, counter};
 use placement::{Epoch, NodeId};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -234,11 +235,17 @@ pub struct FrameReader<R> {
     buffer: BytesMut,
     /// Whether the buffer has grown for a large frame.
     has_grown: bool,
+    received_bytes: Counter,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub fn new(source: R) -> Self {
-        Self { source, buffer: BytesMut::new(), has_grown: false }
+        Self {
+            source,
+            buffer: BytesMut::new(),
+            has_grown: false,
+            received_bytes: counter!("ringkv_peer_received_bytes_total"),
+        }
     }
 
     /// Replaces the source, and keeps the bytes that were read ahead.
@@ -246,8 +253,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         self,
         replace: impl FnOnce(R) -> std::io::Result<S>,
     ) -> Result<FrameReader<S>, FrameError> {
-        let Self { source, buffer, has_grown } = self;
-        Ok(FrameReader { source: replace(source)?, buffer, has_grown })
+        let Self { source, buffer, has_grown, received_bytes } = self;
+        Ok(FrameReader { source: replace(source)?, buffer, has_grown, received_bytes })
     }
 
     /// Reads the next frame. Returns `None` if the connection closed between frames. Cancel-safe.
@@ -267,6 +274,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         if checksum(&self.buffer[..HEADER_BYTES + header.length]) != header.checksum {
             return Err(FrameError::Checksum);
         }
+        self.received_bytes.increment((HEADER_BYTES + header.length) as u64);
         self.buffer.advance(HEADER_BYTES);
         let body = self.buffer.split_to(header.length);
         self.has_grown |= header.length > BUFFER_BYTES_KEPT;
