@@ -25,6 +25,7 @@ use kvcore::transaction::driver::{Allowance, ResponseBuffer};
 use kvcore::{Level, Version};
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
+use kvredis::operation::PartialRead;
 use kvredis::script::{Script, ScriptId};
 use kvredis::transaction::{Scope, Transaction, Verdict};
 use placement::{Epoch, NodeId, NodeName, PartitionId};
@@ -124,6 +125,19 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>>;
 
+    /// Performs a linearizable read of a part of a value, and returns its Redis reply.
+    fn read_part(
+        &self,
+        key: Bytes,
+        read: PartialRead,
+        options: RequestOptions,
+    ) -> BoxFuture<'_, Result<Reply, RequestError>> {
+        Box::pin(async move {
+            let record = self.read(key, Consistency::Linearizable, options).await?.value;
+            Ok(read.reply(record.as_ref(), self.clock_ms()))
+        })
+    }
+
     /// Returns whether an operation on this key may share a call with operations on other keys. A rate
     /// limit must see each operation separately.
     fn may_group(&self, _key: &[u8]) -> bool {
@@ -182,6 +196,24 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         scope: Scope,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
+
+    /// Makes one attempt to run a transaction on any keys. If the keys are in use or their values are
+    /// large, the verdict is [`Verdict::Contended`].
+    fn transact_once(
+        &self,
+        transaction: Transaction,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
+
+    /// Makes one attempt to read keys at one instant. Omits the keys for which that has failed.
+    fn read_at_one_instant(
+        &self,
+        keys: Vec<Bytes>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, RecordsByKey>;
+
+    /// Returns whether this node leads a partition.
+    fn leads(&self, partition: PartitionId) -> bool;
 
     /// Reads keys atomically, and counts them against the rate limits. Returns one reply for each
     /// key, or `None` if the values exceed a size limit. Needs feature level 14, or 15 for keys with

@@ -232,6 +232,16 @@ impl Call {
         }
     }
 
+    /// Returns the operation of a command on one key, if its reply is the command's reply.
+    #[must_use]
+    pub fn single_operation(&self) -> Option<&Operation> {
+        match self {
+            Self::Key(operation) => Some(operation),
+            Self::Keys(operations, Combine::Sum) if operations.len() == 1 => operations.first(),
+            _ => None,
+        }
+    }
+
     /// Whether all keys of the call share a tag.
     #[must_use]
     pub fn has_one_tag(&self) -> bool {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use indexmap::IndexMap;
 use kvcore::partition::Record;
 use rand::Rng;
+use serde::{Deserialize, Serialize};
 
 use crate::number::{Float, integer};
 use crate::reply::Reply;
@@ -36,7 +37,7 @@ pub fn encode(fields: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Bytes>
 }
 
 /// A command that reads a hash.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HashRead {
     /// `HGET`.
     Get(Bytes),

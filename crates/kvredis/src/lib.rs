@@ -23,6 +23,7 @@ pub mod multi_key;
 mod number;
 pub mod operation;
 pub mod parser;
+pub mod pipeline;
 pub mod rejection;
 pub mod reply;
 pub mod script;

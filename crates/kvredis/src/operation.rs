@@ -7,6 +7,7 @@
 //! a key's expiry here also gives the key a new version.
 
 mod lookup;
+mod partial;
 
 use bytes::Bytes;
 use kvcore::partition::{
@@ -21,6 +22,7 @@ use crate::reply::Reply;
 use crate::strings;
 pub use lookup::Lookup;
 pub(crate) use lookup::range;
+pub use partial::PartialRead;
 
 /// The inputs of an operation other than its key.
 #[derive(Clone, Copy, Debug)]

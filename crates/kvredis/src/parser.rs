@@ -113,6 +113,18 @@ impl Parser {
         Self { limits, is_unauthenticated: false, drops_all: false, partial: None }
     }
 
+    /// Parses the complete commands at the start of `input`, without consuming them. Call it between
+    /// two requests.
+    pub fn peek(&self, input: &[u8]) -> impl Iterator<Item = Vec<Bytes>> + use<> {
+        let mut parser = Self { partial: None, ..*self };
+        let mut input = BytesMut::from(input);
+
+        std::iter::from_fn(move || match parser.next(&mut input) {
+            Ok(Some(Request::Command(words))) => Some(words),
+            Ok(_) | Err(_) => None,
+        })
+    }
+
     /// Enables or disables the stricter limits for unauthenticated clients.
     pub fn set_unauthenticated(&mut self, is_unauthenticated: bool) {
         self.is_unauthenticated = is_unauthenticated;

@@ -13,21 +13,25 @@
 //! - a transaction that exceeds a limit, or that its [`Guard`] stops, leaves no reads or writes in
 //!   the round.
 
+mod changes;
 mod commands;
 mod drafts;
 mod edits;
 mod workspace;
+mod writes;
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kvcore::cluster::Scopes;
+use kvcore::codec::Since;
 use kvcore::partition::{Condition, Write};
 use serde::{Deserialize, Serialize};
 
 use crate::call::Call;
 use crate::database::Database;
 use crate::operation::Context;
+use crate::pipeline::MEAN_REPLY_BYTES_MAX;
 use crate::reply::{REPLY_BYTES_MAX, Reply};
 use crate::script::Interpreter;
 use crate::strings;
@@ -47,6 +51,9 @@ pub struct Transaction {
     pub watched: Vec<(Bytes, Condition)>,
     /// The scopes of the client's token. `None` allows everything.
     pub scopes: Option<Scopes>,
+    /// Whether the steps are a [group](crate::pipeline) of pipelined single-key commands.
+    #[serde(with = "Since::<17>")]
+    pub is_pipeline: bool,
 }
 
 /// An unparsed command, as the client sent it.
@@ -256,13 +263,22 @@ impl<'a> Round<'a> {
             }
         }
         let (mut replies, mut bytes) = (Vec::with_capacity(calls.len()), 0);
+        let bytes_max = if transaction.is_pipeline {
+            calls.len() * MEAN_REPLY_BYTES_MAX
+        } else {
+            REPLY_BYTES_MAX
+        };
         for (call, database) in calls {
             let reply = match call {
                 Ok(call) => executor.step(call, database, interpreter)?,
                 Err(error) => error,
             };
+            if transaction.is_pipeline {
+                executor.workspace.end_pipelined_command()?;
+            }
+
             bytes += reply.value_bytes();
-            if bytes > REPLY_BYTES_MAX {
+            if bytes > bytes_max {
                 return Err(Stop::Rejected(Reply::too_large()));
             }
             replies.push(reply);

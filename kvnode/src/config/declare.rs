@@ -151,7 +151,7 @@ settings! {
     /// How Redis commands treat keys with different tags: `atomic` runs them as one transaction, `reject` returns
     /// CROSSSLOT, and `split` applies each tag's part of MSET, or of MULTI without WATCH, separately.
     redis_cross_tag: CrossTag = CrossTag::Atomic;
-    /// How pipelined Redis commands run: `ordered` one after another, or `parallel` if their tags differ.
+    /// How pipelined Redis commands run: `ordered` in their order, or `parallel` if their tags differ.
     redis_pipeline: Pipeline = Pipeline::Ordered;
     /// Allow FLUSHALL, and FLUSHDB in database 0. Both delete the keys of HTTP clients too.
     redis_allow_flush: bool = false;

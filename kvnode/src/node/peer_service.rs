@@ -63,6 +63,13 @@ impl PeerService for PeerHandler {
                     }),
                 }
             }
+            PeerRequest::ReadPart { partition, key, read } => {
+                let router = Arc::clone(&self.router);
+                tokio::spawn(async move {
+                    let reply = router.store().read_part(partition, &key, &read, deadline).await;
+                    responder.respond(to_response(reply, PeerResponse::Part));
+                });
+            }
             PeerRequest::ReadKeys { partition, read } => {
                 self.respond_async(responder, async move |store| {
                     to_response(

@@ -18,6 +18,8 @@ use kvcore::report::NodeReport;
 use kvcore::transaction::Transaction;
 use kvcore::transaction::driver::Allowance;
 use kvcore::{Level, Version};
+use kvredis::Reply;
+use kvredis::operation::PartialRead;
 use placement::{NodeId, NodeName, PartitionId};
 
 use super::Node;
@@ -115,6 +117,18 @@ impl KeyService for NodeService {
         Box::pin(async move {
             self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
             self.node.router().read(key, consistency, options).await
+        })
+    }
+
+    fn read_part(
+        &self,
+        key: Bytes,
+        read: PartialRead,
+        options: RequestOptions,
+    ) -> BoxFuture<'_, Result<Reply, RequestError>> {
+        Box::pin(async move {
+            self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
+            self.node.router().read_part(key, read, options).await
         })
     }
 

@@ -3,16 +3,18 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvcore::transaction::driver::ResponseBuffer;
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
 use kvredis::script::{Script, ScriptId};
 use kvredis::transaction::{Scope, Transaction, Verdict};
+use placement::PartitionId;
 
 use super::Node;
 use crate::rate_limits::Access;
-use crate::router::RequestOptions;
+use crate::router::{RecordsByKey, RequestOptions};
 use crate::rpc::error::RequestError;
 use crate::service::TransactionService;
 
@@ -36,6 +38,26 @@ impl TransactionService for Node {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
         Box::pin(self.router().transact_here(transaction, scope, deadline))
+    }
+
+    fn transact_once(
+        &self,
+        transaction: Transaction,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
+        Box::pin(self.router().transact_once(transaction, deadline))
+    }
+
+    fn read_at_one_instant(
+        &self,
+        keys: Vec<Bytes>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, RecordsByKey> {
+        Box::pin(self.router().read_at_one_instant(keys, deadline))
+    }
+
+    fn leads(&self, partition: PartitionId) -> bool {
+        self.router().leads_locally(partition)
     }
 
     fn read_keys(

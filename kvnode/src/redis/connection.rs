@@ -1,7 +1,9 @@
 //! A client connection, which parses requests and executes them in order.
 
 mod admit;
+mod groups;
 mod input;
+mod plan;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,6 +19,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use self::input::READ_BYTES_MIN;
+use self::plan::Plan;
 use super::commands::Commands;
 use super::errors::{NOAUTH, abandoned, api_error_reply, in_pipeline, is_retryable};
 use super::pipeline::{self, PipelinedCommand, Run};
@@ -74,6 +77,9 @@ pub struct Connection {
     /// Whether the client has ever pipelined a write. A pipeline can arrive in pieces, so any later
     /// request may be part of one.
     pipelines_writes: bool,
+    plan: Plan,
+    /// The number of all replies, which is also the number of the current command.
+    replies: usize,
     /// The number of replies since the connection was last idle.
     replies_since_idle: usize,
     /// The number of replies since the connection last let other requests run.
@@ -112,6 +118,8 @@ impl Connection {
             session,
             parser: Parser::new(limits),
             pipelines_writes: false,
+            plan: Plan::new(),
+            replies: 0,
             replies_since_idle: 0,
             replies_in_turn: 0,
             split_at: None,
@@ -255,7 +263,7 @@ impl Connection {
     async fn execute(&mut self, words: Vec<Bytes>) -> Result<(), End> {
         let (frontend, caller, quotas) = (Arc::clone(&self.server), self.caller(), self.quotas());
         let (server, database, started) = (&*frontend, self.session.database, Instant::now());
-        let call = match server.parse(&words, database) {
+        let mut call = match server.parse(&words, database) {
             Ok(call)
                 if matches!(caller, Caller::Anonymous) && !call.is_allowed_unauthenticated() =>
             {
@@ -265,6 +273,18 @@ impl Connection {
             }
             call => call,
         };
+
+        if let Some(current) = call.as_ref().ok().and_then(Call::single_operation)
+            && let Some(group) = self.next_group(current, &caller)
+        {
+            let client = Transactions { server, caller: &caller };
+            if Box::pin(self.execute_group(group, current, &words, client)).await {
+                return self.flush_if_full().await;
+            }
+            // A TTL starts when its command is parsed.
+            call = server.parse(&words, database);
+        }
+
         let name = words.first().cloned().unwrap_or_default();
         let record_metrics = |operation, count| {
             frontend.frontend.metrics().redis.note(operation, count, started.elapsed())
@@ -406,6 +426,7 @@ impl Connection {
             reply = in_pipeline(reply);
         }
         self.server.count(&reply);
+        self.replies += 1;
         self.replies_since_idle += 1;
         self.replies_in_turn += 1;
         self.socket.push(&reply, self.session.protocol, memory);

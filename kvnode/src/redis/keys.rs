@@ -12,7 +12,7 @@ use kvcore::partition::{Command, Limits, Record, Write, WriteOutcome};
 use kvcore::transaction::Transaction;
 use kvredis::call::MultiSet;
 use kvredis::multi::{CrossTag, tag_of};
-use kvredis::operation::command_of;
+use kvredis::operation::{PartialRead, command_of};
 use kvredis::{Context, Effect, Event, Operation, Reply};
 use placement::share_tag;
 
@@ -102,6 +102,12 @@ impl<'a> Keys<'a> {
     }
 
     async fn resume(&self, operation: &Operation, event: Event) -> Result<Reply, Reply> {
+        if let Some(read) = PartialRead::of(&operation.kind) {
+            let reply =
+                self.frontend.service().read_part(operation.key.clone(), read, self.options);
+            return reply.await.map_err(|error| request_error_reply(self.frontend, error));
+        }
+
         let mut effect = operation.next(event, &self.context());
         loop {
             let event = match effect {

@@ -18,6 +18,7 @@ mod commands;
 mod connection;
 mod cursors;
 mod errors;
+mod group;
 mod keys;
 mod keyspace;
 mod multi;

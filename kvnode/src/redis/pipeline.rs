@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvredis::multi::tag_of;
+use kvredis::pipeline::share_entry;
 use kvredis::transaction::Step;
 use kvredis::{Operation, Reply};
 
@@ -27,7 +28,7 @@ const EARLY_BYTES_MAX: usize = 2 << 20;
 /// How the pipelined commands of a connection run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Pipeline {
-    /// Sequentially. Consecutive writes to one key share a log entry.
+    /// In order. Consecutive commands may take effect [together](kvredis::pipeline).
     #[default]
     Ordered,
     /// Concurrently if their tags differ, so another client may see a later command's effect first.
@@ -44,10 +45,6 @@ impl Pipeline {
     pub(super) fn can_join(self, first: &Operation, next: &Operation) -> bool {
         self == Self::Parallel || share_entry(first, next)
     }
-}
-
-fn share_entry(one: &Operation, other: &Operation) -> bool {
-    one.is_one_write() && other.is_one_write() && one.key == other.key
 }
 
 /// Pipelined commands that are executed together. The commands of a tag run in order, and different

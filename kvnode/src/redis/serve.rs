@@ -61,6 +61,8 @@ pub struct RedisServer {
     pub(super) transactions: Arc<dyn TransactionService>,
     pub(super) options: RedisOptions,
     pub(super) cursors: Cursors,
+    /// Cloned by each connection that is in the middle of a pipeline with writes.
+    pub(super) pipelining_writers: Arc<()>,
     slots: Slots,
     commands: AtomicU64,
     errors: AtomicU64,
@@ -84,6 +86,7 @@ impl RedisServer {
             slots: Slots::new(frontend.limits().connections_max),
             frontend,
             cursors: Cursors::default(),
+            pipelining_writers: Arc::default(),
             transactions,
             options,
             commands: AtomicU64::new(0),

@@ -10,8 +10,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvapi::Consistency;
 use kvcore::Rejection;
+use kvcore::partition::Record;
 use kvcore::read_gate::ReadGate;
 use kvcore::transaction::serve::{self, ATTEMPTS_MAX, Stored, expires_ms};
+use kvredis::Reply;
+use kvredis::operation::PartialRead;
 use placement::PartitionId;
 use storage::{CacheLookup, StorageError};
 
@@ -83,6 +86,26 @@ impl LocalStore {
         let replica = self.replica(partition).ok_or_else(no_replica)?;
         let record = self.finish_read(&replica, kind_of(consistency), key, record);
         Ok(ReadResponse { record, staleness_ms })
+    }
+
+    /// Performs a linearizable read, and returns its Redis reply.
+    pub async fn read_part(
+        &self,
+        partition: PartitionId,
+        key: &Bytes,
+        read: &PartialRead,
+        deadline: Instant,
+    ) -> Result<Reply, Rejection> {
+        let stored = match self.read_fast(partition, key, Consistency::Linearizable) {
+            Some(stored) => stored?,
+            None => {
+                Box::pin(self.read(partition, key, Consistency::Linearizable, deadline)).await?
+            }
+        };
+
+        let record = stored.record.map(Record::decode).transpose();
+        let record = record.map_err(|error| Rejection::Storage { reason: error.to_string() })?;
+        Ok(read.reply(record.as_ref(), self.clock.unix_ms(clock::now())))
     }
 
     /// Performs a linearizable read that fails instead of waiting for a lock.

@@ -264,7 +264,11 @@ impl LocalStore {
         Context {
             now_ms: self.clock.unix_ms(clock::now()),
             value_bytes_max: self.value_bytes_max,
-            level: Level::REDIS_TRANSACTIONS,
+            level: self.view.with(|view| {
+                view.map_or(Level::REDIS_TRANSACTIONS, |view| {
+                    view.state.level.max(Level::REDIS_TRANSACTIONS)
+                })
+            }),
         }
     }
 

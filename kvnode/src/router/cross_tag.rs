@@ -20,6 +20,7 @@ use kvcore::Overload;
 use kvcore::partition::transaction::Failure;
 use kvcore::partition::{Action, Condition, Record, Write, WriteResult};
 use kvcore::transaction::driver::{self, ReservationGuard};
+use kvcore::transaction::reads::KeyRequest;
 use kvcore::transaction::{self, Outcome};
 use kvredis::transaction::{KEYS_MAX, Scope, Transaction, Unreadable, Verdict};
 use metrics::counter;
@@ -27,6 +28,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use self::read_set::{OutOfMemory, ReadSet};
+use super::grouped_reads::records_of;
 use super::route::BACKOFF;
 use super::{Consistency, RequestOptions, Router};
 use crate::replica::transactions::{Evaluation, RemoteSource};
@@ -40,6 +42,8 @@ const RUN_WAIT_MAX: Duration = Duration::from_millis(250);
 const PREFETCH_CONCURRENCY: usize = 16;
 /// Beyond this size, keys are read only when a command needs them.
 const PREFETCH_BYTES_MAX: usize = 4 << 20;
+/// Keys that are popular enough to cause conflicts appear among this many.
+const SAMPLED_KEYS: usize = 16;
 
 /// Why an attempt has no verdict.
 enum Setback {
@@ -88,18 +92,8 @@ impl Router {
         scope: Scope,
         deadline: Instant,
     ) -> Result<Verdict, RequestError> {
-        let to_read = transaction.keys_to_read(self.clock_ms());
-        let _in_use = self.coordination.conflicts.begin(to_read.iter());
-        let mut run = Run {
-            router: self,
-            to_read,
-            to_lock: BTreeSet::new(),
-            transaction: Arc::new(transaction),
-            scope,
-            deadline,
-            reads: ReadSet::new(self.store.transactions.pool()),
-            reservation: None,
-        };
+        let mut run = Run::new(self, transaction, scope, deadline);
+        let _in_use = self.coordination.conflicts.begin(run.to_read.iter());
 
         let cutoff = clock::cutoff(deadline);
         let mut backoff = BACKOFF;
@@ -132,9 +126,69 @@ impl Router {
 
         Err(RequestError::Contended)
     }
+
+    /// Makes one attempt to run a transaction on any keys. If the keys are in use or their values are
+    /// large, the verdict is [`Verdict::Contended`].
+    pub(crate) async fn transact_once(
+        self: &Arc<Self>,
+        transaction: Transaction,
+        deadline: Instant,
+    ) -> Result<Verdict, RequestError> {
+        let mut run = Run::new(self, transaction, Scope::AnyKeys, deadline);
+        let attempt = async {
+            run.read_unlocked().await?;
+            run.attempt(false).await
+        };
+
+        match attempt.await {
+            Ok(verdict) => Ok(verdict),
+            Err(Setback::Failed(error)) => Err(error),
+            Err(Setback::SlowRead(_) | Setback::OutOfMemory | Setback::Conflict) => {
+                Ok(Verdict::Contended)
+            }
+        }
+    }
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    fn new(
+        router: &'a Arc<Router>,
+        transaction: Transaction,
+        scope: Scope,
+        deadline: Instant,
+    ) -> Self {
+        Self {
+            router,
+            to_read: transaction.keys_to_read(router.clock_ms()),
+            to_lock: BTreeSet::new(),
+            transaction: Arc::new(transaction),
+            scope,
+            deadline,
+            reads: ReadSet::new(router.store.transactions.pool()),
+            reservation: None,
+        }
+    }
+
+    /// Reads the expected keys with one request to each leader, and samples the other keys for locks.
+    async fn read_unlocked(&mut self) -> Result<(), Setback> {
+        let mut keys = self.to_read.clone();
+        let named = self.transaction.named_keys(self.router.clock_ms());
+        keys.extend(named.into_iter().take(SAMPLED_KEYS));
+
+        let request =
+            |key: &Bytes| KeyRequest { key: key.clone(), with_value: self.to_read.contains(key) };
+        let requests = keys.iter().map(request).collect();
+        let records = records_of(self.router.read_unlocked(requests, self.deadline).await);
+        if records.len() < keys.len() {
+            return Err(Setback::Conflict);
+        }
+
+        for (key, record) in records.into_iter().filter(|(key, _)| self.to_read.contains(key)) {
+            self.reads.insert(key, record)?;
+        }
+        Ok(())
+    }
+
     async fn attempt(&mut self, wants_locks: bool) -> Result<Verdict, Setback> {
         self.wait_for_leaders().await?;
         if !(wants_locks && self.reserve().await?) {

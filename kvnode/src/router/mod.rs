@@ -25,6 +25,7 @@ mod lock_recovery;
 mod merge;
 mod multi_key;
 mod outages;
+mod partial_reads;
 mod read_attempts;
 mod read_only;
 mod request;

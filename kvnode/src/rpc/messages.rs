@@ -18,6 +18,7 @@ use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Overload, Rejection, Revision, SnapshotId};
 use kvredis::Reply;
 use kvredis::multi_key::KeysRead;
+use kvredis::operation::PartialRead;
 use kvredis::script::ScriptId;
 use kvredis::transaction::{Transaction, Verdict};
 use placement::{NodeId, PartitionId};
@@ -171,6 +172,8 @@ pub enum PeerRequest {
     IsUncommitted(Holder),
     /// Merge these entries, and return the changes to the receiver's journal after the cursor. Since feature level 16.
     ExchangeJournal { entries: Vec<Entry>, after: Cursor },
+    /// Read a part of a value. The receiver must lead the partition. Since feature level 17.
+    ReadPart { partition: PartitionId, key: Bytes, read: PartialRead },
 }
 
 /// The response to a [`PeerRequest`].
@@ -260,6 +263,8 @@ pub enum PeerResponse {
     IsUncommitted(bool),
     /// Changes to the responder's journal. Since feature level 16.
     Journal(JournalPage),
+    /// The reply to a read of a part of a value. Since feature level 17.
+    Part(Reply),
 }
 
 /// A node's identity.
@@ -281,6 +286,7 @@ impl PeerRequest {
                 Self::Write { partition: _, command } => command.size(),
                 Self::Read { partition: _, key, consistency: _ } => key.len(),
                 Self::Transact { partition: _, transaction } => transaction.size(),
+                Self::ReadPart { partition: _, key, read } => key.len() + read.size(),
                 Self::ReadKeys { partition: _, read } => read.size(),
                 Self::ReadSnapshot { partition: _, request } => request.size(),
                 Self::ReadSnapshots(requests) => {
@@ -388,6 +394,7 @@ impl PeerResponse {
         OVERHEAD
             + match self {
                 Self::Value { record, staleness_ms: _ } => record.as_ref().map_or(0, Bytes::len),
+                Self::Part(reply) => reply.value_bytes(),
                 Self::Chunk(bytes) => bytes.len(),
                 Self::Transacted(verdict) => verdict.size(),
                 Self::Replies(replies) => {

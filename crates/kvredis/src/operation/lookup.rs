@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use kvcore::partition::Record;
+use serde::{Deserialize, Serialize};
 
 use super::wrong_type;
 use crate::hash::{self, is_hash};
 use crate::reply::Reply;
 
 /// The property of a key that a read returns.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lookup {
     Value,
     /// The value, or null if it is not a string.

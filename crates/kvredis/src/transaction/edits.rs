@@ -84,6 +84,10 @@ fn on_hash(
         },
     };
     let (reply, has_changed) = command(&mut hash).unwrap_or_else(|error| (error, false));
+    if has_changed {
+        workspace.note_change(key);
+    }
+
     if !hash.is_empty() {
         let is_changed = was_changed || has_changed;
         workspace.open(key, Draft { value: Value::Hash(hash), is_changed })?;
@@ -116,6 +120,10 @@ fn on_string(
     let offset = offset.unwrap_or(string.len());
     let written = overwrite(&mut string, offset, part, &workspace.context());
     let (length, is_changed) = (string.len(), was_changed || written.is_ok());
+    if written.is_ok() {
+        workspace.note_change(key);
+    }
+
     if exists || is_changed {
         workspace.open(key, Draft { value: Value::String(string), is_changed })?;
     }

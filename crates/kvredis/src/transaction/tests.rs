@@ -1,4 +1,5 @@
 mod cost;
+mod pipelines;
 
 use kvcore::partition::{Action, Command, Lifetime, PartitionState, Record, RecordMap, Records};
 use proptest::prelude::*;

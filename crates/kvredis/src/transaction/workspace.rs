@@ -10,12 +10,13 @@ use std::mem;
 use bytes::Bytes;
 use kvcore::Version;
 use kvcore::partition::{
-    Action, Condition, Lifetime, Limits, PartitionState, Record, RecordHead, Records, Write, apply,
+    Action, Change, Condition, Limits, PartitionState, Record, RecordHead, Records, Write, apply,
 };
 use serde::de::DeserializeOwned;
 
-use super::Stop;
+use super::changes::Changes;
 use super::drafts::{Draft, Drafts};
+use super::{Stop, writes};
 use crate::operation::{Context, Event, command_of};
 use crate::reply::Reply;
 
@@ -57,12 +58,24 @@ pub(super) struct Workspace<'a> {
     loaded: Vec<Bytes>,
     /// Whether the source returned a record that has expired by the round's clock.
     has_expired: bool,
+    /// The key that the running command has changed.
+    changed: Option<Bytes>,
+    changes: Changes,
 }
 
 impl<'a> Workspace<'a> {
     pub fn new(context: Context, source: &'a mut Source<'a>) -> Self {
         let (layers, drafts, loaded) = Default::default();
-        Self { context, source, layers, drafts, loaded, has_expired: false }
+        Self {
+            context,
+            source,
+            layers,
+            drafts,
+            loaded,
+            has_expired: false,
+            changed: None,
+            changes: Changes::default(),
+        }
     }
 
     pub fn context(&self) -> Context {
@@ -121,9 +134,25 @@ impl<'a> Workspace<'a> {
         if matches!(event, Event::Written(_)) {
             let replaces = |it: &&Write| matches!(it.action, Action::Put { .. } | Action::Delete);
             writes.iter().filter(replaces).for_each(|write| drop(self.drafts.take(&write.key)));
+            if let Some(write) = writes.iter().find(|write| write.action.changes_key()) {
+                self.note_change(&write.key);
+            }
         }
         self.check_pending()?;
         Ok(event)
+    }
+
+    pub fn note_change(&mut self, key: &Bytes) {
+        self.changed = Some(key.clone());
+    }
+
+    /// Gives the last command's change an event of its own. The command must have had one key.
+    pub fn end_pipelined_command(&mut self) -> Result<(), Stop> {
+        let Some(key) = self.changed.take() else { return Ok(()) };
+
+        let change = if self.read(&key)?.is_some() { Change::Put } else { Change::Deleted };
+        self.changes.push(key, change);
+        Ok(())
     }
 
     /// Keeps a draft for the next commands on its key.
@@ -161,7 +190,8 @@ impl<'a> Workspace<'a> {
         let Layers { read, kept, pending, pending_bytes } = &self.layers;
         let unread = |key: &&Bytes| !read.contains_key(*key);
         let new = pending.keys().filter(|key| !kept.contains_key(*key));
-        if read.len() + kept.keys().chain(new).filter(unread).count() > KEYS_MAX {
+        let placeholders: usize = self.changes.superseded().values().map(Vec::len).sum();
+        if placeholders + read.len() + kept.keys().chain(new).filter(unread).count() > KEYS_MAX {
             return Err(too_many_keys());
         }
         self.check_written(bytes_of(kept) + pending_bytes)
@@ -189,12 +219,16 @@ impl<'a> Workspace<'a> {
         self.layers.kept.extend(pending);
         (self.layers.pending_bytes, self.drafts) = Default::default();
         self.loaded.clear();
+        self.changed = None;
+        self.changes.keep();
         has_written
     }
 
     /// Discards the reads and writes of the running transaction.
     pub fn roll_back(&mut self) {
         self.layers.pending.clear();
+        self.changed = None;
+        self.changes.roll_back();
         (self.layers.pending_bytes, self.drafts) = Default::default();
         for key in self.loaded.drain(..) {
             self.layers.read.remove(&key);
@@ -210,16 +244,17 @@ impl<'a> Workspace<'a> {
         let still =
             |record: &Option<Record>| Condition::unchanged_since(record.as_ref().map(Record::head));
         let mut batch = Vec::with_capacity(read.len() + kept.len());
+        let superseded = self.changes.superseded();
         for (key, after) in kept {
             let before = read.remove(&key);
-            let condition = before.as_ref().map_or(Condition::Always, still);
+            let mut condition = before.as_ref().map_or(Condition::Always, still);
             let after = after.filter(|record| record.head().is_live(self.context.now_ms));
-            batch.push(Write {
-                key,
-                action: change(before.flatten(), after),
-                condition,
-                idempotency_key: None,
-            });
+            let superseded = superseded.get(&key).map_or(&[][..], Vec::as_slice);
+
+            for action in writes::actions(before.flatten(), superseded, after, self.context.level) {
+                let condition = mem::replace(&mut condition, Condition::Always);
+                batch.push(Write { key: key.clone(), action, condition, idempotency_key: None });
+            }
         }
         let check = |(key, record)| Write {
             key,
@@ -229,30 +264,6 @@ impl<'a> Workspace<'a> {
         };
         batch.extend(read.into_iter().map(check));
         batch
-    }
-}
-
-/// Returns the action that turns one record into another. If the value was only appended to, only
-/// the suffix is logged.
-fn change(before: Option<Record>, after: Option<Record>) -> Action {
-    /// For a shorter value, the read that an append needs on every replica costs more than it
-    /// saves.
-    const APPEND_BYTES_MIN: usize = 1024;
-    let Some(Record { value, content_type, expires_at_ms, version: _ }) = after else {
-        return Action::Delete;
-    };
-    if let Some(before) = before
-        && before.value.len() >= APPEND_BYTES_MIN
-        && (before.expires_at_ms, &before.content_type) == (expires_at_ms, &content_type)
-        && value.starts_with(&before.value)
-    {
-        let value = value.slice(before.value.len()..);
-        return Action::Append { value, content_type: None, value_bytes_max: u32::MAX };
-    }
-    Action::Put {
-        value,
-        content_type,
-        lifetime: expires_at_ms.map_or(Lifetime::Unlimited, Lifetime::Until),
     }
 }
 

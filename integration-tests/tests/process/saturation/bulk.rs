@@ -74,6 +74,7 @@ async fn check_flood(path: &str) -> anyhow::Result<()> {
         for _ in 0..3 {
             for request in [
                 Request::put("/v1/kv/polite", "v"),
+                Request::get("/v1/kv/polite"),
                 puts(path, "polite", 3),
                 Request::get("/readyz"),
             ] {

@@ -18,7 +18,7 @@ use crate::redis::unexecuted::{Cause, SILENCE_TIMEOUT};
 /// The initial capacity of the input buffer, which is also its capacity on an idle connection.
 pub(super) const READ_BYTES_MIN: usize = 4 << 10;
 /// The capacity to which the input buffer grows on a busy connection.
-const READ_BYTES_MAX: usize = 64 << 10;
+pub(super) const READ_BYTES_MAX: usize = 64 << 10;
 /// Request bytes that a connection may hold without reserving memory.
 const UNCOUNTED_BYTES: usize = 64 << 10;
 
@@ -47,6 +47,7 @@ impl Connection {
         let limits = frontend.limits();
         if self.input.is_empty() && !self.parser.is_within_request() {
             slot.mark_idle();
+            self.plan.note_idle();
             let is_unauthenticated = matches!(self.caller(), Caller::Anonymous);
             let holds_memory =
                 self.read_capacity > READ_BYTES_MIN || self.session.multi.large_memory().is_some();

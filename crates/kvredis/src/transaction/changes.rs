@@ -1,0 +1,40 @@
+//! The changes of pipelined commands. Each has its own event, even if a later command overwrites it.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kvcore::partition::Change;
+
+#[derive(Default)]
+pub(super) struct Changes {
+    all: Vec<(Bytes, Change)>,
+    /// How many of them belong to finished transactions.
+    kept: usize,
+}
+
+impl Changes {
+    pub fn push(&mut self, key: Bytes, change: Change) {
+        self.all.push((key, change));
+    }
+
+    pub fn keep(&mut self) {
+        self.kept = self.all.len();
+    }
+
+    pub fn roll_back(&mut self) {
+        self.all.truncate(self.kept);
+    }
+
+    /// Returns all changes of each key but its last.
+    pub fn superseded(&self) -> BTreeMap<&Bytes, Vec<Change>> {
+        let mut by_key = BTreeMap::<_, Vec<_>>::new();
+        for (key, change) in &self.all {
+            by_key.entry(key).or_default().push(*change);
+        }
+
+        for changes in by_key.values_mut() {
+            changes.pop();
+        }
+        by_key
+    }
+}

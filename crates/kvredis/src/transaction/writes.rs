@@ -1,0 +1,68 @@
+//! Chooses the actions that store a round's result for one key.
+
+use bytes::Bytes;
+use kvcore::Level;
+use kvcore::partition::{Action, Change, Lifetime, Patch, Record};
+
+/// For a shorter value, the read that a difference needs on every replica costs more than it saves.
+const DIFFERENCE_BYTES_MIN: usize = 1024;
+
+/// Returns the actions that turn one record into another.
+///
+/// Each of the `superseded` changes gets a placeholder, which only emits its event. The batch is
+/// atomic, so nobody reads a placeholder's value.
+pub(super) fn actions(
+    before: Option<Record>,
+    superseded: &[Change],
+    after: Option<Record>,
+    level: Level,
+) -> Vec<Action> {
+    let base = before.filter(|_| !superseded.contains(&Change::Deleted));
+    let difference =
+        base.zip(after.as_ref()).and_then(|(base, after)| difference(&base, after, level));
+
+    let placeholder = |change: &Change| match change {
+        Change::Deleted => Action::Delete,
+        _ if difference.is_some() => append(Bytes::new()),
+        _ => Action::Put { value: Bytes::new(), content_type: None, lifetime: Lifetime::Unlimited },
+    };
+    let mut actions: Vec<Action> = superseded.iter().map(placeholder).collect();
+
+    actions.push(difference.unwrap_or_else(|| after.map_or(Action::Delete, put)));
+    actions
+}
+
+/// Returns an action with only the changed bytes, if that is worthwhile.
+fn difference(before: &Record, after: &Record, level: Level) -> Option<Action> {
+    if before.value.len() < DIFFERENCE_BYTES_MIN || before.content_type != after.content_type {
+        return None;
+    }
+    if before.expires_at_ms == after.expires_at_ms && after.value.starts_with(&before.value) {
+        return Some(append(after.value.slice(before.value.len()..)));
+    }
+
+    // The old values count toward a batch's limit on rewritten bytes.
+    if level < Level::PARTIAL_VALUES || after.value.len() < before.value.len() / 2 {
+        return None;
+    }
+
+    let patch = Patch::between(&before.value, &after.value);
+    (patch.size() < after.value.len() / 2)
+        .then(|| Action::Patch { patch, lifetime: lifetime(after) })
+}
+
+fn append(value: Bytes) -> Action {
+    Action::Append { value, content_type: None, value_bytes_max: u32::MAX }
+}
+
+fn put(record: Record) -> Action {
+    Action::Put {
+        lifetime: lifetime(&record),
+        value: record.value,
+        content_type: record.content_type,
+    }
+}
+
+fn lifetime(record: &Record) -> Lifetime {
+    record.expires_at_ms.map_or(Lifetime::Unlimited, Lifetime::Until)
+}

@@ -1,0 +1,180 @@
+//! Requests cost what their results cost. The tests count syncs, frames and bytes, at one size and at ten
+//! times that size.
+
+use std::fs;
+
+use anyhow::{Context, ensure};
+use integration_tests::cluster::{Cluster, READY_DEADLINE};
+use integration_tests::metrics;
+use integration_tests::redis::Redis;
+use kvapi::PutOptions;
+use kvapi::scan::ScanPage;
+use rand::RngCore;
+
+use crate::redis_groups::{Setup, numbered, pipeline};
+
+const SYNCS: &str = "ringkv_disk_syncs_total";
+const REQUEST_FRAMES: &str = "ringkv_peer_frames_sent_total{kind=\"requests\"}";
+const PEER_BYTES: &str = "ringkv_peer_received_bytes_total";
+
+/// Returns by how much a pipeline raises a counter. The least of a few runs leaves out background work.
+async fn cost(
+    cluster: &Cluster,
+    redis: &mut Redis,
+    counter: &str,
+    lines: &[String],
+) -> anyhow::Result<f64> {
+    let mut least = f64::MAX;
+    for run in 0..3 {
+        let lines: Vec<_> = lines.iter().map(|line| line.replace('@', &run.to_string())).collect();
+
+        let before = metrics::total(cluster, counter).await?;
+        let replies = pipeline(redis, &lines).await?;
+        least = least.min(metrics::total(cluster, counter).await? - before);
+
+        let error = replies.iter().find(|reply| reply.starts_with('-'));
+        ensure!(error.is_none(), "{}: {error:?}", lines[0]);
+    }
+    Ok(least)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_commands_share_their_syncs_and_frames() -> anyhow::Result<()> {
+    let Setup { cluster, mut redis, .. } = Setup::start(3).await?;
+    let writes = [
+        "SET k@-# v",
+        "SET {t}# v",
+        "SET new@-# v NX EX 100",
+        "INCR n#",
+        "APPEND a# v",
+        "HSET h # v",
+        "HSET h# f v",
+        "EXPIRE h# 100",
+        "DEL k@-#",
+    ];
+
+    for count in [100, 1000] {
+        for pattern in writes {
+            let syncs = cost(&cluster, &mut redis, SYNCS, &numbered(pattern, count)).await?;
+            ensure!(syncs <= 3.0 * 50.0, "{count} times {pattern}: {syncs} syncs on three nodes");
+        }
+
+        for pattern in ["GET n#", "HGET h# f", "HGETALL h#", "EXISTS n#", "TTL h#"] {
+            let frames =
+                cost(&cluster, &mut redis, REQUEST_FRAMES, &numbered(pattern, count)).await?;
+            ensure!(frames <= 15.0, "{count} times {pattern}: {frames} frames");
+        }
+    }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_used_part_of_a_large_value_crosses_the_network() -> anyhow::Result<()> {
+    let Setup { cluster, mut redis, .. } = Setup::start(3).await?;
+    let commands = [
+        "HGET hash f7",
+        "HMGET hash f7 f900",
+        "HEXISTS hash f7",
+        "HSTRLEN hash f7",
+        "HLEN hash",
+        "HRANDFIELD hash",
+        "HSET hash f7 new@",
+        "HSET hash f8 new@ f900 new@",
+        "HSETNX hash added@ v",
+        "HINCRBY hash count 1",
+        "HDEL hash f1@",
+        "EXISTS string",
+        "TTL string",
+        "TYPE string",
+        "STRLEN string",
+        "GETRANGE string 5 9",
+        "SETRANGE string 1000 new@",
+        "APPEND string v",
+        "EXPIRE string 100",
+    ];
+
+    for fields in [1000, 10_000] {
+        let pairs: String = (0..fields).map(|field| format!(" f{field} {field:040}")).collect();
+        redis.call_line(&format!("HSET hash{pairs}")).await?;
+        redis.call(&["SET", "string", &pairs]).await?;
+
+        for command in commands {
+            let bytes = cost(&cluster, &mut redis, PEER_BYTES, &[command.to_owned()]).await?;
+            ensure!(bytes <= 32_768.0, "{command} with {fields} fields: {bytes} bytes");
+        }
+
+        redis.expect("HMGET hash f7 f8 f900 f12 -> [new2, new2, new2, $-1]").await?;
+        redis.expect(&format!("HGET hash f901 -> {:040}", 901)).await?;
+        redis.expect("GETRANGE string 1000 1003 -> new2").await?;
+    }
+    cluster.finish()
+}
+
+const LARGE_VALUE_BYTES: u64 = 128 << 10;
+
+async fn put_large_values(cluster: &Cluster, count: usize) -> anyhow::Result<()> {
+    let client = cluster.routing_client(READY_DEADLINE).await?;
+    let mut value = vec![0; LARGE_VALUE_BYTES as usize];
+    rand::rng().fill_bytes(&mut value);
+
+    for number in 0..count {
+        client
+            .put(format!("k{number:04}").as_bytes(), value.clone().into(), &PutOptions::default())
+            .await?;
+    }
+    Ok(())
+}
+
+/// Returns how many large values the first node's reads of files amount to.
+fn values_read(cluster: &Cluster) -> anyhow::Result<u64> {
+    let pid = cluster.node(0).pid().context("the node is not running")?;
+    let counters = fs::read_to_string(format!("/proc/{pid}/io"))?;
+    let bytes = counters.lines().find_map(|line| line.strip_prefix("rchar: "));
+    Ok(bytes.context("no count of bytes read")?.parse::<u64>()? / LARGE_VALUE_BYTES)
+}
+
+/// Moves the first node's values to blob files, and empties its cache.
+async fn restart(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.node(0).terminate(READY_DEADLINE).await?;
+    cluster.restart(0).await?;
+    cluster.wait_ready().await
+}
+
+async fn list(cluster: &Cluster, query: &str) -> anyhow::Result<Vec<String>> {
+    let page: ScanPage =
+        serde_json::from_slice(&cluster.http_get(0, &format!("/v1/kv?{query}")).await?)?;
+    ensure!(page.items.iter().all(|item| item.version > 0), "a key has no version");
+    Ok(page.items.into_iter().filter_map(|item| item.key).collect())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_listing_reads_only_the_large_values_on_its_page() -> anyhow::Result<()> {
+    let Setup { cluster, mut redis, .. } = Setup::start(1).await?;
+
+    for count in [30, 300] {
+        put_large_values(&cluster, count).await?;
+        restart(&cluster).await?;
+
+        let before = values_read(&cluster)?;
+        ensure!(list(&cluster, "limit=2&keys_only=true").await? == ["k0000", "k0001"]);
+        ensure!(list(&cluster, "limit=2&reverse=true&before=k0020").await? == ["k0019", "k0018"]);
+        redis.expect(&format!("DBSIZE -> :{count}")).await?;
+
+        let read = values_read(&cluster)? - before;
+        ensure!(read <= 10, "{read} of {count} values were read");
+    }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clean_stop_leaves_no_log_to_replay() -> anyhow::Result<()> {
+    let Setup { cluster, .. } = Setup::start(1).await?;
+    put_large_values(&cluster, 100).await?;
+
+    restart(&cluster).await?;
+
+    let read = values_read(&cluster)?;
+    ensure!(read < 100, "the start has read as much as {read} values");
+    ensure!(list(&cluster, "limit=1000&keys_only=true").await?.len() == 100);
+    cluster.finish()
+}

@@ -1,0 +1,155 @@
+//! Pipelined commands that are executed together keep their order, replies, events and failures.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+
+use anyhow::{Context, bail, ensure};
+use futures_util::StreamExt;
+use futures_util::future::try_join_all;
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, ports};
+use integration_tests::measure::key_in;
+use integration_tests::redis::Redis;
+use integration_tests::wait::wait_for;
+use kvapi::{WatchOptions, Watched};
+use placement::PartitionId;
+use tokio::time::timeout;
+
+/// A cluster, and a connection to a spare, which forwards every command.
+pub struct Setup {
+    pub cluster: Cluster,
+    pub redis: Redis,
+    pub address: String,
+}
+
+impl Setup {
+    pub async fn start(nodes: usize) -> anyhow::Result<Self> {
+        let options = ClusterOptions { nodes, is_secure: false, ..ClusterOptions::default() };
+        let mut cluster = Cluster::start(options).await?;
+
+        let port = ports::reserve()?;
+        let address = port.address();
+        cluster.add_spare_with("z1", &["--redis-addr", &address]).await?;
+
+        let mut redis = Redis::connect(&address).await?;
+        wait_for("all partitions", READY_DEADLINE, async || {
+            redis.expect("DBSIZE -> :0").await.map_err(|error| error.to_string())
+        })
+        .await?;
+        Ok(Self { cluster, redis, address })
+    }
+}
+
+/// Returns `count` commands, in which `#` is the command's number.
+pub fn numbered(pattern: &str, count: usize) -> Vec<String> {
+    (0..count).map(|number| pattern.replace('#', &number.to_string())).collect()
+}
+
+pub async fn pipeline(redis: &mut Redis, lines: &[String]) -> anyhow::Result<Vec<String>> {
+    redis.pipeline(&lines.iter().map(String::as_str).collect::<Vec<_>>()).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_command_has_its_own_reply_and_event() -> anyhow::Result<()> {
+    const STEPS: [(&str, &str); 9] = [
+        ("SET KEY a", "+OK"),
+        ("SET KEY b NX", "$-1"),
+        ("INCR KEY", "-ERR value is not an integer or out of range"),
+        ("APPEND KEY c", ":2"),
+        ("GET KEY", "ac"),
+        ("DEL KEY", ":1"),
+        ("DEL KEY", ":0"),
+        ("HSET KEY f 1", ":1"),
+        ("HINCRBY KEY f 1", ":2"),
+    ];
+    let Setup { cluster, mut redis, .. } = Setup::start(3).await?;
+    let client = cluster.routing_client(READY_DEADLINE).await?;
+    let mut watch = pin!(client.watch(WatchOptions::default()));
+    watch.next().await.context("no first token")??;
+
+    for keys in ["k#", "{t}#"] {
+        let lines = STEPS.map(|(command, _)| numbered(&command.replace("KEY", keys), 20)).concat();
+        let replies = pipeline(&mut redis, &lines).await?;
+        ensure!(replies == STEPS.map(|(_, reply)| [reply; 20]).concat(), "{replies:?}");
+
+        let mut events = BTreeMap::<_, Vec<_>>::new();
+        while events.values().flatten().count() < 5 * 20 {
+            match timeout(READY_DEADLINE, watch.next()).await?.context("the watch has ended")?? {
+                Watched::Put { key, .. } => events.entry(key).or_default().push("put"),
+                Watched::Removed { key, .. } => events.entry(key).or_default().push("delete"),
+                Watched::Token(_) => {}
+                other => bail!("{other:?}"),
+            }
+        }
+        ensure!(
+            events.values().all(|events| *events == ["put", "put", "delete", "put", "put"]),
+            "{events:?}"
+        );
+    }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn contended_pipelines_keep_their_order_and_run_once() -> anyhow::Result<()> {
+    const KEYS: usize = 24;
+    const ROUNDS: usize = 40;
+    let Setup { cluster, mut redis, address } = Setup::start(3).await?;
+
+    // Writers count upward through the keys, so a reader that goes downward never sees a smaller count.
+    let gets: Vec<_> = numbered("GET k#", KEYS).into_iter().rev().collect();
+    let write = async |_| {
+        let mut redis = Redis::connect(&address).await?;
+        for _ in 0..ROUNDS {
+            pipeline(&mut redis, &numbered("INCR k#", KEYS)).await?;
+        }
+        anyhow::Ok(())
+    };
+    let read = async |_| -> anyhow::Result<()> {
+        loop {
+            // A new connection has no failed groups to back off from.
+            let replies = pipeline(&mut Redis::connect(&address).await?, &gets).await?;
+            let counts = replies.iter().map(|reply| reply.parse::<usize>());
+            ensure!(counts.collect::<Result<Vec<_>, _>>()?.is_sorted(), "{replies:?}");
+        }
+    };
+
+    pipeline(&mut redis, &numbered("SET k# 0", KEYS)).await?;
+    tokio::select! {
+        written = try_join_all((0..3).map(&write)) => written?,
+        failed = try_join_all((0..2).map(&read)) => failed?,
+    };
+
+    let counts = pipeline(&mut redis, &gets).await?;
+    ensure!(counts == vec![(3 * ROUNDS).to_string(); KEYS], "{counts:?}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_partition_fails_only_its_own_commands() -> anyhow::Result<()> {
+    let Setup { cluster, mut redis, .. } = Setup::start(5).await?;
+    cluster.node(3).kill()?;
+    cluster.node(4).kill()?;
+    let lost = wait_for("partitions without a majority", READY_DEADLINE, async || {
+        let availability = cluster.status(0).await.map_err(|error| error.to_string())?.availability;
+        let is_settled =
+            availability.partitions_electing == 0 && !availability.without_majority.is_empty();
+        is_settled.then_some(availability.without_majority).ok_or(availability.now)
+    })
+    .await?;
+
+    let healthy = (0..cluster.partitions())
+        .map(PartitionId::new)
+        .filter(|partition| !lost.contains(partition));
+    let mut partitions: Vec<_> = healthy.cycle().take(60).collect();
+    partitions[30] = lost[0];
+    let increment = |(number, partition)| {
+        format!("INCR {}", key_in(partition, cluster.partitions(), &format!("k{number}-")))
+    };
+    let lines: Vec<_> = partitions.into_iter().enumerate().map(increment).collect();
+
+    let mut replies = pipeline(&mut redis, &lines).await?;
+
+    let failed = replies.remove(30);
+    ensure!(failed.starts_with("-ERR not executed"), "{failed}");
+    ensure!(replies == [":1"; 59], "{replies:?}");
+    cluster.finish()
+}
