@@ -2,9 +2,10 @@
 //! version.
 
 fn main() {
-    const SOURCES: [&str; 5] = [
+    const SOURCES: [&str; 6] = [
         "src/compaction/inspect.cc",
         "src/compaction/rate.cc",
+        "src/compaction/tombstones.cc",
         "src/memtable.cc",
         "src/page/without_blobs.cc",
         "src/trash.cc",

@@ -15,6 +15,7 @@ use rocksdb::{
     DBRecoveryMode, Options, WriteOptions,
 };
 
+use super::compaction::tombstones;
 use super::keys::{self, Family};
 use super::memtable;
 
@@ -203,9 +204,7 @@ fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options
     memtable::configure(&mut options, memtables.one_in(4), true);
     // lz4 costs less than the reads it saves.
     options.set_compression_type(DBCompressionType::Lz4);
-    // A file in which half of any 512 adjacent keys are tombstones is compacted immediately, level
-    // by level, because every listing of that range would have to skip them.
-    options.add_compact_on_deletion_collector_factory(512, 256, 0.5);
+    tombstones::configure(&mut options);
     // Blob garbage collection stays off: RocksDB would move the oldest blobs in every compaction,
     // whether their files hold garbage or not. `compaction` runs it when they do.
     options.set_enable_blob_files(level >= Level::BLOB_FILES);

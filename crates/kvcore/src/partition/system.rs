@@ -140,6 +140,16 @@ impl Expiration {
     }
 }
 
+/// Returns whether a row is an event, an idempotency record, or the expiry of an idempotency record.
+#[must_use]
+pub fn is_transient(row: &[u8]) -> bool {
+    match row.first() {
+        Some(&(EVENT | IDEMPOTENCY)) => true,
+        Some(&EXPIRY) => row.get(1 + size_of::<u64>()) == Some(&IDEMPOTENCY),
+        _ => false,
+    }
+}
+
 /// Returns the row key for a write's new idempotency record, and the other row key under which an
 /// attempt at another feature level would have stored it.
 pub(super) fn idempotency_rows(

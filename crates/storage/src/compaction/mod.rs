@@ -14,6 +14,7 @@ pub(crate) mod inspect;
 mod log;
 mod rate;
 mod survey;
+pub(super) mod tombstones;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
