@@ -61,10 +61,17 @@ impl IdempotencyKey {
         &self.text
     }
 
-    /// Creates a random key for the retries of one call.
+    /// Creates a unique key for the retries of one call. It starts with the time, so that nodes store and
+    /// remove their records in order, and rarely read the disk for them.
     pub(crate) fn for_one_call() -> Self {
-        let half = || RandomState::new().hash_one(0u8);
-        Self { text: format!("{:016x}{:016x}", half(), half()), window: WINDOW_OF_CALL }
+        let random = || RandomState::new().hash_one(0u8);
+        let text = format!(
+            "{:08x}{:08x}{:016x}",
+            crate::moment::now_ms() as u32,
+            random() as u32,
+            random()
+        );
+        Self { text, window: WINDOW_OF_CALL }
     }
 
     /// Sets the headers of a call that may be retried for as long as `deadline`.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import re
+import time
 from dataclasses import dataclass, field
 
 # A generated key only has to outlast its call, and each partition keeps a limited number of keys.
@@ -16,8 +17,9 @@ KEY_PATTERN = re.compile(r'[!-~]{1,64}|"[!-~]{1,64}"')
 
 
 def random_key() -> str:
-    """Generates an idempotency key."""
-    return os.urandom(16).hex()
+    """Generates an idempotency key. It starts with the time, so that nodes store their records in order."""
+    milliseconds = time.time_ns() // 1_000_000
+    return f"{milliseconds % 2**32:08x}{os.urandom(12).hex()}"
 
 
 @dataclass(slots=True)
