@@ -314,14 +314,18 @@ fn stamp(listing: &Listing, file: &ChangeFile) -> Result<Stamp, Error> {
 fn ambiguous(candidates: &[Candidate], at_ms: u64) -> Error {
     let times: Vec<_> = candidates.iter().map(|candidate| utc_millis(candidate.ended_ms)).collect();
 
+    let choices = match &times[..] {
+        [only] => format!(
+            "the last point before it has the time {only}, and `kvctl backup ls` shows the others"
+        ),
+        _ => format!("the candidates, in the order in which they were saved: {}", times.join(" ")),
+    };
+
     Error::conflict(format!(
         "{} is ambiguous, because the cluster's clock has been set back",
         utc_millis(at_ms)
     ))
-    .with_hint(format!(
-        "pass the exact time of a point; the candidates, in the order in which they were saved: {}",
-        times.join(" ")
-    ))
+    .with_hint(format!("pass the exact time of a point; {choices}"))
 }
 
 /// Returns the time of the newest recovery point of a backup's cluster, if that is newer than the backup.

@@ -110,7 +110,8 @@ async fn of_chain(
 
             periods.push(Period {
                 from_ms: previous.to_ms,
-                to_ms: last.span.ended_ms,
+                // The clock may have been set back during the gap.
+                to_ms: last.span.ended_ms.max(previous.to_ms),
                 state: if is_damaged { PeriodState::Damaged } else { PeriodState::Gap },
                 points: 0,
                 ..previous.clone()
