@@ -253,7 +253,7 @@ fn write_requests() -> io::Result<()> {
         PeerRequest::TransactionStatus { partition, with_locks: true },
         PeerRequest::RetainCut { cut: CutId(7), retention: CutRetention::Release },
         PeerRequest::KeepEvents { partition, is_for_backup: false },
-        PeerRequest::Events { cursors: vec![cursor] },
+        PeerRequest::Events { cursors: vec![cursor], prefixes: None },
         PeerRequest::RateShares { demand: Default::default() },
     ];
     // Matches the encoding of `transport::hello::Hello`: the request channel, a node name, an

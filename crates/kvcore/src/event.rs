@@ -17,7 +17,7 @@ use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
 use crate::message::{FreeSpace, InvalidMessage, PeerMessage, TransferFailure};
 use crate::partition::transaction::{CutId, Holder};
-use crate::partition::{Command, PartitionDigest, PartitionState, RowRead, WriteOutcome};
+use crate::partition::{Command, KeyEvent, PartitionDigest, PartitionState, RowRead, WriteOutcome};
 use crate::read_gate::ReadGate;
 use crate::rejection::Rejection;
 use crate::shard_message::ShardMessage;
@@ -55,6 +55,8 @@ pub enum Event<R> {
     ConfirmSleeping { shard: ShardId, reply: R },
     /// Renews a partition's lease, which reads are using and which expires soon.
     RenewLease { partition: PartitionId },
+    /// Sends a leader's commit index to its followers now, instead of with the next message.
+    AnnounceCommit { partition: PartitionId },
     /// Starts, extends or ends a reader's delay of writes. It may be lost.
     DelayWrites { partition: PartitionId, delay: WriteDelay },
     /// A command for group 0.
@@ -279,8 +281,8 @@ pub enum Effect<R> {
     /// This node adopted a newer view. Writing the view to disk can be deferred if only the
     /// progress of plans or the state of nodes changed.
     ViewChanged(Arc<ClusterState>),
-    /// A replica has applied entries since [`ReadGate::watch_applied`] was called.
-    Applied { partition: PartitionId },
+    /// A replica that keeps events has applied entries, which have emitted these events.
+    Applied { partition: PartitionId, events: Vec<KeyEvent> },
     /// A replica has released locks since [`LockGate::watch_releases`] was called.
     ///
     /// [`LockGate::watch_releases`]: crate::lock_gate::LockGate::watch_releases

@@ -202,6 +202,8 @@ impl Level {
     pub const PARTIAL_VALUES: Self = Self(17);
     /// Pipelined Redis commands can share a transaction, and keep their own events.
     pub const PIPELINE_GROUPS: Self = Self(17);
+    /// A request for events names the watched prefixes.
+    pub const FILTERED_EVENTS: Self = Self(17);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::OVERLOAD_CAUSES;

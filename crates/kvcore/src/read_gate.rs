@@ -35,8 +35,6 @@ pub struct ReadGate {
     renewal_requested: AtomicBool,
     is_learner: AtomicBool,
     has_reader: AtomicBool,
-    /// Whether a watch waits for the applied index to change.
-    has_watcher: AtomicBool,
     lease_unchecked: bool,
     locks: LockGate,
 }
@@ -144,21 +142,6 @@ impl ReadGate {
     /// Returns whether the replica was read since the last call.
     pub(crate) fn take_reader(&self) -> bool {
         self.has_reader.load(Ordering::Relaxed) && self.has_reader.swap(false, Ordering::Relaxed)
-    }
-
-    /// Returns the applied index, and requests one [`Effect::Applied`](crate::Effect::Applied) for
-    /// its next change, provided that the partition keeps events.
-    #[must_use]
-    pub fn watch_applied(&self) -> LogIndex {
-        // Both sides swap. So either the core sees the request, or this call sees the core's new
-        // index.
-        self.has_watcher.swap(true, Ordering::AcqRel);
-        self.applied()
-    }
-
-    /// Takes the pending request of `watch_applied`. Call this after the applied index has changed.
-    pub(crate) fn take_watcher(&self) -> bool {
-        self.has_watcher.swap(false, Ordering::AcqRel)
     }
 
     #[must_use]

@@ -223,7 +223,7 @@ impl World {
             Effect::LeaderChanged { .. } | Effect::Warm { .. } => {}
             Effect::ViewChanged(_) => self.counters.views_changed += 1,
             Effect::DataReplaced { group: _ } => self.counters.damage_mended += 1,
-            Effect::DifferenceCleared { group: _ } | Effect::Applied { partition: _ } => {}
+            Effect::DifferenceCleared { group: _ } | Effect::Applied { .. } => {}
             Effect::Unlocked { partition } => self.wake_lock_waiters(number, partition),
             Effect::Wound { partition, holder } => self.wound(number, partition, holder),
             Effect::KeepCut { partition, cut } => self.keep_cut(number, partition, cut)?,

@@ -7,9 +7,13 @@ use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, READY_DEADLINE};
 use integration_tests::metrics;
 use integration_tests::redis::Redis;
+use integration_tests::wire::Request;
 use kvapi::PutOptions;
 use kvapi::scan::ScanPage;
 use rand::RngCore;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use crate::redis_groups::{Setup, numbered, pipeline};
 
@@ -108,6 +112,45 @@ async fn only_the_used_part_of_a_large_value_crosses_the_network() -> anyhow::Re
         redis.expect("GETRANGE string 1000 1003 -> new2").await?;
     }
     cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watching_node_fetches_only_the_events_of_its_prefixes() -> anyhow::Result<()> {
+    let Setup { cluster, mut redis, .. } = Setup::start(1).await?;
+    let long_key = "k".repeat(2000);
+
+    // Each new prefix arrives while the polls for the earlier prefixes are waiting.
+    let mut watches = Vec::new();
+    for count in [30, 300] {
+        let mut watch = BufReader::new(TcpStream::connect(cluster.node(1).client_address()).await?);
+        watch
+            .write_all(&Request::get(format!("/v1/watch?prefix=w{count}/")).bytes("localhost"))
+            .await?;
+        read_until(&mut watch, "token").await?;
+
+        let before = metrics::total(&cluster, PEER_BYTES).await?;
+        for line in numbered(&format!("SET {{t}}{long_key}# v"), count) {
+            redis.call_line(&line).await?;
+        }
+        redis.call_line(&format!("SET w{count}/{{t}} v")).await?;
+        read_until(&mut watch, &format!("w{count}/{{t}}")).await?;
+
+        // Forwarding the writes takes one copy of each key.
+        let copies = (metrics::total(&cluster, PEER_BYTES).await? - before)
+            / (count * long_key.len()) as f64;
+        ensure!(copies < 1.8, "each of {count} keys was sent {copies} times");
+        watches.push(watch);
+    }
+    cluster.finish()
+}
+
+async fn read_until(stream: &mut BufReader<TcpStream>, text: &str) -> anyhow::Result<()> {
+    let mut lines = stream.lines();
+    let found = async {
+        while !lines.next_line().await?.context("the watch has ended")?.contains(text) {}
+        Ok(())
+    };
+    timeout(READY_DEADLINE, found).await.with_context(|| format!("no line with {text}"))?
 }
 
 const LARGE_VALUE_BYTES: u64 = 128 << 10;

@@ -5,21 +5,19 @@
 //! leaders of its groups are published as unknown.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, Guard};
+use kvcore::partition::KeyEvent;
 use kvcore::read_gate::ReadGate;
 use kvcore::{GroupId, ShardId, Shards};
 use placement::{NodeId, PartitionId};
+use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
-use tokio::sync::{Notify, broadcast};
 
 use super::churn::LeaderChurn;
-
-/// Number of notifications that a subscriber may lag by. A subscriber that lags further checks all
-/// of its replicas.
-const APPLIED_BACKLOG_MAX: usize = 1024;
+use super::watched::Watched;
 
 /// This node's state of one Raft group.
 #[derive(Clone, Debug, Default)]
@@ -185,16 +183,10 @@ impl Groups {
 pub struct GroupTable {
     current: Arc<ArcSwap<Groups>>,
     private: Arc<Mutex<Groups>>,
-    applied: Arc<OnceLock<broadcast::Sender<PartitionId>>>,
+    pub(crate) watched: Arc<Watched>,
 }
 
 impl GroupTable {
-    /// Subscribes to the partitions whose applied index advances after a call to
-    /// [`ReadGate::watch_applied`].
-    pub(crate) fn subscribe_applied(&self) -> broadcast::Receiver<PartitionId> {
-        self.applied.get_or_init(|| broadcast::Sender::new(APPLIED_BACKLOG_MAX)).subscribe()
-    }
-
     /// Returns the last published table.
     #[must_use]
     pub fn load(&self) -> Guard<Arc<Groups>> {
@@ -278,11 +270,13 @@ impl GroupWriter {
         });
     }
 
-    pub(crate) fn applied(&self, partition: PartitionId) {
-        if let Some(applied) = self.table.applied.get() {
-            // There may be no subscriber left.
-            let _ = applied.send(partition);
-        }
+    /// Reports a replica's new events. Returns whether to announce their commit, because watchers may
+    /// be waiting on followers.
+    pub(crate) fn applied(&self, partition: PartitionId, events: &[KeyEvent]) -> bool {
+        let is_watched = self.table.watched.note_applied(partition, events);
+        let is_leader =
+            || self.table.load().of_partition(partition).is_some_and(|group| group.is_leader);
+        is_watched && is_leader() && self.table.watched.try_announce()
     }
 
     pub(crate) fn unlocked(&self, partition: PartitionId) {

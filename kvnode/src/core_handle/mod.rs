@@ -13,6 +13,7 @@ mod peer_input;
 pub(crate) mod recoveries;
 mod reply;
 pub(crate) mod space_lease;
+pub(crate) mod watched;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -365,6 +366,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         Event::Peer { .. }
         | Event::DelayWrites { .. }
         | Event::RenewLease { .. }
+        | Event::AnnounceCommit { .. }
         | Event::Synced { .. }
         | Event::EntriesFetched { .. }
         | Event::Prefetched { .. }

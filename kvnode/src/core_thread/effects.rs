@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use kvcore::event::Alarm;
 use kvcore::message::{InvalidMessage, PeerMessage};
-use kvcore::{Effect, GroupId, Level, Rejection, Reply};
+use kvcore::{Effect, Event, GroupId, Level, Rejection, Reply};
 use metrics::counter;
 use migration::Plan;
 use placement::NodeId;
@@ -198,7 +198,11 @@ impl Executor {
                 self.admissions.report_ignored_recovery(&recovery, &self.view)
             }
             Effect::Fenced(fence) => self.admissions.fence(fence, "a peer", &self.view),
-            Effect::Applied { partition } => self.groups.applied(partition),
+            Effect::Applied { partition, events } => {
+                if self.groups.applied(partition, &events) {
+                    self.core.try_deliver(Event::AnnounceCommit { partition });
+                }
+            }
             Effect::Unlocked { partition } => self.groups.unlocked(partition),
             Effect::Wound { partition, holder } => {
                 self.recoveries.request(partition, Recovery::Wound(holder))

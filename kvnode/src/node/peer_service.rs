@@ -184,12 +184,15 @@ impl PeerService for PeerHandler {
                     )
                 })
             }
-            PeerRequest::Events { cursors } => self.respond_async(responder, async move |store| {
-                let wait_until = deadline.checked_sub(events::RESPONSE_MARGIN).unwrap_or(deadline);
-                let mut found = store.events(cursors, wait_until).await;
-                found.confirmations.take_if(|_| !store.has_level(Level::WATCH_FRESHNESS));
-                found.into()
-            }),
+            PeerRequest::Events { cursors, prefixes } => {
+                self.respond_async(responder, async move |store| {
+                    let wait_until =
+                        deadline.checked_sub(events::RESPONSE_MARGIN).unwrap_or(deadline);
+                    let mut found = store.events(cursors, prefixes, wait_until).await;
+                    found.confirmations.take_if(|_| !store.has_level(Level::WATCH_FRESHNESS));
+                    found.into()
+                })
+            }
             PeerRequest::FindLeaders { partitions } => {
                 let router = Arc::clone(&self.router);
                 tokio::spawn(async move {

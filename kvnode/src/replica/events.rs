@@ -2,14 +2,14 @@
 //!
 //! Any replica serves the events that it has applied, and reports if it may be missing newer
 //! events. Retention of events is proposed by the leader. A request that finds no events waits
-//! until the core reports that one of its replicas has advanced.
+//! until the core reports that a watched key has changed in one of its replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kvcore::log_summary::{Anchor, AppliedLog};
-use kvcore::partition::{Command, EventAvailability, KeyEvent};
+use kvcore::partition::{Command, EventAvailability, KeyEvent, Prefixes};
 use kvcore::{Generation, GroupId, Level, LogIndex, Rejection, Time, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
@@ -31,6 +31,8 @@ use crate::runtime::memory::Purpose;
 const WATCH_RETENTION_MS: u64 = 15 * 60 * 1000;
 /// The same for a continuous backup, whose events keep to a byte budget. Losing them costs a new base.
 const BACKUP_RETENTION_MS: u64 = 24 * 3600 * 1000;
+/// A request with less time is no long poll, so its prefixes do not count as watched.
+const WAIT_MIN: Duration = Duration::from_millis(20);
 /// Maximum events per partition in one page.
 const PARTITION_EVENTS_MAX: usize = 1000;
 /// Events read between two checks of the page size: 200 KiB with the longest keys.
@@ -152,40 +154,53 @@ impl LocalStore {
         replica.is_some_and(|it| it.gate.keeps_up(clock::now(), self.view.scaled(SILENCE_MAX)))
     }
 
-    /// Returns the events after these cursors. Waits until there is something to report, or until
-    /// the deadline.
-    pub async fn events(&self, mut cursors: Vec<EventCursor>, deadline: Instant) -> EventsFound {
+    /// Returns the events after these cursors, for all keys or only for `prefixes`. Waits until there
+    /// is something to report, or until the deadline.
+    pub async fn events(
+        &self,
+        mut cursors: Vec<EventCursor>,
+        prefixes: Option<Prefixes>,
+        deadline: Instant,
+    ) -> EventsFound {
+        if prefixes.is_some() || deadline > Instant::now() + WAIT_MIN {
+            self.groups.watched.add(prefixes.as_ref());
+        }
+
         let arrived_at = clock::now();
         cursors.sort_by_key(|cursor| cursor.partition);
 
-        // Subscribe before arming the gates, so that no notification is missed.
-        let mut applied = self.groups.subscribe_applied();
+        // Subscribe before reading the gates, so that no notification is missed.
+        let mut applied = self.groups.watched.subscribe();
         let mut response =
             Response { complete_at: vec![None; cursors.len()], ..Response::default() };
         let mut indexes: Vec<usize> = (0..cursors.len()).collect();
         let mut quiet = BTreeMap::new();
+        let mut is_last_pass = cursors.is_empty();
 
         loop {
             let page = async {
                 let candidates = self.candidates(&cursors, &indexes, &mut response).await;
-                self.read_page(candidates, &mut response).await
+                self.read_page(candidates, prefixes.as_ref(), &mut response).await
             };
             let Some(page) = unless(|| self.reads_hang(), page).await else {
                 response.found.unserved = cursors.iter().map(|it| it.partition).collect();
                 break;
             };
 
-            for (index, seen) in page {
-                cursors[index].seen = seen;
-                quiet.insert(cursors[index].partition, cursors[index]);
+            for (index, cursor) in page {
+                cursors[index] = cursor;
+                quiet.insert(cursor.partition, cursor);
             }
-            if !response.found.is_empty() || Instant::now() >= deadline {
+            if is_last_pass || !response.found.is_empty() || Instant::now() >= deadline {
                 break;
             }
 
             // At the deadline, a last pass over all cursors collects the newest confirmations.
             let advanced = timeout_at(deadline.into(), advanced(&mut applied, &cursors)).await;
             indexes = advanced.unwrap_or_else(|_elapsed| (0..cursors.len()).collect());
+
+            // Other nodes' prefixes wake this poll too. Only the requester can space out the reads.
+            is_last_pass = prefixes.is_some();
         }
 
         let Response { mut found, complete_at } = response;
@@ -211,8 +226,7 @@ impl LocalStore {
         found
     }
 
-    /// Returns the replicas that are ahead of the cursors at `indexes`, and requests a notification
-    /// when a replica advances.
+    /// Returns the replicas that are ahead of the cursors at `indexes`.
     async fn candidates(
         &self,
         cursors: &[EventCursor],
@@ -238,7 +252,7 @@ impl LocalStore {
                 response.found.unserved.push(cursor.partition);
             }
 
-            let applied = replica.gate.watch_applied();
+            let applied = replica.gate.applied();
             let generation = replica.gate.generation();
             if applied > cursor.seen {
                 candidates.push(Candidate {
@@ -257,13 +271,14 @@ impl LocalStore {
         candidates
     }
 
-    /// Reads one page. Returns the cursor index and applied index of each current replica that had
-    /// no events.
+    /// Reads one page. Returns the index and the advanced cursor of each current replica that had no
+    /// wanted events.
     async fn read_page(
         &self,
         mut candidates: Vec<Candidate>,
+        prefixes: Option<&Prefixes>,
         response: &mut Response,
-    ) -> Vec<(usize, LogIndex)> {
+    ) -> Vec<(usize, EventCursor)> {
         if candidates.is_empty() {
             return Vec::new();
         }
@@ -277,13 +292,15 @@ impl LocalStore {
         let mut bytes_left = (pool.limit() / 8 / PAGES_MAX).clamp(1, PAGE_BYTES_MAX);
         let database = self.database.clone();
         let permit = pool.charge(bytes_left);
+        let wanted = prefixes.cloned();
 
         let read = move || {
             let _held = (slot, permit);
             let point = database.read_point();
             let mut page = Vec::new();
             for candidate in candidates {
-                let read = read_partition(&point, &candidate.cursor, &mut bytes_left);
+                let read =
+                    read_partition(&point, &candidate.cursor, wanted.as_ref(), &mut bytes_left);
                 page.push((candidate, read));
                 if bytes_left == 0 {
                     break;
@@ -308,11 +325,16 @@ impl LocalStore {
 
             let found = &mut response.found;
             match read {
-                Ok(Found::Nothing) => quiet.extend(is_current.then_some((index, applied))),
+                Ok(Found::Nothing) => quiet
+                    .extend(is_current.then_some((index, EventCursor { seen: applied, ..cursor }))),
                 // Report versions without events too, because a watcher may be waiting for them.
                 Ok(Found::Events { events, through, is_complete, anchor }) => {
                     let seen = if is_complete { applied } else { cursor.seen };
-                    found.updates.push(PartitionUpdate { partition, events, through, seen });
+                    if prefixes.is_some() && events.is_empty() && is_complete {
+                        quiet.push((index, EventCursor { after: through, seen, ..cursor }));
+                    } else {
+                        found.updates.push(PartitionUpdate { partition, events, through, seen });
+                    }
                     if self.has_level(Level::LOG_COMPARISON) {
                         found.anchors.insert(partition, anchor);
                     }
@@ -350,6 +372,7 @@ async fn advanced(
 fn read_partition(
     point: &ReadPoint,
     cursor: &EventCursor,
+    prefixes: Option<&Prefixes>,
     bytes_left: &mut usize,
 ) -> Result<Found, StorageError> {
     let group = GroupId::of_partition(cursor.partition);
@@ -366,9 +389,12 @@ fn read_partition(
     }
 
     while !is_complete && events.len() < PARTITION_EVENTS_MAX && *bytes_left > 0 {
-        let step = point.events(cursor.partition, record.generation, through, EVENTS_PER_STEP)?;
+        let mut step =
+            point.events(cursor.partition, record.generation, through, EVENTS_PER_STEP)?;
         is_complete = step.len() < EVENTS_PER_STEP;
         through = step.last().map_or(through, |last| last.version);
+
+        step.retain(|event| prefixes.is_none_or(|prefixes| prefixes.matches(event)));
         *bytes_left =
             bytes_left.saturating_sub(step.iter().map(|it| EVENT_BYTES + it.key.len()).sum());
         events.extend(step);

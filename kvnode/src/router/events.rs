@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use futures_util::future::join_all;
-use kvcore::partition::Record;
+use kvcore::partition::{Prefixes, Record};
 use kvcore::{GroupId, Level, Rejection};
 use placement::{NodeId, PartitionId};
 use rand::seq::SliceRandom;
@@ -73,16 +74,20 @@ impl Router {
         &self,
         node: NodeId,
         cursors: Vec<EventCursor>,
+        prefixes: Option<Prefixes>,
         wait_until: Instant,
         grace: Duration,
     ) -> EventsFound {
         if node == self.node.id() {
-            return self.store.events(cursors, wait_until).await;
+            return self.store.events(cursors, prefixes, wait_until).await;
         }
         let unserved = cursors.iter().map(|cursor| cursor.partition).collect();
         // The peer derives its wait from the deadline of the call.
-        let call =
-            self.peers.call(node, PeerRequest::Events { cursors }, wait_until + RESPONSE_MARGIN);
+        let call = self.peers.call(
+            node,
+            PeerRequest::Events { cursors, prefixes },
+            wait_until + RESPONSE_MARGIN,
+        );
         match timeout_at((wait_until + grace).into(), call).await {
             Ok(Ok(PeerResponse::Events(found))) => found,
             Ok(Ok(PeerResponse::AnchoredEvents(found, anchors))) => {
@@ -93,6 +98,12 @@ impl Router {
             }
             Ok(Ok(_) | Err(_)) | Err(_) => EventsFound { unserved, ..EventsFound::default() },
         }
+    }
+
+    /// Tells all leaders which changes this node's replicas need without delay.
+    pub(crate) async fn report_watched(&self, prefixes: Prefixes) {
+        let request = PeerRequest::Events { cursors: Vec::new(), prefixes: Some(prefixes) };
+        self.broadcast(&request).count().await;
     }
 
     /// Returns the partitions whose leader is reachable from a peer. Queries a few random peers.
@@ -146,7 +157,7 @@ impl Router {
         let (owners, now): (Vec<NodeId>, _) = (view.owners(partition).collect(), Instant::now());
         let mut requests = Vec::new();
         for &node in &owners {
-            requests.push(self.events(node, vec![EventCursor::probe(partition)], now, grace));
+            requests.push(self.events(node, vec![EventCursor::probe(partition)], None, now, grace));
         }
         let responses = join_all(requests).await;
         let mut probe = Probe::default();

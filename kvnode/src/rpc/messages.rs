@@ -12,7 +12,7 @@ use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Registration
 use kvcore::identity::Fence;
 use kvcore::log_summary::Anchor;
 use kvcore::partition::transaction::{CutId, Holder, TransactionId};
-use kvcore::partition::{Command, WriteOutcome};
+use kvcore::partition::{Command, Prefixes, WriteOutcome};
 use kvcore::report::NodeReport;
 use kvcore::transaction::reads::{ReaderId, SnapshotRequest, SnapshotResponse};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Overload, Rejection, Revision, SnapshotId};
@@ -103,7 +103,12 @@ pub enum PeerRequest {
         is_for_backup: bool,
     },
     /// Return the events after these cursors, or wait for new events. Since feature level 4.
-    Events { cursors: Vec<EventCursor> },
+    Events {
+        cursors: Vec<EventCursor>,
+        /// `None` for all keys. A request without cursors only reports that the prefixes are watched.
+        #[serde(with = "kvcore::codec::Since::<17>")]
+        prefixes: Option<Prefixes>,
+    },
     /// Return the receiver's most frequently read and written keys. Since feature level 4.
     HotKeys,
     /// Return the applied index of the receiver, which must lead the partition. A replica that has
@@ -321,7 +326,10 @@ impl PeerRequest {
                 Self::Scan { partitions, range } => 4 * partitions.len() + range.size(),
                 Self::ScanRange { partitions, range } => 4 * partitions.len() + range.size(),
                 Self::ExchangeJournal { entries, after: _ } => Entry::BYTES_MAX * entries.len(),
-                Self::Events { cursors } => 28 * cursors.len(),
+                Self::Events { cursors, prefixes } => {
+                    28 * cursors.len()
+                        + prefixes.iter().flat_map(Prefixes::iter).map(Bytes::len).sum::<usize>()
+                }
                 Self::RateShares { demand } => rates_size(demand),
             }
     }

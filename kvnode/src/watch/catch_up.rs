@@ -52,7 +52,8 @@ pub(super) async fn read_page(
     let cursors = shared.state().cursors(&watcher, source);
     if !cursors.is_empty() {
         let now = Instant::now();
-        let found = shared.router.events(source.node, cursors.clone(), now, RESPONSE_MARGIN).await;
+        let found =
+            shared.router.events(source.node, cursors.clone(), None, now, RESPONSE_MARGIN).await;
         let mut state = shared.state();
         state.trim_queues(&shared.budget);
         watcher.update(|queue| state.apply_page(queue, source.node, &cursors, found));

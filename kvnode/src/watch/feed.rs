@@ -52,6 +52,8 @@ pub(super) struct Feed {
 pub(super) struct Poll {
     /// The ID of the request in progress.
     pub request: Option<u64>,
+    /// Whether a new prefix waits for the next response.
+    pub needs_refresh: bool,
     /// The nodes that have failed in this pass over the replicas.
     pub failed: Vec<NodeId>,
     /// Counts the consecutive passes in which all replicas failed.
@@ -87,7 +89,13 @@ impl Feed {
             anchors: AnchorState::default(),
             evidence: Evidence::default(),
             unwatched_since: None,
-            poll: Poll { request: None, failed: Vec::new(), backoff: POLL_BACKOFF, retry_at: now },
+            poll: Poll {
+                request: None,
+                needs_refresh: false,
+                failed: Vec::new(),
+                backoff: POLL_BACKOFF,
+                retry_at: now,
+            },
             renewal: Renewal {
                 running_since: None,
                 succeeded_at: None,

@@ -64,6 +64,8 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 enum Attempt {
     /// The last poll succeeded. Only this kind of poll waits for events.
     Regular,
+    /// A new prefix waits for the response.
+    Refresh,
     /// Another replica has failed.
     Failover,
     /// All replicas have failed.
@@ -178,17 +180,20 @@ impl Requests {
         if self.wait_until < now + LONG_POLL_TIME / 10 {
             self.wait_until = now + LONG_POLL_TIME;
         }
+
+        let prefixes = shared.poll_prefixes(state, now);
         for ((node, attempt), (request, cursors)) in polls {
             let (wait_until, grace) = match attempt {
                 Attempt::Regular => (self.wait_until, shared.scaled(GRACE)),
-                Attempt::Failover => (now, shared.scaled(2 * GRACE)),
+                Attempt::Refresh | Attempt::Failover => (now, shared.scaled(2 * GRACE)),
                 Attempt::Recheck => (now, RESPONSE_MARGIN),
             };
             let router = Arc::clone(&shared.router);
+            let prefixes = prefixes.clone();
             let poll = async move {
                 let partitions = cursors.iter().map(|cursor| cursor.partition).collect();
                 let requested_at = clock::now();
-                let found = router.events(node, cursors, wait_until, grace).await;
+                let found = router.events(node, cursors, prefixes, wait_until, grace).await;
                 Response::Polled(Polled { request, requested_at, node, partitions, found })
             };
             self.running.push(poll.boxed());
@@ -274,6 +279,7 @@ impl Polled {
 impl Attempt {
     fn of(feed: &Feed) -> Self {
         match (feed.is_unavailable(), feed.poll.failed.is_empty()) {
+            (false, true) if feed.poll.needs_refresh => Self::Refresh,
             (false, true) => Self::Regular,
             (false, false) => Self::Failover,
             (true, _) => Self::Recheck,
@@ -383,6 +389,7 @@ impl State {
         for partition in partitions {
             let Some(feed) = self.polling(partition, request) else { continue };
             feed.poll.request = None;
+            feed.poll.needs_refresh = false;
             match unserved.contains(&partition) {
                 true => feed.poll.failed.push(node),
                 false => feed.poll_succeeded(node, now),

@@ -7,7 +7,7 @@
 //!
 //! - `open` registers a watcher, and `handle` is its connection's interface to it.
 //! - `follow` drives each `feed`, and passes a `batch` of events to each `watcher`. `catch_up`
-//!   reads the events that a watcher has missed.
+//!   reads the events that a watcher has missed, and `filter` has the prefixes to poll for.
 //! - `freshness` tracks how fresh the feeds are, and decides when watchers should move to another
 //!   node.
 //! - `values` caches the values that `fetch` reads and `field` encodes.
@@ -20,6 +20,7 @@ mod catch_up;
 mod feed;
 mod fetch;
 mod field;
+mod filter;
 mod follow;
 mod freshness;
 mod handle;
@@ -46,6 +47,7 @@ use crate::runtime::memory::Purpose;
 use crate::view::View;
 use budget::Budget;
 use feed::Feed;
+use filter::Filter;
 use freshness::{Behind, Limits};
 use slots::Slots;
 use token::History;
@@ -117,6 +119,7 @@ struct State {
     /// The history that versions refer to. `None` before the first watch.
     history: Option<History>,
     feeds: BTreeMap<PartitionId, Feed>,
+    filter: Filter,
     behind: Behind,
     /// The number of open and opening watches of each scope.
     scopes: HashMap<Scope, usize>,

@@ -78,6 +78,9 @@ impl Watches {
         }
         let mut anchors = known.map(|from| from.anchors.clone()).unwrap_or_default();
         anchors.retain(|(partition, _)| scope.contains(*partition));
+
+        shared.prepare_prefix(&subscription.prefix, scope).await;
+
         let since = Instant::now();
         let mut opening =
             Opening { scope, history, subscription: &subscription, from, anchors, since };
@@ -143,6 +146,7 @@ impl Shared {
             return Step::Reject(RequestError::NoLeader { partition }.into());
         }
         state.set_history(opening.history);
+        state.add_prefix(&opening.subscription.prefix);
         for partition in scope.partitions() {
             let new = || Feed::new(here, opening.since);
             let feed = state.feeds.entry(partition).or_insert_with(new);

@@ -206,6 +206,10 @@ impl Watcher {
 }
 
 impl Queue {
+    pub fn prefix(&self) -> &[u8] {
+        &self.subscription.prefix
+    }
+
     /// Takes the next notification, or returns what to do instead.
     pub fn pop(&mut self) -> Next {
         self.polled_at = Instant::now();

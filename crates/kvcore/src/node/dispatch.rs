@@ -41,6 +41,11 @@ impl<R> Parts<R> {
             Event::ConfirmSleeping { shard: _, reply } => {
                 self.shard.host.confirm_sleeping(reply, turn)
             }
+            Event::AnnounceCommit { partition } => {
+                if let Some(replica) = self.touch(GroupId::of_partition(partition)) {
+                    replica.announce_commit();
+                }
+            }
             Event::RenewLease { partition } => {
                 if let Some(replica) = self.touch(GroupId::of_partition(partition)) {
                     replica.renew_lease();

@@ -33,6 +33,7 @@ impl Shards {
             Event::Write { partition, .. }
             | Event::Read { partition, .. }
             | Event::DelayWrites { partition, .. }
+            | Event::AnnounceCommit { partition }
             | Event::RenewLease { partition } => self.of(GroupId::of_partition(partition)),
             Event::Prefetched { ticket, .. } => self.of(GroupId::of_partition(ticket.partition)),
             Event::EntriesFetched { group, .. }

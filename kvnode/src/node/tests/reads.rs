@@ -92,7 +92,7 @@ async fn a_request_for_events_sleeps_until_its_partition_is_written() {
 
     let polls = Cell::new(0);
     let mut idle =
-        Box::pin(store.events(vec![cursor], Instant::now() + Duration::from_millis(500)));
+        Box::pin(store.events(vec![cursor], None, Instant::now() + Duration::from_millis(500)));
     let counted = std::future::poll_fn(|context| {
         polls.set(polls.get() + 1);
         idle.as_mut().poll(context)
@@ -103,7 +103,7 @@ async fn a_request_for_events_sleeps_until_its_partition_is_written() {
 
     // A write races with each request. A lost wake-up would return no event.
     for _ in 0..50 {
-        let events = store.events(vec![cursor], within(TIMEOUT).deadline);
+        let events = store.events(vec![cursor], None, within(TIMEOUT).deadline);
         let (found, _) = tokio::join!(events, write(&node, "k", b"v"));
         assert_eq!(found.updates[0].events.len(), 1, "{found:?}");
         (cursor.after, cursor.seen) = (found.updates[0].through, found.updates[0].seen);

@@ -13,7 +13,7 @@ use crate::group::turn::Turn;
 use crate::ids::{Generation, Version};
 use crate::partition::system::Expiration;
 use crate::partition::transaction::LockMask;
-use crate::partition::{Need, Record, RecordHead, Records, RowKind, RowRead};
+use crate::partition::{KeyEvent, Need, Record, RecordHead, Records, RowKind, RowRead};
 use crate::storage::{ReadError, Store, Unreadable, WriteOp};
 
 /// The memory overhead of a changed row in this buffer, the turn's batch and the store's batch
@@ -100,6 +100,14 @@ impl WriteOverlay {
             };
         }
         self.end_entry();
+    }
+
+    /// Returns the events among the changes.
+    pub fn events(&self) -> Vec<KeyEvent> {
+        self.system
+            .iter()
+            .filter_map(|(key, row)| KeyEvent::parse(key, row.value.as_ref()?))
+            .collect()
     }
 
     /// Moves all changes into `ops`. They are sorted by key, because the store inserts neighboring

@@ -123,10 +123,10 @@ impl<R> Replica<R> {
         self.machine.committed.extend(committed);
         self.apply(turn, store)?;
         self.raft.advance_applied();
-        if committed_bytes > LARGE_APPEND_BYTES && self.raft.is_leader() && !self.is_removed {
+        if committed_bytes > LARGE_APPEND_BYTES {
             // Announce a large commit now. Otherwise followers keep the entries in memory until the
             // next heartbeat.
-            self.raft.raw.raft.bcast_append();
+            self.announce_commit();
         }
 
         // 5. Handle a role change, then the confirmed ReadIndex rounds, which grant the lease and
@@ -144,6 +144,13 @@ impl<R> Replica<R> {
             );
         }
         Ok(())
+    }
+
+    /// Sends the commit index to the followers, if this replica leads.
+    pub fn announce_commit(&mut self) {
+        if self.raft.is_leader() && !self.is_removed {
+            self.raft.raw.raft.bcast_append();
+        }
     }
 
     fn append(&mut self, entries: Vec<Entry>, turn: &mut Turn<'_, R>) {
@@ -199,6 +206,7 @@ impl<R> Replica<R> {
         if let MachineKind::Partition { overlay } = &mut self.machine.kind
             && let Some(partition) = group.partition()
         {
+            self.events = overlay.events();
             overlay.take_into(&mut turn.batch.ops, partition, generation);
             turn.effects.extend(self.cut.take().map(|cut| Effect::KeepCut { partition, cut }));
         }
@@ -228,8 +236,9 @@ impl<R> Replica<R> {
         let has_unlocked = self.raft.gate.locks().note_written(&log.progress.state.transactions);
         self.freshness.publish(&self.raft);
         let Some(partition) = self.raft.group.partition() else { return };
-        if has_new_events && self.raft.gate.take_watcher() {
-            effects.push(Effect::Applied { partition });
+        let events = std::mem::take(&mut self.events);
+        if has_new_events {
+            effects.push(Effect::Applied { partition, events });
         }
         if has_unlocked {
             effects.push(Effect::Unlocked { partition });

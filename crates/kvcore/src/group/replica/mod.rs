@@ -41,6 +41,7 @@ use crate::configuration::{Configuration, Member};
 use crate::event::{Alarm, Effect, Reply};
 use crate::ids::{LogIndex, ReplicaId, Revision, SyncId};
 use crate::level::Level;
+use crate::partition::KeyEvent;
 use crate::partition::transaction::CutId;
 use crate::read_gate::ReadGate;
 use crate::snapshot::BuiltSnapshot;
@@ -71,6 +72,8 @@ pub(crate) struct Replica<R> {
     deferral: Deferral,
     /// The cut that the last applied entry has taken in this turn.
     cut: Option<CutId>,
+    /// The events in the batch of this turn.
+    events: Vec<KeyEvent>,
     held: VecDeque<HeldReady>,
     /// The last sync that `take_awaited_sync` returned.
     awaited_sync: SyncId,
@@ -131,6 +134,7 @@ impl<R> Replica<R> {
             reported_leader: None,
             deferral: Deferral::new(last),
             cut: None,
+            events: Vec::new(),
             held: VecDeque::new(),
             awaited_sync: SyncId(0),
             vote_sync: None,

@@ -91,3 +91,14 @@ fn a_completed_sync_releases_the_acknowledgement_without_driving_the_group() {
     );
     assert_eq!(trio.busy_turns(follower), driven);
 }
+
+#[test]
+fn a_follower_applies_an_announced_commit_without_a_heartbeat() {
+    let mut frozen = Frozen::new();
+    assert_eq!(frozen.lag_after(3, "v"), 3);
+
+    frozen.trio.inject(frozen.leader, Event::AnnounceCommit { partition: PARTITION });
+    (0..6).for_each(|_| frozen.trio.step_by(Duration::ZERO));
+
+    assert_eq!(frozen.lag(), 0);
+}
