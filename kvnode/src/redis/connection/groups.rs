@@ -1,7 +1,7 @@
 //! Takes a group's commands from a connection's input, and puts back those that were not executed.
 
 use std::pin::pin;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvredis::pipeline::{Group, MEAN_REPLY_BYTES_MAX};
@@ -33,6 +33,7 @@ impl Connection {
         let cost = Cost::new(Kind::Pipeline, group.commands.len(), 0);
         let admitted = frontend.admission().admit(cost, frontend.limits().request_timeout);
         let ticket = self.socket.during(pin!(admitted)).await;
+        let admitted_at = Instant::now();
         self.running = 0;
 
         let step = Step { database: self.session.database, words: words.to_vec() };
@@ -42,7 +43,7 @@ impl Connection {
         self.pipelines_writes |= writes > 0;
 
         if !self.has_memory_for_replies(&commands) {
-            self.plan.note_result(&group, 0);
+            self.plan.note_result(&group, 0, Duration::ZERO);
             return false;
         }
 
@@ -56,7 +57,7 @@ impl Connection {
         self.running = 0;
 
         let executed = replies.len();
-        self.plan.note_result(&group, executed);
+        self.plan.note_result(&group, executed, admitted_at.elapsed());
         if executed < count {
             self.input = input;
             self.skip_requests(executed.saturating_sub(1));

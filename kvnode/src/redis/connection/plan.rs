@@ -24,6 +24,9 @@ use crate::replica::sizes::check_key;
 const WINDOW_MIN: usize = 16;
 /// How long commands run one by one after a group has failed.
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
+/// The pause also grows with the time that the group has wasted, because its locks have delayed others.
+const PENALTY_FACTOR: u32 = 30;
+const PENALTY_MAX: Duration = Duration::from_secs(10);
 /// More pipelines than this keep the disks busy without transactions.
 const QUIET_WRITERS_MAX: usize = 3;
 /// A shorter input is probably the whole pipeline.
@@ -53,8 +56,8 @@ impl Plan {
         }
     }
 
-    /// Records how many of a group's commands were executed.
-    pub fn note_result(&mut self, group: &Group, executed: usize) {
+    /// Records how many of a group's commands were executed, and how long that took.
+    pub fn note_result(&mut self, group: &Group, executed: usize, took: Duration) {
         if executed == group.commands.len() {
             return self.pause.reset();
         }
@@ -65,7 +68,8 @@ impl Plan {
         self.window = (2 * executed).max(group.commands.len() / 4).clamp(WINDOW_MIN, KEYS_MAX);
 
         if executed < WINDOW_MIN / 2 {
-            self.paused_until = Instant::now() + self.pause.next_delay();
+            let penalty = (took * PENALTY_FACTOR).min(PENALTY_MAX);
+            self.paused_until = Instant::now() + self.pause.next_delay() + penalty;
         }
     }
 
