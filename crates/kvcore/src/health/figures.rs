@@ -14,6 +14,10 @@ const SPELL_MARGINS: u32 = 10;
 /// A smaller workload explains no slowness.
 const BUSY: Workload =
     Workload { cpu_percent: 20, disk_reads: 50, disk_kib: 16 << 10, led_kib: 1 << 10 };
+/// With less CPU time, in percent of a core, a node counts as idle.
+const WORKING_CPU_PERCENT: u64 = 10;
+/// A working node whose events wait this long is close to its CPU limit.
+const NEAR_LIMIT_WAIT: Duration = Duration::from_millis(2);
 
 /// A latency that nodes compare. Variants are encoded by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,7 +88,11 @@ impl Figures {
         let own_cpu = u64::from(self.workload.cpu_percent);
         let peer_cpu = u64::from(peer.workload.cpu_percent);
 
-        peer.latency(Signal::Turn) > Some(Signal::Turn.margin()) && own_cpu * 5 > peer_cpu * 4
+        // Waits grow steeply near a CPU quota, so a peer just below it waits far less than a node at it.
+        let is_working = own_cpu >= WORKING_CPU_PERCENT;
+        let threshold = if is_working { NEAR_LIMIT_WAIT } else { Signal::Turn.margin() };
+
+        peer.latency(Signal::Turn) > Some(threshold) && own_cpu * 5 > peer_cpu * 4
     }
 
     /// Whether this node does enough more work than a peer to explain a higher latency. The latency

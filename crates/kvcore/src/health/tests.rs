@@ -160,6 +160,9 @@ fn a_busy_node_is_healthy_and_a_starved_node_is_not() {
     assert_eq!(Nodes::new().run(20, [(50, 25), (1, 40), (1, 40)].map(turns)), [15, 0, 0]);
     assert_eq!(Nodes::new().run(20, [(200, 19), (30, 20), (30, 20)].map(turns)), [0; 3]);
     assert_eq!(Nodes::new().run(20, [(200, 10), (30, 20), (30, 20)].map(turns)), [15, 0, 0]);
+    assert_eq!(Nodes::new().run(20, [(66, 19), (8, 19), (8, 19)].map(turns)), [0; 3]);
+    assert_eq!(Nodes::new().run(20, [(66, 19), (1, 19), (1, 19)].map(turns)), [15, 0, 0]);
+    assert_eq!(Nodes::new().run(20, [(66, 2), (8, 2), (8, 2)].map(turns)), [15, 0, 0]);
     let reads = |(millis, disk_reads)| Measurements {
         read: Some(Duration::from_millis(millis)),
         workload: Workload { disk_reads, ..Workload::default() },
