@@ -193,6 +193,22 @@ async fn an_overloaded_stream_sheds_only_writes_without_enough_time() {
 }
 
 #[tokio::test]
+async fn writes_that_would_time_out_behind_a_full_stream_are_rejected() {
+    let server = TestServer::bootstrapped().await;
+    let mut stream = TestStream::open(&server).await;
+    server.backend().blocked.send_replace(true);
+
+    let mut frames = BytesMut::new();
+    for id in 1..=2 * CALLS_MAX as u64 {
+        encode_control(&mut frames, Kind::Request, id, "PUT\n/v1/kv/!slow\nkv-timeout-ms\n9000");
+    }
+    stream.outgoing.send(frames.freeze()).unwrap();
+
+    let first_excess = stream.expect(Kind::Response, CALLS_MAX as u64 + 1).await;
+    assert_eq!(first_excess.into_response().unwrap().status(), 503);
+}
+
+#[tokio::test]
 async fn a_slow_request_delays_no_other_and_has_its_own_timeout() {
     let server = TestServer::bootstrapped().await;
     let mut stream = TestStream::open(&server).await;

@@ -25,7 +25,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval_at, sleep};
 
-use super::shedding::Shedder;
+use super::shedding::{Shedder, backlog_would_be_late};
 use crate::frontend::accept::signaled;
 use crate::frontend::auth::Caller;
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
@@ -82,7 +82,7 @@ struct Buffers<R> {
     output: BytesMut,
     /// The output's part of the response buffer.
     share: Permit,
-    /// Set for a while after a rejection. Only then are requests checked before they are parsed.
+    /// Set for a while under overload. Only then are requests checked before they are parsed.
     shed: Option<Shedder>,
 }
 
@@ -104,6 +104,10 @@ impl Context {
                 && let Some(frame) = buffers.next_request()
             {
                 let Some(shed) = &mut buffers.shed else {
+                    let has_backlog = calls.len() + 1 == CALLS_MAX && !buffers.input.is_empty();
+                    if has_backlog && backlog_would_be_late(&self.app, &frame) {
+                        buffers.shed = Some(Shedder::new(&self.app));
+                    }
                     calls.push(self.execute(frame));
                     continue;
                 };
