@@ -40,6 +40,7 @@ use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RecordsByKey, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
+use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::scan::KeyRange;
 use crate::rpc::transactions::CutRetention;
 use crate::view::{View, ViewHandle};
@@ -167,6 +168,13 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         skipped: BTreeSet<PartitionId>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<KeyPage, RequestError>>;
+
+    /// Waits until the caller should try to take a lock. Needs feature level 17.
+    fn wait_for_lock(
+        &self,
+        wait: LockWait,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Turn, RequestError>>;
 
     /// Starts a watch, either now or at the position from a resume token.
     fn watch(

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cluster import Cluster
 from network import ABSENT, REFUSED, SILENT, TAKEN, Network, stored, value
 
-from ringkv import AsyncClient, LockTakenError
+from ringkv import AsyncClient, Client, LockTakenError
 from ringkv._core.leases import Lease
 
 
@@ -83,3 +86,59 @@ def test_a_task_that_is_cancelled_while_it_takes_a_lock_leaves_it_free(cluster: 
             assert [key async for key in client.keys("cancelled/")] == []
 
     asyncio.run(story())
+
+
+def requests(cluster, operation):
+    """Counts the requests of one kind on all nodes."""
+    count = 0
+    for endpoint in cluster.endpoints:
+        with urllib.request.urlopen(f"{endpoint}/metrics", timeout=10) as response:
+            lines = response.read().decode().splitlines()
+        lines = [line for line in lines if line.startswith("ringkv_http_requests_total")]
+        count += sum(float(line.split()[-1]) for line in lines if f'"{operation}"' in line)
+    return count
+
+
+def test_waiters_on_all_nodes_take_turns_without_polling_with_writes(cluster):
+    waiters = 12
+    rounds = 5
+    order = []
+
+    def work(number):
+        with Client([cluster.endpoints[number % 3]], timeout=20) as client:
+            for _ in range(rounds):
+                with client.lock("turns"):
+                    order.append(number)
+                    time.sleep(0.005)
+
+    puts = requests(cluster, "put")
+    polls = requests(cluster, "watch")
+    with ThreadPoolExecutor(waiters) as pool, Client(cluster.endpoints, timeout=20) as client:
+        with client.lock("turns"):
+            results = pool.map(work, range(waiters))
+            deadline = time.monotonic() + 30
+            while requests(cluster, "watch") < polls + 2 * waiters:
+                assert time.monotonic() < deadline, "the waiters do not queue"
+                time.sleep(0.1)
+        list(results)
+
+    assert len(set(order[: 3 * waiters])) == waiters, order
+    assert waiters * rounds < requests(cluster, "put") - puts < 2 * waiters * rounds
+
+
+def test_a_waiter_notices_that_a_lock_has_expired(client):
+    client.put("abandoned", "a dead holder", ttl=0.7)
+    began = time.monotonic()
+
+    with client.lock("abandoned", wait=30):
+        assert time.monotonic() - began < 30
+
+
+def test_without_a_queue_a_waiter_polls_with_reads():
+    held = value(b"other", 6)
+    no_route = ABSENT
+    network = Network([TAKEN, held, no_route, held, no_route, ABSENT, stored(9)])
+
+    network.run(lease(network).acquire(None))
+
+    assert [send.request.method for send in network.sent] == ["PUT", *["GET"] * 5, "PUT"]

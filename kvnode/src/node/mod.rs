@@ -223,6 +223,7 @@ impl Node {
             recoveries: recoveries.clone(),
             home_queries,
             event_reads: Default::default(),
+            lock_queues: Default::default(),
             scans: Scans::new().map_err(StartError::Thread)?,
             closing: Arc::default(),
         };

@@ -70,6 +70,12 @@ impl PeerService for PeerHandler {
                     responder.respond(to_response(reply, PeerResponse::Part));
                 });
             }
+            PeerRequest::WaitForLock { partition, wait } => {
+                self.respond_async(responder, async move |store| {
+                    let turn = store.wait_for_lock(partition, &wait, deadline).await;
+                    to_response(turn, PeerResponse::Turn)
+                });
+            }
             PeerRequest::ReadKeys { partition, read } => {
                 self.respond_async(responder, async move |store| {
                     to_response(

@@ -35,6 +35,7 @@ use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RecordsByKey, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
+use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::scan::KeyRange;
 use crate::rpc::transactions::CutRetention;
 use crate::service::{AdminService, KeyService, SeedErrors, TransferError};
@@ -164,6 +165,17 @@ impl KeyService for NodeService {
             let keys = page.records.iter().map(|(key, _)| &key[..]);
             limiter.admit_listed(&prefix, keys)?;
             Ok(page)
+        })
+    }
+
+    fn wait_for_lock(
+        &self,
+        wait: LockWait,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Turn, RequestError>> {
+        Box::pin(async move {
+            self.node.limiter().admit([(&wait.key[..], Access::Read)].into_iter())?;
+            self.node.router.wait_for_lock(wait, deadline).await
         })
     }
 

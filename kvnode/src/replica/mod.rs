@@ -6,6 +6,7 @@ mod cursors;
 mod events;
 mod follower_reads;
 mod hung_reads;
+pub(crate) mod lock_queues;
 mod locks;
 mod multi_key;
 mod overload;

@@ -20,6 +20,7 @@ use tokio::time::timeout_at;
 
 use super::counters::ServedCounters;
 use super::events::EventReads;
+use super::lock_queues::LockQueues;
 use super::scan::Scans;
 use super::scripts::Scripts;
 use super::serve::HomeQuery;
@@ -60,6 +61,7 @@ pub(crate) struct LocalStore {
     pub scans: Scans,
     pub disk_reads: DiskReads,
     pub event_reads: EventReads,
+    pub lock_queues: LockQueues,
     pub transactions: TransactionQueues,
     pub scripts: Scripts,
     pub recoveries: Recoveries,

@@ -90,8 +90,15 @@ impl LocalStore {
     /// Submits an admitted write to the core. If its tag has a transaction round in progress, the
     /// write is held until after that round.
     pub(super) fn submit(&self, partition: PartitionId, command: Command, reply: ReplyTo) {
+        let released_lock = self.lock_queues.released_by(&command);
+
         if let Some((command, reply)) = self.transactions.hold(command, reply) {
             self.core.write(partition, command, reply);
+        }
+
+        // This need not wait for the commit, because the waiter's write follows the command in the log.
+        if let Some(key) = released_lock {
+            self.lock_queues.wake_next(&key);
         }
     }
 

@@ -21,6 +21,7 @@ mod events;
 mod follower_reads;
 mod grouped_reads;
 mod hints;
+mod lock_queue;
 mod lock_recovery;
 mod merge;
 mod multi_key;

@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::compaction::{CompactionCall, CompactionReport};
 use super::events::{Confirmation, EventCursor, EventsFound, Retention};
+use super::lock_queue::{LockWait, Turn};
 use super::scan::{ForwardRange, KeyRange, ScanResult};
 use super::timings::WriteTimings;
 use super::transactions::{CutRetention, TransactionStatus};
@@ -179,6 +180,8 @@ pub enum PeerRequest {
     ExchangeJournal { entries: Vec<Entry>, after: Cursor },
     /// Read a part of a value. The receiver must lead the partition. Since feature level 17.
     ReadPart { partition: PartitionId, key: Bytes, read: PartialRead },
+    /// Wait in the queue of a client's lock. The receiver must lead the partition. Since feature level 17.
+    WaitForLock { partition: PartitionId, wait: LockWait },
 }
 
 /// The response to a [`PeerRequest`].
@@ -270,6 +273,8 @@ pub enum PeerResponse {
     Journal(JournalPage),
     /// The reply to a read of a part of a value. Since feature level 17.
     Part(Reply),
+    /// The result of waiting for a lock. Since feature level 17.
+    Turn(Turn),
 }
 
 /// A node's identity.
@@ -292,6 +297,7 @@ impl PeerRequest {
                 Self::Read { partition: _, key, consistency: _ } => key.len(),
                 Self::Transact { partition: _, transaction } => transaction.size(),
                 Self::ReadPart { partition: _, key, read } => key.len() + read.size(),
+                Self::WaitForLock { partition: _, wait } => wait.key.len(),
                 Self::ReadKeys { partition: _, read } => read.size(),
                 Self::ReadSnapshot { partition: _, request } => request.size(),
                 Self::ReadSnapshots(requests) => {
@@ -444,6 +450,7 @@ impl PeerResponse {
                 | Self::Rejected(_)
                 | Self::Transferred
                 | Self::Done
+                | Self::Turn(_)
                 | Self::IsUncommitted(_)
                 | Self::ReadIndex(_)
                 | Self::Compaction(_)

@@ -7,6 +7,7 @@ mod conditions;
 pub(crate) mod key_params;
 mod key_responses;
 pub(crate) mod keys;
+pub(crate) mod lock_queue;
 pub(crate) mod multiplex;
 mod operations;
 mod range;

@@ -390,7 +390,7 @@ fn operation_of(head: &Parts) -> Operation {
         "/v1/kv" => Operation::Scan,
         "/v1/batch" => Operation::Batch,
         "/v1/txn" => Operation::Transaction,
-        "/v1/watch" => Operation::Watch,
+        "/v1/watch" | "/v1/watch/lock" => Operation::Watch,
         _ if is_under("/v1/ring") => Operation::Ring,
         _ if is_under("/v1/admin") || is_under("/ui") => Operation::Admin,
         _ => Operation::Other,

@@ -33,7 +33,7 @@ use crate::http::admin::{
     backup, balance, changes, cluster, compaction, cuts, events, hot_keys, last_backup,
     maintenance, plans, probes, rate_limits, recording, recovery, scrub, tokens, ui,
 };
-use crate::http::kv::{batch, keys, multiplex, ring, scan, txn, watch};
+use crate::http::kv::{batch, keys, lock_queue, multiplex, ring, scan, txn, watch};
 use constraints::{constrain, constrain_bodies};
 
 /// The paths that end in a key, each paired with its base64url variant.
@@ -83,6 +83,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(txn::txn))
         .routes(routes!(multiplex::open_stream, multiplex::multiplex))
         .routes(routes!(watch::watch, watch::watch_from))
+        .routes(routes!(lock_queue::wait_for_lock))
         .routes(routes!(probes::live))
         .routes(routes!(probes::ready))
         .routes(routes!(probes::version))

@@ -31,6 +31,7 @@ use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
+use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::scan::KeyRange;
 use crate::rpc::transactions::CutRetention;
 use crate::service::{AdminService, KeyService, TransferError};
@@ -274,6 +275,10 @@ impl KeyService for FakeNode {
             records.truncate(keys_max);
             Ok(KeyPage { records, more })
         })
+    }
+
+    fn wait_for_lock(&self, _: LockWait, _: Instant) -> BoxFuture<'_, Result<Turn, RequestError>> {
+        Box::pin(async { Ok(Turn::Immediate) })
     }
 
     fn watch(

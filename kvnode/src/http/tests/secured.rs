@@ -163,6 +163,8 @@ async fn each_endpoint_accepts_exactly_the_tokens_with_its_scope() {
         ("GET /v1/kv".into(), String::new(), &["admin"]),
         ("GET /v1/watch?prefix=b/".into(), String::new(), &["admin"]),
         ("POST /v1/watch?prefix=".into(), String::new(), &["admin"]),
+        ("GET /v1/watch/lock?key=a/w/1".into(), String::new(), &["keys", "admin"]),
+        ("GET /v1/watch/lock?key=a/1".into(), String::new(), &["admin"]),
         ("POST /v1/batch".into(), batch("a/w/1", "delete"), &["keys", "admin"]),
         ("POST /v1/batch".into(), batch("a/2", "delete"), &["admin"]),
         ("POST /v1/batch".into(), batch("b/2", "get"), &["admin"]),
@@ -181,7 +183,7 @@ async fn each_endpoint_accepts_exactly_the_tokens_with_its_scope() {
     let description: serde_json::Value = serde_json::from_str(json).unwrap();
     let mut count = 0;
     for (path, item) in description["paths"].as_object().unwrap() {
-        let key_paths = ["/v1/kv", "/v1/batch", "/v1/txn", "/v1/watch"];
+        let key_paths = ["/v1/kv", "/v1/batch", "/v1/txn", "/v1/watch", "/v1/watch/lock"];
         if path.contains("{key}") || key_paths.contains(&path.as_str()) {
             continue;
         }

@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from .contention import Contention
 from .retries import RANDOM, RetryBudget, jittered
 
 logger = logging.getLogger("ringkv")
@@ -97,6 +98,7 @@ class Nodes:
         self.clock = clock
         self.by_address = {address: Node(address) for address in addresses}
         self.retries = RetryBudget()
+        self.locks = Contention()
         self.overloaded_until = -math.inf
         self._start_probe = start_probe
         self._start_readiness_check = start_readiness_check

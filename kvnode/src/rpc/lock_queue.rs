@@ -1,0 +1,37 @@
+//! The request and the response of a client that waits for a lock.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockWait {
+    pub key: Bytes,
+    /// How long the client has waited before this request.
+    pub waited_ms: u64,
+    pub length_ms: u32,
+}
+
+/// Whether a waiter should try to take the lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Turn {
+    Immediate,
+    AfterWaiting,
+    NotYet,
+}
+
+impl LockWait {
+    /// Routers and clients take a longer silence for a hung node.
+    pub const LENGTH_MS_MAX: u32 = 500;
+
+    #[must_use]
+    pub fn length(&self) -> Duration {
+        Duration::from_millis(self.length_ms.min(Self::LENGTH_MS_MAX).into())
+    }
+
+    #[must_use]
+    pub fn waited(&self) -> Duration {
+        Duration::from_millis(self.waited_ms)
+    }
+}
