@@ -1,10 +1,11 @@
 //! The parts `large` (more data than memory), `scale` (moving data, many partitions), `cpu`,
-//! `transactions`, `zipfian` and `resilience`. Their cases compare measurements with targets, which the output
+//! `transactions`, `zipfian`, `resilience` and `applications`. Their cases compare measurements with targets, which the output
 //! calls "bars".
 //!
 //! Each case starts its own clusters. The cases share [`bulk`] to load data, [`writes`] to send
 //! measured writes, and [`observe`] to watch the servers.
 
+mod applications;
 mod background;
 mod backup;
 mod backup_catalog;
@@ -177,6 +178,15 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::CleanupOneTag => resilience::cleanup::run(&mut run, "{hot}"),
         Case::Rebalance => resilience::rebalance::run(&mut run),
         Case::RollingRestart => resilience::restart::run(&mut run),
+        Case::Pipelines => applications::redis::pipelines(&mut run, options.baseline.as_deref()),
+        Case::LargeValues => {
+            applications::redis::large_values(&mut run, options.baseline.as_deref())
+        }
+        Case::ColdListing => applications::storage::cold_listing(&mut run),
+        Case::Watches => applications::watches::run(&mut run),
+        Case::IdempotentPut => applications::idempotent::run(&mut run),
+        Case::Locks => applications::locks::run(&mut run),
+        Case::CleanRestart => applications::storage::clean_restart(&mut run),
     };
     // Record the error as a missed target. Otherwise a case that stopped early could appear to
     // pass.

@@ -24,6 +24,7 @@ use crate::machine::Usage;
 use crate::redis::{self, RedisClient};
 use crate::session::{Driver, Load, SentTo};
 use crate::temp_dir::TempDir;
+use crate::ycsb::{Scanner, WorkloadClient};
 
 /// Request timeout under load.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,7 +88,7 @@ pub struct ClusterConfig {
     pub dir: PathBuf,
     /// The first port. Each cluster uses a range of 100 ports.
     pub port: u16,
-    /// Additional environment variables of ringkv's nodes.
+    /// Additional environment variables of ringkv's nodes and of Redis.
     pub environment: Vec<(&'static str, PathBuf)>,
 }
 
@@ -201,6 +202,27 @@ impl Cluster {
         Ok(Self { system: System::Etcd, processes, addresses, access, config, dir })
     }
 
+    /// Starts one Redis server without cluster mode.
+    pub fn single_redis(config: &ClusterConfig, port: u16) -> Result<Self> {
+        let dir = TempDir::create(config.dir.join("redis"))?;
+        let mut processes = Processes::default();
+        processes.start(redis_server(config, port, dir.path()), &dir.path().join("log"))?;
+
+        let addresses = vec![format!("127.0.0.1:{port}")];
+        wait("Redis", || redis::execute(&addresses[0], &[b"PING"]).ok())?;
+
+        let access =
+            Access::Redis(Arc::new(redis::Target { masters: addresses.clone(), timeout: TIMEOUT }));
+        Ok(Self {
+            system: System::Redis,
+            processes,
+            addresses,
+            access,
+            config: config.clone(),
+            dir,
+        })
+    }
+
     fn redis(config: &ClusterConfig) -> Result<Self> {
         let dir = TempDir::create(config.dir.join("redis"))?;
         let ports = [0, 10, 20].map(|step| config.port + 200 + step);
@@ -208,12 +230,8 @@ impl Cluster {
         for port in ports {
             let data = dir.path().join(port.to_string());
             fs::create_dir(&data)?;
-            let mut command = Command::new("redis-server");
-            command
-                .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""])
-                .args(["--cluster-enabled", "yes", "--cluster-port", &(port + 1).to_string()])
-                .args(["--appendonly", "yes", "--appendfsync", "always", "--dir"])
-                .arg(data);
+            let mut command = redis_server(config, port, &data);
+            command.args(["--cluster-enabled", "yes", "--cluster-port", &(port + 1).to_string()]);
             processes.start(command, &dir.path().join(format!("{port}.log")))?;
         }
         let masters = ports.map(|port| format!("127.0.0.1:{port}")).to_vec();
@@ -270,8 +288,10 @@ impl Cluster {
                     SentTo::Node(node) => Route::Any([self.addresses[node].clone()].into()),
                 };
                 let target = Arc::new(Target { route, ..Target::clone(target) });
+                let library = self.client()?;
                 loadgen::run(plan, schedule, options, |number| {
-                    RingkvClient::new(Arc::clone(&target), Arc::clone(plan), number)
+                    let client = RingkvClient::new(Arc::clone(&target), Arc::clone(plan), number);
+                    WorkloadClient::new(client, Scanner::Ringkv(library.clone()), load, plan)
                 })
             }
             Access::Etcd => {
@@ -288,11 +308,15 @@ impl Cluster {
                     .map(|it| etcd::Target::new(it, TIMEOUT, is_multiplexed).map(Arc::new));
                 let targets = targets.collect::<Result<Vec<_>, _>>()?;
                 loadgen::run(plan, schedule, options, |number| {
-                    EtcdClient::new(Arc::clone(&targets[number % targets.len()]), Arc::clone(plan))
+                    let target = &targets[number % targets.len()];
+                    let client = EtcdClient::new(Arc::clone(target), Arc::clone(plan));
+                    let scanner = Scanner::Etcd(etcd::Connection::new(Arc::clone(target)));
+                    WorkloadClient::new(client, scanner, load, plan)
                 })
             }
             Access::Redis(target) => loadgen::run(plan, schedule, options, |_| {
-                RedisClient::new(Arc::clone(target), Arc::clone(plan))
+                let client = RedisClient::new(Arc::clone(target), Arc::clone(plan));
+                WorkloadClient::new(client, Scanner::Unsupported, load, plan)
             }),
         };
         report.map_err(|error| anyhow!("{}: {error}", self.system.name()))
@@ -400,6 +424,16 @@ impl Processes {
         self.children.push(child);
         Ok(())
     }
+}
+
+fn redis_server(config: &ClusterConfig, port: u16, data: &Path) -> Command {
+    let mut command = Command::new("redis-server");
+    command
+        .envs(config.environment.iter().cloned())
+        .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""])
+        .args(["--appendonly", "yes", "--appendfsync", "always", "--dir"])
+        .arg(data);
+    command
 }
 
 /// Lists the files in a directory recursively. The servers may delete any file at any time.

@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal};
 use crate::cluster::{Cluster, System};
 use crate::results::Part;
 use crate::session::{Load, SentTo, Session};
+use crate::ycsb::{KeyCount, Workload};
 
 /// Number of clients for the peak throughput loads.
 const CLIENTS: usize = 128;
@@ -20,6 +21,52 @@ const STRACE_DURATION: Duration = Duration::from_secs(2);
 /// Runs the put and get loads and the YCSB workloads, if `parts` includes them.
 pub fn run(session: &mut Session, parts: &[Part]) -> Result<()> {
     let keys = session.results.effort.keys;
+    if loads(parts, keys).is_empty() {
+        return Ok(());
+    }
+
+    let mut clusters = Vec::new();
+    for system in System::ALL {
+        if !session.results.systems.iter().any(|(installed, _)| *installed == system) {
+            continue;
+        }
+        eprintln!("starting {}", system.name());
+        let cluster = Cluster::start(system, &session.config)?;
+        for (_, load) in
+            loads(parts, keys).iter().filter(|(_, load)| matches!(load.name, "put" | "A"))
+        {
+            session.preload(&cluster, load)?;
+        }
+        session.measure_idle(&cluster, None)?;
+        clusters.push(cluster);
+    }
+
+    // Each cluster counts its own inserted keys.
+    let loads: Vec<_> = clusters.iter().map(|_| loads(parts, keys)).collect();
+    let rounds = session.results.effort.rounds;
+    for round in 1..=rounds {
+        eprintln!("round {round} of {rounds}");
+        for index in 0..loads.first().map_or(0, Vec::len) {
+            for (cluster, loads) in clusters.iter().zip(&loads) {
+                let (part, load) = &loads[index];
+                if supports(cluster.system, load) {
+                    session.measure(*part, cluster, load, load.clients as f64)?;
+                }
+            }
+        }
+    }
+
+    let redis = clusters.iter().find(|cluster| cluster.system == System::Redis);
+    if let (Some(cluster), true) = (redis, parts.contains(&Part::Compare)) {
+        match count_syncs(session, cluster, &Load::small("put", 0.0, CLIENTS, keys)) {
+            Ok(syncs) => session.results.redis_syncs = Some(syncs),
+            Err(error) => eprintln!("the syncs of Redis are not counted: {error:#}"),
+        }
+    }
+    Ok(())
+}
+
+fn loads(parts: &[Part], keys: u64) -> Vec<(Part, Load)> {
     let small = [
         Load::small("put", 0.0, CLIENTS, keys),
         Load::small("get", 1.0, CLIENTS, keys),
@@ -28,57 +75,31 @@ pub fn run(session: &mut Session, parts: &[Part]) -> Result<()> {
         Load::small("put alone", 0.0, 1, keys),
         Load::small("get alone", 1.0, 1, keys),
     ];
-    let ycsb = [("A", 0.5), ("B", 0.95), ("C", 1.0)].map(|(name, read_share)| Load {
-        name,
-        clients: CLIENTS,
-        keys,
+
+    let key_count = KeyCount::new(keys.into());
+    let ycsb = [
+        ("A", 0.5, Workload::Plain),
+        ("B", 0.95, Workload::Plain),
+        ("C", 1.0, Workload::Plain),
+        ("D", 0.95, Workload::ReadLatest(key_count.clone())),
+        ("E", 0.95, Workload::Scans(key_count)),
+        ("F", 0.5, Workload::ReadModifyWrite),
+    ]
+    .map(|(name, read_share, workload)| Load {
         value_bytes: 1000,
-        read_share,
         distribution: Distribution::Zipf,
-        sent_to: SentTo::Leader,
-        driver: crate::session::Driver::Raw,
-        key_sets: None,
+        workload,
+        ..Load::small(name, read_share, CLIENTS, keys)
     });
-    let loads = [(Part::Compare, &small[..]), (Part::Ycsb, &ycsb[..])];
-    let loads: Vec<_> = loads.into_iter().filter(|(part, _)| parts.contains(part)).collect();
-    if loads.is_empty() {
-        return Ok(());
-    }
-    let mut clusters = Vec::new();
-    for system in System::ALL {
-        if !session.results.systems.iter().any(|(installed, _)| *installed == system) {
-            continue;
-        }
-        eprintln!("starting {}", system.name());
-        let cluster = Cluster::start(system, &session.config)?;
-        for (_, loads) in &loads {
-            session.preload(&cluster, &loads[0])?;
-        }
-        session.measure_idle(&cluster, None)?;
-        clusters.push(cluster);
-    }
-    let rounds = session.results.effort.rounds;
-    for round in 1..=rounds {
-        for (part, loads) in &loads {
-            eprintln!("{part:?}: round {round} of {rounds}");
-            for load in *loads {
-                // Redis Cluster nodes do not forward requests.
-                let supports_load =
-                    |it: &&Cluster| (it.system, load.sent_to) != (System::Redis, SentTo::AnyNode);
-                for cluster in clusters.iter().filter(supports_load) {
-                    session.measure(*part, cluster, load, load.clients as f64)?;
-                }
-            }
-        }
-    }
-    let redis = clusters.iter().find(|cluster| cluster.system == System::Redis);
-    if let (Some(cluster), true) = (redis, parts.contains(&Part::Compare)) {
-        match count_syncs(session, cluster, &small[0]) {
-            Ok(syncs) => session.results.redis_syncs = Some(syncs),
-            Err(error) => eprintln!("the syncs of Redis are not counted: {error:#}"),
-        }
-    }
-    Ok(())
+
+    let all = [small.map(|load| (Part::Compare, load)), ycsb.map(|load| (Part::Ycsb, load))];
+    all.into_iter().flatten().filter(|(part, _)| parts.contains(part)).collect()
+}
+
+/// Redis Cluster neither forwards requests nor scans in order.
+fn supports(system: System, load: &Load) -> bool {
+    let needs_more = load.sent_to == SentTo::AnyNode || matches!(load.workload, Workload::Scans(_));
+    system != System::Redis || !needs_more
 }
 
 /// Returns the number of fsyncs per put. Uses a separate run, because `strace` slows the servers

@@ -1,7 +1,7 @@
 //! A minimal etcd client that talks to one member.
 //!
 //! It needs no gRPC library: a call is an HTTP/2 `POST` whose body is a protobuf message after a
-//! five-byte prefix, and the requests used here need only length-delimited fields.
+//! five-byte prefix.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,6 +102,51 @@ impl Client for EtcdClient {
     }
 }
 
+/// Calls other than gets and puts. It connects on first use.
+pub struct Connection {
+    target: Arc<Target>,
+    sender: Option<Sender>,
+}
+
+impl Connection {
+    pub fn new(target: Arc<Target>) -> Self {
+        Self { target, sender: None }
+    }
+
+    /// Reads the first `keys` keys from `start`, with their values.
+    pub async fn scan(&mut self, start: &[u8], keys: u64) -> anyhow::Result<()> {
+        let request = message_with_numbers(&[(KEY, start), (field(2), b"\0")], &[(3, keys)]);
+        self.call("etcdserverpb.KV/Range", request).await
+    }
+
+    /// Creates a lease of an hour.
+    pub async fn grant_lease(&mut self, id: u64) -> anyhow::Result<()> {
+        let request = message_with_numbers(&[], &[(1, 3600), (2, id)]);
+        self.call("etcdserverpb.Lease/LeaseGrant", request).await
+    }
+
+    pub async fn lock(&mut self, name: &str, lease: u64) -> anyhow::Result<()> {
+        let request = message_with_numbers(&[(KEY, name.as_bytes())], &[(2, lease)]);
+        self.call("v3lockpb.Lock/Lock", request).await
+    }
+
+    pub async fn unlock(&mut self, name: &str, lease: u64) -> anyhow::Result<()> {
+        let key = format!("{name}/{lease:x}");
+        self.call("v3lockpb.Lock/Unlock", message(&[(KEY, key.as_bytes())])).await
+    }
+
+    async fn call(&mut self, method: &str, request: Bytes) -> anyhow::Result<()> {
+        let uri = format!("http://{}/{method}", self.target.address).parse()?;
+        let called = call(self.sender.take(), &self.target, uri, request);
+
+        match tokio::time::timeout(self.target.timeout, called).await? {
+            Ok((sender, response)) if response.is_ok => self.sender = Some(sender),
+            _ => anyhow::bail!("{method} has failed"),
+        }
+        Ok(())
+    }
+}
+
 /// The parts of a response that are needed to classify it.
 #[derive(Debug, Default)]
 struct Response {
@@ -192,22 +237,34 @@ fn transaction(kind: Kind, entries: impl Iterator<Item = (Vec<u8>, Bytes)>) -> B
 
 /// Encodes length-delimited fields as a protobuf message with the gRPC prefix.
 fn message(fields: &[(u8, &[u8])]) -> Bytes {
+    message_with_numbers(fields, &[])
+}
+
+/// Like [`message`], followed by integers with their field numbers.
+fn message_with_numbers(fields: &[(u8, &[u8])], numbers: &[(u8, u64)]) -> Bytes {
     let length: usize = fields.iter().map(|(_, bytes)| bytes.len() + 11).sum();
     let mut message = BytesMut::with_capacity(PREFIX_BYTES + length);
     message.put_bytes(0, PREFIX_BYTES);
     for (tag, bytes) in fields {
         message.put_u8(*tag);
-        let mut length = bytes.len();
-        while length >= 0x80 {
-            message.put_u8(length as u8 | 0x80);
-            length >>= 7;
-        }
-        message.put_u8(length as u8);
+        put_varint(&mut message, bytes.len() as u64);
         message.put_slice(bytes);
+    }
+    for (field, number) in numbers {
+        message.put_u8(field << 3);
+        put_varint(&mut message, *number);
     }
     let length = (message.len() - PREFIX_BYTES) as u32;
     message[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
     message.freeze()
+}
+
+fn put_varint(message: &mut BytesMut, mut number: u64) {
+    while number >= 0x80 {
+        message.put_u8(number as u8 | 0x80);
+        number >>= 7;
+    }
+    message.put_u8(number as u8);
 }
 
 #[cfg(test)]

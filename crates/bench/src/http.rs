@@ -1,10 +1,15 @@
-//! Blocking HTTP requests for everything but the measured load, each on a new connection.
+//! HTTP requests outside the load generator. A blocking request uses a new connection.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use http::header::HOST;
+use http_body_util::{BodyExt, Empty};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use kvapi::Problem;
 
 /// Longer than a node's request timeout, so that the node's own error arrives first.
@@ -14,6 +19,28 @@ pub const TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Response {
     pub status: u16,
     pub body: String,
+}
+
+/// A persistent connection for requests without a body.
+pub struct Connection(http1::SendRequest<Empty<Bytes>>);
+
+impl Connection {
+    pub async fn open(address: &str) -> Result<Self> {
+        let socket = tokio::net::TcpStream::connect(address).await?;
+        socket.set_nodelay(true)?;
+
+        let (sender, driver) = http1::handshake(TokioIo::new(socket)).await?;
+        tokio::spawn(driver);
+        Ok(Self(sender))
+    }
+
+    pub async fn send(&mut self, request: http::request::Builder) -> Result<http::Response<Bytes>> {
+        let request = request.header(HOST, "localhost").body(Empty::new())?;
+        self.0.ready().await?;
+
+        let (head, body) = self.0.send_request(request).await?.into_parts();
+        Ok(http::Response::from_parts(head, body.collect().await?.to_bytes()))
+    }
 }
 
 /// Sends a `GET` and returns the response body. Fails unless the status is 200.

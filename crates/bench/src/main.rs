@@ -17,6 +17,7 @@ mod results;
 mod session;
 mod sweep;
 mod temp_dir;
+mod ycsb;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -39,14 +40,13 @@ use crate::temp_dir::TempDir;
 /// charts.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Parts to run [default: all but large, scale, cpu, transactions, zipfian and resilience].
+    /// Parts to run [default: those that have no cases].
     #[arg(value_enum)]
     parts: Vec<Part>,
     /// Measure less: a few minutes instead of half an hour.
     #[arg(long)]
     quick: bool,
-    /// Cases of the parts `large`, `scale`, `cpu`, `transactions`, `zipfian` and `resilience` to run, separated
-    /// by commas [default: all].
+    /// Cases of the named parts to run, separated by commas [default: all].
     #[arg(
         long = "case",
         value_enum,
@@ -55,7 +55,7 @@ struct Args {
         requires = "parts"
     )]
     cases: Vec<Case>,
-    /// Rounds of the comparison, of the parts `scale`, `cpu` and `transactions`, and of the case
+    /// Rounds of the comparison, of the parts `scale`, `cpu`, `transactions` and `applications`, and of the case
     /// `wide` [default: 5, or 3 with --quick].
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: Option<u8>,
@@ -78,7 +78,7 @@ struct Args {
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
     /// Directory with the kvnode and kvctl of an earlier release, for the cases `baseline`,
-    /// `backup`, `join`, `plain` and `uniform`.
+    /// `backup`, `join`, `plain`, `uniform`, `pipelines` and `large-values`.
     #[arg(long, value_name = "DIR")]
     baseline: Option<PathBuf>,
     /// File for the HTML page; the results are written next to it as JSON.
@@ -187,6 +187,7 @@ fn measure(args: &Args) -> Result<Session> {
             | Part::Cpu
             | Part::Transactions
             | Part::Zipfian
+            | Part::Applications
             | Part::Resilience => run_cases(&mut session, part, args),
         }
     }

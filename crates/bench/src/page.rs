@@ -14,7 +14,7 @@ use studies::{Cell, Sheet, Study, in_bytes};
 
 use crate::cluster::System;
 use crate::results::{Part, Results, Sample, Spread};
-use cases::{cpu, large, resilience, scale, transactions, zipfian};
+use cases::{applications, cpu, large, resilience, scale, transactions, zipfian};
 use changes::changes;
 use sweeps::{caches, clients, partitions, value_sizes};
 
@@ -31,6 +31,7 @@ pub fn page(results: &Results) -> String {
         large(results),
         scale(results),
         cpu(results),
+        applications(results),
         transactions(results),
         zipfian(results),
         resilience(results),
@@ -207,14 +208,21 @@ fn small_values(results: &Results) -> Option<Study> {
 
 fn ycsb(results: &Results) -> Option<Study> {
     let sheet = details(results, Part::Ycsb)?;
-    let names = [("A", "half reads, half writes"), ("B", "95 % reads"), ("C", "only reads")];
+    let names = [
+        ("A", "half reads, half writes"),
+        ("B", "95 % reads"),
+        ("C", "only reads"),
+        ("D", "reads of new keys"),
+        ("E", "short scans"),
+        ("F", "read, modify, write"),
+    ];
     let charts = names.map(|(load, name)| {
         let title = format!("{load}: {name}, requests per second");
         bars(results, Part::Ycsb, load, &title, |it| Some(it.per_second), thousands)
     });
     Some(Study {
         name: "ycsb",
-        title: "YCSB workloads A, B and C".to_owned(),
+        title: "YCSB workloads A to F".to_owned(),
         lead: "Mixes of the Yahoo! Cloud Serving Benchmark: 128 clients, 1,000-byte values, and a Zipf distribution \
                (0.99), so a few keys get most of the requests."
             .to_owned(),

@@ -95,6 +95,11 @@ impl Connection {
 
     /// Sends a command, and fails unless the command succeeds.
     pub fn call(&mut self, arguments: &[Vec<u8>]) -> Result<()> {
+        self.pipeline(&[arguments])
+    }
+
+    /// Sends commands in one write, and fails unless all succeed.
+    pub fn pipeline(&mut self, commands: &[impl AsRef<[Vec<u8>]>]) -> Result<()> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => {
@@ -104,10 +109,19 @@ impl Connection {
                 BufReader::new(stream)
             }
         };
-        let mut command = Vec::new();
-        write_command(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>(), &mut command);
-        stream.get_mut().write_all(&command)?;
-        skip_reply(&mut stream)?;
+
+        let mut bytes = Vec::new();
+        for command in commands {
+            write_command(
+                &command.as_ref().iter().map(Vec::as_slice).collect::<Vec<_>>(),
+                &mut bytes,
+            );
+        }
+        stream.get_mut().write_all(&bytes)?;
+
+        for _ in commands {
+            skip_reply(&mut stream)?;
+        }
         self.stream = Some(stream);
         Ok(())
     }

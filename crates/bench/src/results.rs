@@ -15,7 +15,7 @@ use crate::machine::{Machine, SyncTime};
 pub enum Part {
     /// Small values with 128 clients and with one client: ringkv, etcd and Redis Cluster.
     Compare,
-    /// YCSB workloads A, B and C: ringkv, etcd and Redis Cluster.
+    /// YCSB workloads A to F: ringkv, etcd and Redis Cluster.
     Ycsb,
     /// ringkv with values of 16 bytes to 1 MiB.
     ValueSize,
@@ -41,6 +41,8 @@ pub enum Part {
     Zipfian,
     /// Sick nodes, overload, clean-up and restarts. Runs only if named; see --case.
     Resilience,
+    /// Pipelines, listings, hashes, watches and locks. Runs only if named; see --case.
+    Applications,
 }
 
 impl Part {
@@ -136,6 +138,20 @@ pub enum Case {
     RollingRestart,
     /// Gets on six nodes with equal CPU quotas, of which one leads all hot partitions, before and after a rebalance.
     Rebalance,
+    /// Redis pipelines, beside Redis.
+    Pipelines,
+    /// Redis commands on a part of a 500 kB value, beside Redis.
+    LargeValues,
+    /// A listing of ten keys with empty caches.
+    ColdListing,
+    /// The cost and the delay of watches, beside etcd.
+    Watches,
+    /// The CPU time of a put with an idempotency key.
+    IdempotentPut,
+    /// Fifty waiters for a lock, beside etcd.
+    Locks,
+    /// The CPU time of a start after a clean stop.
+    CleanRestart,
 }
 
 impl Case {
@@ -170,6 +186,13 @@ impl Case {
             | Self::CleanupOneTag
             | Self::RollingRestart
             | Self::Rebalance => Part::Resilience,
+            Self::Pipelines
+            | Self::LargeValues
+            | Self::ColdListing
+            | Self::Watches
+            | Self::IdempotentPut
+            | Self::Locks
+            | Self::CleanRestart => Part::Applications,
             Self::SlowReads
             | Self::Gets
             | Self::Listing
@@ -221,6 +244,13 @@ impl Case {
             Self::CleanupOneTag => "Clean-up beside writes at full speed, on one tag",
             Self::Rebalance => "A rebalance of hot partitions",
             Self::RollingRestart => "A rolling restart, 30 ms between zones",
+            Self::Pipelines => "Redis pipelines",
+            Self::LargeValues => "Parts of 500 kB values",
+            Self::ColdListing => "A cold listing of ten keys",
+            Self::Watches => "Watches",
+            Self::IdempotentPut => "CPU time of an idempotent put",
+            Self::Locks => "Fifty waiters for a lock",
+            Self::CleanRestart => "A clean restart",
             Self::Wide => "Transactions of 1,000 keys beside transfers",
         }
     }

@@ -11,6 +11,7 @@ use loadgen::{Distribution, KeySets, Plan, PlanOptions, Report, RunOptions, Sche
 use crate::cluster::{Cluster, ClusterConfig};
 use crate::machine::{self, Usage};
 use crate::results::{Cost, Idle, Part, Results, Sample};
+use crate::ycsb::Workload;
 
 /// Maximum number of load generator threads, as in `kvctl bench`.
 const THREADS_MAX: usize = 2;
@@ -55,6 +56,8 @@ pub struct Load {
     pub driver: Driver,
     /// The keys of each operation. If set, `keys` and `distribution` are ignored.
     pub key_sets: Option<KeySets>,
+    /// Ignored by ringkv's Rust client.
+    pub workload: Workload,
 }
 
 /// The node that a client sends its requests to.
@@ -93,6 +96,7 @@ impl Load {
             sent_to: SentTo::Leader,
             driver: Driver::Raw,
             key_sets: None,
+            workload: Workload::Plain,
         }
     }
 

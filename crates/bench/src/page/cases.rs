@@ -38,6 +38,11 @@ pub fn resilience(results: &Results) -> Option<Study> {
     section(results, Part::Resilience, ("resilience", "Sick nodes and overload", remark))
 }
 
+pub fn applications(results: &Results) -> Option<Study> {
+    let remark = "Redis is one server that syncs every write.";
+    section(results, Part::Applications, ("applications", "Beyond gets and puts", remark))
+}
+
 pub fn zipfian(results: &Results) -> Option<Study> {
     let remark = "Rates count only successful requests; latencies include failed requests.";
     section(results, Part::Zipfian, ("zipfian", "Popular keys", remark))
