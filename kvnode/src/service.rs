@@ -40,6 +40,7 @@ use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RecordsByKey, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
+use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::scan::KeyRange;
 use crate::rpc::transactions::CutRetention;
@@ -138,6 +139,14 @@ pub trait KeyService: Debug + Send + Sync + 'static {
             Ok(read.reply(record.as_ref(), self.clock_ms()))
         })
     }
+
+    /// Performs a linearizable read. The result has either the wanted bytes or the whole value.
+    fn read_excerpt(
+        &self,
+        key: Bytes,
+        wanted: Wanted,
+        options: RequestOptions,
+    ) -> BoxFuture<'_, Result<Served<Option<Excerpt>>, RequestError>>;
 
     /// Returns whether an operation on this key may share a call with operations on other keys. A rate
     /// limit must see each operation separately.

@@ -70,6 +70,14 @@ impl PeerService for PeerHandler {
                     responder.respond(to_response(reply, PeerResponse::Part));
                 });
             }
+            PeerRequest::ReadExcerpt { partition, key, wanted } => {
+                let router = Arc::clone(&self.router);
+                tokio::spawn(async move {
+                    let excerpt =
+                        router.store().read_excerpt(partition, &key, wanted, deadline).await;
+                    responder.respond(to_response(excerpt, PeerResponse::Excerpt));
+                });
+            }
             PeerRequest::WaitForLock { partition, wait } => {
                 self.respond_async(responder, async move |store| {
                     let turn = store.wait_for_lock(partition, &wait, deadline).await;

@@ -35,6 +35,7 @@ use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RecordsByKey, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
+use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::scan::KeyRange;
 use crate::rpc::transactions::CutRetention;
@@ -130,6 +131,18 @@ impl KeyService for NodeService {
         Box::pin(async move {
             self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
             self.node.router().read_part(key, read, options).await
+        })
+    }
+
+    fn read_excerpt(
+        &self,
+        key: Bytes,
+        wanted: Wanted,
+        options: RequestOptions,
+    ) -> BoxFuture<'_, Result<Served<Option<Excerpt>>, RequestError>> {
+        Box::pin(async move {
+            self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
+            self.node.router().read_excerpt(key, wanted, options).await
         })
     }
 

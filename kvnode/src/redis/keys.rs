@@ -12,7 +12,7 @@ use kvcore::partition::{Command, Limits, Record, Write, WriteOutcome};
 use kvcore::transaction::Transaction;
 use kvredis::call::MultiSet;
 use kvredis::multi::{CrossTag, tag_of};
-use kvredis::operation::{PartialRead, command_of};
+use kvredis::operation::{OperationKind, PartialRead, command_of};
 use kvredis::{Context, Effect, Event, Operation, Reply};
 use placement::share_tag;
 
@@ -27,6 +27,7 @@ use crate::frontend::state::Frontend;
 use crate::replica::sizes::check_key;
 use crate::router::{Consistency, RequestOptions};
 use crate::rpc::error::RequestError;
+use crate::rpc::excerpt::Wanted;
 use crate::runtime::memory::Permit;
 
 /// The maximum number of parts of a split command that are written concurrently.
@@ -108,10 +109,15 @@ impl<'a> Keys<'a> {
             return reply.await.map_err(|error| request_error_reply(self.frontend, error));
         }
 
+        let only_changes_expiry =
+            matches!(operation.kind, OperationKind::Expire(..) | OperationKind::Persist);
         let mut effect = operation.next(event, &self.context());
         loop {
             let event = match effect {
                 Effect::Reply(reply) => return Ok(reply),
+                Effect::Read if only_changes_expiry => {
+                    Event::Read(self.read_metadata(operation.key.clone()).await?)
+                }
                 Effect::Read => Event::Read(self.read(operation.key.clone()).await?),
                 Effect::Replace(write, reply) => {
                     match Event::of(self.write(Command::Write(write)).await?) {
@@ -137,6 +143,14 @@ impl<'a> Keys<'a> {
     pub async fn read(&self, key: Bytes) -> Result<Option<Record>, Reply> {
         let served = self.frontend.service().read(key, Consistency::Linearizable, self.options);
         Ok(served.await.map_err(|error| request_error_reply(self.frontend, error))?.value)
+    }
+
+    /// Like [`Keys::read`], but the value may be left out.
+    pub async fn read_metadata(&self, key: Bytes) -> Result<Option<Record>, Reply> {
+        let served =
+            self.frontend.service().read_excerpt(key, Wanted::METADATA, self.options).await;
+        let served = served.map_err(|error| request_error_reply(self.frontend, error))?;
+        Ok(served.value.map(|excerpt| excerpt.record))
     }
 
     /// Executes a write, without checking the caller's access.

@@ -211,7 +211,7 @@ impl Commands<'_> {
                 return Err(Reply::error(format_args!("at most {KEYS_MAX} keys can be watched")));
             }
             self.reserve(64 + key.len())?;
-            let head = self.keys().read(key.clone()).await?.as_ref().map(Record::head);
+            let head = self.keys().read_metadata(key.clone()).await?.as_ref().map(Record::head);
             self.session
                 .multi
                 .watched

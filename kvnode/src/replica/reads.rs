@@ -22,6 +22,7 @@ use super::sizes::check_key;
 use super::staleness::StalenessBound;
 use super::store::LocalStore;
 use crate::core_handle::groups::{LocalReplica, ReadKind};
+use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::runtime::clock;
 
 /// The response to a read.
@@ -96,6 +97,28 @@ impl LocalStore {
         read: &PartialRead,
         deadline: Instant,
     ) -> Result<Reply, Rejection> {
+        let record = self.read_record(partition, key, deadline).await?;
+        Ok(read.reply(record.as_ref(), self.clock.unix_ms(clock::now())))
+    }
+
+    /// Performs a linearizable read, and leaves out the unwanted bytes.
+    pub async fn read_excerpt(
+        &self,
+        partition: PartitionId,
+        key: &Bytes,
+        wanted: Wanted,
+        deadline: Instant,
+    ) -> Result<Option<Excerpt<Bytes>>, Rejection> {
+        let record = self.read_record(partition, key, deadline).await?;
+        Ok(record.map(|record| wanted.excerpt(record).encode()))
+    }
+
+    async fn read_record(
+        &self,
+        partition: PartitionId,
+        key: &Bytes,
+        deadline: Instant,
+    ) -> Result<Option<Record>, Rejection> {
         let stored = match self.read_fast(partition, key, Consistency::Linearizable) {
             Some(stored) => stored?,
             None => {
@@ -104,8 +127,7 @@ impl LocalStore {
         };
 
         let record = stored.record.map(Record::decode).transpose();
-        let record = record.map_err(|error| Rejection::Storage { reason: error.to_string() })?;
-        Ok(read.reply(record.as_ref(), self.clock.unix_ms(clock::now())))
+        record.map_err(|error| Rejection::Storage { reason: error.to_string() })
     }
 
     /// Performs a linearizable read that fails instead of waiting for a lock.

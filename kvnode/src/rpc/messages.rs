@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::compaction::{CompactionCall, CompactionReport};
 use super::events::{Confirmation, EventCursor, EventsFound, Retention};
+use super::excerpt::{Excerpt, Wanted};
 use super::lock_queue::{LockWait, Turn};
 use super::scan::{ForwardRange, KeyRange, ScanResult};
 use super::timings::WriteTimings;
@@ -182,6 +183,8 @@ pub enum PeerRequest {
     ReadPart { partition: PartitionId, key: Bytes, read: PartialRead },
     /// Wait in the queue of a client's lock. The receiver must lead the partition. Since feature level 17.
     WaitForLock { partition: PartitionId, wait: LockWait },
+    /// Read a record with a range of its value. The receiver must lead the partition. Since feature level 17.
+    ReadExcerpt { partition: PartitionId, key: Bytes, wanted: Wanted },
 }
 
 /// The response to a [`PeerRequest`].
@@ -275,6 +278,8 @@ pub enum PeerResponse {
     Part(Reply),
     /// The result of waiting for a lock. Since feature level 17.
     Turn(Turn),
+    /// An encoded record, or `None` if the key does not exist. Since feature level 17.
+    Excerpt(Option<Excerpt<Bytes>>),
 }
 
 /// A node's identity.
@@ -294,7 +299,8 @@ impl PeerRequest {
         OVERHEAD
             + match self {
                 Self::Write { partition: _, command } => command.size(),
-                Self::Read { partition: _, key, consistency: _ } => key.len(),
+                Self::Read { partition: _, key, consistency: _ }
+                | Self::ReadExcerpt { partition: _, key, wanted: _ } => key.len(),
                 Self::Transact { partition: _, transaction } => transaction.size(),
                 Self::ReadPart { partition: _, key, read } => key.len() + read.size(),
                 Self::WaitForLock { partition: _, wait } => wait.key.len(),
@@ -408,6 +414,9 @@ impl PeerResponse {
         OVERHEAD
             + match self {
                 Self::Value { record, staleness_ms: _ } => record.as_ref().map_or(0, Bytes::len),
+                Self::Excerpt(excerpt) => {
+                    excerpt.as_ref().map_or(0, |excerpt| excerpt.record.len())
+                }
                 Self::Part(reply) => reply.value_bytes(),
                 Self::Chunk(bytes) => bytes.len(),
                 Self::Transacted(verdict) => verdict.size(),

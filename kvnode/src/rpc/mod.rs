@@ -3,6 +3,7 @@
 pub mod compaction;
 pub mod error;
 pub mod events;
+pub mod excerpt;
 pub mod lock_queue;
 pub mod messages;
 pub mod scan;

@@ -73,9 +73,13 @@ impl ResponseQueue {
 
     fn push(&self, id: u64, mut response: PeerResponse) {
         // Reads from disk complete after their requests were admitted. A read can be repeated.
-        let is_large_value =
-            matches!(response, PeerResponse::Value { .. } | PeerResponse::Replies(_))
-                && response.size() >= LARGE_VALUE_BYTES;
+        let is_large_value = matches!(
+            response,
+            PeerResponse::Value { .. }
+                | PeerResponse::Replies(_)
+                | PeerResponse::Part(_)
+                | PeerResponse::Excerpt(_)
+        ) && response.size() >= LARGE_VALUE_BYTES;
         if is_large_value && self.backlog.is_overdrawn() {
             response = PeerResponse::Rejected(Rejection::Overloaded(Overload::PeerQueue));
         }

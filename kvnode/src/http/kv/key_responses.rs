@@ -6,7 +6,8 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::header::{
-    CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderValue, X_CONTENT_TYPE_OPTIONS,
+    CONTENT_LENGTH, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderValue,
+    X_CONTENT_TYPE_OPTIONS,
 };
 use http::request::Parts;
 use http::{Method, StatusCode};
@@ -24,6 +25,7 @@ use crate::http::server::app::App;
 use crate::http::server::responses::{charge, charge_read};
 use crate::http::server::values::{decimal, etag};
 use crate::router::Served;
+use crate::rpc::excerpt::Excerpt;
 
 /// The most headers that a key response has. Reserved up front, so that the header map is allocated
 /// once.
@@ -38,23 +40,27 @@ pub fn problem_response(problem: Problem, origin: &Served<()>) -> Response {
 pub fn value_response(
     app: &App,
     head: &Parts,
-    record: Record,
+    Excerpt { record, length }: Excerpt,
     origin: &Served<()>,
     memory: ResponseMemory<'_>,
 ) -> Result<Response, ApiError> {
     let mut response = metadata_response(StatusCode::OK, &record);
 
-    let length = record.value.len();
     let body = match Selection::of(head, record.version, length) {
-        // Only the length is sent, so the value needs no response memory.
-        Selection::Whole if head.method == Method::HEAD => record.value,
+        Selection::Whole if head.method == Method::HEAD => {
+            response.headers_mut().insert(CONTENT_LENGTH, decimal(length as u64));
+            Bytes::new()
+        }
         Selection::Whole => charge_read(app, &head.extensions, record.value, memory)?,
         Selection::Part(part) => {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
             set_content_range(&mut response, &format!("{}-{}", part.start, part.end - 1), length);
+
+            let is_whole = record.value.len() == length;
+            let part = if is_whole { part } else { 0..record.value.len() };
             charge_part(app, head, record.value, part, memory)?
         }
-        Selection::Unsatisfiable => return Ok(unsatisfiable_response(&record, origin)),
+        Selection::Unsatisfiable => return Ok(unsatisfiable_response(&record, length, origin)),
     };
     *response.body_mut() = Body::from(body);
 
@@ -101,8 +107,7 @@ fn charge_part(
     Ok(value.slice(part))
 }
 
-fn unsatisfiable_response(record: &Record, origin: &Served<()>) -> Response {
-    let length = record.value.len();
+fn unsatisfiable_response(record: &Record, length: usize, origin: &Served<()>) -> Response {
     let detail = format!("`Range` selects no byte of the value, which has {length} bytes");
     let problem = invalid_request(StatusCode::RANGE_NOT_SATISFIABLE, detail);
 

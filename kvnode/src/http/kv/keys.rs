@@ -20,7 +20,7 @@ use kvapi::schemas::VersionTags;
 use kvapi::{Consistency, KeyPath, Outcome, Precondition, Problem, ProblemCode, Retry};
 use kvcore::Version;
 use kvcore::partition::{
-    Action, Command, Lifetime, Record, StoredResult, Write, WriteOutcome, WriteResult,
+    Action, Command, Lifetime, StoredResult, Write, WriteOutcome, WriteResult,
 };
 
 use super::conditions::{ReadConditions, WriteConditions};
@@ -32,6 +32,7 @@ use super::key_responses::{
     add_origin_headers, empty_response, metadata_response, problem_response, rejection_response,
     split_origin, value_response,
 };
+use super::range::wanted_by;
 use super::writes::{
     TtlKeyword, idempotency_problem, parse_idempotency_key, problem_of, requested_lifetime,
     require_extended_writes,
@@ -48,6 +49,7 @@ use crate::http::server::problem::{key_rejection, method_not_allowed};
 use crate::http::server::values::{decimal, etag};
 use crate::router::Served;
 use crate::rpc::error::RequestError;
+use crate::rpc::excerpt::Excerpt;
 
 /// Handles a single-key request. Returns the response and, for a request with a body, the time when
 /// the body was fully received.
@@ -126,8 +128,8 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> 
     let quota = &app.quotas_of(&head.extensions).responses;
     let memory = ResponseMemory::new(quota, app.limits(), 1, options.deadline);
     // The response memory that a result needs, or `None` if the read was rejected as overloaded.
-    let size = |served: &Result<Served<Option<Record>>, RequestError>| match served {
-        Ok(Served { value: Some(record), .. })
+    let size = |served: &Result<Served<Option<Excerpt>>, RequestError>| match served {
+        Ok(Served { value: Some(Excerpt { record, .. }), .. })
             if head.method == Method::GET && !if_none_match.contains(record.version.get()) =>
         {
             Some(record.value.len())
@@ -135,20 +137,30 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> 
         Err(RequestError::Overloaded(_)) => None,
         Ok(_) | Err(_) => Some(0),
     };
-    let get = || app.service().read(key.clone(), consistency, options);
+
+    let wanted = wanted_by(head).filter(|_| consistency == Consistency::Linearizable);
+    let get = || async {
+        match wanted {
+            Some(wanted) => app.service().read_excerpt(key.clone(), wanted, options).await,
+            None => Ok(app.service().read(key.clone(), consistency, options).await?.into_excerpt()),
+        }
+    };
     let served = memory.read(get, size).await.ok_or_else(response_buffer_full)?;
     let served = served.map_err(|error| to_api_error(app, error))?;
-    let (record, origin) = split_origin(served);
-    let mut response = match record {
+
+    let (excerpt, origin) = split_origin(served);
+    let mut response = match excerpt {
         None => problem_response(Problem::new(ProblemCode::NotFound, "key not found"), &origin),
-        Some(record) if if_match.is_some_and(|it| !it.contains(record.version.get())) => {
+        Some(Excerpt { record, .. })
+            if if_match.is_some_and(|it| !it.contains(record.version.get())) =>
+        {
             let failure = problem_of(&WriteResult::ConditionFailed(Some(record.version)));
             problem_response(failure.expect("a failed condition is a problem"), &origin)
         }
-        Some(record) if if_none_match.contains(record.version.get()) => {
+        Some(Excerpt { record, .. }) if if_none_match.contains(record.version.get()) => {
             metadata_response(StatusCode::NOT_MODIFIED, &record)
         }
-        Some(record) => value_response(app, head, record, &origin, memory)?,
+        Some(excerpt) => value_response(app, head, excerpt, &origin, memory)?,
     };
     let headers = response.headers_mut();
     if consistency == Consistency::Stale {

@@ -4,11 +4,13 @@
 
 use std::ops::Range;
 
-use http::header::{IF_RANGE, RANGE};
+use http::Method;
+use http::header::{IF_NONE_MATCH, IF_RANGE, RANGE};
 use http::request::Parts;
-use http::{HeaderMap, Method};
 use kvapi::headers::parse_etag;
 use kvcore::Version;
+
+use crate::rpc::excerpt::{ByteRange, Wanted};
 
 /// The part of a value that a request selects.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,57 +25,73 @@ pub enum Selection {
 impl Selection {
     /// Applies a request's headers to a value with this version and length.
     pub fn of(head: &Parts, version: Version, length: usize) -> Self {
-        let mut ranges = head.headers.get_all(RANGE).iter();
-        let Some(range) = ranges.next() else { return Self::Whole };
-
-        let is_single = ranges.next().is_none();
-        if head.method != Method::GET || !is_single || !if_range_holds(&head.headers, version) {
+        let Some(Wanted { bytes, if_version }) = requested_range(head) else { return Self::Whole };
+        if if_version.is_some_and(|expected| expected != version) {
             return Self::Whole;
         }
 
-        let selection = range.to_str().ok().and_then(|text| Self::parse(text, length));
-        selection.unwrap_or(Self::Whole)
-    }
-
-    /// Returns `None` for anything but one valid byte range.
-    fn parse(text: &str, length: usize) -> Option<Self> {
-        let (unit, list) = text.trim().split_once('=')?;
-        if !unit.eq_ignore_ascii_case("bytes") {
-            return None;
-        }
-
-        // A list may have empty elements.
-        let (first, last) = list.trim_matches([' ', '\t', ',']).split_once('-')?;
-        if first.is_empty() {
-            return Some(Self::suffix(parse_position(last)?, length));
-        }
-
-        let first = parse_position(first)?;
-        let last = if last.is_empty() { usize::MAX } else { parse_position(last)? };
-        if first >= length {
-            return Some(Self::Unsatisfiable);
-        }
-
-        (first <= last).then(|| Self::Part(first..last.min(length - 1) + 1))
-    }
-
-    fn suffix(count: usize, length: usize) -> Self {
-        if count == 0 {
-            Self::Unsatisfiable
-        } else if length == 0 {
-            // This range is satisfiable, but `Content-Range` cannot describe an empty part.
-            Self::Whole
-        } else {
-            Self::Part(length.saturating_sub(count)..length)
+        let part = bytes.within(length);
+        match bytes {
+            ByteRange::Span { first, .. } if first >= length => Self::Unsatisfiable,
+            ByteRange::Suffix(0) => Self::Unsatisfiable,
+            // A reversed span is invalid, and `Content-Range` cannot describe a suffix of an empty value.
+            _ if part.is_empty() => Self::Whole,
+            _ => Self::Part(part),
         }
     }
 }
 
-/// Only a strong tag can match. Keys have no modification time, and a weak tag means that the
-/// client's bytes have passed through a compressing proxy.
-fn if_range_holds(headers: &HeaderMap, version: Version) -> bool {
-    let mut validators = headers.get_all(IF_RANGE).iter();
-    validators.all(|validator| validator.to_str().ok().and_then(parse_etag) == Some(version.get()))
+/// Returns the bytes that the response to a read needs, or `None` for the whole value.
+pub fn wanted_by(head: &Parts) -> Option<Wanted> {
+    if head.method == Method::HEAD {
+        return Some(Wanted::METADATA);
+    }
+
+    if let Some(wanted) = requested_range(head) {
+        let is_reversed = matches!(wanted.bytes, ByteRange::Span { first, last } if first > last);
+        return (!is_reversed).then_some(wanted);
+    }
+
+    match head.headers.get(IF_NONE_MATCH)?.to_str().ok()? {
+        "*" => Some(Wanted::METADATA),
+        tag => Some(Wanted { if_version: Some(Version(parse_etag(tag)?)), ..Wanted::METADATA }),
+    }
+}
+
+/// Returns `None` unless a request has one byte range, whose `If-Range` can hold.
+fn requested_range(head: &Parts) -> Option<Wanted> {
+    let mut ranges = head.headers.get_all(RANGE).iter();
+    let bytes = parse_range(ranges.next()?.to_str().ok()?)?;
+    if head.method != Method::GET || ranges.next().is_some() {
+        return None;
+    }
+
+    // Only a strong tag can match. Keys have no modification time, and a weak tag means that the
+    // client's bytes have passed through a compressing proxy.
+    let mut if_version = None;
+    for validator in head.headers.get_all(IF_RANGE) {
+        let version = Version(parse_etag(validator.to_str().ok()?)?);
+        if *if_version.get_or_insert(version) != version {
+            return None;
+        }
+    }
+    Some(Wanted { bytes, if_version })
+}
+
+fn parse_range(text: &str) -> Option<ByteRange> {
+    let (unit, list) = text.trim().split_once('=')?;
+    if !unit.eq_ignore_ascii_case("bytes") {
+        return None;
+    }
+
+    // A list may have empty elements.
+    let (first, last) = list.trim_matches([' ', '\t', ',']).split_once('-')?;
+    if first.is_empty() {
+        return Some(ByteRange::Suffix(parse_position(last)?));
+    }
+
+    let last = if last.is_empty() { usize::MAX } else { parse_position(last)? };
+    Some(ByteRange::Span { first: parse_position(first)?, last })
 }
 
 /// A number that overflows is valid, and lies beyond every value.

@@ -31,6 +31,7 @@ use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
+use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::rpc::scan::KeyRange;
 use crate::rpc::transactions::CutRetention;
@@ -274,6 +275,20 @@ impl KeyService for FakeNode {
             let more = records.len() > keys_max;
             records.truncate(keys_max);
             Ok(KeyPage { records, more })
+        })
+    }
+
+    fn read_excerpt(
+        &self,
+        key: Bytes,
+        wanted: Wanted,
+        options: RequestOptions,
+    ) -> BoxFuture<'_, Result<Served<Option<Excerpt>>, RequestError>> {
+        Box::pin(async move {
+            let mut served =
+                self.read(key, Consistency::Linearizable, options).await?.into_excerpt();
+            served.value = served.value.map(|whole| wanted.excerpt(whole.record));
+            Ok(served)
         })
     }
 
