@@ -88,9 +88,9 @@ def test_a_task_that_is_cancelled_while_it_takes_a_lock_leaves_it_free(cluster: 
     asyncio.run(story())
 
 
-def requests(cluster, operation):
+def requests(cluster: Cluster, operation: str) -> float:
     """Counts the requests of one kind on all nodes."""
-    count = 0
+    count = 0.0
     for endpoint in cluster.endpoints:
         with urllib.request.urlopen(f"{endpoint}/metrics", timeout=10) as response:
             lines = response.read().decode().splitlines()
@@ -99,12 +99,12 @@ def requests(cluster, operation):
     return count
 
 
-def test_waiters_on_all_nodes_take_turns_without_polling_with_writes(cluster):
+def test_waiters_on_all_nodes_take_turns_without_polling_with_writes(cluster: Cluster) -> None:
     waiters = 12
     rounds = 5
     order = []
 
-    def work(number):
+    def work(number: int) -> None:
         with Client([cluster.endpoints[number % 3]], timeout=20) as client:
             for _ in range(rounds):
                 with client.lock("turns"):
@@ -126,7 +126,7 @@ def test_waiters_on_all_nodes_take_turns_without_polling_with_writes(cluster):
     assert waiters * rounds < requests(cluster, "put") - puts < 2 * waiters * rounds
 
 
-def test_a_waiter_notices_that_a_lock_has_expired(client):
+def test_a_waiter_notices_that_a_lock_has_expired(client: Client) -> None:
     client.put("abandoned", "a dead holder", ttl=0.7)
     began = time.monotonic()
 
@@ -134,7 +134,7 @@ def test_a_waiter_notices_that_a_lock_has_expired(client):
         assert time.monotonic() - began < 30
 
 
-def test_without_a_queue_a_waiter_polls_with_reads():
+def test_without_a_queue_a_waiter_polls_with_reads() -> None:
     held = value(b"other", 6)
     no_route = ABSENT
     network = Network([TAKEN, held, no_route, held, no_route, ABSENT, stored(9)])

@@ -93,6 +93,7 @@ impl Database {
         tier: Tier,
         extract: impl FnOnce(&[u8]) -> T,
     ) -> Result<Option<Option<T>>, StorageError> {
+        self.inner.rows_read.increment(1);
         let key = keys::data(partition, generation, key);
         let get =
             |options| self.inner.db.get_pinned_cf_opt(self.family(Family::Data), &key, options);

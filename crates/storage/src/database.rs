@@ -45,6 +45,8 @@ pub(super) struct Inner {
     pub(super) write: WriteOptions,
     pub(super) read: ReadOptions,
     pub(super) read_cached: ReadOptions,
+    /// Counts point reads, and the rows of listings.
+    pub(super) rows_read: metrics::Counter,
     /// The live [`ReadPoint`]s.
     pub(super) readers: Readers,
     pub(super) ingestions: Ingestions,
@@ -134,6 +136,7 @@ impl Database {
                 identity: Mutex::new(identity.clone()),
                 settings,
                 write: options::write(),
+                rows_read: metrics::counter!("ringkv_store_rows_read_total"),
                 read: ReadOptions::default(),
                 read_cached,
                 readers: Readers::default(),

@@ -94,7 +94,7 @@ impl ReadPoint {
         }
 
         self.check_end(&iterator, "reading a page of records")?;
-        page.finish()
+        page.finish(self)
     }
 
     /// Like [`ReadPoint::page`], but returns `None` if the page may need the disk.
@@ -140,7 +140,7 @@ impl ReadPoint {
 
         let mut page = PageBuilder::new(request);
         let is_complete = without_blobs::scan(self, &range, tier, &mut page);
-        page.finish().ok().filter(|_| is_complete)
+        page.finish(self).ok().filter(|_| is_complete)
     }
 }
 
@@ -200,13 +200,14 @@ impl<'a> PageBuilder<'a> {
         ControlFlow::Continue(())
     }
 
-    fn finish(self) -> Result<Page, StorageError> {
+    fn finish(self, point: &ReadPoint) -> Result<Page, StorageError> {
         if let Some(error) = self.error {
             return Err(error);
         }
 
-        let has_rows = self.skipped + self.page.records.len() > 0;
-        Ok(Page { last: has_rows.then(|| self.last.into()), ..self.page })
+        let rows = self.skipped + self.page.records.len();
+        point.database().inner.rows_read.increment(rows as u64);
+        Ok(Page { last: (rows > 0).then(|| self.last.into()), ..self.page })
     }
 }
 

@@ -168,6 +168,7 @@ impl ReadPoint {
         generation: Generation,
         key: &[u8],
     ) -> Result<Option<Bytes>, StorageError> {
+        self.database.inner.rows_read.increment(1);
         let key = keys::data(partition, generation, key);
         let record = self.snapshot.get_pinned_cf(self.database.family(Family::Data), key);
         let record = record.map_err(|error| self.read_error("reading a record", error))?;
@@ -183,6 +184,7 @@ impl ReadPoint {
         need: Need,
         may_wait: bool,
     ) -> Result<CacheLookup, StorageError> {
+        self.database.inner.rows_read.increment(1);
         let (key, mut options) = (keys::data(partition, generation, key), ReadOptions::default());
         options.set_read_tier(if may_wait { ReadTier::All } else { ReadTier::BlockCache });
         let get =

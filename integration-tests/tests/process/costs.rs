@@ -1,6 +1,8 @@
 //! Requests cost what their results cost. The tests count syncs, frames and bytes, at one size and at ten
 //! times that size.
 
+mod every_request;
+
 use std::fs;
 
 use anyhow::{Context, ensure};

@@ -24,8 +24,10 @@ pub struct Setup {
 impl Setup {
     pub async fn start(nodes: usize) -> anyhow::Result<Self> {
         let options = ClusterOptions { nodes, is_secure: false, ..ClusterOptions::default() };
-        let mut cluster = Cluster::start(options).await?;
+        Self::add_to(Cluster::start(options).await?).await
+    }
 
+    async fn add_to(mut cluster: Cluster) -> anyhow::Result<Self> {
         let port = ports::reserve()?;
         let address = port.address();
         cluster.add_spare_with("z1", &["--redis-addr", &address]).await?;
@@ -152,4 +154,57 @@ async fn a_dead_partition_fails_only_its_own_commands() -> anyhow::Result<()> {
     ensure!(failed.starts_with("-ERR not executed"), "{failed}");
     ensure!(replies == [":1"; 59], "{replies:?}");
     cluster.finish()
+}
+
+mod from_ba342b4 {
+    use integration_tests::cluster::released_binary;
+    use integration_tests::plans::{kvctl_ok, wait_check};
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn pipelines_and_large_hashes_keep_replicas_equal_through_an_upgrade()
+    -> anyhow::Result<()> {
+        let options = ClusterOptions { is_secure: false, ..ClusterOptions::default() };
+        let cluster = Cluster::start_without_bootstrap(options).await?;
+        let older = cluster.node(2);
+        older.terminate(READY_DEADLINE).await?;
+        older.set_binary(&released_binary("kvnode", "ba342b4")?);
+        older.start()?;
+        cluster.wait_status(2, "/livez", 200).await?;
+        cluster.bootstrap().await?;
+        cluster.wait_ready().await?;
+
+        let Setup { cluster, mut redis, .. } = Setup::add_to(cluster).await?;
+        write_and_compare(&cluster, &mut redis, 1).await?;
+
+        // After a kill, the new version replays what the old version has logged.
+        cluster.node(2).kill()?;
+        cluster.node(2).set_binary(cluster.initial_binary());
+        cluster.restart(2).await?;
+        wait_check(&cluster, READY_DEADLINE).await?;
+        kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
+
+        write_and_compare(&cluster, &mut redis, 2).await?;
+        cluster.finish()
+    }
+
+    async fn write_and_compare(
+        cluster: &Cluster,
+        redis: &mut Redis,
+        round: u32,
+    ) -> anyhow::Result<()> {
+        let padding = format!("HSET h# padding {}", "v".repeat(30_000));
+        pipeline(redis, &numbered(&padding, 20)).await?;
+
+        for pattern in ["INCR n#", "INCR {t}#", "HINCRBY h# count 1", "APPEND a# v", "STRLEN a#"] {
+            let replies = pipeline(redis, &numbered(pattern, 20)).await?;
+            ensure!(replies == vec![format!(":{round}"); 20], "{pattern}: {replies:?}");
+        }
+        for line in numbered("HINCRBY h# alone 1", 20) {
+            redis.expect(&format!("{line} -> :{round}")).await?;
+        }
+
+        kvctl_ok(cluster, &["scrub"]).await.map(drop)
+    }
 }

@@ -70,6 +70,10 @@ const COUNTERS: &[(&str, &str)] = &[
     ("ringkv_snapshots_dropped_total", "Idle snapshots dropped to reclaim disk space."),
     ("ringkv_store_background_errors_total", "RocksDB background errors."),
     (
+        "ringkv_store_rows_read_total",
+        "Point reads of data rows, and the rows that listings have read.",
+    ),
+    (
         "ringkv_transaction_contended_reads_total",
         "Read-only transactions whose keys kept changing, by how they stopped the writes.",
     ),

@@ -16,7 +16,7 @@ from .requests import key_request, value_in_answer
 from .retries import Backoff
 from .wire import Answer, Failure, Request, as_bytes, to_base64
 
-# The first and the longest pause of a waiter that cannot queue. A request to the queue also lasts for up to the longest.
+# The first and the longest pause of a waiter that cannot queue. The second also limits a long poll.
 POLL_SECONDS = 0.02
 POLL_SECONDS_MAX = 0.5
 
