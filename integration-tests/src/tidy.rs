@@ -56,6 +56,38 @@ mod tests {
     }
 
     #[test]
+    fn new_wire_types_can_grow() {
+        let released = read("integration-tests/fixtures/ba342b4/kvapi.rs");
+        let mut checked = 0;
+
+        visit(&crate_dir("kvapi").join("src"), &["rs"], &mut |_, text| {
+            for item in text.split("\n#[derive(").skip(1) {
+                let item = item.split("\n}\n").next().unwrap();
+                let mut lines =
+                    item.lines().skip_while(|line| !line.starts_with(char::is_lowercase));
+                let words: Vec<_> = lines.next().unwrap().split([' ', '(', '<']).collect();
+                let ["pub", keyword, name, ..] = words[..] else { continue };
+
+                let derives = item.split(")]").next().unwrap();
+                if !derives.contains("Deserialize") || released.contains(&format!("::{name}\n")) {
+                    continue;
+                }
+
+                checked += 1;
+                assert!(item.contains("#[non_exhaustive]"), "{name} is exhaustive");
+                assert!(
+                    keyword != "enum" || item.contains("#[serde(other)]"),
+                    "{name} rejects new values"
+                );
+                // A node must not ignore a part of a request.
+                let is_strict = item.contains("deny_unknown_fields");
+                assert!(!is_strict || name.ends_with("Request"), "{name} rejects new fields");
+            }
+        });
+        assert!(checked > 0);
+    }
+
+    #[test]
     fn dependencies_between_crates_point_one_way() {
         let allowed: &[(&str, &[&str])] = &[
             ("placement", &[]),

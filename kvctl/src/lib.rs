@@ -14,6 +14,7 @@ mod interrupts;
 mod libraries;
 mod listing;
 mod output;
+mod overview;
 mod past_time;
 mod progress;
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvapi::seeds::SeedState;
 use kvapi::{Client, ClientError, ClientOptions, Endpoint, NodeInfo, Problem, ProblemCode};
 
 use crate::globals::Globals;
@@ -38,18 +39,29 @@ pub async fn query_once(
 
 /// Returns the explanations of the empty nodes at the endpoints that were probably meant to join a cluster. Such a node does
 /// not recommend `kvctl init`.
-pub async fn seed_problems(globals: &Globals) -> Vec<Problem> {
+pub async fn seed_problems(globals: &Globals) -> Vec<(Problem, SeedState)> {
     let client = Client::new(&globals.endpoints, globals.options_within(NODE_TIMEOUT));
     let probes =
         join_all(globals.endpoints.iter().map(|it| client.probe(it.authority(), "/readyz"))).await;
-    let problems = probes
-        .into_iter()
-        .flatten()
-        .filter_map(|it| serde_json::from_slice::<Problem>(it.body()).ok());
-    problems
-        .filter(|it| {
-            it.code == ProblemCode::ClusterNotInitialised
-                && it.hint.as_ref().is_some_and(|it| it != "kvctl init")
-        })
-        .collect()
+
+    let problems = probes.into_iter().flatten().filter_map(|response| {
+        let problem: Problem = serde_json::from_slice(response.body()).ok()?;
+        let seeds = SeedState::of(response.headers()).or_else(|| seeds_of_older_node(&problem))?;
+        Some((problem, seeds))
+    });
+    problems.collect()
+}
+
+/// Nodes up to 0.4.0 describe their seeds only in words.
+fn seeds_of_older_node(problem: &Problem) -> Option<SeedState> {
+    if problem.code != ProblemCode::ClusterNotInitialised || problem.hint.as_ref()? == "kvctl init"
+    {
+        None
+    } else if problem.detail.contains("peer port") {
+        Some(SeedState::Incompatible)
+    } else if problem.detail.contains("of its seeds") {
+        Some(SeedState::Absent)
+    } else {
+        Some(SeedState::InCluster)
+    }
 }

@@ -68,6 +68,8 @@ pub struct SeedErrors {
     /// Each names its seed.
     pub errors: Vec<String>,
     pub any_responds: bool,
+    /// Whether something listens at a seed's address, but not as a peer.
+    pub any_incompatible: bool,
 }
 
 /// Reads, writes, scans and watches keys. Both frontends use it.

@@ -11,6 +11,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod admin;
+pub mod alarms;
 pub mod balance;
 pub mod batch;
 mod bounded;
@@ -30,6 +31,7 @@ pub mod kv;
 pub mod last_backup;
 pub mod moment;
 pub mod multiplex;
+pub mod overview;
 pub mod paths;
 pub mod plans;
 pub mod problem;
@@ -38,6 +40,7 @@ pub mod recovery;
 pub mod scan;
 pub mod schemas;
 pub mod scrub;
+pub mod seeds;
 pub mod stream;
 pub mod token;
 pub mod ttl;

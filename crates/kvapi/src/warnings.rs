@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::alarms::WarningKind;
+
 /// Path of [`Warnings`].
 pub const WARNINGS_PATH: &str = "/v1/admin/warnings";
 
@@ -18,6 +20,9 @@ pub struct Warnings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Warning {
+    /// A stable code, such as `token-expiring`. Nodes up to 0.4.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
     /// The line of `kvctl check` that reports it, such as `zones`. Later releases may add lines.
     pub check: String,
     /// What was found, and what to do.
@@ -28,7 +33,19 @@ impl Warning {
     /// Creates a warning.
     #[must_use]
     pub fn new(check: &str, detail: String) -> Self {
-        Self { check: check.to_owned(), detail }
+        Self { code: None, check: check.to_owned(), detail }
+    }
+
+    /// Creates a warning from the table.
+    #[must_use]
+    pub fn of(kind: WarningKind, detail: String) -> Self {
+        Self { code: Some(kind.code().to_owned()), ..Self::new(kind.facts().check, detail) }
+    }
+
+    /// Returns `None` if this release does not know the code.
+    #[must_use]
+    pub fn kind(&self) -> Option<WarningKind> {
+        WarningKind::of(self.code.as_deref()?)
     }
 }
 

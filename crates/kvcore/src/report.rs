@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 pub use crate::clocks::{ClockStep, StepOutcome};
 use crate::cluster::SurvivingReplica;
 use crate::codec::Since;
-use crate::event::Alarm;
 use crate::group::{Difference, GroupSummary, Role};
 use crate::health::{Sickness, Stall};
 use crate::partition::ClockOffset;
@@ -158,37 +157,11 @@ pub type Reports = BTreeMap<NodeId, NodeReport>;
 /// An active alarm.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlarmReport {
-    /// One of [`ALARM_CODES`]. Codes are stable across releases.
+    /// A code from the table in `kvapi::alarms`.
     pub code: String,
     /// What is wrong and where. Nodes appear by ID.
     pub detail: String,
 }
-
-/// The codes of all alarms that nodes report.
-pub const ALARM_CODES: [&str; 22] = [
-    "forked-epoch",
-    "bad-view",
-    "unreadable-data",
-    "replicas-differ",
-    "disk-full",
-    "not-repaired",
-    "registration-refused",
-    "certificate-expiring",
-    "credentials-unusable",
-    "tls-optional",
-    "history-differs",
-    "duplicate-node",
-    "node-renamed",
-    "recovery-ignored",
-    "data-left-out",
-    "locks-stuck",
-    "backup-without-cut",
-    "idempotency-limit",
-    "move-stalled",
-    "node-degraded",
-    "node-stalled",
-    "leader-churn",
-];
 
 /// The report on one partition replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -325,17 +298,5 @@ impl From<Role> for RaftRole {
             Role::Learner => Self::Learner,
             Role::Candidate => Self::Candidate,
         }
-    }
-}
-
-impl From<&Alarm> for AlarmReport {
-    fn from(alarm: &Alarm) -> Self {
-        let code = match alarm {
-            Alarm::ForkedEpoch { epoch: _ } => "forked-epoch",
-            Alarm::BadView { reason: _ } => "bad-view",
-            Alarm::UnreadableData { .. } => "unreadable-data",
-            Alarm::ReplicasDiffer { .. } => "replicas-differ",
-        };
-        Self { code: code.to_owned(), detail: alarm.to_string() }
     }
 }

@@ -10,22 +10,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use comfy_table::Cell;
+use kvapi::alarms::{ActiveAlarm, AlarmKind, Severity};
 use kvapi::balance::BalanceReport;
+use kvapi::overview::Overview;
 use kvapi::plans::{MIGRATIONS_PATH, Migrations, PlanPhase};
 use kvapi::{
-    Alarm, Client, ClusterStatus, Health, NodeInfo, NodeStage, NodeStatus, ReplicaRole,
-    RingDocument,
+    Client, ClusterStatus, Health, NodeInfo, NodeStage, NodeStatus, ReplicaRole, RingDocument,
 };
 use placement::{NodeId, NodeName, NodeState, PartitionId, Ring};
 use serde::Serialize;
 
 use crate::capacity;
 use crate::commands::plan::bytes;
-use crate::commands::status::{balance_with_key, catching_up, fetch_balance, zones_achieved};
+use crate::commands::status::{balance_with_key, catching_up, zones_achieved};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format};
-pub use mistakes::fetch_warnings;
+use crate::overview;
 use plans::{digests, is_open, plans};
 
 /// A disk with less free space than this causes a warning.
@@ -57,38 +58,38 @@ pub struct Line {
     detail: String,
 }
 
-/// Runs all checks. Also returns the next step.
-pub async fn check_all(client: &Client) -> Result<(Vec<Line>, Option<String>), Failure> {
-    let (status, warnings) = tokio::join!(settled_status(client), fetch_warnings(client));
-    let status = status?;
+/// Runs all checks. Also returns the overview that they are based on.
+pub async fn check_all(client: &Client) -> Result<(Vec<Line>, Overview), Failure> {
+    let overview = settled_overview(client).await?;
+    let status = &overview.cluster;
     let migrations: Migrations = client.ask(MIGRATIONS_PATH).await?;
     let ring: RingDocument = client.ring().await?;
     let ring = Ring::new(Arc::new(ring.snapshot));
+
     let mut lines = vec![
-        partitions(&status),
-        membership(&status),
-        nodes(&status),
-        epochs(&status),
-        replicas(&status, &ring, &migrations),
-        old_replicas(&status, &ring, &migrations),
-        zones(&status, &ring),
-        plans(&status, &migrations),
+        partitions(status),
+        membership(status),
+        nodes(status),
+        epochs(status),
+        replicas(status, &ring, &migrations),
+        old_replicas(status, &ring, &migrations),
+        zones(status, &ring),
+        plans(status, &migrations),
         digests(&migrations),
-        disks(&status),
-        timing::timeouts(&status),
-        timing::clocks(&status),
-        alarms(&status),
+        disks(status),
+        timing::timeouts(status),
+        timing::clocks(status),
+        alarms(&overview.alarms),
     ];
-    mistakes::add(&mut lines, &status, warnings);
-    Ok((lines, status.hint))
+    mistakes::add(&mut lines, status, overview.warnings.clone());
+    Ok((lines, overview))
 }
 
 pub async fn run(globals: &Globals) -> Result<(), Failure> {
     let client = globals.client();
-    let (checked, endpoints, report) =
-        tokio::join!(check_all(&client), mistakes::endpoints(globals), fetch_balance(&client));
-    let (mut lines, next_step) = checked?;
-    lines.extend(report.as_ref().map(balance).into_iter().chain(endpoints));
+    let (checked, endpoints) = tokio::join!(check_all(&client), mistakes::endpoints(globals));
+    let (mut lines, overview) = checked?;
+    lines.extend(overview.balance.as_ref().map(balance).into_iter().chain(endpoints));
     let failed = lines.iter().filter(|line| line.verdict == Verdict::Fail).count();
     match globals.output {
         Format::Json => output::json(&lines)?,
@@ -113,20 +114,21 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
         1 => "1 check failed".to_owned(),
         count => format!("{count} checks failed"),
     };
-    let hint = next_step.unwrap_or_else(|| "kvctl status".to_owned());
+    let hint = overview.cluster.hint.unwrap_or_else(|| "see the lines marked FAIL".to_owned());
     Err(Failure::new(Exit::CheckFailed, message).with_hint(hint))
 }
 
 /// Polls the cluster status until no election or epoch change is in progress, at most `POLLS_MAX`
 /// times.
-async fn settled_status(client: &Client) -> Result<ClusterStatus, Failure> {
+async fn settled_overview(client: &Client) -> Result<Overview, Failure> {
     let mut polls = 1;
     loop {
-        let status = client.status_with_replicas().await?;
+        let overview = overview::fetch(client, true).await?;
+        let status = &overview.cluster;
         let is_transient =
-            status.availability.partitions_electing > 0 || !behind(&status).is_empty();
+            status.availability.partitions_electing > 0 || !behind(status).is_empty();
         if !is_transient || polls == POLLS_MAX {
-            return Ok(status);
+            return Ok(overview);
         }
         polls += 1;
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -176,8 +178,10 @@ fn membership(status: &ClusterStatus) -> Line {
     let voters = &status.group0.voters;
     let is_up = |name: &&NodeName| node_reports(status).any(|(node, _)| node.name == **name);
     let (up, all) = (voters.iter().filter(is_up).count(), voters.len());
-    let stalled =
-        voters.iter().filter(|it| super::status::has_alarm(status, it, "node-stalled")).count();
+    let stalled = voters
+        .iter()
+        .filter(|it| super::status::has_alarm(status, it, AlarmKind::NodeStalled))
+        .count();
     let state = if stalled > 0 { "down or stalled" } else { "down" };
     let finding =
         format!("changes are blocked: {} of {all} voters are {state}", all - up + stalled);
@@ -406,39 +410,17 @@ fn responded_suffix(status: &ClusterStatus) -> String {
 }
 
 /// Reports the alarms that no other check covers.
-fn alarms(status: &ClusterStatus) -> Line {
-    let is_covered = |code: &str| matches!(code, "node-down" | "disk-full");
-    let uncovered = status.alarms.iter().filter(|alarm| !is_covered(&alarm.code));
-    // These alarms are not urgent, or the cluster has already handled their cause.
-    let can_wait = |code: &str| {
-        matches!(
-            code,
-            "certificate-expiring"
-                | "tls-optional"
-                | "duplicate-node"
-                | "node-renamed"
-                | "recovery-ignored"
-                | "backup-without-cut"
-                | "idempotency-limit"
-                | "move-stalled"
-                | "leader-churn"
-                | "node-degraded"
-        )
-    };
-    // Like a down node, a stalled node is only a warning once it is leaving.
-    let is_leaving = |alarm: &Alarm| {
-        let mut leaving = node_reports(status)
-            .filter(|(it, _)| matches!(it.state, NodeState::Draining | NodeState::Removed));
-        alarm.code == "node-stalled"
-            && leaving.any(|(it, _)| alarm.detail.starts_with(&format!("{}: ", it.name)))
-    };
-    let finding = |alarm: &Alarm| {
+fn alarms(alarms: &[ActiveAlarm]) -> Line {
+    let is_uncovered =
+        |alarm: &&ActiveAlarm| alarm.kind().is_none_or(|kind| kind.facts().check == "alarms");
+    let finding = |alarm: &ActiveAlarm| {
         let verdict =
-            if can_wait(&alarm.code) || is_leaving(alarm) { Verdict::Warn } else { Verdict::Fail };
+            if alarm.severity == Severity::Critical { Verdict::Fail } else { Verdict::Warn };
         (verdict, format!("{}: {}", alarm.code, alarm.detail))
     };
-    let findings: Vec<_> = uncovered.map(finding).collect();
-    let pass_detail = if status.alarms.is_empty() { "none" } else { "no other alarms" };
+
+    let findings: Vec<_> = alarms.iter().filter(is_uncovered).map(finding).collect();
+    let pass_detail = if alarms.is_empty() { "none" } else { "no other alarms" };
     Line::new("alarms", &findings, pass_detail)
 }
 

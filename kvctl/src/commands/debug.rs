@@ -69,7 +69,7 @@ pub async fn run(
     let directory = file.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."));
     tempfile::tempfile_in(directory).map_err(unwritable)?;
 
-    let Bundle { mut files, mut failures } = collect(&globals.client()).await;
+    let Bundle { mut files, mut failures } = Box::pin(collect(&globals.client())).await;
     if !files.keys().any(|it| it.starts_with("nodes/")) && !failures.is_empty() {
         return Err(failures.swap_remove(0).1);
     }

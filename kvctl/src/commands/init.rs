@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvapi::seeds::SeedState;
 use kvapi::{Client, ClientError, InitRequest, RedundancyStatus};
 use placement::TokenPolicy;
 
@@ -145,7 +146,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if let Some(warning) = zone_warning(&response.redundancy, replicas) {
         output::note(&warning);
     }
-    for warning in super::check::fetch_warnings(&client).await.unwrap_or_default() {
+    for warning in crate::overview::fetch_warnings(&client).await.unwrap_or_default() {
         output::note(&format!("warning: {}", warning.detail));
     }
     if let Some(explanation) = explanation {
@@ -165,7 +166,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
 /// Warns if a node cannot use a seed, which may belong to the cluster that the node was meant to join.
 async fn confirm_despite_seeds(globals: &Globals, is_confirmed: bool) -> Result<(), Failure> {
     let problems = crate::survey::seed_problems(globals).await;
-    let Some(problem) = problems.iter().find(|it| it.detail.contains("of its seeds")) else {
+    let Some((problem, seeds)) = problems.iter().find(|(_, seeds)| *seeds != SeedState::InCluster)
+    else {
         return Ok(());
     };
     let warning = format!(
@@ -173,7 +175,7 @@ async fn confirm_despite_seeds(globals: &Globals, is_confirmed: bool) -> Result<
         problem.detail
     );
     // Seeds that are merely absent must not make a script wait at a prompt.
-    if !problem.detail.contains("peer port") {
+    if *seeds == SeedState::Absent {
         output::note(&format!("warning: {warning}"));
         return Ok(());
     }

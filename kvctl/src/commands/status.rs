@@ -6,15 +6,15 @@ mod watch;
 use std::collections::BTreeMap;
 
 use comfy_table::Cell;
-use kvapi::admin::{RedundancyStatus, USAGE_PATH, Usage};
+use kvapi::admin::{RedundancyStatus, Usage};
+use kvapi::alarms::{ActiveAlarm, AlarmKind};
 use kvapi::balance::{BALANCE_PATH, BalanceReport};
-use kvapi::changes::{RECORDING_PATH, Recording};
-use kvapi::last_backup::{LAST_BACKUP_PATH, LastBackup};
+use kvapi::changes::Recording;
+use kvapi::last_backup::LastBackup;
+use kvapi::overview::Overview;
 use kvapi::plans::{MoveStage, PlanPhase};
 use kvapi::warnings::Warning;
-use kvapi::{
-    Alarm, Client, ClientError, ClusterStatus, NodeCondition, NodeInfo, NodeStage, NodeStatus,
-};
+use kvapi::{Alarm, Client, ClusterStatus, NodeCondition, NodeInfo, NodeStage, NodeStatus};
 use placement::NodeName;
 use serde::Serialize;
 
@@ -22,7 +22,7 @@ use crate::commands::plan::bytes;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format, entry, unwrapped_entry};
-use crate::survey;
+use crate::{overview, survey};
 
 /// Arguments of `status`.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -33,55 +33,16 @@ pub struct Args {
     watch: bool,
 }
 
-/// The cluster's status and usage.
-#[derive(Clone, Debug)]
-struct Report {
-    status: ClusterStatus,
-    /// Nodes of version 0.2.0 do not report usage.
-    usage: Option<Usage>,
-    /// Needs feature level 16.
-    last_backup: Option<LastBackup>,
-    /// Needs feature level 17.
-    recording: Option<Recording>,
-    warnings: Vec<Warning>,
-    balance: Option<BalanceReport>,
-}
+/// Returns the overview without the sizes and ages, which change all the time.
+fn without_sizes(overview: &Overview) -> Overview {
+    let mut stable = Overview::new(overview.cluster.clone(), overview.alarms.clone());
+    stable.warnings.clone_from(&overview.warnings);
 
-impl Report {
-    async fn fetch(client: &Client) -> Result<Self, ClientError> {
-        let (status, usage, last_backup, recording, warnings, balance) = tokio::join!(
-            client.status(),
-            client.ask(USAGE_PATH),
-            client.ask(LAST_BACKUP_PATH),
-            client.ask::<Recording>(RECORDING_PATH),
-            super::check::fetch_warnings(client),
-            fetch_balance(client)
-        );
-        Ok(Self {
-            status: status?,
-            usage: usage.ok(),
-            last_backup: last_backup.ok(),
-            recording: recording.ok().filter(|recording| recording.partitions > 0),
-            warnings: warnings.unwrap_or_default(),
-            balance,
-        })
+    for info in stable.cluster.nodes.iter_mut().filter_map(|node| node.info.as_mut()) {
+        info.data_bytes = 0;
+        info.disk_total = 0;
     }
-
-    /// Returns the report without the sizes and ages, which change all the time.
-    fn without_sizes(&self) -> Self {
-        let mut status = self.status.clone();
-        for info in status.nodes.iter_mut().filter_map(|node| node.info.as_mut()) {
-            (info.data_bytes, info.disk_total) = (0, 0);
-        }
-        Self {
-            status,
-            usage: None,
-            last_backup: None,
-            recording: None,
-            warnings: self.warnings.clone(),
-            balance: None,
-        }
-    }
+    stable
 }
 
 /// JSON output of `status`.
@@ -95,6 +56,7 @@ struct Document<'a> {
     last_backup: Option<LastBackup>,
     #[serde(skip_serializing_if = "Option::is_none")]
     recording: Option<Recording>,
+    alarms: &'a [ActiveAlarm],
     warnings: &'a [Warning],
     #[serde(skip_serializing_if = "Option::is_none")]
     balance: Option<&'a BalanceReport>,
@@ -116,7 +78,7 @@ struct Surveyed<'a> {
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let client = globals.client();
-    match Report::fetch(&client).await {
+    match overview::fetch(&client, false).await {
         Ok(report) if args.watch => watch::run(globals, client, report).await,
         Ok(report) => print(globals, &report),
         Err(error) if error.is_not_initialised() => show_uninitialised(globals, &client).await,
@@ -124,8 +86,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
-    let status = &report.status;
+fn print(globals: &Globals, report: &Overview) -> Result<(), Failure> {
+    let status = &report.cluster;
     match globals.output {
         Format::Json => output::json(&Document {
             initialised: true,
@@ -133,7 +95,8 @@ fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
             usage: report.usage,
             last_backup: report.last_backup,
             recording: report.recording,
-            warnings: &report.warnings,
+            alarms: &report.alarms,
+            warnings: report.warnings.as_deref().unwrap_or_default(),
             balance: report.balance.as_ref(),
             nodes: Vec::new(),
             hint: status.hint.as_deref(),
@@ -144,7 +107,7 @@ fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
 
 fn screen(
     globals: &Globals,
-    Report { status, usage, last_backup, recording, warnings, balance }: &Report,
+    Overview { cluster: status, usage, last_backup, recording, warnings, balance, .. }: &Overview,
 ) -> String {
     let availability = &status.availability;
     let alarming =
@@ -156,7 +119,7 @@ fn screen(
     };
     text.push_str(&unwrapped_entry("at risk", &availability.at_risk));
     text.push_str(&unwrapped_entry("next step", status.hint.as_deref().unwrap_or("none")));
-    text.extend(warnings.iter().map(|it| entry("warning", &it.detail)));
+    text.extend(warnings.iter().flatten().map(|it| entry("warning", &it.detail)));
     text.push('\n');
     text.push_str(&nodes(globals, status));
     text.push('\n');
@@ -313,16 +276,17 @@ fn mixed_versions<'a>(versions: impl IntoIterator<Item = (&'a str, &'a str)>) ->
     (parts.len() > 1).then(|| format!("nodes run different versions: {}", parts.join("; ")))
 }
 
-pub fn has_alarm(status: &ClusterStatus, node: &NodeName, code: &str) -> bool {
+pub fn has_alarm(status: &ClusterStatus, node: &NodeName, kind: AlarmKind) -> bool {
     let info = status.nodes.iter().filter(|it| it.name == *node).flat_map(|it| &it.info);
-    info.flat_map(|it| &it.alarms).any(|it| it.code == code)
+    info.flat_map(|it| &it.alarms).any(|it| it.code == kind.code())
 }
 
 /// Formats a suffix with the live nodes that are behind, such as `: n3 is catching up on 12`.
 pub fn catching_up(status: &ClusterStatus) -> String {
     let behind = status.availability.nodes_behind.iter();
-    let state =
-        |name| if has_alarm(status, name, "node-stalled") { "stalled" } else { "catching up" };
+    let state = |name| {
+        if has_alarm(status, name, AlarmKind::NodeStalled) { "stalled" } else { "catching up" }
+    };
     let parts: Vec<_> =
         behind.map(|(name, count)| format!("{name} is {} on {count}", state(name))).collect();
     if parts.is_empty() { String::new() } else { format!(": {}", parts.join(", ")) }
@@ -406,9 +370,9 @@ async fn show_uninitialised(globals: &Globals, client: &Client) -> Result<(), Fa
     let credentials = credentials.map(|it| format!(" --credentials {}", it.display()));
     let credentials = credentials.unwrap_or_default();
     let warnings: Vec<Warning> =
-        problems.iter().map(|it| Warning::new("seeds", it.detail.clone())).collect();
+        problems.iter().map(|(problem, _)| Warning::new("seeds", problem.detail.clone())).collect();
     let init = || format!("{start}kvctl{credentials} init --endpoints {}", endpoints.join(","));
-    let hint = problems.into_iter().find_map(|it| it.hint).unwrap_or_else(init);
+    let hint = problems.into_iter().find_map(|(problem, _)| problem.hint).unwrap_or_else(init);
     if globals.output == Format::Json {
         let nodes = addresses.iter().zip(&responses).map(|(address, it)| surveyed(address, it));
         let (nodes, hint) = (nodes.collect(), Some(hint.as_str()));
@@ -418,6 +382,7 @@ async fn show_uninitialised(globals: &Globals, client: &Client) -> Result<(), Fa
             usage: None,
             last_backup: None,
             recording: None,
+            alarms: &[],
             warnings: &warnings,
             balance: None,
             nodes,

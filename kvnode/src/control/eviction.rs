@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvapi::alarms::AlarmKind;
 use kvcore::GroupId;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection};
 use kvcore::decisions::eviction::{Attempt, Eviction, EvictionTimers};
@@ -15,7 +16,7 @@ use kvcore::report::{Downtime, Reports};
 use placement::{Change, NodeId};
 
 use crate::core_handle::groups::GroupTable;
-use crate::observability::alarms::{AlarmCondition, Alarms};
+use crate::observability::alarms::Alarms;
 use crate::observability::journal::{Journal, Kind};
 use crate::router::Router;
 use crate::runtime::clock;
@@ -70,7 +71,7 @@ impl Evictor {
             let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
             if !group0.is_some_and(|group| group.is_leader) {
                 failure = None;
-                self.alarms.set_condition(AlarmCondition::Unrepaired, None);
+                self.alarms.set_condition(AlarmKind::NotRepaired, None);
                 continue;
             }
 
@@ -175,7 +176,7 @@ impl Evictor {
     /// logged again.
     fn update_alarm(&self, view: &View, failure: Option<&EvictionFailure>) {
         let Some(EvictionFailure { nodes, reason, shortages }) = failure else {
-            self.alarms.set_condition(AlarmCondition::Unrepaired, None);
+            self.alarms.set_condition(AlarmKind::NotRepaired, None);
             return;
         };
         let names = all_of(nodes.iter().map(|node| name_of(view, *node)));
@@ -227,7 +228,7 @@ impl Evictor {
             ),
         };
         let detail = format!("{names} {lost}. {help}");
-        if self.alarms.set_condition(AlarmCondition::Unrepaired, Some(detail.clone())) {
+        if self.alarms.set_condition(AlarmKind::NotRepaired, Some(detail.clone())) {
             tracing::warn!(node = %names, "{detail}");
         }
     }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvapi::alarms::AlarmKind;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection};
 use kvcore::{Level, Rejection};
 use placement::Epoch;
@@ -14,7 +15,7 @@ use tokio::time::timeout;
 use super::bootstrap::Acceptor;
 use super::seeds::Seeds;
 use crate::identity::local::LocalNode;
-use crate::observability::alarms::{AlarmCondition, Alarms};
+use crate::observability::alarms::Alarms;
 use crate::observability::log_once::LogOnce;
 use crate::router::Router;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
@@ -176,7 +177,7 @@ impl Registrar {
             }
             _ => None,
         };
-        self.alarms.set_condition(AlarmCondition::RegistrationRejected, rejected.clone());
+        self.alarms.set_condition(AlarmKind::RegistrationRefused, rejected.clone());
         self.state.send_if_modified(|state| {
             if *state == next {
                 return false;

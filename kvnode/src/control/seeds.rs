@@ -26,9 +26,15 @@ pub(crate) struct Seeds {
     addresses: Arc<[String]>,
     peers: Peers,
     last_found: Arc<Mutex<Option<SeedInCluster>>>,
-    errors: Arc<Mutex<BTreeMap<String, String>>>,
+    errors: Arc<Mutex<BTreeMap<String, SeedError>>>,
     logged: LogOnce<String>,
     started: Instant,
+}
+
+#[derive(Debug)]
+struct SeedError {
+    text: String,
+    is_incompatible: bool,
 }
 
 impl Seeds {
@@ -100,14 +106,15 @@ impl Seeds {
         if self.logged.failed(seed.clone(), &text) {
             tracing::warn!(%seed, "cannot use the seed: {text}");
         }
-        errors.insert(seed.clone(), text);
+        errors.insert(seed.clone(), SeedError { text, is_incompatible: !advice.is_empty() });
     }
 
     /// Returns the errors of the last [`Seeds::find_cluster`].
     pub fn last_errors(&self) -> SeedErrors {
         let errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
         SeedErrors {
-            errors: errors.values().cloned().collect(),
+            errors: errors.values().map(|error| error.text.clone()).collect(),
+            any_incompatible: errors.values().any(|error| error.is_incompatible),
             any_responds: self.addresses.iter().any(|it| !errors.contains_key(it)),
         }
     }

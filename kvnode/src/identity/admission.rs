@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use kvapi::alarms::AlarmKind;
 use kvcore::cluster::RecoveryInfo;
 use kvcore::identity::{
     Fence, IdentityState, Incarnation, Introduction, Lineage, OperatorDecisions, has_majority,
@@ -21,7 +22,7 @@ use tokio::sync::{OnceCell, oneshot, watch};
 
 pub use super::fenced::{Fenced, describe_recovery};
 
-use crate::observability::alarms::{Alarms, Notice};
+use crate::observability::alarms::Alarms;
 use crate::view::{View, ViewHandle};
 
 /// How long a dial that timed out counts as a failed probe. This lasts until the next dial has
@@ -318,7 +319,7 @@ impl Admissions {
         let detail = format!(
             "{peer} has this node's identity: one of the two runs from a copied data directory"
         );
-        self.0.alarms.notice(Notice::DuplicateNode, detail);
+        self.0.alarms.notice(AlarmKind::DuplicateNode, detail);
     }
 
     /// Handles a peer's notice that it was fenced. This node is fenced too if it belongs to the
@@ -340,7 +341,7 @@ impl Admissions {
         let detail = format!(
             "{recovery} is ignored: it was made on a copy of a data directory, or an operator overruled it"
         );
-        self.0.alarms.notice(Notice::RecoveryIgnored, detail);
+        self.0.alarms.notice(AlarmKind::RecoveryIgnored, detail);
     }
 
     /// Fences this node. `peer` names the node that revealed the reason.

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use kvapi::alarms::AlarmKind;
 use kvapi::moment::utc;
 use kvcore::cluster::RecoveryInfo;
 use kvcore::identity::{Fence, IdentityConflict, Incarnation};
@@ -10,7 +11,7 @@ use placement::PartitionId;
 use serde::{Deserialize, Serialize};
 use storage::SidecarFile;
 
-use crate::observability::alarms::{Notice, format_partitions};
+use crate::observability::alarms::format_partitions;
 use crate::view::ViewHandle;
 
 /// The contents of the file `FENCED`.
@@ -135,8 +136,8 @@ pub fn describe_recovery(recovery: &RecoveryInfo, view: &ViewHandle) -> String {
 }
 
 /// Builds the alarm about a peer that must stop.
-pub(crate) fn peer_alarm(fence: &Fence, peer: &str, view: &ViewHandle) -> (Notice, String) {
-    let duplicate = |why| (Notice::DuplicateNode, format!("rejected {peer}: {why}"));
+pub(crate) fn peer_alarm(fence: &Fence, peer: &str, view: &ViewHandle) -> (AlarmKind, String) {
+    let duplicate = |why| (AlarmKind::DuplicateNode, format!("rejected {peer}: {why}"));
     match fence {
         Fence::Rejected { reason: IdentityConflict::Duplicate, .. } => {
             duplicate("it runs from a copy of a running node's data directory")
@@ -152,10 +153,10 @@ pub(crate) fn peer_alarm(fence: &Fence, peer: &str, view: &ViewHandle) -> (Notic
             let detail = format!(
                 "{peer} has stopped with {replicas} that {recovery} did not include; its log says how to save them"
             );
-            (Notice::DataLeftOut, detail)
+            (AlarmKind::DataLeftOut, detail)
         }
         Fence::Evicted { .. } | Fence::Rival { .. } => (
-            Notice::RecoveryIgnored,
+            AlarmKind::RecoveryIgnored,
             format!("rejected {peer}: an operator has overruled its history"),
         ),
     }

@@ -1,10 +1,11 @@
 //! Reports the clean-up that remains in the partitions that this node leads.
 
+use kvapi::alarms::AlarmKind;
 use kvcore::group::{GroupSummary, Role};
 use metrics::gauge;
 use placement::PartitionId;
 
-use crate::observability::alarms::{AlarmCondition, Alarms, format_partitions};
+use crate::observability::alarms::{Alarms, format_partitions};
 
 /// The idempotency usage that raises the alarm, and the usage below which it is cleared. A partition
 /// at its limit hovers just below it.
@@ -24,7 +25,7 @@ pub(super) fn publish(summaries: &[GroupSummary], alarms: &Alarms) {
 
 fn report_idempotency(usage: &[(PartitionId, f64)], alarms: &Alarms) {
     gauge!("ringkv_idempotency_usage_ratio").set(usage.iter().map(|it| it.1).fold(0.0, f64::max));
-    let is_raised = alarms.conditions().contains_key(&AlarmCondition::IdempotencyLimit);
+    let is_raised = alarms.conditions().contains_key(&AlarmKind::IdempotencyLimit);
     let limit = if is_raised { CLEAR_BELOW } else { RAISE_AT };
     let full: Vec<_> = usage.iter().filter(|it| it.1 >= limit).map(|it| it.0).collect();
     let detail = (!full.is_empty()).then(|| {
@@ -34,7 +35,7 @@ fn report_idempotency(usage: &[(PartitionId, f64)], alarms: &Alarms) {
             format_partitions(&full)
         )
     });
-    alarms.set_and_log(AlarmCondition::IdempotencyLimit, detail);
+    alarms.set_and_log(AlarmKind::IdempotencyLimit, detail);
 }
 
 #[cfg(test)]

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvapi::alarms::AlarmKind;
 use kvcore::Level;
 use kvcore::cluster::{AccessToken, ClusterCommand, Scopes};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::observability::alarms::{AlarmCondition, Alarms};
+use crate::observability::alarms::Alarms;
 use crate::router::Router;
 use crate::tls::Credentials;
 use crate::view::{View, ViewHandle};
@@ -39,7 +40,7 @@ async fn reload(credentials: &Credentials, alarms: &Alarms) {
     if credentials.is_optional() {
         let reason = "this node accepts plaintext connections: once all nodes and clients have \
             credentials, restart it without --tls-optional";
-        alarms.set_condition(AlarmCondition::TlsOptional, Some(reason.to_owned()));
+        alarms.set_condition(AlarmKind::TlsOptional, Some(reason.to_owned()));
         tracing::warn!("{reason}");
     }
     let mut ticks = interval(RELOAD_INTERVAL);
@@ -54,7 +55,7 @@ async fn reload(credentials: &Credentials, alarms: &Alarms) {
         match credentials.reload() {
             Ok(is_new) => {
                 has_failed = false;
-                alarms.set_condition(AlarmCondition::CredentialsUnusable, None);
+                alarms.set_condition(AlarmKind::CredentialsUnusable, None);
                 if is_new {
                     let days = credentials.expires_in().as_secs() / (24 * 3600);
                     tracing::info!(
@@ -66,7 +67,7 @@ async fn reload(credentials: &Credentials, alarms: &Alarms) {
             Err(_) if !has_failed && !is_sighup => has_failed = true,
             Err(error) => {
                 let reason = format!("the previous credentials stay in use: {error}");
-                if alarms.set_condition(AlarmCondition::CredentialsUnusable, Some(reason.clone())) {
+                if alarms.set_condition(AlarmKind::CredentialsUnusable, Some(reason.clone())) {
                     tracing::error!("new credentials cannot be used; {reason}");
                 }
             }
@@ -81,7 +82,7 @@ fn warn_of_expiry(credentials: &Credentials, alarms: &Alarms) {
     let reason = (left < EXPIRY_WARNING).then(|| {
         format!("this node's certificate expires in {days} days: renew it with `kvctl credentials renew`, which also warns if the CA is the cause")
     });
-    if alarms.set_condition(AlarmCondition::CertificateExpiring, reason.clone())
+    if alarms.set_condition(AlarmKind::CertificateExpiring, reason.clone())
         && let Some(reason) = reason
     {
         tracing::warn!("{reason}");

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use kvapi::alarms::AlarmKind;
 use kvcore::Level;
 use kvcore::cluster::{ClusterState, Registration};
 use kvcore::identity::Fence;
@@ -14,7 +15,7 @@ use storage::{OpenError, SidecarFile};
 use super::{Node, StartError};
 use crate::core_handle::CoreHandle;
 use crate::identity::admission::{Admissions, Fenced};
-use crate::observability::alarms::{Alarms, Notice};
+use crate::observability::alarms::Alarms;
 use crate::rpc::messages::PeerRequest;
 
 /// Timeout for notifying other nodes that this node is fenced.
@@ -62,7 +63,7 @@ pub(super) async fn announce_start(
              meant to be a new node, keep it running: {before} is rejected from now on. A new node needs an empty data \
              directory"
         );
-        alarms.notice(Notice::Renamed, detail);
+        alarms.notice(AlarmKind::NodeRenamed, detail);
     }
 }
 

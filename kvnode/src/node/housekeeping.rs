@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvapi::alarms::AlarmKind;
 use kvcore::Event;
 use kvcore::flow::Pressure;
 use kvcore::flow::log_space::DiskHeadroom;
@@ -18,7 +19,6 @@ use crate::admission::{Admission, Timing};
 use crate::core_handle::groups::GroupTable;
 use crate::core_handle::space_lease::DiskSample;
 use crate::core_handle::{Activity, CoreHandle, KeptCuts};
-use crate::observability::alarms::AlarmCondition;
 use crate::observability::log_once::LogOnce;
 use crate::rate_limits::Limiter;
 use crate::router::Router;
@@ -211,9 +211,9 @@ pub(super) async fn run_housekeeping(
             super::backlogs::publish(&reporter.summaries(), &alarms);
             let stalled =
                 router.view().and_then(|view| stalls::alarm(&view, &reporter.summaries()));
-            alarms.set_and_log(AlarmCondition::MoveStalled, stalled);
+            alarms.set_and_log(AlarmKind::MoveStalled, stalled);
         }
-        alarms.set_and_log(AlarmCondition::LeaderChurn, churn_alarm(&router.store().groups));
+        alarms.set_and_log(AlarmKind::LeaderChurn, churn_alarm(&router.store().groups));
         reporter.note_requests();
         snapshots.expire_idle();
         router.store().scans.remove_expired_cursors();

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use kvapi::alarms::AlarmKind;
 use kvcore::cluster::Registration;
 use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
@@ -48,7 +49,7 @@ use crate::core_handle::recoveries::Recoveries;
 use crate::core_handle::{CoreHandle, StopOnDrop};
 use crate::core_thread::{CoreThread, Started};
 use crate::identity::local::LocalNode;
-use crate::observability::alarms::{AlarmCondition, Alarms};
+use crate::observability::alarms::Alarms;
 use crate::observability::hot_keys::HotKeys;
 use crate::observability::journal::Journal;
 use crate::observability::log_once::LogOnce;
@@ -451,7 +452,7 @@ impl Node {
     /// Returns the reason why the cluster rejects this node's registration, if it does.
     #[must_use]
     pub fn registration_rejection(&self) -> Option<String> {
-        self.alarms.conditions().remove(&AlarmCondition::RegistrationRejected)
+        self.alarms.conditions().remove(&AlarmKind::RegistrationRefused)
     }
 
     /// Returns cached summaries of the local replicas, at most a second or two out of date.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvapi::admin::{NodeInfo, NodeStage};
+use kvapi::alarms::AlarmKind;
 use kvapi::cuts::CutRequest;
 use kvapi::scan::ScanOrder;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
@@ -25,7 +26,6 @@ use placement::{NodeId, NodeName, PartitionId};
 use super::Node;
 use crate::control::registration::RegistrationState;
 use crate::node;
-use crate::observability::alarms::Notice;
 use crate::observability::hot_keys::HottestKeys;
 use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
@@ -321,7 +321,7 @@ impl AdminService for NodeService {
                 let detail = "an older kvctl has read partitions for a backup or a mirror without a \
                     cut, so its result may have parts of transactions: upgrade kvctl, and take a new backup; \
                     this alarm clears after an hour";
-                self.node.alarms.notice(Notice::BackupWithoutCut, detail.to_owned());
+                self.node.alarms.notice(AlarmKind::BackupWithoutCut, detail.to_owned());
             }
             Ok(contents)
         })

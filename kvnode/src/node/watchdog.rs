@@ -4,6 +4,7 @@
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use kvapi::alarms::AlarmKind;
 use kvcore::health::{Measurements, Sickness, Stall, Workload};
 use kvcore::settings::ELECTION_TIMEOUT;
 use kvcore::{Event, ShardId};
@@ -12,7 +13,7 @@ use storage::{DiskMeters, disk_traffic};
 
 use crate::core_handle::CoreHandle;
 use crate::core_handle::groups::GroupTable;
-use crate::observability::alarms::{AlarmCondition, Alarms};
+use crate::observability::alarms::Alarms;
 use crate::runtime::clock;
 use crate::runtime::fatal::AbortOnPanic;
 use crate::transport::Peers;
@@ -175,7 +176,7 @@ impl Watchdog {
             }
             Some(it) => (None, Some(format!("{it}; it will then lead again"))),
         };
-        self.alarms.set_and_log(AlarmCondition::Stalled, stalled);
-        self.alarms.set_and_log(AlarmCondition::Degraded, degraded);
+        self.alarms.set_and_log(AlarmKind::NodeStalled, stalled);
+        self.alarms.set_and_log(AlarmKind::NodeDegraded, degraded);
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt};
+use kvapi::alarms::AlarmKind;
 use kvcore::Rejection;
 use kvcore::partition::transaction::Lock;
 use kvcore::read_gate::ReadGate;
@@ -20,7 +21,7 @@ use tokio::task::JoinSet;
 use super::Router;
 use super::request::Request;
 use crate::core_handle::recoveries::Recovery;
-use crate::observability::alarms::{AlarmCondition, Alarms, format_partitions};
+use crate::observability::alarms::{Alarms, format_partitions};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
@@ -218,12 +219,12 @@ fn report_stuck(alarms: &Alarms, stuck: &[PartitionId], reported: &mut BTreeSet<
     });
     if homes != *reported {
         match &detail {
-            Some(detail) => tracing::warn!(alarm = AlarmCondition::LocksStuck.code(), "{detail}"),
+            Some(detail) => tracing::warn!(alarm = AlarmKind::LocksStuck.code(), "{detail}"),
             None => {
                 tracing::info!("no keys on this node wait for an undecided transaction anymore")
             }
         }
-        alarms.set_condition(AlarmCondition::LocksStuck, detail);
+        alarms.set_condition(AlarmKind::LocksStuck, detail);
         *reported = homes;
     }
 }

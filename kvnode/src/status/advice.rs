@@ -2,6 +2,7 @@
 //! for which it is suggested. The simulator checks this.
 
 use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
+use kvapi::alarms::{ActiveAlarm, AlarmKind, Lifetime, Severity};
 use kvapi::upkeep::TimingStatus;
 use kvcore::cluster::{Health, returned_node};
 use kvcore::decisions::links::{Links, witness};
@@ -16,7 +17,6 @@ use super::preconditions::{can_cancel, can_remove, can_roll_back, can_undo_join,
 use super::sizes::Shortage;
 use super::words::{all_of, sorted};
 use super::{in_maintenance, read_only_partitions};
-use crate::observability::alarms::{AlarmCondition, Notice};
 use crate::view::View;
 
 /// The next step if changes are staged and no problem with them is known.
@@ -42,6 +42,7 @@ pub fn next_step(
     reports: &Reports,
 ) -> Option<String> {
     let plan = unfinished(view);
+    let alarms = super::alarms::of_cluster(view, nodes, reports);
     let elect = || "wait a few seconds: partitions are electing a leader".to_owned();
     let is_lost = |partition: &placement::PartitionId| {
         let survivor = view.state.survivor(*partition).map(|(survivor, _)| survivor.member);
@@ -59,7 +60,7 @@ pub fn next_step(
     // If the operator has already begun to change the ring, the next step is to complete that.
     let is_changing = plan.is_some_and(|it| it.is_moving()) || !view.state.draft.is_empty();
     let sick =
-        |condition: AlarmCondition| alarm_advice(nodes, condition.code()).filter(|_| !is_changing);
+        |condition: AlarmKind| alarm_advice(nodes, condition.code()).filter(|_| !is_changing);
     let has_outlier = reports
         .values()
         .any(|it| matches!(it.sickness, Some(Sickness::Slow { .. } | Sickness::Flaky { .. })));
@@ -70,30 +71,47 @@ pub fn next_step(
     let refill = || "start more nodes, then `kvctl join`: the owners were evicted".to_owned();
     let enable_writes =
         |_| "the cluster is read-only: `kvctl read-only off` enables writes".to_owned();
-    alarm(Notice::DataLeftOut.code())
+    alarm(AlarmKind::DataLeftOut.code())
         .or_else(|| reconnect(view, nodes, reports))
         .or_else(|| restart(view, nodes, availability, reports))
         .or_else(|| availability.without_majority.iter().any(is_lost).then(lost))
         .or_else(|| nodes.iter().find_map(|node| join_again(view, node.id)))
         .or_else(|| fix_network(view, reports))
-        .or_else(|| sick(AlarmCondition::Stalled).filter(|_| timing.slow.len() < 2))
-        .or_else(|| sick(AlarmCondition::Degraded).filter(|_| has_outlier))
+        .or_else(|| sick(AlarmKind::NodeStalled).filter(|_| timing.slow.len() < 2))
+        .or_else(|| sick(AlarmKind::NodeDegraded).filter(|_| has_outlier))
         .or_else(|| fix_slowness(timing))
         .or_else(|| (availability.partitions_electing > 0).then(elect))
         .or_else(|| free_space(nodes))
-        .or_else(|| alarm_advice(nodes, "history-differs"))
+        .or_else(|| alarm_advice(nodes, AlarmKind::HistoryDiffers.code()))
         .or_else(|| read_only_partitions(reports).next().map(enable_writes))
-        .or_else(|| alarm(AlarmCondition::MoveStalled.code()))
+        .or_else(|| alarm(AlarmKind::MoveStalled.code()))
         .or_else(|| plan.and_then(|plan| plan_step(view, plan)))
         .or_else(|| is_evicting.then(evict))
         .or_else(|| staged(view))
-        .or_else(|| alarm_advice(nodes, AlarmCondition::RegistrationRejected.code()))
+        .or_else(|| alarm_advice(nodes, AlarmKind::RegistrationRefused.code()))
+        .or_else(|| alarms.iter().find(|alarm| alarm.severity == Severity::Critical).map(action))
         .or_else(|| end_maintenance(view))
         .or_else(|| grow(view, nodes, &view.ring.redundancy(), reports))
         .or_else(|| has_evicted_owners.then(refill))
         .or_else(|| find_crash_cause(view, reports))
-        .or_else(|| alarm(AlarmCondition::LeaderChurn.code()))
+        .or_else(|| alarm(AlarmKind::LeaderChurn.code()))
+        .or_else(|| alarms.iter().find(|alarm| waits_for_operator(alarm)).map(action))
         .or_else(|| plan.and_then(|plan| grace(view, plan)))
+}
+
+fn action(alarm: &ActiveAlarm) -> String {
+    format!("{} ({})", alarm.action, alarm.detail)
+}
+
+/// Returns whether an alarm that is not critical still needs action. A probation ends by itself, and so
+/// does a node's departure.
+fn waits_for_operator(alarm: &ActiveAlarm) -> bool {
+    match alarm.kind() {
+        Some(AlarmKind::NodeDegraded | AlarmKind::NodeDown | AlarmKind::NodeStalled) | None => {
+            false
+        }
+        Some(kind) => kind.facts().lifetime == Lifetime::Ongoing,
+    }
 }
 
 /// Advice for a node that appears down although a peer still receives its heartbeats.

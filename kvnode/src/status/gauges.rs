@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kvapi::alarms::{AlarmKind, WarningKind};
 use kvapi::plans::MoveStage;
 use kvcore::cluster::Health;
 use kvcore::decisions::survey::Survey;
-use kvcore::report::{ALARM_CODES, NodeReport, RaftRole, ReplicaReport, Reports};
+use kvcore::report::{NodeReport, RaftRole, ReplicaReport, Reports};
 use migration::Plan;
 use placement::NodeId;
 
@@ -33,10 +34,10 @@ pub fn render(view: &View, here: NodeId, own: &Reports, view_age: Duration) -> S
     let help = "Time since this node's cluster state was last confirmed as current.";
     gauge(&mut text, name, help, &one(view_age.as_secs_f64()));
 
-    let alarms = own.get(&here).map_or(&[][..], |report| &report.alarms);
-    let count = |code: &str| alarms.iter().filter(|alarm| alarm.code == code).count() as f64;
-    let series = ALARM_CODES.map(|code| (format!("code=\"{code}\""), count(code)));
-    gauge(&mut text, "ringkv_alarms_active", "Active alarms on this node, by code.", &series);
+    if let Some(report) = own.get(&here) {
+        alarms(&mut text, view, here, report);
+    }
+    warnings(&mut text, view, own);
     gauge(
         &mut text,
         "ringkv_feature_level",
@@ -52,6 +53,44 @@ pub fn render(view: &View, here: NodeId, own: &Reports, view_age: Duration) -> S
     );
     plans(&mut text, view);
     text
+}
+
+fn alarms(text: &mut String, view: &View, here: NodeId, report: &NodeReport) {
+    // Without the other nodes' reports, a peer that cannot be reached even through a relay counts as down.
+    let peers =
+        || view.state.nodes.keys().filter(|node| **node != here && !view.state.is_evicted(**node));
+    let is_down =
+        |node: &&NodeId| view.state.is_down(**node) || report.unreachable.contains_key(node);
+
+    let count = |kind: AlarmKind| match kind {
+        AlarmKind::NodeDown => peers().filter(is_down).count(),
+        AlarmKind::PeerUnreachable => {
+            peers().filter(|node| report.relayed.contains_key(node)).count()
+        }
+        _ => report.alarms.iter().filter(|alarm| alarm.code == kind.code()).count(),
+    };
+
+    let series: Vec<_> =
+        AlarmKind::ALL.iter().map(|kind| by_code(kind.code(), count(*kind))).collect();
+    gauge(text, "ringkv_alarms_active", "Active alarms on this node, by code.", &series);
+}
+
+fn warnings(text: &mut String, view: &View, own: &Reports) {
+    let found = super::warnings::find(view, own, clock::wall_ms());
+    let count = |kind| found.iter().filter(|warning| warning.kind() == Some(kind)).count();
+
+    let known_here = WarningKind::ALL.iter().filter(|kind| **kind != WarningKind::SettingsDiffer);
+    let series: Vec<_> = known_here.map(|kind| by_code(kind.code(), count(*kind))).collect();
+    gauge(
+        text,
+        "ringkv_warnings_active",
+        "Active warnings as this node sees them, by code.",
+        &series,
+    );
+}
+
+fn by_code(code: &str, count: usize) -> (String, f64) {
+    (format!("code=\"{code}\""), count as f64)
 }
 
 /// Renders round trips, the clock offset and deadlines. `now_ms` is the cluster's time.

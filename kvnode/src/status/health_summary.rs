@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
+use kvapi::alarms::AlarmKind;
 use kvcore::report::{OTHER_NODE, Reports};
 use placement::{Availability, NodeId, NodeState, Zone};
 
 use super::plans::name_of;
 use super::words::{all_of, any_of, count, sorted};
-use crate::observability::alarms::AlarmCondition;
 use crate::view::View;
 
 /// Above this many nodes, the risk sentence gives a count instead of names, so that it fits on one
@@ -103,7 +103,7 @@ fn now(
         node.info
             .iter()
             .flat_map(|it| &it.alarms)
-            .any(|it| it.code == AlarmCondition::Stalled.code())
+            .any(|it| it.code == AlarmKind::NodeStalled.code())
     };
     let stalled: Vec<_> = nodes.iter().filter(has_stall).map(|node| &node.name).collect();
     let are_stalled = (!stalled.is_empty()).then(|| {

@@ -4,6 +4,7 @@
 //! API's types.
 
 pub mod advice;
+pub mod alarms;
 pub mod balance;
 pub(crate) mod changes;
 mod downtime;
@@ -223,7 +224,7 @@ pub fn status(
         upgrade: None,
         read_only_until_ms,
         maintenance: in_maintenance(view),
-        alarms: nodes::cluster_alarms(view, &nodes, reports),
+        alarms: alarms::of_cluster(view, &nodes, reports).into_iter().map(Into::into).collect(),
         hint: advice::next_step(view, &nodes, &availability, &timing, reports),
         availability,
         timing,

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
+use kvapi::alarms::AlarmKind;
 use kvcore::event::Alarm;
 use kvcore::group::{GroupSummary, Role};
 use kvcore::health::{Sickness, Signal, Stall};
@@ -23,7 +24,7 @@ use super::rates::{MINUTE, RECENT, RequestSamples};
 use crate::core_handle::CoreHandle;
 use crate::core_handle::groups::{GroupTable, Requests};
 use crate::identity::local::LocalNode;
-use crate::observability::alarms::{AlarmCondition, Alarms, format_partitions};
+use crate::observability::alarms::{Alarms, format_partitions};
 use crate::observability::rejections;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::clock;
@@ -329,51 +330,51 @@ impl Reporter {
                  conflict ({groups}): start all nodes, and repair replicas that are set aside"
             )
         });
-        let differing =
-            set_aside.into_iter().chain(disputed).map(|detail| ("history-differs", detail));
-        let notices =
-            self.parts.alarms.notices().into_iter().map(|(kind, detail)| (kind.code(), detail));
-        differing
-            .chain(notices)
-            .map(|(code, detail)| AlarmReport { code: code.to_owned(), detail })
-            .collect()
+
+        let alarm =
+            |detail| AlarmReport { code: AlarmKind::HistoryDiffers.code().to_owned(), detail };
+        set_aside.into_iter().chain(disputed).map(alarm).collect()
     }
 
+    /// Updates the alarms of the disk, and returns all alarms.
     fn alarms(&self) -> Vec<AlarmReport> {
-        let raised = self.parts.alarms.list();
-        let mut alarms: Vec<_> = raised.iter().map(AlarmReport::from).collect();
+        let alarms = &self.parts.alarms;
+        alarms.set_condition(AlarmKind::UnreadableData, self.damaged_files());
+        alarms.set_condition(AlarmKind::DiskFull, self.lack_of_space());
+        alarms.reports()
+    }
+
+    fn damaged_files(&self) -> Option<String> {
         let damaged = &self.disk_usage.load().damaged_files;
-        if !damaged.is_empty()
-            && !raised.iter().any(|it| matches!(it, Alarm::UnreadableData { .. }))
-        {
-            let detail = format!(
+        let is_reported = self
+            .parts
+            .alarms
+            .list()
+            .iter()
+            .any(|alarm| matches!(alarm, Alarm::UnreadableData { .. }));
+
+        (!damaged.is_empty() && !is_reported).then(|| {
+            format!(
                 "a corrupt file is still in use, and compactions are paused: replace this node, \
                  using a new, empty data directory ({})",
                 damaged.join(", "),
-            );
-            alarms.push(AlarmReport { code: "unreadable-data".to_owned(), detail });
-        }
-        let conditions = self.parts.alarms.conditions().into_iter();
-        alarms.extend(
-            conditions.map(|(kind, detail)| AlarmReport { code: kind.code().to_owned(), detail }),
-        );
+            )
+        })
+    }
+
+    fn lack_of_space(&self) -> Option<String> {
         let reserve = migration::readable_bytes(self.parts.disk.reserve());
-        let detail = match self.parts.disk.free_space() {
-            FreeSpace::Enough => return alarms,
-            FreeSpace::Low => {
-                format!(
-                    "free space is below the reserve of {reserve}: leaderships move to nodes with free space"
-                )
-            }
-            FreeSpace::Full => {
-                format!(
-                    "free space is below half of the reserve of {reserve}: the node has stopped accepting \
+
+        match self.parts.disk.free_space() {
+            FreeSpace::Enough => None,
+            FreeSpace::Low => Some(format!(
+                "free space is below the reserve of {reserve}: leaderships move to nodes with free space"
+            )),
+            FreeSpace::Full => Some(format!(
+                "free space is below half of the reserve of {reserve}: the node has stopped accepting \
                  replicated writes"
-                )
-            }
-        };
-        alarms.push(AlarmReport { code: "disk-full".to_owned(), detail });
-        alarms
+            )),
+        }
     }
 
     /// Returns the partition replicas, and their sizes in the same order.
@@ -413,7 +414,7 @@ impl Reporter {
 
 /// Below feature level 16, only an alarm reports a stall.
 fn stall_in(alarms: &[AlarmReport]) -> Option<Sickness> {
-    let alarm = alarms.iter().find(|it| it.code == AlarmCondition::Stalled.code())?;
+    let alarm = alarms.iter().find(|it| it.code == AlarmKind::NodeStalled.code())?;
     let stalls = [Stall::Core, Stall::Syncs, Stall::Reads].map(Sickness::Stalled);
     stalls.into_iter().find(|it| alarm.detail.starts_with(&it.to_string()))
 }

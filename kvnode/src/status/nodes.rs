@@ -1,19 +1,11 @@
-//! Converts node reports to API responses, and collects the alarms of the whole cluster.
+//! Converts node reports to API responses.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use kvapi::admin::{Alarm, NodeInfo, NodeStage, NodeStatus, ReplicaInfo, ReplicaRole};
+use kvapi::admin::{NodeInfo, NodeStage, ReplicaInfo, ReplicaRole};
 use kvcore::ClusterId;
 use kvcore::cluster::{ClusterState, Registration};
-use kvcore::decisions::links;
-use kvcore::report::{AlarmReport, NodeReport, RaftReport, RaftRole, ReplicaReport, Reports};
-use placement::NodeId;
+use kvcore::report::{NodeReport, RaftReport, RaftRole, ReplicaReport};
 
-use super::health_summary::is_down;
-use super::plans::{name_of, with_names};
 use super::sizes::sizes_on_disk;
-use super::words::all_of;
-use crate::observability::alarms::AlarmCondition;
 use crate::view::View;
 
 /// A node's report, with the node's identity.
@@ -57,7 +49,7 @@ pub fn info(node: &ReportingNode<'_>, view: Option<&View>, with_replicas: bool) 
         disk_ok: report.disk_ok,
         version: report.version.clone(),
         unix_ms: report.unix_ms,
-        alarms: alarms(report, view),
+        alarms: super::alarms::of_node(report, view),
     }
 }
 
@@ -99,88 +91,4 @@ pub fn role(raft_role: RaftRole) -> ReplicaRole {
         RaftRole::Learner => ReplicaRole::Learner,
         RaftRole::Candidate => ReplicaRole::Candidate,
     }
-}
-
-fn alarm(alarm: &AlarmReport, view: Option<&View>) -> Alarm {
-    let detail = match view {
-        Some(view) => with_names(&alarm.detail, view),
-        None => alarm.detail.clone(),
-    };
-    Alarm { code: alarm.code.clone(), detail }
-}
-
-/// Returns a node's own alarms and the alarms for its links to peers.
-fn alarms(report: &NodeReport, view: Option<&View>) -> Vec<Alarm> {
-    let own = report.alarms.iter().map(|it| alarm(it, view));
-    let unreachable = report.unreachable.iter().filter_map(|(peer, reason)| {
-        // Ignore nodes that have left.
-        let name = view?.name_of(*peer)?;
-        Some(Alarm { code: "peer-unreachable".to_owned(), detail: format!("{name}: {reason}") })
-    });
-    let relayed = report.relayed.iter().filter_map(|(peer, relay)| {
-        let detail = format!("{}: {}", view?.name_of(*peer)?, relayed_through(view?, *relay));
-        Some(Alarm { code: "peer-unreachable".to_owned(), detail })
-    });
-    own.chain(unreachable).chain(relayed).collect()
-}
-
-fn relayed_through(view: &View, relay: NodeId) -> String {
-    format!("no direct connection; traffic is relayed through {}", name_of(view, relay))
-}
-
-/// Returns the cluster's alarms, deduplicated: a down node is one alarm, however many peers cannot
-/// reach it.
-pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Vec<Alarm> {
-    let mut alarms = Vec::new();
-    let reason = |node: NodeId| reports.values().find_map(|report| report.unreachable.get(&node));
-    for node in nodes.iter().filter(is_down) {
-        let why = reason(node.id).map_or("not responding", String::as_str);
-        let witness_note = links::witness(reports, node.id)
-            .map(|by| format!("; {} still receives its heartbeats", name_of(view, by)));
-        let detail =
-            format!("{} ({}): {why}{}", node.name, node.zone, witness_note.unwrap_or_default());
-        alarms.push(Alarm { code: "node-down".to_owned(), detail });
-    }
-    for node in nodes {
-        let Some(report) = reports.get(&node.id) else { continue };
-        alarms.extend(report.alarms.iter().map(|it| {
-            let Alarm { code, detail } = alarm(it, Some(view));
-            // These alarms are about another node than the node that raises them.
-            let about_others = [
-                AlarmCondition::Unrepaired,
-                AlarmCondition::MoveStalled,
-                AlarmCondition::LeaderChurn,
-            ];
-            let is_own = about_others.iter().all(|it| it.code() != code);
-            Alarm { code, detail: if is_own { format!("{}: {detail}", node.name) } else { detail } }
-        }));
-    }
-    alarms.extend(broken_links(view, nodes, reports));
-
-    let mut seen = BTreeSet::new();
-    alarms.retain(|alarm| seen.insert((alarm.code.clone(), alarm.detail.clone())));
-    alarms
-}
-
-/// Returns one alarm for each node that responds to this node but that other nodes cannot reach
-/// directly.
-fn broken_links(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Vec<Alarm> {
-    let mut unreachable_from: BTreeMap<NodeId, (Vec<&str>, String)> = BTreeMap::new();
-    for node in nodes {
-        let Some(report) = reports.get(&node.id) else { continue };
-        let unreachable = report.unreachable.iter().map(|(peer, reason)| (peer, reason.clone()));
-        let relayed =
-            report.relayed.iter().map(|(peer, relay)| (peer, relayed_through(view, *relay)));
-        for (peer, reason) in unreachable.chain(relayed).filter(|(it, _)| reports.contains_key(it))
-        {
-            let (by, _) = unreachable_from.entry(*peer).or_insert((Vec::new(), reason));
-            by.push(node.name.as_str());
-        }
-    }
-    let alarms = nodes.iter().filter_map(|node| {
-        let (by, reason) = unreachable_from.get(&node.id)?;
-        let detail = format!("{} cannot be reached by {}: {reason}", node.name, all_of(by));
-        Some(Alarm { code: "peer-unreachable".to_owned(), detail })
-    });
-    alarms.collect()
 }

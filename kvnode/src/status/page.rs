@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use kvapi::alarms::Severity;
 use kvapi::events::ClusterEvent;
 use kvapi::moment::utc;
 use kvapi::plans::{Cause, DraftAnswer, MoveRecord, MoveStage, PlanPreview, PlanRecord, Remark};
@@ -96,7 +97,11 @@ impl PageInput<'_> {
                 NodeCondition::Down => Health::Down,
             },
             state: display_name(&node.state_name()),
-            replicas: node.replicas,
+            // A node that has left the ring keeps its replicas for the grace period.
+            replicas: match info {
+                Some(info) if node.state == placement::NodeState::Draining => info.partitions,
+                _ => node.replicas,
+            },
             // Other nodes take over the leaderships of a node that does not respond.
             leaders: info.map_or(0, |info| info.leaders),
             data_bytes: info.map(|info| info.data_bytes),
@@ -218,8 +223,10 @@ fn display_name(name: &str) -> String {
 fn condition(status: &ClusterStatus, plan: Option<&Plan>, warnings: &[Warning]) -> Condition {
     let availability = &status.availability;
     let is_blocked = plan.is_some_and(|plan| plan.waits.iter().any(|wait| wait.stage.is_none()));
-    // A cache needs no backups.
-    let has_warnings = warnings.iter().any(|it| it.check != "backups");
+    let has_warnings = warnings
+        .iter()
+        .filter_map(Warning::kind)
+        .any(|kind| kind.facts().severity > Severity::Info);
     match availability.is_full {
         false => Condition::Unavailable,
         true if is_blocked

@@ -1,9 +1,8 @@
 //! Finds likely mistakes and approaching deadlines, for `status`, `check` and the page.
-//!
-//! These are not alarms, because released versions of `kvctl check` fail on alarms that they do not know.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvapi::alarms::WarningKind;
 use kvapi::moment::utc;
 use kvapi::warnings::Warning;
 use kvcore::Level;
@@ -21,7 +20,7 @@ const TOKEN_NOTICE_MS: u64 = 7 * 24 * HOUR_MS;
 const BACKUP_AGE_MS_MAX: u64 = 30 * HOUR_MS;
 /// A token that expired longer ago is not in use anymore.
 const EXPIRED_TOKEN_MS: u64 = 24 * HOUR_MS;
-/// Further warnings of one check, and further nodes in one warning, are only counted.
+/// Further warnings of one kind, and further nodes in one warning, are only counted.
 const LISTED_MAX: usize = 5;
 
 #[must_use]
@@ -30,16 +29,22 @@ pub fn find(view: &View, reports: &Reports, now_ms: u64) -> Vec<Warning> {
     let is_short = view.ring.owners_per_partition() >= 5 && voters < 5;
     let voters = super::preview::few_voters(view, voters, &view.ring).filter(|_| is_short);
 
-    let by_check = [
-        ("nodes", nodes(view, reports, now_ms)),
-        ("zones", zones::suspicious(view)),
-        ("settings", settings(view, reports)),
-        ("settings", voters.map(|it| it.detail).into_iter().collect()),
-        ("tokens", tokens(&view.state, now_ms)),
-        ("backups", backups(&view.state, now_ms).into_iter().collect()),
+    let state = &view.state;
+    let by_kind = [
+        (WarningKind::UnsafeMaintenance, Vec::from_iter(unsafe_maintenance(view))),
+        (WarningKind::NodeAbsent, absent_nodes(view, reports, now_ms)),
+        (WarningKind::SuspiciousZone, zones::suspicious(view)),
+        (WarningKind::SettingsDiffer, settings(view, reports)),
+        (WarningKind::FewVoters, Vec::from_iter(voters.map(|remark| remark.detail))),
+        (WarningKind::NoAdminToken, Vec::from_iter(missing_admin_token(state, now_ms))),
+        (WarningKind::TokenExpiring, expiring_tokens(state, now_ms)),
+        (WarningKind::TokenWildcard, wildcard_tokens(state, now_ms)),
+        (WarningKind::BackupOverdue, Vec::from_iter(backups(state, now_ms))),
     ];
-    let warnings = by_check.map(|(check, details)| {
-        shortened(details, "more like these").into_iter().map(|it| Warning::new(check, it))
+    let warnings = by_kind.map(|(kind, details)| {
+        shortened(details, "more like these")
+            .into_iter()
+            .map(move |detail| Warning::of(kind, detail))
     });
     warnings.into_iter().flatten().collect()
 }
@@ -69,18 +74,18 @@ fn shortened(mut texts: Vec<String>, more: &str) -> Vec<String> {
     texts
 }
 
-fn nodes(view: &View, reports: &Reports, now_ms: u64) -> Vec<String> {
+fn absent_nodes(view: &View, reports: &Reports, now_ms: u64) -> Vec<String> {
     let state = &view.state;
     let members = state.ring.nodes().iter().map(|it| it.id);
     let down = members
         .filter(|it| state.is_down(*it) && !state.is_evicted(*it) && !reports.contains_key(it));
-    let mut running = state.maintenance.iter().filter(|it| !state.is_down(**it));
-    let unsafe_maintenance =
-        running.find_map(|it| state.check_maintenance(*it).err()).map(|it| with_names(&it, view));
-    unsafe_maintenance
-        .into_iter()
-        .chain(sorted(down.map(|it| downtime::describe(view, reports, it, now_ms))))
-        .collect()
+    sorted(down.map(|node| downtime::describe(view, reports, node, now_ms)))
+}
+
+fn unsafe_maintenance(view: &View) -> Option<String> {
+    let mut running = view.state.maintenance.iter().filter(|node| !view.state.is_down(**node));
+    let objection = running.find_map(|node| view.state.check_maintenance(*node).err())?;
+    Some(with_names(&objection, view))
 }
 
 fn settings(view: &View, reports: &Reports) -> Vec<String> {
@@ -122,29 +127,39 @@ fn settings(view: &View, reports: &Reports) -> Vec<String> {
         .collect()
 }
 
-fn tokens(state: &ClusterState, now_ms: u64) -> Vec<String> {
-    let valid = state.access_tokens.by_id.values().filter(|it| !it.is_expired(now_ms));
-    let mut warnings = Vec::new();
-    if state.access_tokens.is_set_up && !valid.clone().any(|it| it.scopes.admin) {
-        warnings.push("no admin token is left: with the CA key, run `kvctl --credentials DIR token create NAME --admin`".to_owned());
-    }
+fn valid_tokens(state: &ClusterState, now_ms: u64) -> impl Iterator<Item = &AccessToken> {
+    state.access_tokens.by_id.values().filter(move |token| !token.is_expired(now_ms))
+}
+
+fn missing_admin_token(state: &ClusterState, now_ms: u64) -> Option<String> {
+    let has_admin = valid_tokens(state, now_ms).any(|token| token.scopes.admin);
+    let detail = "no admin token is left: with the CA key, run `kvctl --credentials DIR token create NAME --admin`";
+    (state.access_tokens.is_set_up && !has_admin).then(|| detail.to_owned())
+}
+
+fn expiring_tokens(state: &ClusterState, now_ms: u64) -> Vec<String> {
     let soon: BTreeSet<_> = token_expiries(state, now_ms)
-        .filter(|it| it.0.saturating_sub(now_ms) < TOKEN_NOTICE_MS)
+        .filter(|(at_ms, _)| at_ms.saturating_sub(now_ms) < TOKEN_NOTICE_MS)
         .collect();
-    warnings.extend(soon.into_iter().map(|(at_ms, name)| {
+
+    let describe = |(at_ms, name)| {
         let verb = if at_ms > now_ms { "expires" } else { "expired" };
-        format!("token {name} {verb} at {}: give its users a new token, then `kvctl token revoke {name}`", utc(at_ms))
-    }));
-    let has_star = |token: &&AccessToken| {
-        token.scopes.read.iter().chain(&token.scopes.write).any(|it| it.ends_with(b"*"))
-    };
-    warnings.extend(valid.filter(has_star).map(|it| {
         format!(
-            "a prefix of token {} ends in *, which is not a wildcard: see `kvctl token ls`",
-            it.name
+            "token {name} {verb} at {}: give its users a new token, then `kvctl token revoke {name}`",
+            utc(at_ms)
         )
-    }));
-    warnings
+    };
+    soon.into_iter().map(describe).collect()
+}
+
+fn wildcard_tokens(state: &ClusterState, now_ms: u64) -> Vec<String> {
+    let has_star = |token: &&AccessToken| {
+        token.scopes.read.iter().chain(&token.scopes.write).any(|prefix| prefix.ends_with(b"*"))
+    };
+    let describe = |AccessToken { name, .. }: &AccessToken| {
+        format!("a prefix of token {name} ends in *, which is not a wildcard: see `kvctl token ls`")
+    };
+    valid_tokens(state, now_ms).filter(has_star).map(describe).collect()
 }
 
 fn backups(state: &ClusterState, now_ms: u64) -> Option<String> {

@@ -1,7 +1,7 @@
 //! Checks for what an operator may have forgotten. They warn, and never fail.
 
-use kvapi::warnings::{WARNINGS_PATH, Warning, Warnings};
-use kvapi::{Client, ClientError, ClusterStatus, ProblemCode};
+use kvapi::ClusterStatus;
+use kvapi::warnings::Warning;
 
 use super::{Line, Verdict, responded_suffix};
 use crate::commands::status::{read_only_period, unfinished_upgrade};
@@ -11,33 +11,13 @@ use crate::survey;
 /// The feature level from which the cluster knows its nodes' settings and its last backup.
 const REPORTS_LEVEL: u8 = 16;
 
-pub async fn fetch_warnings(client: &Client) -> Result<Vec<Warning>, ClientError> {
-    client.ask::<Warnings>(WARNINGS_PATH).await.map(|it| it.warnings)
-}
-
-pub(super) fn add(
-    lines: &mut Vec<Line>,
-    status: &ClusterStatus,
-    warnings: Result<Vec<Warning>, ClientError>,
-) {
+pub(super) fn add(lines: &mut Vec<Line>, status: &ClusterStatus, warnings: Option<Vec<Warning>>) {
     let warn = |finding: Option<String>| Vec::from_iter(finding.map(|it| (Verdict::Warn, it)));
     let read_only = read_only_period(status).map(|it| format!("the cluster is read-only {it}"));
     lines.push(Line::new("writes", &warn(read_only), "not disabled"));
     lines.push(Line::new("upgrade", &warn(unfinished_upgrade(status)), "none is unfinished"));
-    let warnings = match warnings {
-        Ok(warnings) => warnings,
-        // The node is too old for these checks.
-        Err(error) if error.problem().is_some_and(|it| it.code == ProblemCode::NoSuchRoute) => {
-            return;
-        }
-        Err(error) => {
-            return lines.push(Line::new(
-                "settings",
-                &warn(Some(format!("not checked, nor were tokens and backups: {error}"))),
-                "",
-            ));
-        }
-    };
+
+    let Some(warnings) = warnings else { return };
     lines.push(Line::new("tokens", &[], "none expires soon"));
     if status.feature_level >= REPORTS_LEVEL {
         lines.push(Line::new(

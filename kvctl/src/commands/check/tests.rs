@@ -108,7 +108,7 @@ fn a_healthy_cluster_passes_every_check() {
         digests(&none),
         disks(&status),
         timing::clocks(&status),
-        alarms(&status),
+        alarms(&overview::alarms_in(&status)),
     ];
     for line in lines {
         assert_eq!(line.verdict, Verdict::Pass, "{line:?}");
@@ -132,7 +132,10 @@ fn a_dead_node_is_reported_once() {
         verdict_and_detail(&line),
         (Verdict::Pass, "all nodes that are up have adopted epoch 1")
     );
-    assert_eq!(verdict_and_detail(&alarms(&status)), (Verdict::Pass, "no other alarms"));
+    assert_eq!(
+        verdict_and_detail(&alarms(&overview::alarms_in(&status))),
+        (Verdict::Pass, "no other alarms")
+    );
     assert_eq!(partitions(&status).verdict, Verdict::Pass);
     status.availability.partitions_under_replicated = 4;
     let line = replicas(&status, &ring, &Migrations::default());
@@ -175,10 +178,13 @@ fn a_node_with_misplaced_replicas_is_reported() {
         (Verdict::Fail, "the clock of n3 is 98 s ahead")
     );
     assert_eq!(verdict_and_detail(&disks(&status)), (Verdict::Warn, "n3 has only 3 B free (3%)"));
-    assert_eq!(verdict_and_detail(&alarms(&status)), (Verdict::Fail, "bad-view: n3: odd"));
+    assert_eq!(
+        verdict_and_detail(&alarms(&overview::alarms_in(&status))),
+        (Verdict::Fail, "bad-view: n3: odd")
+    );
     for (code, verdict) in [("locks-stuck", Verdict::Fail), ("backup-without-cut", Verdict::Warn)] {
         status.alarms = vec![Alarm { code: code.to_owned(), detail: "n3: odd".to_owned() }];
-        assert_eq!(verdict_and_detail(&alarms(&status)).0, verdict, "{code}");
+        assert_eq!(verdict_and_detail(&alarms(&overview::alarms_in(&status))).0, verdict, "{code}");
     }
     // While a plan is moving, extra replicas are expected.
     let mut copied = a_move(9, "copying", false);
@@ -190,6 +196,25 @@ fn a_node_with_misplaced_replicas_is_reported() {
         let moving = migrations(&[plan(1, "moving", json!([copied]))]);
         let line = old_replicas(&status, &ring, &moving);
         assert_eq!(verdict_and_detail(&line), (Verdict::Pass, "none; new replicas in progress: 1"));
+    }
+}
+
+#[test]
+fn exactly_the_critical_alarms_fail_their_check() {
+    for &kind in AlarmKind::ALL {
+        let mut status = status(&ring());
+        status.alarms =
+            vec![Alarm { code: kind.code().to_owned(), detail: "n2: the cause".to_owned() }];
+        status.nodes[1].info.as_mut().unwrap().disk_ok = kind != AlarmKind::DiskFull;
+        status.nodes[1].info.take_if(|_| kind == AlarmKind::NodeDown);
+
+        let lines = [nodes(&status), disks(&status), alarms(&overview::alarms_in(&status))];
+        let findings = lines.iter().filter(|line| line.verdict != Verdict::Pass);
+        let findings: Vec<_> =
+            findings.map(|line| (&*line.check, line.verdict == Verdict::Fail)).collect();
+
+        let facts = kind.facts();
+        assert_eq!(findings, [(facts.check, facts.severity == Severity::Critical)], "{kind:?}");
     }
 }
 

@@ -1,6 +1,7 @@
 //! `kvctl node maintenance`.
 
 use kvapi::ClusterStatus;
+use kvapi::alarms::AlarmKind;
 use kvapi::upkeep::{MAINTENANCE_PATH, MaintenanceAnswer, MaintenanceRequest};
 use placement::NodeName;
 
@@ -95,7 +96,7 @@ fn warnings(
 ) -> Vec<String> {
     let others = before.nodes.iter().map(|it| &it.name).filter(|it| *it != node);
     let mut warnings: Vec<String> = others
-        .filter(|it| *on && has_alarm(before, it, "node-degraded"))
+        .filter(|it| *on && has_alarm(before, it, AlarmKind::NodeDegraded))
         .map(|sick| {
             format!("{sick} is degraded, so requests may be slow while {node} is in maintenance")
         })

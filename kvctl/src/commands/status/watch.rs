@@ -5,14 +5,16 @@
 
 use std::time::{Duration, Instant};
 
+use kvapi::overview::Overview;
 use kvapi::{Client, ClientError};
 use tokio::sync::watch;
 
-use super::{Report, print, screen};
+use super::{print, screen, without_sizes};
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::interrupts::Interrupts;
 use crate::output::{self, Format, entry, note, span};
+use crate::overview;
 use crate::terminal::Screen;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,14 +24,14 @@ const AGE_MAX: Duration = Duration::from_secs(3);
 /// The latest status and when it was fetched.
 #[derive(Clone, Debug)]
 struct Observation {
-    status: Report,
+    status: Overview,
     at: Instant,
     /// The error of the last poll, if it failed.
     failure: Option<String>,
 }
 
 impl Observation {
-    fn new(status: Report) -> Self {
+    fn new(status: Overview) -> Self {
         Self { status, at: Instant::now(), failure: None }
     }
 
@@ -48,7 +50,7 @@ impl Observation {
 }
 
 /// Watches the cluster, starting with the report `first`, until the user quits.
-pub async fn run(globals: &Globals, client: Client, first: Report) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, client: Client, first: Overview) -> Result<(), Failure> {
     // Fetch the ring, so that the client can fall back to other nodes if the endpoints become
     // unreachable.
     let _ = client.refresh().await;
@@ -58,7 +60,7 @@ pub async fn run(globals: &Globals, client: Client, first: Report) -> Result<(),
     }
 }
 
-async fn in_place(globals: &Globals, client: Client, first: Report) -> Result<(), Failure> {
+async fn in_place(globals: &Globals, client: Client, first: Overview) -> Result<(), Failure> {
     let mut interrupts = Interrupts::listen()?;
     let (sender, mut latest) = watch::channel(Observation::new(first));
     let poller = tokio::spawn(poll(client, sender));
@@ -89,7 +91,7 @@ async fn in_place(globals: &Globals, client: Client, first: Report) -> Result<()
 async fn poll(client: Client, sender: watch::Sender<Observation>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        match Report::fetch(&client).await {
+        match overview::fetch(&client, false).await {
             Ok(status) => drop(sender.send_replace(Observation::new(status))),
             Err(error) => sender.send_modify(|latest| latest.failure = Some(error.to_string())),
         }
@@ -100,12 +102,12 @@ fn millis(age: Duration) -> u64 {
     u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
 }
 
-async fn print_changes(globals: &Globals, client: &Client, first: Report) -> Result<(), Failure> {
+async fn print_changes(globals: &Globals, client: &Client, first: Overview) -> Result<(), Failure> {
     let mut last = String::new();
-    let mut found: Result<Report, ClientError> = Ok(first);
+    let mut found: Result<Overview, ClientError> = Ok(first);
     loop {
         let text = match &found {
-            Ok(status) => screen(globals, &status.without_sizes()),
+            Ok(status) => screen(globals, &without_sizes(status)),
             Err(_) => String::new(),
         };
         if text != last {
@@ -116,6 +118,6 @@ async fn print_changes(globals: &Globals, client: &Client, first: Report) -> Res
             last = text;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        found = Report::fetch(client).await;
+        found = overview::fetch(client, false).await;
     }
 }

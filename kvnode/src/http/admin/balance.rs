@@ -62,11 +62,15 @@ pub async fn balance(
         service.hot_keys(true, Instant::now() + REPORT_TIMEOUT)
     );
     let (view, reports) = collected?;
-    let (mut report, hot_key) = report_of(&app, view, reports, hot_keys).await?;
+    Ok(Json(visible_to(&caller, report_of(&app, view, reports, hot_keys).await?)))
+}
+
+/// Names the hot key if the caller may read it.
+pub(super) fn visible_to(caller: &Caller, (mut report, hot_key): Report) -> BalanceReport {
     report.hot_key = hot_key
         .filter(|it| caller.require(Permission::Read(it)).is_ok())
         .map(|it| it.escape_ascii().to_string());
-    Ok(Json(report))
+    report
 }
 
 pub(super) async fn report_of(

@@ -47,7 +47,7 @@ const INITIAL_NODES_MAX: usize = 1024;
 pub struct ReplicasParams {
     /// Include details of each replica.
     #[serde(default)]
-    replicas: bool,
+    pub(super) replicas: bool,
 }
 
 /// Get the status of this node.

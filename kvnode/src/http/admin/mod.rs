@@ -11,6 +11,7 @@ pub(crate) mod events;
 pub(crate) mod hot_keys;
 pub(crate) mod last_backup;
 pub(crate) mod maintenance;
+pub(crate) mod overview;
 pub(crate) mod plans;
 pub(crate) mod probes;
 pub(crate) mod rate_limits;

@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::response::Response;
 use http::Extensions;
 use http::header::{CONTENT_LENGTH, HeaderValue};
+use kvapi::seeds::SeedState;
 use kvapi::{Problem, ProblemCode};
 use placement::Epoch;
 
@@ -100,12 +101,13 @@ impl App {
     }
 
     /// Replaces the advice to bootstrap a cluster if this node was probably meant to join one.
-    fn explain_seeds(&self, problem: &mut Problem) {
-        let SeedErrors { errors, any_responds } = self.admin.seed_errors();
+    fn explain_seeds(&self, problem: &mut Problem) -> Option<SeedState> {
+        let SeedErrors { errors, any_responds, any_incompatible } = self.admin.seed_errors();
         if let Some(seed) = self.admin.seed_in_cluster() {
             problem.detail =
                 format!("this node is empty, and {seed}, which has not admitted it yet");
             problem.hint = Some(SEED_HINT.to_owned());
+            Some(SeedState::InCluster)
         } else if !errors.is_empty() {
             let (name, which) = (self.admin.node_name(), if any_responds { "some" } else { "any" });
             problem.detail = format!(
@@ -122,6 +124,9 @@ impl App {
                 ""
             };
             problem.hint = Some(advice + alternative);
+            Some(if any_incompatible { SeedState::Incompatible } else { SeedState::Absent })
+        } else {
+            None
         }
     }
 
@@ -132,8 +137,10 @@ impl App {
         if problem.epoch == Epoch::ZERO {
             problem.epoch = self.service().epoch();
         }
-        if problem.code == ProblemCode::ClusterNotInitialised {
-            self.explain_seeds(&mut problem);
+        if problem.code == ProblemCode::ClusterNotInitialised
+            && let Some(seeds) = self.explain_seeds(&mut problem)
+        {
+            seeds.add_to(response.headers_mut());
         }
         let (head, body) = problem.to_response(RETRY_AFTER_SECONDS).into_parts();
         *response.status_mut() = head.status;

@@ -31,7 +31,7 @@ use super::problem::{method_not_allowed, no_such_path};
 use crate::frontend::auth::Permission;
 use crate::http::admin::{
     backup, balance, changes, cluster, compaction, cuts, events, hot_keys, last_backup,
-    maintenance, plans, probes, rate_limits, recording, recovery, scrub, tokens, ui,
+    maintenance, overview, plans, probes, rate_limits, recording, recovery, scrub, tokens, ui,
 };
 use crate::http::kv::{batch, keys, lock_queue, multiplex, ring, scan, txn, watch};
 use constraints::{constrain, constrain_bodies};
@@ -89,6 +89,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(probes::version))
         .routes(routes!(probes::metrics))
         .routes(routes!(cluster::node))
+        .routes(routes!(overview::overview))
         .routes(routes!(cluster::status))
         .routes(routes!(cluster::usage))
         .routes(routes!(cluster::warnings))

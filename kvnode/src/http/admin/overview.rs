@@ -1,0 +1,54 @@
+//! The admin endpoint for everything that `kvctl status` shows.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::extract::State;
+use kvapi::last_backup::LastBackup;
+use kvapi::overview::{OVERVIEW_PATH, Overview};
+use kvcore::Level;
+
+use super::balance;
+use super::cluster::{REPORT_TIMEOUT, ReplicasParams, status_of, view_and_reports};
+use crate::frontend::auth::Caller;
+use crate::frontend::rejection::ApiError;
+use crate::http::server::app::App;
+use crate::http::server::extract::{Json, Params};
+use crate::status;
+
+/// Get the status, alarms, warnings, usage and balance, from one survey of the nodes.
+#[utoipa::path(
+    get,
+    path = OVERVIEW_PATH,
+    params(ReplicasParams),
+    responses((status = 200, description = "The overview", body = Overview))
+)]
+pub async fn overview(
+    State(app): State<Arc<App>>,
+    Params(params): Params<ReplicasParams>,
+    caller: Caller,
+) -> Result<Json<Overview>, ApiError> {
+    let service = app.admin();
+    let (survey, hot_keys) = tokio::join!(
+        view_and_reports(service),
+        service.hot_keys(true, Instant::now() + REPORT_TIMEOUT)
+    );
+    let (view, reports) = survey?;
+    let now_ms = service.clock_ms();
+
+    let cluster = status_of(service, &view, &reports, params.replicas).await;
+    let alarms = status::alarms::of_cluster(&view, &cluster.nodes, &reports);
+
+    let mut overview = Overview::new(cluster, alarms);
+    overview.warnings = Some(status::warnings::find(&view, &reports, now_ms));
+    overview.usage = Some(status::usage(&view, &reports));
+    overview.recording =
+        Some(status::recording(&reports)).filter(|recording| recording.partitions > 0);
+    if view.state.level >= Level::BACKUP_REPORTS {
+        overview.last_backup = Some(LastBackup::new(view.state.backed_up_ms(), now_ms));
+    }
+
+    let balance = balance::report_of(&app, view, reports, hot_keys).await?;
+    overview.balance = Some(balance::visible_to(&caller, balance));
+    Ok(Json(overview))
+}

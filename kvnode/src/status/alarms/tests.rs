@@ -1,0 +1,74 @@
+use std::time::Duration;
+
+use kvapi::alarms::Severity;
+use kvcore::cluster::Health;
+
+use super::*;
+use crate::http::tests::fake::{first_view, name, reports};
+use crate::observability::alarms::Alarms;
+use crate::observability::traffic::RecentTraffic;
+use crate::status::page::PageInput;
+use crate::status::{gauges, status};
+
+const HERE: NodeId = NodeId::from_u128(1);
+const PEER: NodeId = NodeId::from_u128(2);
+
+fn raise(kind: AlarmKind) -> (View, Reports) {
+    let view = first_view();
+    let mut state = (*view.state).clone();
+    let mut reports = reports(&view, &[]);
+    let own = reports.get_mut(&HERE).unwrap();
+
+    if kind == AlarmKind::NodeDown {
+        state.nodes.get_mut(&PEER).unwrap().health = Health::Down;
+        reports.remove(&PEER);
+    } else if kind == AlarmKind::PeerUnreachable {
+        own.relayed.insert(PEER, NodeId::from_u128(3));
+    } else {
+        let alarms = Alarms::default();
+        match kind.facts().lifetime.limit() {
+            Some(_) => alarms.notice(kind, "the cause".to_owned()),
+            None => alarms.set_and_log(kind, Some("the cause".to_owned())),
+        }
+        own.alarms = alarms.reports();
+    }
+    (View::new(state.into()), reports)
+}
+
+#[test]
+fn the_status_the_page_and_the_metrics_agree_on_each_alarm() {
+    for &kind in AlarmKind::ALL {
+        let facts = kind.facts();
+        let (view, reports) = raise(kind);
+
+        let status = status(&view, Duration::ZERO, &reports, false);
+        let [alarm] = &of_cluster(&view, &status.nodes, &reports)[..] else { panic!("{kind:?}") };
+        assert_eq!((alarm.kind(), alarm.severity), (Some(kind), facts.severity));
+        assert_eq!(status.alarms, [alarm.clone().into()]);
+        assert!(
+            status.hint.is_some() || facts.severity < Severity::Critical,
+            "{kind:?} has no next step"
+        );
+
+        let input = PageInput {
+            here: &name("n1"),
+            at_ms: 0,
+            view: &view,
+            reports: &reports,
+            status: &status,
+            draft: None,
+            events: &[],
+            hot_keys: &BTreeMap::new(),
+            traffic: &RecentTraffic::default(),
+        };
+        let page = input.cluster();
+        assert_eq!((&*page.alarms[0].code, &page.next_step), (facts.code, &status.hint));
+        assert_ne!(page.condition, webui::Condition::Good, "{kind:?}");
+
+        let own = Reports::from([(HERE, reports[&HERE].clone())]);
+        let metrics = gauges::render(&view, HERE, &own, Duration::ZERO);
+        let series = metrics.lines().filter(|line| line.starts_with("ringkv_alarms_active"));
+        let active: Vec<_> = series.filter(|line| !line.ends_with(" 0")).collect();
+        assert_eq!(active, [format!("ringkv_alarms_active{{code=\"{}\"}} 1", facts.code)]);
+    }
+}
