@@ -236,6 +236,7 @@ async fn serve_until_stopped(
     let frontend = Frontend::new(service.clone(), limits, Arc::clone(&metrics), stopping.clone());
     let frontend = frontend.with_memory(node.core().memory().clone());
     let frontend = frontend.with_admission(node.admission().clone());
+    let frontend = frontend.with_activity(Arc::clone(&node.router().store().activity));
     let frontend = Arc::new(frontend.with_credentials(credentials));
     let allowed_origins =
         config.allow_origin.iter().map(|origin| origin.as_str().to_owned()).collect();

@@ -39,6 +39,7 @@ use crate::router::contents::{Contents, ContentsRequest, WantedChanges};
 use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RecordsByKey, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
+use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
 use crate::rpc::error::RequestError;
 use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::lock_queue::{LockWait, Turn};
@@ -260,6 +261,14 @@ pub trait AdminService: KeyService {
     fn view_age(&self) -> Duration;
 
     fn journal(&self) -> &Journal;
+
+    /// Queries one node. Returns `None` if it does not respond in time. Needs feature level 17.
+    fn diagnose(
+        &self,
+        node: NodeId,
+        query: DiagnosticQuery,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Option<Diagnostic>>;
 
     /// Fetches the latest events of other nodes. The error explains why some may be missing.
     fn refresh_journal(&self) -> BoxFuture<'_, Result<(), String>>;

@@ -22,6 +22,7 @@ pub mod client;
 pub mod compaction;
 pub mod contents;
 pub mod cuts;
+pub mod diagnostics;
 pub mod dial;
 pub mod events;
 pub mod headers;

@@ -142,7 +142,33 @@ pub struct TokenInfo {
     pub expires_at_ms: Option<u64>,
 }
 
-/// The response to `GET /v1/admin/tokens`.
+/// The response to `GET /v1/admin/tokens`. It succeeds [`Tokens`], which reads the same document.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct TokenList {
+    /// The tokens, sorted by name.
+    pub tokens: Vec<ListedToken>,
+    /// How far back all uses are known: to the last restart of any node, or the last change of the ring.
+    pub observed_ms: Option<u64>,
+    /// The nodes that did not report the uses.
+    #[serde(default)]
+    pub silent: Vec<String>,
+}
+
+/// A token and its use.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ListedToken {
+    /// The token's metadata.
+    #[serde(flatten)]
+    pub info: TokenInfo,
+    /// The time since the last known use. An open watch is a use.
+    pub idle_ms: Option<u64>,
+    /// The rate in roughly the last minute, on the nodes that responded.
+    pub requests_per_second: Option<f64>,
+}
+
+/// The tokens, without their use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Tokens {
     /// The tokens, sorted by name.

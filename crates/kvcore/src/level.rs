@@ -206,6 +206,8 @@ impl Level {
     pub const FILTERED_EVENTS: Self = Self(17);
     /// The clients that wait for a lock queue on its leader.
     pub const LOCK_QUEUES: Self = Self(17);
+    /// Nodes answer operators' diagnostic queries.
+    pub const DIAGNOSTICS: Self = Self(17);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::OVERLOAD_CAUSES;

@@ -29,6 +29,7 @@ mod compaction;
 mod corrupt_replicas;
 mod costs;
 mod deletions;
+mod diagnostics;
 mod disk_errors;
 mod disk_stall;
 mod doc_examples;

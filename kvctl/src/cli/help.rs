@@ -7,7 +7,10 @@ use clap::Command;
 pub const GROUPS: &[(&str, &[&str])] = &[
     ("Key commands", &["get", "put", "del", "scan", "watch", "batch", "txn"]),
     ("Setup commands", &["dev", "init", "completion"]),
-    ("Monitoring commands", &["status", "check", "events", "node", "ring", "hot", "debug"]),
+    (
+        "Monitoring commands",
+        &["status", "check", "events", "node", "ring", "hot", "slow", "log-level", "debug"],
+    ),
     (
         "Scaling commands",
         &[

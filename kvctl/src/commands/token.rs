@@ -5,8 +5,8 @@ use std::time::Duration;
 use comfy_table::Cell;
 use kvapi::Client;
 use kvapi::token::{
-    CreateToken, CreatedToken, REVOKE_TOKEN_PATH, RevokeToken, Scopes, TOKENS_PATH, TokenInfo,
-    Tokens,
+    CreateToken, CreatedToken, ListedToken, REVOKE_TOKEN_PATH, RevokeToken, Scopes, TOKENS_PATH,
+    TokenInfo, TokenList, Tokens,
 };
 
 use crate::exit::Failure;
@@ -84,7 +84,7 @@ pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failur
             note("Save this token now; it cannot be shown again:");
             output::text(&format!("{}\n", created.token))
         }
-        Command::Ls => print(globals, &client.ask(TOKENS_PATH).await?),
+        Command::Ls => list(globals, &client.ask(TOKENS_PATH).await?),
         Command::Revoke { name } => revoke(globals, &client, name).await,
     }
 }
@@ -102,6 +102,41 @@ async fn revoke(globals: &Globals, client: &Client, name: String) -> Result<(), 
         );
     }
     print(globals, &after)
+}
+
+fn list(globals: &Globals, list: &TokenList) -> Result<(), Failure> {
+    if globals.output == Format::Json {
+        return output::json(list);
+    }
+    if list.tokens.is_empty() {
+        return output::text("no tokens\n");
+    }
+
+    let row_with_use = |token: &ListedToken| {
+        let last_used = token
+            .idle_ms
+            .map_or("unknown".to_owned(), |millis| format!("{} ago", output::span(millis)));
+        let rate = token.requests_per_second.map_or("-".to_owned(), output::rate);
+
+        let mut cells = row(&token.info);
+        cells.splice(3..3, [Cell::new(last_used), Cell::new(rate)]);
+        cells
+    };
+    let columns = ["name", "id", "expires", "last used", "req/s", "scopes"];
+    output::text(&output::sentence_table(
+        &columns,
+        list.tokens.iter().map(row_with_use).collect(),
+    ))?;
+
+    if !list.silent.is_empty() {
+        note(&format!("no response from {}: tokens may be in use there", list.silent.join(", ")));
+    } else if let Some(millis) = list.observed_ms {
+        note(&format!(
+            "All uses in the last {} are known. A node forgets them when it restarts.",
+            output::span(millis)
+        ));
+    }
+    Ok(())
 }
 
 fn print(globals: &Globals, tokens: &Tokens) -> Result<(), Failure> {

@@ -27,6 +27,7 @@ use self::ticket::AdmittedRequest;
 pub use self::ticket::{
     Ticket, is_admitted, may_wait_in_outage, note_election, note_waiting, time_allowed,
 };
+use crate::observability::clients::trace::{Phase, Timer};
 use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
 
 /// The time that bulk work may spend in queues after its admission. Single writes share those queues.
@@ -115,6 +116,7 @@ impl Admission {
 
     /// Waits until a request with this timeout may start. Drop the future to leave the queue.
     pub async fn admit(&self, cost: Cost, timeout: Duration) -> Ticket {
+        let _timer = Timer::start(Phase::Admission);
         let (reply, ticket) = oneshot::channel();
 
         let waiter = Waiter { cost, timeout, arrived: Instant::now(), reply };

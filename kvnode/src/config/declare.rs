@@ -205,7 +205,7 @@ settings! {
     watchers_max: usize = ClientLimits::default().watchers_max;
     /// Timeout for processing a request after it has been received.
     request_timeout: Duration = ClientLimits::default().request_timeout;
-    /// Log key requests that take at least this long, excluding the time to receive them.
+    /// Log client requests that take at least this long, excluding the time to receive them.
     slow_request as slow_request_threshold: Duration = ClientLimits::default().slow_request;
     /// Timeout for receiving request headers. On a new connection, it starts when the connection is accepted.
     head_timeout as header_timeout: Duration = ClientLimits::default().head_timeout;

@@ -128,6 +128,8 @@ impl Caller {
     /// expired since the request started.
     pub fn is_still_allowed(&self, frontend: &Frontend, permission: Permission<'_>) -> bool {
         let Self::TokenHolder(_, id) = self else { return true };
+        frontend.activity().tokens.note(Some(*id), 0);
+
         let Some(view) = frontend.service().view() else { return false };
         let token = view.state.access_tokens.by_id.get(id);
         let is_valid = token.is_some_and(|it| !it.is_expired(frontend.service().clock_ms()));

@@ -13,6 +13,7 @@ use super::limits::ClientLimits;
 use super::quotas::{ClientQuotas, ConnectionQuotas, Divisors, Quotas};
 use super::rejection::ApiError;
 use crate::admission::Admission;
+use crate::observability::clients::ClientActivity;
 use crate::observability::metrics::Metrics;
 use crate::runtime::memory::{Memory, Pool, Purpose, ReadAhead};
 use crate::service::KeyService;
@@ -27,6 +28,7 @@ pub struct Frontend {
     quotas: ClientQuotas,
     memory: Memory,
     admission: Admission,
+    activity: Arc<ClientActivity>,
     stopping: watch::Receiver<bool>,
     credentials: Option<Credentials>,
     /// The last refresh of the view that an unknown token has caused.
@@ -56,6 +58,7 @@ impl Frontend {
             metrics,
             quotas,
             admission: Admission::new(&memory),
+            activity: Arc::default(),
             memory,
             stopping,
             credentials: None,
@@ -72,6 +75,15 @@ impl Frontend {
     #[must_use]
     pub fn with_admission(self, admission: Admission) -> Self {
         Self { admission, ..self }
+    }
+
+    #[must_use]
+    pub fn with_activity(self, activity: Arc<ClientActivity>) -> Self {
+        Self { activity, ..self }
+    }
+
+    pub fn activity(&self) -> &ClientActivity {
+        &self.activity
     }
 
     pub fn admission(&self) -> &Admission {

@@ -215,6 +215,10 @@ pub(super) async fn run_housekeeping(
         }
         alarms.set_and_log(AlarmKind::LeaderChurn, churn_alarm(&router.store().groups));
         reporter.note_requests();
+        if let Some(view) = router.view() {
+            let tokens = &view.state.access_tokens.by_id;
+            router.store().activity.tokens.tick(Instant::now(), |id| tokens.contains_key(&id));
+        }
         snapshots.expire_idle();
         router.store().scans.remove_expired_cursors();
         core.try_deliver(Event::Misrouted { per_mille: router.take_misrouted_per_mille() });

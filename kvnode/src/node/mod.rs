@@ -3,6 +3,7 @@
 mod backlogs;
 mod compaction;
 mod credentials;
+mod diagnostics;
 mod fence;
 mod housekeeping;
 mod journal_sync;
@@ -224,6 +225,7 @@ impl Node {
             recoveries: recoveries.clone(),
             home_queries,
             event_reads: Default::default(),
+            activity: Default::default(),
             lock_queues: Default::default(),
             scans: Scans::new().map_err(StartError::Thread)?,
             closing: Arc::default(),

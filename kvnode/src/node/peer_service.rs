@@ -254,6 +254,12 @@ impl PeerService for PeerHandler {
                     self.journal.page_after(after, JournalPage::ENTRIES_MAX),
                 ));
             }
+            PeerRequest::Diagnose(query) => self.respond_async(responder, async move |store| {
+                to_response(
+                    super::diagnostics::answer(&store, query, deadline).await,
+                    PeerResponse::Diagnostic,
+                )
+            }),
             PeerRequest::HotKeys => {
                 responder.respond(PeerResponse::HotKeys(self.router.store().hot_keys.hottest()));
             }

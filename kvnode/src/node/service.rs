@@ -26,6 +26,7 @@ use placement::{NodeId, NodeName, PartitionId};
 use super::Node;
 use crate::control::registration::RegistrationState;
 use crate::node;
+use crate::observability::clients::trace::{Phase, Timer};
 use crate::observability::hot_keys::HottestKeys;
 use crate::observability::journal::Journal;
 use crate::observability::traffic::RecentTraffic;
@@ -34,6 +35,7 @@ use crate::router::contents::{Contents, ContentsRequest, CutChoice, WantedChange
 use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RecordsByKey, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
+use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
 use crate::rpc::error::RequestError;
 use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::lock_queue::{LockWait, Turn};
@@ -174,6 +176,7 @@ impl KeyService for NodeService {
             // limits that match it.
             let (limiter, prefix) = (self.node.limiter(), range.prefix.clone());
             limiter.admit([(&prefix[..], Access::Read)].into_iter())?;
+            let _timer = Timer::start(Phase::Reading);
             let page = self.node.router().scan(range, order, &skipped, deadline).await?;
             let keys = page.records.iter().map(|(key, _)| &key[..]);
             limiter.admit_listed(&prefix, keys)?;
@@ -244,6 +247,15 @@ impl AdminService for NodeService {
         deadline: Instant,
     ) -> BoxFuture<'_, BTreeMap<NodeId, NodeReport>> {
         Box::pin(async move { self.node.reports(others, deadline).await })
+    }
+
+    fn diagnose(
+        &self,
+        node: NodeId,
+        query: DiagnosticQuery,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Option<Diagnostic>> {
+        Box::pin(self.node.diagnose(node, query, deadline))
     }
 
     fn hot_keys(

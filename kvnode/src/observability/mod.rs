@@ -1,6 +1,7 @@
 //! Logging, metrics, alarms and traffic statistics. All other modules may write to them.
 
 pub(crate) mod alarms;
+pub mod clients;
 pub mod hot_keys;
 pub mod journal;
 pub(crate) mod log_once;

@@ -1,6 +1,7 @@
 //! A client connection, which parses requests and executes them in order.
 
 mod admit;
+mod finished;
 mod groups;
 mod input;
 mod plan;
@@ -35,6 +36,7 @@ use crate::frontend::quotas::{ConnectionQuotas, Divisors, Quotas};
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::body_rejection;
 use crate::frontend::slots::Slot;
+use crate::observability::clients::trace;
 use crate::observability::metrics::RedisOperation;
 use crate::observability::rejections;
 use crate::runtime::memory::Permit;
@@ -251,7 +253,10 @@ impl Connection {
     /// Executes a request, along with any following requests that can join its `Run`.
     async fn handle_request(&mut self, request: Request) -> Result<(), End> {
         let error = match request {
-            Request::Command(words) => return self.execute(words).await,
+            Request::Command(words) => {
+                let (result, _) = trace::run(pin!(self.execute(words))).await;
+                return result;
+            }
             Request::TooLarge => BodyError::TooLarge { bytes_max: BATCH_BYTES_MAX },
             Request::Dropped => BodyError::Overloaded,
         };
@@ -273,6 +278,9 @@ impl Connection {
             }
             call => call,
         };
+        if let Ok(call) = &call {
+            finished::trace_key(call);
+        }
 
         if let Some(current) = call.as_ref().ok().and_then(Call::single_operation)
             && let Some(group) = self.next_group(current, &caller)
@@ -286,9 +294,6 @@ impl Connection {
         }
 
         let name = words.first().cloned().unwrap_or_default();
-        let record_metrics = |operation, count| {
-            frontend.frontend.metrics().redis.note(operation, count, started.elapsed())
-        };
         let (is_quit, mut operation) =
             (call == Ok(Call::Session(call::Session::Quit)), operation_of(&call));
         let is_session = matches!(call, Ok(Call::Session(_) | Call::Control(_)));
@@ -322,8 +327,8 @@ impl Connection {
                 self.pipelines_writes |= writes > 0;
                 let client = Transactions { server, caller: &caller };
                 let result = Box::pin(self.execute_run(run, client, &quotas)).await;
-                record_metrics(RedisOperation::Write, writes);
-                record_metrics(RedisOperation::Read, reads);
+                let counts = [(RedisOperation::Write, writes), (RedisOperation::Read, reads)];
+                self.note_finished(&caller, &name, &counts, started);
                 return result;
             }
             (None, Ok(call)) => {
@@ -334,7 +339,7 @@ impl Connection {
                 reply.unwrap_or_else(|error| error)
             }
         };
-        record_metrics(operation, 1);
+        self.note_finished(&caller, &name, &[(operation, 1)], started);
         if let Some(reason) =
             rejection::reason(&reply).filter(|_| !matches!(caller, Caller::Anonymous))
         {

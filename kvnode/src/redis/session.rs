@@ -30,7 +30,7 @@ const DEFAULT_USER: &str = "default";
 #[derive(Debug)]
 pub struct Session {
     id: i64,
-    address: Option<SocketAddr>,
+    pub address: Option<SocketAddr>,
     /// The address that the client connected to.
     local: Option<SocketAddr>,
     entrance: ConnectionSecurity,

@@ -28,6 +28,7 @@ use super::transactions::TransactionQueues;
 use crate::core_handle::groups::{GroupTable, LocalReplica};
 use crate::core_handle::recoveries::Recoveries;
 use crate::core_handle::{CoreHandle, ReplyTo, Reservation, TimedReply};
+use crate::observability::clients::ClientActivity;
 use crate::observability::hot_keys::HotKeys;
 use crate::rate_limits::{Limiter, RatesByPrefix};
 use crate::rpc::timings::WriteTimings;
@@ -55,6 +56,7 @@ pub(crate) struct LocalStore {
     pub renew_within: Duration,
     pub counters: ServedCounters,
     pub hot_keys: HotKeys,
+    pub activity: Arc<ClientActivity>,
     pub limiter: Limiter,
     /// Fault injection for tests.
     pub faults: Faults,
@@ -84,17 +86,19 @@ impl Default for DiskReads {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WriteResponse {
     pub outcome: WriteOutcome,
-    /// The latency breakdown, if the write was slow.
-    pub timings: Option<WriteTimings>,
 }
 
 impl WriteResponse {
     /// Builds the response from an applied command's outcome. A `ReadOnly` outcome becomes a
     /// rejection.
     pub fn of(outcome: WriteOutcome, timings: Option<WriteTimings>) -> Result<Self, Rejection> {
+        if let Some(timings) = timings {
+            timings.trace();
+        }
+
         match outcome {
             WriteOutcome::ReadOnly { until_ms } => Err(Rejection::ReadOnly { until_ms }),
-            outcome => Ok(Self { outcome, timings }),
+            outcome => Ok(Self { outcome }),
         }
     }
 }

@@ -17,6 +17,7 @@ use super::request::{Request, Write};
 use super::snapshots::IsUncommitted;
 use super::{RequestOptions, Router};
 use crate::admission::Ticket;
+use crate::observability::clients::trace;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::PeerRequest;
 use crate::runtime::memory::Permit;
@@ -107,7 +108,7 @@ impl Cluster for Router {
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         // A guard that is dropped while the node stops has no runtime.
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(Ticket::run_optional(Ticket::current(), task));
+            runtime.spawn(Ticket::run_optional(Ticket::current(), trace::propagate(task)));
         }
     }
 

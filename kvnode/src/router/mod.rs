@@ -59,7 +59,6 @@ use crate::replica::reads::ReadResponse;
 use crate::replica::sizes::{check_command, check_key};
 use crate::replica::store::{LocalStore, WriteResponse};
 use crate::rpc::error::RequestError;
-use crate::rpc::timings::WriteTimings;
 use crate::runtime::clock;
 use crate::transport::Peers;
 use crate::view::View;
@@ -95,8 +94,6 @@ pub struct Served<T> {
     /// For a stale read: milliseconds since the serving replica last had every committed entry, or
     /// 0 on the leader. Later writes may be missing.
     pub staleness_ms: Option<u64>,
-    /// The latency breakdown of a slow write.
-    pub timings: Option<WriteTimings>,
 }
 
 /// A key's placement and its partition's leader.
@@ -184,8 +181,8 @@ impl Router {
         let partition = self.partition_of(key)?;
         let group = GroupId::of_partition(partition);
         let (written, node) = self.route(group, Write { partition, command }, options).await?;
-        let WriteResponse { outcome, timings } = written;
-        Ok(Served { timings, ..self.served(outcome, partition, node, None) })
+        let WriteResponse { outcome } = written;
+        Ok(self.served(outcome, partition, node, None))
     }
 
     /// Reads a key's record with the requested consistency.
@@ -385,7 +382,7 @@ impl Router {
                 Some(_) | None => own,
             };
             let epoch = view.map_or(Epoch::ZERO, View::epoch);
-            Served { value, partition, served_by: name.clone(), epoch, staleness_ms, timings: None }
+            Served { value, partition, served_by: name.clone(), epoch, staleness_ms }
         })
     }
 }

@@ -153,14 +153,7 @@ impl Router {
 
 impl Served<Option<Record>> {
     pub(crate) fn into_excerpt(self) -> Served<Option<Excerpt>> {
-        let Self { value, partition, served_by, epoch, staleness_ms, timings } = self;
-        Served {
-            value: value.map(Excerpt::whole),
-            partition,
-            served_by,
-            epoch,
-            staleness_ms,
-            timings,
-        }
+        let Self { value, partition, served_by, epoch, staleness_ms } = self;
+        Served { value: value.map(Excerpt::whole), partition, served_by, epoch, staleness_ms }
     }
 }

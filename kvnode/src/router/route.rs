@@ -16,6 +16,7 @@ use super::read_attempts::{AttemptResult, ReadAttempts};
 use super::request::Request;
 use super::{RequestOptions, Router};
 use crate::admission;
+use crate::observability::clients::trace::{Phase, Timer};
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::PeerRequest;
 use crate::runtime::clock::halfway_to;
@@ -230,6 +231,7 @@ impl Router {
         unbudgeted: Option<PartitionId>,
         deadline: Instant,
     ) -> AttemptResult<Q::Response> {
+        let _timer = Timer::start(if Q::IS_READ { Phase::Reading } else { Phase::Executing });
         if to == self.node.id() {
             return Ok(request.clone().execute(&self.store, deadline).await);
         }

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 
 use super::Router;
 use super::request::Request;
+use crate::observability::clients::trace::{Phase, Timer};
 use crate::replica::serve::HomeQuery;
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
@@ -190,6 +191,7 @@ impl Router {
         deadline: Instant,
     ) -> Vec<Result<SnapshotResponse, Rejection>> {
         let deadline = deadline.min(Instant::now() + self.scaled(ATTEMPT_TIMEOUT));
+        let _timer = Timer::start(Phase::Reading);
         if node == self.node.id() {
             // Boxed to keep the futures for the other nodes small.
             return Box::pin(self.store.read_snapshots(batch, deadline)).await.unwrap_or_default();

@@ -25,6 +25,7 @@ use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
 use super::compaction::{CompactionCall, CompactionReport};
+use super::diagnostics::{Diagnostic, DiagnosticQuery};
 use super::events::{Confirmation, EventCursor, EventsFound, Retention};
 use super::excerpt::{Excerpt, Wanted};
 use super::lock_queue::{LockWait, Turn};
@@ -185,6 +186,8 @@ pub enum PeerRequest {
     WaitForLock { partition: PartitionId, wait: LockWait },
     /// Read a record with a range of its value. The receiver must lead the partition. Since feature level 17.
     ReadExcerpt { partition: PartitionId, key: Bytes, wanted: Wanted },
+    /// An operator's query. Since feature level 17.
+    Diagnose(DiagnosticQuery),
 }
 
 /// The response to a [`PeerRequest`].
@@ -280,6 +283,8 @@ pub enum PeerResponse {
     Turn(Turn),
     /// An encoded record, or `None` if the key does not exist. Since feature level 17.
     Excerpt(Option<Excerpt<Bytes>>),
+    /// The response to an operator's query. Since feature level 17.
+    Diagnostic(Diagnostic),
 }
 
 /// A node's identity.
@@ -303,6 +308,7 @@ impl PeerRequest {
                 | Self::ReadExcerpt { partition: _, key, wanted: _ } => key.len(),
                 Self::Transact { partition: _, transaction } => transaction.size(),
                 Self::ReadPart { partition: _, key, read } => key.len() + read.size(),
+                Self::Diagnose(query) => query.size(),
                 Self::WaitForLock { partition: _, wait } => wait.key.len(),
                 Self::ReadKeys { partition: _, read } => read.size(),
                 Self::ReadSnapshot { partition: _, request } => request.size(),
@@ -417,6 +423,7 @@ impl PeerResponse {
                 Self::Excerpt(excerpt) => {
                     excerpt.as_ref().map_or(0, |excerpt| excerpt.record.len())
                 }
+                Self::Diagnostic(diagnostic) => diagnostic.size(),
                 Self::Part(reply) => reply.value_bytes(),
                 Self::Chunk(bytes) => bytes.len(),
                 Self::Transacted(verdict) => verdict.size(),

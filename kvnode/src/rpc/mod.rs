@@ -1,6 +1,7 @@
 //! The RPC requests, responses and errors that nodes exchange. [`crate::transport`] carries them.
 
 pub mod compaction;
+pub mod diagnostics;
 pub mod error;
 pub mod events;
 pub mod excerpt;

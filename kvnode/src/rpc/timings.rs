@@ -6,6 +6,8 @@ use kvcore::Time;
 use kvcore::event::CommitTimes;
 use serde::{Deserialize, Serialize};
 
+use crate::observability::clients::trace::{self, Phase};
+
 /// Faster writes get no breakdown.
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(100);
 
@@ -36,10 +38,13 @@ impl WriteTimings {
         })
     }
 
-    /// Returns the sum of all phases.
-    #[must_use]
-    pub fn total(&self) -> Duration {
-        let parts = [self.syncing_ms, self.replicating_ms, self.applying_ms];
-        Duration::from_millis(parts.into_iter().map(u64::from).sum())
+    /// Adds the phases to the current request's trace.
+    pub fn trace(self) {
+        let phases = [
+            (Phase::Syncing, self.syncing_ms),
+            (Phase::Replicating, self.replicating_ms),
+            (Phase::Applying, self.applying_ms),
+        ];
+        trace::note(&phases.map(|(phase, millis)| (phase, Duration::from_millis(millis.into()))));
     }
 }

@@ -8,27 +8,68 @@ use axum::extract::State;
 use bytes::Bytes;
 use kvapi::ProblemCode;
 use kvapi::token::{
-    self, CreateToken, CreatedToken, REVOKE_TOKEN_PATH, RevokeToken, TOKENS_PATH, TokenInfo, Tokens,
+    self, CreateToken, CreatedToken, ListedToken, REVOKE_TOKEN_PATH, RevokeToken, TOKENS_PATH,
+    TokenInfo, TokenList, Tokens,
 };
+use kvcore::Level;
 use kvcore::cluster::{AccessToken, AccessTokenId, ClusterCommand, ClusterState, Scopes};
 
+use super::diagnostics::query_nodes;
 use crate::control::commands;
 use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
+use crate::observability::clients::tokens::TokenUses;
+use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
+use crate::status::millis;
 
-/// List the tokens, without their secrets.
+/// List the tokens and their use, without their secrets.
 #[utoipa::path(
     get,
     path = TOKENS_PATH,
-    responses((status = 200, description = "All tokens", body = Tokens))
+    responses((status = 200, description = "All tokens", body = TokenList))
 )]
 pub async fn tokens(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
-) -> Result<Json<Tokens>, ApiError> {
+) -> Result<Json<TokenList>, ApiError> {
     let view = commands::newest_view(app.admin()).await.map_err(|error| app.rejection(error))?;
-    Ok(Json(describe(&view.state)))
+
+    let mut list = TokenList::default();
+    let mut nodes = Vec::new();
+    if view.state.level >= Level::DIAGNOSTICS {
+        let responses = query_nodes(&app, &[], DiagnosticQuery::TokenUses).await?;
+        list.silent = responses.silent;
+        for (_, response) in responses.received {
+            if let Diagnostic::TokenUses(uses) = response {
+                nodes.push(uses);
+            }
+        }
+    }
+
+    // A node that has left the ring has taken its knowledge along.
+    let changed_ms = view.state.history.last().map_or(0, |ring| ring.activated_at_ms);
+    let unchanged_ms = app.admin().clock_ms().saturating_sub(changed_ms);
+    let observed = nodes.iter().map(|node| millis(node.observed).min(unchanged_ms));
+    list.observed_ms = observed.min().filter(|_| list.silent.is_empty());
+
+    let tokens = view.state.access_tokens.by_id.iter();
+    list.tokens = tokens.map(|(id, token)| with_use(*id, token, &nodes)).collect();
+    list.tokens.sort_by(|one, other| one.info.name.cmp(&other.info.name));
+    Ok(Json(list))
+}
+
+fn with_use(id: AccessTokenId, token: &AccessToken, nodes: &[TokenUses]) -> ListedToken {
+    let rate = |node: &TokenUses| {
+        let requests = node.tokens.get(&id).map_or(0, |used| used.requests);
+        requests as f64 / node.window.as_secs_f64().max(1.0)
+    };
+
+    let mut listed = ListedToken::default();
+    listed.info = info(id, token);
+    listed.idle_ms = nodes.iter().filter_map(|node| Some(millis(node.tokens.get(&id)?.idle))).min();
+    listed.requests_per_second = (!nodes.is_empty()).then(|| nodes.iter().map(rate).sum());
+    listed
 }
 
 /// Create a token. The secret is returned only once; the cluster stores its hash.

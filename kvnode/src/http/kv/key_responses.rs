@@ -149,15 +149,11 @@ pub fn rejection_response(app: &App, rejection: ApiError, key: Option<&Bytes>) -
 
 /// Splits a result into its value and its origin: the partition, node and epoch that served it.
 pub fn split_origin<T>(served: Served<T>) -> (T, Served<()>) {
-    let Served { value, partition, served_by, epoch, staleness_ms, timings } = served;
-    (value, Served { value: (), partition, served_by, epoch, staleness_ms, timings })
+    let Served { value, partition, served_by, epoch, staleness_ms } = served;
+    (value, Served { value: (), partition, served_by, epoch, staleness_ms })
 }
 
 pub fn add_origin_headers(app: &App, response: &mut Response, origin: &Served<()>) {
-    if let Some(timings) = origin.timings {
-        // For the slow request log. Extensions are not sent to the client.
-        response.extensions_mut().insert(timings);
-    }
     let headers = response.headers_mut();
     let served_by = if origin.served_by == *app.service().node_name() {
         app.node_name_header().clone()

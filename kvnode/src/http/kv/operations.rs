@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::{FromRequest, Request};
+use bytes::Bytes;
 use http::StatusCode;
 use http::header::{CONTENT_ENCODING, IF_MATCH, IF_NONE_MATCH};
 use kvapi::batch::{
@@ -27,6 +28,7 @@ use crate::http::server::app::App;
 use crate::http::server::body::BufferedBody;
 use crate::http::server::extract::{Deadline, parse_offloaded, read_json};
 use crate::http::server::values::{decode_text_or_base64, text_or_base64};
+use crate::observability::clients::trace;
 use crate::rpc::error::RequestError;
 use crate::runtime::memory::Permit;
 
@@ -87,6 +89,7 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
         let BufferedBody { bytes, share: body } = read_json(request, app, BATCH_BYTES_MAX).await?;
         // The request timeout starts after the body has been received.
         let deadline = deadline + received_at.elapsed();
+        trace::update(|trace| trace.received_at = Some(Instant::now()));
 
         // Parsing comes after the admission, so that a waiting or rejected request costs little.
         let cost = |operations| Cost::new(T::KIND, operations, body.bytes());
@@ -95,6 +98,11 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
 
         let request: T = parse_offloaded(app, bytes).await?;
         let actual = request.operations().len();
+        trace::update(|trace| {
+            trace.operations = Some(actual);
+            trace.key = request.operations().first().and_then(key_of);
+        });
+
         if actual > expected {
             drop(ticket);
             ticket = app.admit(cost(actual), received_at, deadline).await?;
@@ -102,6 +110,10 @@ impl<T: OperationList> FromRequest<Arc<App>> for Operations<T> {
 
         Ok(Self { request, idempotency_key, has_ttl_header, body, ticket, deadline })
     }
+}
+
+fn key_of(operation: &BatchOp) -> Option<Bytes> {
+    super::scan::parse_key(operation.key.clone(), operation.key_b64.clone(), "key").ok()?
 }
 
 /// Counts the operations in a JSON body, unless it spells the field `op` with escapes.

@@ -28,6 +28,7 @@ use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::responses::read_only_document;
 use crate::http::server::values::{decode_text_or_base64, text_or_base64};
+use crate::observability::clients::trace;
 use crate::router::KeyPage;
 use crate::rpc::error::RequestError;
 use crate::rpc::scan::KeyRange;
@@ -129,6 +130,7 @@ pub async fn scan(
     // order.
     let order = if key_tag(&range.prefix).is_some() { ScanOrder::Key } else { params.order };
 
+    trace::update(|trace| trace.key = Some(range.prefix.clone()));
     let ticket = app.admit(cost(&app, &range, order), Instant::now(), deadline).await?;
     let quota = &app.quotas_of(&extensions).responses;
     let memory = ResponseMemory::new(quota, app.limits(), 1, deadline);

@@ -14,7 +14,6 @@ use placement::Epoch;
 use super::audit::AuditLog;
 use super::offload::Offload;
 use super::problem::{RETRY_AFTER_SECONDS, SEED_HINT};
-use super::slow::SlowRequests;
 use crate::frontend::quotas::Quotas;
 use crate::frontend::rejection::ApiError;
 use crate::frontend::state::Frontend;
@@ -33,7 +32,6 @@ pub struct App {
     pub(crate) cluster_cache: ui::ClusterCache,
     pub(crate) balance_cache: BalanceCache,
     pub(super) offload: Offload,
-    pub(super) slow_log: SlowRequests,
     pub(super) security: HttpSecurity,
 }
 
@@ -69,7 +67,6 @@ impl App {
             cluster_cache: ui::ClusterCache::default(),
             balance_cache: BalanceCache::default(),
             offload: Offload::new(),
-            slow_log: SlowRequests::default(),
             security: HttpSecurity::default(),
         }
     }

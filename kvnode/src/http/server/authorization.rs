@@ -65,11 +65,14 @@ impl Caller {
                 None => Ok(Self::Anonymous),
                 Some(value) => {
                     let token = parse_token(value, head)?;
-                    match Self::lookup_local(app, &token)? {
-                        Some(caller) => Ok(caller),
+                    let caller = match Self::lookup_local(app, &token)? {
+                        Some(caller) => caller,
                         // Boxed to keep the future small.
-                        None => Box::pin(Self::of_unknown_token(app, head, &token)).await,
-                    }
+                        None => Box::pin(Self::of_unknown_token(app, head, &token)).await?,
+                    };
+
+                    app.activity().tokens.note(caller.token_id(), 1);
+                    Ok(caller)
                 }
             },
         }

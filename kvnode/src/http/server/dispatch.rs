@@ -6,6 +6,7 @@
 //! only place that renders problems, adds the common headers and records request metrics.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,7 @@ use super::authorization::required_permission;
 use super::body::RequestBody;
 use super::extract::Deadline;
 use super::overload::{Overloaded, RejectionPacer};
+use super::slow::RequestInfo;
 use super::stream_limits::StreamLimits;
 use super::values::decimal;
 use super::{basic_auth, caching, cors, cross_site, history, request_memory, routes};
@@ -37,6 +39,7 @@ use crate::frontend::rejection::{ApiError, body_rejection, reject};
 use crate::http::admin::ui;
 use crate::http::kv::multiplex::StreamOrigin;
 use crate::http::kv::{keys, ring};
+use crate::observability::clients::trace::{self, Trace};
 use crate::observability::journal::Requester;
 use crate::observability::metrics::Operation;
 use crate::runtime::memory::Permit;
@@ -164,26 +167,29 @@ impl HttpServer {
             }
         };
         let Some(key) = KeyPath::split(head.uri.path()) else {
-            let (method, operation) = (head.method.clone(), operation_of(&head));
-            let page = ui::is_ui_path(head.uri.path()).then(|| head.uri.path().to_owned());
             if head.uri.path() == MULTIPLEX_PATH {
                 let quotas = app.quotas_of_client(&connection.quotas, divisors, token);
-                head.extensions.insert(StreamOrigin { security: connection.entrance, quotas });
+                let origin = StreamOrigin {
+                    security: connection.entrance,
+                    address: connection.address,
+                    quotas,
+                };
+                head.extensions.insert(origin);
             }
             // Boxed to keep the future of key requests small.
-            let response =
-                Box::pin(self.handle_other(head, body, caller, connection.address)).await;
-            let response = response.unwrap_or_else(ApiError::into_response);
-            let response = match page {
-                Some(path) => ui::render_rejection(response, &path),
-                None => response,
-            };
-            return finish(app, response, &method, operation, started);
+            return Box::pin(self.respond_to_other(
+                head,
+                body,
+                caller,
+                connection.address,
+                started,
+            ))
+            .await;
         };
 
         let reads_value = key.call == KeyCall::Kv && head.method.is_safe();
         let executed = KeyResponse::execute(app, &head, &mut body, key, caller, started).await;
-        let mut response = executed.finish(app, &head);
+        let mut response = executed.finish(app, &head, connection.address);
         basic_auth::add_challenge(&mut response, &head);
         if reads_value {
             caching::describe_value(&mut response);
@@ -191,8 +197,41 @@ impl HttpServer {
         response
     }
 
-    /// Handles any request except a single-key request: authorizes it, audits it and passes it to
-    /// the router.
+    /// Handles and records any request except a single-key request.
+    async fn respond_to_other(
+        &self,
+        head: Parts,
+        body: RequestBody,
+        caller: Result<Caller, ApiError>,
+        address: Option<SocketAddr>,
+        started: Instant,
+    ) -> Response {
+        let method = head.method.clone();
+        let operation = operation_of(&head);
+        let page = ui::is_ui_path(head.uri.path()).then(|| head.uri.path().to_owned());
+        let sender = caller.as_ref().ok().cloned().unwrap_or_default();
+        let request = RequestInfo::new(&head.headers, sender, address);
+
+        // Operators' commands and long polls are meant to take their time.
+        let should_be_fast =
+            matches!(operation, Operation::Scan | Operation::Batch | Operation::Transaction)
+                || head.uri.path() == kvapi::watch::WATCH_PATH;
+
+        let (response, trace) =
+            trace::run(pin!(self.handle_other(head, body, caller, address))).await;
+        let mut response = response.unwrap_or_else(ApiError::into_response);
+        if let Some(path) = page {
+            response = ui::render_rejection(response, &path);
+        }
+
+        let response = finish(&self.app, response, &method, operation, started);
+        if should_be_fast {
+            request.log_if_slow(&self.app, operation.label(), started, &trace, &response);
+        }
+        response
+    }
+
+    /// Authorizes a request, audits it and passes it to the router.
     async fn handle_other(
         &self,
         mut head: Parts,
@@ -275,6 +314,8 @@ pub(crate) struct KeyResponse {
     operation: Operation,
     /// The start of the request's latency.
     started: Instant,
+    /// Set for a slow request.
+    slow: Option<Box<(Caller, Trace)>>,
 }
 
 impl KeyResponse {
@@ -298,24 +339,38 @@ impl KeyResponse {
             }
             Ok(caller)
         };
-        let (response, received_at) = match (caller.and_then(check), key.call) {
-            (Err(rejection), _) => (rejection.into_response(), None),
-            (Ok(caller), KeyCall::Locate) => {
-                let allowed = caller.require(Permission::AnyToken);
-                (allowed.and_then(|()| ring::locate(app, head, key)).into_response(), None)
+        let caller = match caller.and_then(check) {
+            Ok(caller) => caller,
+            Err(rejection) => {
+                return Self { response: rejection.into_response(), operation, started, slow: None };
             }
-            (Ok(caller), KeyCall::Kv) => keys::handle(app, head, body, key, &caller).await,
         };
+        if key.call == KeyCall::Locate {
+            let located =
+                caller.require(Permission::AnyToken).and_then(|()| ring::locate(app, head, key));
+            return Self { response: located.into_response(), operation, started, slow: None };
+        }
+
+        let ((response, received_at), mut trace) =
+            trace::run(pin!(keys::handle(app, head, body, key, &caller))).await;
+
         // The time that a client takes to send its value does not count as latency.
-        Self { response, operation, started: received_at.unwrap_or(started) }
+        let started = received_at.unwrap_or(started);
+        let mut slow = None;
+        if started.elapsed() >= app.limits().slow_request {
+            trace.key = key.key().ok();
+            slow = Some(Box::new((caller, trace)));
+        }
+        Self { response, operation, started, slow }
     }
 
     /// Like [`finish`], and logs a slow request.
-    pub fn finish(self, app: &App, head: &Parts) -> Response {
-        let took = self.started.elapsed();
+    pub fn finish(self, app: &App, head: &Parts, address: Option<SocketAddr>) -> Response {
         let response = finish(app, self.response, &head.method, self.operation, self.started);
-        if took >= app.limits().slow_request {
-            app.slow_log.log(head, &response, took);
+
+        if let Some((caller, trace)) = self.slow.map(|slow| *slow) {
+            let request = RequestInfo::new(&head.headers, caller, address);
+            request.log_if_slow(app, head.method.as_str(), self.started, &trace, &response);
         }
         response
     }

@@ -30,8 +30,9 @@ use super::extract::{NoParams, Params};
 use super::problem::{method_not_allowed, no_such_path};
 use crate::frontend::auth::Permission;
 use crate::http::admin::{
-    backup, balance, changes, cluster, compaction, cuts, events, hot_keys, last_backup,
-    maintenance, overview, plans, probes, rate_limits, recording, recovery, scrub, tokens, ui,
+    backup, balance, changes, cluster, compaction, cuts, diagnostics, events, hot_keys,
+    last_backup, maintenance, overview, plans, probes, rate_limits, recording, recovery, scrub,
+    tokens, ui,
 };
 use crate::http::kv::{batch, keys, lock_queue, multiplex, ring, scan, txn, watch};
 use constraints::{constrain, constrain_bodies};
@@ -97,6 +98,8 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(cluster::ring_history))
         .routes(routes!(cluster::partitions))
         .routes(routes!(hot_keys::hot_keys))
+        .routes(routes!(diagnostics::slow_requests))
+        .routes(routes!(diagnostics::log_levels, diagnostics::set_log_level))
         .routes(routes!(cluster::init))
         .routes(routes!(cluster::transfer))
         .routes(routes!(plans::draft))

@@ -30,6 +30,7 @@ use crate::router::contents::{Contents, ContentsRequest, WantedChanges};
 use crate::router::cuts::TakenCut;
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
+use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
 use crate::rpc::error::RequestError;
 use crate::rpc::excerpt::{Excerpt, Wanted};
 use crate::rpc::lock_queue::{LockWait, Turn};
@@ -166,7 +167,6 @@ impl FakeNode {
             served_by: leader,
             epoch: self.epoch(),
             staleness_ms: None,
-            timings: None,
         })
     }
 }
@@ -373,6 +373,15 @@ impl AdminService for FakeNode {
             reports.retain(|node, _| include_peers || *node == NodeId::from_u128(1));
             reports
         })
+    }
+
+    fn diagnose(
+        &self,
+        _: NodeId,
+        _: DiagnosticQuery,
+        _: Instant,
+    ) -> BoxFuture<'_, Option<Diagnostic>> {
+        Box::pin(async { None })
     }
 
     fn hot_keys(&self, _: bool, _: Instant) -> BoxFuture<'_, BTreeMap<NodeId, HottestKeys>> {

@@ -96,7 +96,7 @@ impl Operation {
         Self::Other,
     ];
 
-    fn label(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             Self::Get => "get",
             Self::Put => "put",

@@ -67,8 +67,8 @@ impl Connection {
         }
 
         // Only a group without writes is executed in part.
-        frontend.metrics().redis.note(RedisOperation::Write, writes, started.elapsed());
-        frontend.metrics().redis.note(RedisOperation::Read, executed - writes, started.elapsed());
+        let counts = [(RedisOperation::Write, writes), (RedisOperation::Read, executed - writes)];
+        self.note_finished(client.caller, &words[0], &counts, started);
         self.push_all(replies);
         true
     }

@@ -56,6 +56,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct StreamOrigin {
     pub security: ConnectionSecurity,
+    pub address: Option<std::net::SocketAddr>,
     pub quotas: Arc<Quotas>,
 }
 
@@ -205,7 +206,7 @@ impl Context {
             key.key().iter().for_each(|key| app.service().refund_read(key));
             return Err(TooLarge(size));
         }
-        Ok(handled.finish(app, &head))
+        Ok(handled.finish(app, &head, self.origin.address))
     }
 
     fn respond<R>(

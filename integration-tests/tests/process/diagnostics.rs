@@ -1,0 +1,153 @@
+//! An operator finds slow clients and unused tokens, and changes the log level.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, ports};
+use integration_tests::plans::{kvctl, kvctl_ok};
+use integration_tests::redis::Redis;
+use integration_tests::shim::Shim;
+use integration_tests::wait::wait_for;
+use integration_tests::wire::{Exchange, Reply, Request, Wire};
+use kvapi::diagnostics::{SLOW_PATH, SlowRequests};
+use kvapi::token::{ListedToken, TokenList};
+use serde_json::json;
+
+const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+
+pub fn secure_node() -> ClusterOptions {
+    ClusterOptions { nodes: 1, zones: 1, is_secure: true, ..ClusterOptions::default() }
+}
+
+pub async fn create_token(cluster: &Cluster, arguments: &str) -> anyhow::Result<String> {
+    let arguments: Vec<_> = ["token", "create"].into_iter().chain(arguments.split(' ')).collect();
+    Ok(kvctl_ok(cluster, &arguments).await?.trim().to_owned())
+}
+
+pub async fn send(
+    cluster: &Cluster,
+    node: usize,
+    token: &str,
+    request: Request,
+) -> anyhow::Result<Reply> {
+    let request = request.header("authorization", format!("Bearer {token}"));
+    match Wire::new(cluster.node(node).client_address()).exchange(&request, READY_DEADLINE).await {
+        Exchange::Responded(reply) => Ok(reply),
+        failure => anyhow::bail!("{failure:?}"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_kind_of_slow_request_names_its_sender_and_shows_its_key_only_to_readers()
+-> anyhow::Result<()> {
+    let mut cluster =
+        Cluster::start(ClusterOptions { preload: Some(Shim::build()?), ..secure_node() }).await?;
+    let port = ports::reserve()?;
+    let arguments = ["--redis-addr", &port.address(), "--slow-request-threshold", "1ms"];
+    let spare = cluster.add_spare_with("z1", &arguments).await?;
+
+    let shop = create_token(&cluster, "shop --read secret/ --write secret/").await?;
+    let viewer = create_token(&cluster, "viewer --view").await?;
+    let security = &cluster.credentials().context("no credentials")?.security;
+    let mut redis = Redis::connect_tls(&port.address(), security).await?;
+    redis.expect(&format!("AUTH {shop} -> +OK")).await?;
+
+    let put = |number| json!({"op": "put", "key": format!("secret/{number}"), "value": "v"});
+    let puts = json!({"ops": (0..1000).map(put).collect::<Vec<_>>()});
+    cluster.disk_shim().context("no shim")?.delay("n1", Duration::from_millis(150))?;
+    for request in [
+        Request::put("/v1/kv/secret/0", "v"),
+        Request::post_json("/v1/batch", &puts),
+        Request::post_json("/v1/txn", &puts),
+        Request::get("/v1/kv?prefix=secret/&limit=1000"),
+    ] {
+        let traced = request.header("traceparent", format!("00-{TRACE_ID}-00f067aa0ba902b7-01"));
+        ensure!(send(&cluster, spare, &shop, traced).await?.status < 300);
+    }
+    redis.expect("SET secret/0 v -> +OK").await?;
+
+    let slow: SlowRequests =
+        serde_json::from_str(&kvctl_ok(&cluster, &["slow", "-o", "json"]).await?)?;
+    for operation in ["PUT", "batch", "txn", "scan", "redis SET"] {
+        let request = slow
+            .requests
+            .iter()
+            .find(|request| request.operation == operation)
+            .context(operation)?;
+        ensure!(
+            request.token.as_deref() == Some("shop") && request.client.is_some(),
+            "{request:?}"
+        );
+        ensure!(request.key.as_ref().is_some_and(|key| key.starts_with("secret/")), "{request:?}");
+        ensure!(
+            operation == "redis SET" || request.trace_id.as_deref() == Some(TRACE_ID),
+            "{request:?}"
+        );
+        ensure!(
+            operation == "scan" || request.phases_ms.get("syncing") >= Some(&100),
+            "{request:?}"
+        );
+    }
+
+    let for_viewer =
+        String::from_utf8(send(&cluster, 0, &viewer, Request::get(SLOW_PATH)).await?.body)?;
+    for text in [for_viewer, cluster.node(spare).log()] {
+        ensure!(
+            text.contains(TRACE_ID) && !text.contains("secret/0") && !text.contains(&shop),
+            "{text}"
+        );
+    }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_use_of_a_token_is_known_only_while_its_node_runs() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(secure_node()).await?;
+    let spare = cluster.add_spare("z1").await?;
+    let used = create_token(&cluster, "used --read a").await?;
+    create_token(&cluster, "unused --read a").await?;
+
+    let list = async || -> anyhow::Result<TokenList> {
+        Ok(serde_json::from_str(&kvctl_ok(&cluster, &["token", "ls", "-o", "json"]).await?)?)
+    };
+    let is_in_use = |list: &TokenList, name: &str| {
+        let is_active =
+            |token: &ListedToken| token.idle_ms.is_some() && token.requests_per_second > Some(0.0);
+        list.tokens.iter().any(|token| token.info.name == name && is_active(token))
+    };
+
+    send(&cluster, spare, &used, Request::get("/v1/kv/a")).await?;
+    let tokens = list().await?;
+    ensure!(is_in_use(&tokens, "used") && !is_in_use(&tokens, "unused"), "{tokens:?}");
+    ensure!(tokens.observed_ms.is_some());
+
+    cluster.node(spare).kill()?;
+    let tokens = list().await?;
+    ensure!(!is_in_use(&tokens, "used"), "{tokens:?}");
+    ensure!(tokens.observed_ms.is_none() && tokens.silent == ["n2"], "{tokens:?}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_log_level_changes_without_a_restart() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(secure_node()).await?;
+    let spare = cluster.add_spare("z1").await?;
+    let before = kvctl_ok(&cluster, &["log-level"]).await?;
+
+    for invalid in [&["log-level", "dbug"][..], &["log-level", "debug", "--node", "n2,n9"]] {
+        ensure!(!kvctl(&cluster, invalid).await?.status.success());
+    }
+    ensure!(kvctl_ok(&cluster, &["log-level"]).await? == before);
+
+    kvctl_ok(&cluster, &["log-level", "debug", "--node", "n2"]).await?;
+    cluster.node(0).kill()?;
+    wait_for("a debug line", READY_DEADLINE, async || {
+        let log = cluster.node(spare).log();
+        log.contains("DEBUG").then_some(()).ok_or(log)
+    })
+    .await?;
+
+    let reset = kvctl_ok(&cluster, &["log-level", "reset", "--node", "n2"]).await?;
+    ensure!(reset.lines().all(|line| before.contains(line)), "{reset}");
+    cluster.finish()
+}
