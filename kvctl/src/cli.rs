@@ -14,10 +14,10 @@ use tokio::runtime::Builder;
 
 use self::guesses::Correction;
 use crate::commands::{
-    backup, batch, bench, check, compact, completion, credentials, debug, del, dev, drain, events,
-    export, get, hot, import, init, join, limit, log_level, migrate, mirror, node, plan, put,
-    read_only, rebalance, recover, remove, replace, replication_factor, restore, reweight, rezone,
-    ring, scan, scrub, settings, simulate, slow, status, token, txn, undo, upgrade, watch,
+    backup, batch, bench, check, compact, completion, credentials, debug, del, dev, drain, du,
+    events, export, get, hot, import, init, join, limit, log_level, migrate, mirror, node, plan,
+    put, read_only, rebalance, recover, remove, replace, replication_factor, restore, reweight,
+    rezone, ring, scan, scrub, settings, simulate, slow, status, token, txn, undo, upgrade, watch,
 };
 use crate::exit::{Exit, Failure};
 use crate::globals::{FormatArg, Globals};
@@ -104,6 +104,8 @@ pub enum Command {
     Scan(scan::Args),
     /// Show the most frequently read and written keys.
     Hot(hot::Args),
+    /// Show which prefixes and keys fill the disks.
+    Du(du::Args),
     /// Show the latest slow requests, and who sent them.
     Slow(slow::Args),
     /// Show or change the nodes' log levels, without a restart.
@@ -199,6 +201,7 @@ impl Cli {
             Command::Del(args) => block_on(del::run(globals, args)),
             Command::Scan(args) => block_on(scan::run(globals, args)),
             Command::Hot(args) => block_on(hot::run(globals, args)),
+            Command::Du(args) => block_on(du::run(globals, args)),
             Command::Slow(args) => block_on(slow::run(globals, args)),
             Command::LogLevel(args) => block_on(log_level::run(globals, args)),
             Command::Limit(args) => block_on(limit::run(globals, args)),

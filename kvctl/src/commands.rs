@@ -12,6 +12,7 @@ pub mod debug;
 pub mod del;
 pub mod dev;
 pub mod drain;
+pub mod du;
 pub mod events;
 pub mod export;
 pub mod get;

@@ -24,6 +24,7 @@ pub mod contents;
 pub mod cuts;
 pub mod diagnostics;
 pub mod dial;
+pub mod du;
 pub mod events;
 pub mod headers;
 pub mod history;

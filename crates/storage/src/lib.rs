@@ -48,6 +48,7 @@ mod sync;
 mod synced;
 mod transactions;
 mod trash;
+mod usage;
 mod wal;
 mod warm;
 
@@ -71,6 +72,7 @@ pub use stopped::{StoppedCluster, StoppedStore, with_original_paths};
 pub use store::StoreHandle;
 pub use sync::{SyncThread, SyncWatch};
 pub use transactions::{LockRange, decode_lock, decode_system_row};
+pub use usage::{Amount, Breakdown, DiskUse, ReplicaAt, UsageQuery};
 pub use wal::WalDamage;
 pub use warm::WarmRead;
 

@@ -1,4 +1,4 @@
-//! An operator finds slow clients and unused tokens, and changes the log level.
+//! An operator finds slow clients, large prefixes and unused tokens, and changes the log level.
 
 use std::time::Duration;
 
@@ -10,21 +10,22 @@ use integration_tests::shim::Shim;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Reply, Request, Wire};
 use kvapi::diagnostics::{SLOW_PATH, SlowRequests};
+use kvapi::du::{DU_PATH, DiskUsage};
 use kvapi::token::{ListedToken, TokenList};
 use serde_json::json;
 
 const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
-pub fn secure_node() -> ClusterOptions {
+fn secure_node() -> ClusterOptions {
     ClusterOptions { nodes: 1, zones: 1, is_secure: true, ..ClusterOptions::default() }
 }
 
-pub async fn create_token(cluster: &Cluster, arguments: &str) -> anyhow::Result<String> {
+async fn create_token(cluster: &Cluster, arguments: &str) -> anyhow::Result<String> {
     let arguments: Vec<_> = ["token", "create"].into_iter().chain(arguments.split(' ')).collect();
     Ok(kvctl_ok(cluster, &arguments).await?.trim().to_owned())
 }
 
-pub async fn send(
+async fn send(
     cluster: &Cluster,
     node: usize,
     token: &str,
@@ -149,5 +150,47 @@ async fn the_log_level_changes_without_a_restart() -> anyhow::Result<()> {
 
     let reset = kvctl_ok(&cluster, &["log-level", "reset", "--node", "n2"]).await?;
     ensure!(reset.lines().all(|line| before.contains(line)), "{reset}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn du_counts_each_key_once_and_needs_read_access() -> anyhow::Result<()> {
+    let cluster =
+        Cluster::start(ClusterOptions { is_secure: true, ..ClusterOptions::default() }).await?;
+    let shop = create_token(&cluster, "shop --read shop/ --write shop/").await?;
+    let viewer = create_token(&cluster, "viewer --view").await?;
+
+    let order = |number: usize| json!({"op": "put", "key": format!("shop/orders/{number}"), "value": "v".repeat(10 * number)});
+    let cart = |number| json!({"op": "put", "key": format!("shop/cart:{number}"), "value": "v", "ttl": 600});
+    let puts = json!({"ops": (0..100).map(order).chain((0..300).map(cart)).collect::<Vec<_>>()});
+    let load = Request::post_json("/v1/batch", &puts).header("idempotency-key", "load");
+    ensure!(send(&cluster, 0, &shop, load).await?.status == 200);
+
+    let du = |prefix| Request::post_json(DU_PATH, &json!({"prefix": prefix}));
+    ensure!(send(&cluster, 0, &viewer, du("shop/")).await?.status == 403);
+    ensure!(send(&cluster, 0, &shop, du("sho")).await?.status == 403);
+
+    let usage: DiskUsage =
+        serde_json::from_slice(&send(&cluster, 0, &shop, du("shop/")).await?.body)?;
+    let groups = usage
+        .groups
+        .iter()
+        .map(|group| (group.name.as_deref(), group.keys, group.bytes_without_ttl > 0));
+    ensure!(
+        groups.eq([(Some("shop/orders/"), 100, true), (Some("shop/cart:"), 300, false)]),
+        "{usage:?}"
+    );
+    ensure!(usage.largest_keys[0].key.as_deref() == Some("shop/orders/99"), "{usage:?}");
+    ensure!(!usage.estimated && usage.nodes.is_empty(), "{usage:?}");
+
+    cluster.node(2).kill()?;
+    wait_for("all keys without the third node", READY_DEADLINE, async || {
+        let json =
+            kvctl_ok(&cluster, &["du", "-o", "json"]).await.map_err(|error| error.to_string())?;
+        let usage: DiskUsage = serde_json::from_str(&json).map_err(|error| error.to_string())?;
+        let disks = usage.nodes.iter().filter(|disk| disk.idempotency > 0 && disk.log > 0);
+        (usage.total.keys == 400 && disks.count() == 2).then_some(()).ok_or(json)
+    })
+    .await?;
     cluster.finish()
 }

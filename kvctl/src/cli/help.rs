@@ -9,7 +9,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Setup commands", &["dev", "init", "completion"]),
     (
         "Monitoring commands",
-        &["status", "check", "events", "node", "ring", "hot", "slow", "log-level", "debug"],
+        &["status", "check", "events", "node", "ring", "hot", "du", "slow", "log-level", "debug"],
     ),
     (
         "Scaling commands",

@@ -33,13 +33,16 @@ impl Node {
 pub(super) async fn answer(
     store: &LocalStore,
     query: DiagnosticQuery,
-    _deadline: Instant,
+    deadline: Instant,
 ) -> Result<Diagnostic, Rejection> {
     Ok(match query {
         DiagnosticQuery::SlowRequests { limit } => {
             Diagnostic::SlowRequests(store.activity.slow.recent(limit))
         }
         DiagnosticQuery::TokenUses => Diagnostic::TokenUses(store.activity.tokens.report()),
+        DiagnosticQuery::Usage { query, partitions } => {
+            Diagnostic::Usage(Box::new(store.usage(query, partitions, deadline).await?))
+        }
         DiagnosticQuery::LogLevel(level) => {
             if let Some(level) = level {
                 logging::set_level(&level).map_err(|_| Rejection::Malformed)?;

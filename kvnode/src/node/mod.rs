@@ -225,6 +225,7 @@ impl Node {
             recoveries: recoveries.clone(),
             home_queries,
             event_reads: Default::default(),
+            usage_lock: Default::default(),
             activity: Default::default(),
             lock_queues: Default::default(),
             scans: Scans::new().map_err(StartError::Thread)?,

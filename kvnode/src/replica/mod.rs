@@ -21,3 +21,4 @@ mod snapshot_read;
 mod staleness;
 pub(crate) mod store;
 pub(crate) mod transactions;
+mod usage;

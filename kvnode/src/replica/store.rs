@@ -25,6 +25,7 @@ use super::scan::Scans;
 use super::scripts::Scripts;
 use super::serve::HomeQuery;
 use super::transactions::TransactionQueues;
+use super::usage::UsageLock;
 use crate::core_handle::groups::{GroupTable, LocalReplica};
 use crate::core_handle::recoveries::Recoveries;
 use crate::core_handle::{CoreHandle, ReplyTo, Reservation, TimedReply};
@@ -63,6 +64,7 @@ pub(crate) struct LocalStore {
     pub scans: Scans,
     pub disk_reads: DiskReads,
     pub event_reads: EventReads,
+    pub usage_lock: UsageLock,
     pub lock_queues: LockQueues,
     pub transactions: TransactionQueues,
     pub scripts: Scripts,

@@ -210,6 +210,7 @@ async fn setup(scripts: [Script; 3]) -> Setup {
         transactions: TransactionQueues::new(Pool::new(32 << 20)),
         scripts: Scripts::new(&Pool::new(32 << 20)),
         event_reads: Default::default(),
+        usage_lock: Default::default(),
         activity: Default::default(),
         lock_queues: Default::default(),
         scans: Scans::new().unwrap(),

@@ -1,6 +1,8 @@
 //! What operators ask each node when they look for a cause. Since feature level 17.
 
+use placement::PartitionId;
 use serde::{Deserialize, Serialize};
+use storage::{Breakdown, DiskUse, UsageQuery};
 
 use crate::observability::clients::slow::SlowEntry;
 use crate::observability::clients::tokens::TokenUses;
@@ -13,6 +15,11 @@ pub enum DiagnosticQuery {
     TokenUses,
     /// Return the log level, after changing it if a level is given.
     LogLevel(Option<String>),
+    /// Add up the keys of these local replicas, and measure the disk.
+    Usage {
+        query: UsageQuery,
+        partitions: Vec<PartitionId>,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +27,15 @@ pub enum Diagnostic {
     SlowRequests(Vec<SlowEntry>),
     TokenUses(TokenUses),
     LogLevel(String),
+    Usage(Box<NodeUsage>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeUsage {
+    /// How many of the requested partitions `keys` covers.
+    pub partitions: u32,
+    pub keys: Breakdown,
+    pub disk: DiskUse,
 }
 
 impl DiagnosticQuery {
@@ -29,6 +45,7 @@ impl DiagnosticQuery {
         match self {
             Self::SlowRequests { .. } | Self::TokenUses => 0,
             Self::LogLevel(level) => level.as_ref().map_or(0, String::len),
+            Self::Usage { query, partitions } => query.prefix.len() + 4 * partitions.len(),
         }
     }
 }
@@ -41,6 +58,10 @@ impl Diagnostic {
             Self::SlowRequests(entries) => SlowEntry::BYTES_MAX * entries.len(),
             Self::TokenUses(uses) => 32 * uses.tokens.len(),
             Self::LogLevel(level) => level.len(),
+            Self::Usage(usage) => {
+                let keys = usage.keys.largest_keys.iter().map(|(_, key)| key);
+                usage.keys.groups.keys().chain(keys).map(|name| 32 + name.len()).sum()
+            }
         }
     }
 }

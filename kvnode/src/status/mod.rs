@@ -44,7 +44,7 @@ use kvapi::{Directory, DirectoryNode, Health, LeaderHint, LocateAnswer, OwnerHin
 use kvcore::cluster::{ClusterState, NodeRecord, node_state};
 use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::survey::Survey;
-use kvcore::report::{RaftRole, Reports};
+use kvcore::report::{RaftRole, ReplicaReport, Reports};
 use migration::Phase;
 use placement::{
     Epoch, NodeId, NodeName, NodeState, OwnerRole, PartitionBits, Redundancy, RingSnapshot,
@@ -236,20 +236,33 @@ pub fn status(
 /// The response to `GET /v1/admin/usage`. Each partition is counted on its most advanced replica.
 #[must_use]
 pub fn usage(view: &View, reports: &Reports) -> Usage {
-    let mut replicas: Vec<_> = reports.values().flat_map(|report| &report.replicas).collect();
-    replicas.retain(|it| it.raft.applied > 0 && !it.raft.is_set_aside);
-    replicas.sort_by_key(|it| {
-        (it.partition, Reverse((it.raft.role == RaftRole::Leader, it.raft.applied)))
-    });
-    replicas.dedup_by_key(|it| it.partition);
     let mut usage = Usage::default();
     usage.partitions_missing = view.state.ring.partition_bits().count();
-    for replica in replicas {
+    for (_, replica) in most_advanced_replicas(reports) {
         usage.keys = usage.keys.saturating_add(replica.keys);
         usage.bytes = usage.bytes.saturating_add(replica.bytes);
         usage.partitions_missing = usage.partitions_missing.saturating_sub(1);
     }
     usage
+}
+
+/// Returns one replica of each reported partition, with its node.
+#[must_use]
+pub fn most_advanced_replicas(reports: &Reports) -> Vec<(NodeId, &ReplicaReport)> {
+    let mut replicas = Vec::new();
+    for (node, report) in reports {
+        let usable = report
+            .replicas
+            .iter()
+            .filter(|replica| replica.raft.applied > 0 && !replica.raft.is_set_aside);
+        replicas.extend(usable.map(|replica| (*node, replica)));
+    }
+
+    replicas.sort_by_key(|(_, ReplicaReport { partition, raft, .. })| {
+        (*partition, Reverse((raft.role == RaftRole::Leader, raft.applied)))
+    });
+    replicas.dedup_by_key(|(_, replica)| replica.partition);
+    replicas
 }
 
 fn redis_rejected(reports: &Reports) -> BTreeMap<String, u64> {

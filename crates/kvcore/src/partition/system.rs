@@ -24,9 +24,9 @@ use super::packed::{PackedResults, mark_reads_unknown};
 use super::write::{IdempotencyKey, StoredResult};
 use crate::codec::{self, DecodeError, Since};
 
-const EXPIRY: u8 = 1;
-const IDEMPOTENCY: u8 = 2;
-pub(super) const EVENT: u8 = 3;
+pub const EXPIRY: u8 = 1;
+pub const IDEMPOTENCY: u8 = 2;
+pub const EVENT: u8 = 3;
 pub(super) const LOCK: u8 = 4;
 pub(super) const INTENT: u8 = 5;
 pub(super) const DECISION: u8 = 6;

@@ -101,7 +101,7 @@ fn put_in(partition: u32, key: u32, value: &[u8]) -> WriteOp {
 }
 
 /// Creates a store with blob files enabled, and replicas of partitions 0 and 1.
-fn with_blob_files() -> Fixture {
+pub(super) fn with_blob_files() -> Fixture {
     let mut fixture = Fixture::new();
     for group in [0, 1].map(|it| GroupId::of_partition(PartitionId::new(it))) {
         fixture.write(vec![

@@ -17,3 +17,4 @@ mod space;
 pub(crate) mod support;
 mod sync;
 mod truncated;
+mod usage;

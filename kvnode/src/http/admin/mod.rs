@@ -8,6 +8,7 @@ pub(crate) mod compaction;
 pub(crate) mod cuts;
 mod databases;
 pub(crate) mod diagnostics;
+pub(crate) mod du;
 pub(crate) mod events;
 pub(crate) mod hot_keys;
 pub(crate) mod last_backup;

@@ -31,6 +31,8 @@ pub fn required_permission(method: &Method, path: &str) -> Option<Permission<'st
         "/metrics" => Some(Permission::Metrics),
         "/version" | "/openapi.json" | "/v1/ring" | "/v1/kv" | "/v1/batch" | "/v1/txn"
         | "/v1/watch" | "/v1/watch/lock" | "/v1/multiplex" => Some(Permission::AnyToken),
+        // The handler checks the prefix.
+        kvapi::du::DU_PATH => Some(Permission::AnyToken),
         // The contents include all keys and values, so the `view` scope is not enough.
         CONTENTS_PATH if is_read => Some(Permission::Read(b"")),
         // A backup needs no more than its reads do. The handler checks for an instant cut.

@@ -342,7 +342,12 @@ impl KeyResponse {
         let caller = match caller.and_then(check) {
             Ok(caller) => caller,
             Err(rejection) => {
-                return Self { response: rejection.into_response(), operation, started, slow: None };
+                return Self {
+                    response: rejection.into_response(),
+                    operation,
+                    started,
+                    slow: None,
+                };
             }
         };
         if key.call == KeyCall::Locate {

@@ -30,7 +30,7 @@ use super::extract::{NoParams, Params};
 use super::problem::{method_not_allowed, no_such_path};
 use crate::frontend::auth::Permission;
 use crate::http::admin::{
-    backup, balance, changes, cluster, compaction, cuts, diagnostics, events, hot_keys,
+    backup, balance, changes, cluster, compaction, cuts, diagnostics, du, events, hot_keys,
     last_backup, maintenance, overview, plans, probes, rate_limits, recording, recovery, scrub,
     tokens, ui,
 };
@@ -98,6 +98,7 @@ fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(cluster::ring_history))
         .routes(routes!(cluster::partitions))
         .routes(routes!(hot_keys::hot_keys))
+        .routes(routes!(du::disk_usage))
         .routes(routes!(diagnostics::slow_requests))
         .routes(routes!(diagnostics::log_levels, diagnostics::set_log_level))
         .routes(routes!(cluster::init))
