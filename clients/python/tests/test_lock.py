@@ -13,6 +13,7 @@ from cluster import Cluster
 from network import ABSENT, REFUSED, SILENT, TAKEN, Network, stored, value
 
 from ringkv import AsyncClient, Client, LockTakenError
+from ringkv._core.contention import QUEUED_MAX, Contention
 from ringkv._core.leases import Lease
 
 
@@ -142,3 +143,16 @@ def test_without_a_queue_a_waiter_polls_with_reads() -> None:
     network.run(lease(network).acquire(None))
 
     assert [send.request.method for send in network.sent] == ["PUT", *["GET"] * 5, "PUT"]
+
+
+def test_a_free_slot_goes_to_the_earliest_waiter() -> None:
+    locks = Contention()
+    with contextlib.ExitStack() as others:
+        with locks.waiting(b"holder"):
+            for number in range(1, QUEUED_MAX + 1):
+                others.enter_context(locks.waiting(b"%d" % number))
+            assert not locks.may_queue(b"%d" % QUEUED_MAX)
+
+        with locks.waiting(b"holder"):
+            assert locks.may_queue(b"%d" % QUEUED_MAX)
+            assert not locks.may_queue(b"holder")

@@ -3,6 +3,7 @@
 //! A queue only decides who tries next. The conditional write still decides who holds the lock, so the
 //! queues are neither stored nor replicated.
 
+mod pollers;
 #[cfg(test)]
 mod tests;
 
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::Rejection;
-use kvcore::partition::{Action, Command, Write};
+use kvcore::partition::{Action, Command, Condition, Write};
 use kvcore::transaction::serve;
 use parking_lot::Mutex;
 use placement::PartitionId;
@@ -20,6 +21,7 @@ use retry::Backoff;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
+use self::pollers::{POLL_INTERVAL_MAX, Pollers};
 use super::store::LocalStore;
 use crate::rpc::lock_queue::{LockWait, Turn};
 use crate::runtime::clock::halfway_to;
@@ -44,6 +46,7 @@ struct State {
 #[derive(Debug, Default)]
 struct Queue {
     waiters: BTreeMap<Position, oneshot::Sender<()>>,
+    pollers: Pollers,
     turn_ends_at: Option<Instant>,
 }
 
@@ -110,6 +113,21 @@ impl LocalStore {
 }
 
 impl LockQueues {
+    /// Records a command that tries to take a lock with a queue.
+    pub fn note_attempt(&self, command: &Command) {
+        if let Command::Put { key, value, condition: Condition::Absent, .. }
+        | Command::Write(Write {
+            key,
+            action: Action::Put { value, .. },
+            condition: Condition::Absent,
+            ..
+        }) = command
+            && let Some(queue) = self.0.lock().queues.get_mut(key)
+        {
+            queue.pollers.note_attempt(value, Instant::now());
+        }
+    }
+
     /// Returns the key that a command deletes, if it has a queue.
     pub fn released_by(&self, command: &Command) -> Option<Bytes> {
         let (Command::Delete { key, .. }
@@ -121,8 +139,15 @@ impl LockQueues {
     }
 
     pub fn wake_next(&self, key: &[u8]) {
-        if let Some(queue) = self.0.lock().queues.get_mut(key) {
-            queue.start_next_turn(Instant::now());
+        let mut state = self.0.lock();
+        let Some(queue) = state.queues.get_mut(key) else { return };
+
+        let now = Instant::now();
+        let first_since = queue.waiters.keys().next().map_or(now, |first| first.waiting_since);
+        if queue.pollers.note_release(first_since, now) {
+            queue.turn_ends_at = Some(now + POLL_INTERVAL_MAX);
+        } else {
+            queue.start_next_turn(now);
         }
     }
 

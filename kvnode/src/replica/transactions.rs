@@ -90,6 +90,7 @@ impl LocalStore {
     /// Submits an admitted write to the core. If its tag has a transaction round in progress, the
     /// write is held until after that round.
     pub(super) fn submit(&self, partition: PartitionId, command: Command, reply: ReplyTo) {
+        self.lock_queues.note_attempt(&command);
         let released_lock = self.lock_queues.released_by(&command);
 
         if let Some((command, reply)) = self.transactions.hold(command, reply) {

@@ -1,5 +1,3 @@
-use kvcore::partition::Condition;
-
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -48,4 +46,30 @@ fn unused_queues_are_removed() {
     }
 
     assert_eq!(queues.0.lock().queues.len(), 1);
+}
+
+#[test]
+fn a_client_that_polls_with_writes_gets_its_turn() {
+    let queues = LockQueues::default();
+    let now = Instant::now();
+    let mut earlier = queues.join(b"lock", now - SECOND, now);
+    let mut later = queues.join(b"lock", now + 60 * SECOND, now);
+
+    let attempt = Command::Put {
+        key: "lock".into(),
+        value: "poller".into(),
+        content_type: None,
+        condition: Condition::Absent,
+    };
+    (0..5).for_each(|_| queues.note_attempt(&attempt));
+
+    delete(&queues, "lock");
+    assert!(earlier.turn.try_recv().is_ok());
+
+    delete(&queues, "lock");
+    assert!(later.turn.try_recv().is_err());
+
+    queues.note_attempt(&attempt);
+    delete(&queues, "lock");
+    assert!(later.leave());
 }

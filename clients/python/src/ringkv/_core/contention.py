@@ -9,7 +9,7 @@ from contextlib import contextmanager
 # A client that keeps taking one lock looks for other waiters at this interval.
 CHECK_SECONDS = 0.1
 KEYS_MAX = 1024
-# Each queued waiter has a connection. Further waiters poll instead.
+# Each queued waiter has a connection. Later waiters poll, until they have moved up.
 QUEUED_MAX = 128
 
 
@@ -18,7 +18,8 @@ class Contention:
 
     def __init__(self) -> None:
         self._check_at: dict[bytes, float] = {}
-        self._queued: set[object] = set()
+        # In the order of their arrival.
+        self._waiters: dict[bytes, None] = {}
 
     def should_queue(self, key: bytes, now: float) -> bool:
         """Whether to queue before the first attempt. The last holder would otherwise overtake all waiters."""
@@ -32,17 +33,15 @@ class Contention:
             self._check_at.clear()
         self._check_at[key] = now if is_contended else now + CHECK_SECONDS
 
-    @property
-    def is_full(self) -> bool:
-        """Whether no further waiter may queue."""
-        return len(self._queued) >= QUEUED_MAX
+    def may_queue(self, owner: bytes) -> bool:
+        """Whether a waiter is among this client's earliest."""
+        return owner in list(self._waiters)[:QUEUED_MAX]
 
     @contextmanager
-    def queued(self) -> Iterator[None]:
-        """Counts a waiter."""
-        waiter = object()
-        self._queued.add(waiter)
+    def waiting(self, owner: bytes) -> Iterator[None]:
+        """Registers a waiter."""
+        self._waiters[owner] = None
         try:
             yield
         finally:
-            self._queued.discard(waiter)
+            self._waiters.pop(owner, None)

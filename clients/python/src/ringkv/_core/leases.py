@@ -66,9 +66,15 @@ class Lease:
         return max(self._gives_up_at - self.nodes.clock(), 0)
 
     def _take(self) -> Steps[None]:
-        if self.nodes.locks.should_queue(as_bytes(self.key), self.nodes.clock()):
-            yield from self._wait_in_queue()
+        with self.nodes.locks.waiting(self.owner):
+            if self.nodes.locks.should_queue(as_bytes(self.key), self.nodes.clock()):
+                if self.nodes.locks.may_queue(self.owner):
+                    yield from self._wait_in_queue()
+                else:
+                    yield from self._wait_until_free(Backoff(POLL_SECONDS, POLL_SECONDS_MAX))
+            yield from self._create_when_free()
 
+    def _create_when_free(self) -> Steps[None]:
         backoff = Backoff(POLL_SECONDS, POLL_SECONDS_MAX)
         while True:
             sent_at = self.nodes.clock()
@@ -121,11 +127,10 @@ class Lease:
         locks = self.nodes.locks
 
         while self._seconds_left:
-            if locks.is_full:
+            if not locks.may_queue(self.owner):
                 return False
-            with locks.queued():
-                reply = yield from self._poll_queue()
 
+            reply = yield from self._poll_queue()
             if not isinstance(reply, Answer) or reply.status != 200:
                 locks.note(as_bytes(self.key), self.nodes.clock(), is_contended=False)
                 return False
