@@ -156,6 +156,48 @@ async fn a_dead_partition_fails_only_its_own_commands() -> anyhow::Result<()> {
     cluster.finish()
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partition_that_dies_during_a_pipeline_leaves_no_other_key_locked() -> anyhow::Result<()>
+{
+    let Setup { cluster, mut redis, .. } = Setup::start(6).await?;
+    let key_of = |number: u32| {
+        let partition = PartitionId::new(number % cluster.partitions());
+        key_in(partition, cluster.partitions(), &format!("k{number}-"))
+    };
+
+    // The highest partition decides the group. Its leader still accepts the commit.
+    let doomed_key = key_of(cluster.partitions() - 1);
+    let home = cluster.locate(0, doomed_key.as_bytes()).await?;
+    let followers: Vec<_> = home.owners[1..].iter().map(|owner| &owner.name).collect();
+
+    let mut healthy_keys = Vec::new();
+    for key in (0..10 * cluster.partitions()).map(key_of) {
+        let owners = cluster.locate(0, key.as_bytes()).await?.owners;
+        let lost = owners.iter().filter(|owner| followers.contains(&&owner.name)).count();
+        if lost < 2 && !followers.contains(&&owners[0].name) {
+            healthy_keys.push(key);
+        }
+    }
+
+    for name in followers {
+        cluster.node(cluster.index_of(name.as_str())?).kill()?;
+    }
+    let sets: Vec<_> =
+        healthy_keys.iter().chain([&doomed_key]).map(|key| format!("SET {key} v")).collect();
+    pipeline(&mut redis, &sets).await?;
+
+    for key in healthy_keys {
+        wait_for("an unlocked key", READY_DEADLINE, async || {
+            redis
+                .expect(&format!("SET {key} again -> +OK"))
+                .await
+                .map_err(|error| error.to_string())
+        })
+        .await?;
+    }
+    cluster.finish()
+}
+
 mod from_ba342b4 {
     use integration_tests::cluster::released_binary;
     use integration_tests::plans::{kvctl_ok, wait_check};

@@ -81,10 +81,10 @@ impl Router {
         self: &Arc<Self>,
         transaction: Transaction,
         reservation: Option<ReservationGuard<Self>>,
-        deadline: Instant,
+        allowance: &Allowance,
     ) -> Result<Outcome, RequestError> {
         let is_read_only = transaction.is_read_only();
-        let outcome = driver::execute(self, transaction, reservation, &deadline.into()).await;
+        let outcome = driver::execute(self, transaction, reservation, allowance).await;
         match outcome {
             Ok(Outcome::Committed(_)) => self.coordination.committed.increment(1),
             Ok(Outcome::Failed(_)) => {}

@@ -19,7 +19,7 @@ use futures_util::stream::{self, StreamExt};
 use kvcore::Overload;
 use kvcore::partition::transaction::Failure;
 use kvcore::partition::{Action, Condition, Record, Write, WriteResult};
-use kvcore::transaction::driver::{self, ReservationGuard};
+use kvcore::transaction::driver::{self, Allowance, ReservationGuard};
 use kvcore::transaction::reads::KeyRequest;
 use kvcore::transaction::{self, Outcome};
 use kvredis::transaction::{KEYS_MAX, Scope, Transaction, Unreadable, Verdict};
@@ -217,6 +217,18 @@ impl<'a> Run<'a> {
         }
     }
 
+    fn allowance(&self, batch: &[Write]) -> Allowance {
+        if !self.transaction.is_pipeline {
+            return self.deadline.into();
+        }
+
+        // Locks stay only if this node and the home fail together.
+        let partitions = batch.iter().filter_map(|write| self.router.partition_of(&write.key).ok());
+        let home =
+            partitions.filter(|partition| self.router.store.replica(*partition).is_none()).max();
+        Allowance { is_pipeline: true, home, ..self.deadline.into() }
+    }
+
     fn is_watched(&self, key: &Bytes) -> bool {
         self.transaction.watched.iter().any(|(watched, _)| watched == key)
     }
@@ -326,9 +338,10 @@ impl<'a> Run<'a> {
 
     /// Commits a batch. Returns the position of a condition that has failed, if any.
     async fn commit(&mut self, writes: Vec<Write>) -> Result<Option<usize>, RequestError> {
+        let allowance = self.allowance(&writes);
         let transaction = transaction::Transaction { writes, idempotency_key: None };
         let reservation = self.reservation.take();
-        match self.router.execute_reserved(transaction, reservation, self.deadline).await? {
+        match self.router.execute_reserved(transaction, reservation, &allowance).await? {
             Outcome::Committed(_) => Ok(None),
             Outcome::Failed(Failure { position, result: WriteResult::ConditionFailed(_) }) => {
                 Ok(Some(position as usize))

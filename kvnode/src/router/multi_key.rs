@@ -64,7 +64,7 @@ impl Router {
     ) -> Result<Option<Vec<Reply>>, RequestError> {
         let key = read.keys.first().ok_or(RequestError::KeyLength { bytes: 0 })?;
         if !read.keys.iter().all(|other| share_tag(key, other)) {
-            let allowance = Allowance { deadline: options.deadline, response };
+            let allowance = Allowance { response, ..options.deadline.into() };
             return Box::pin(self.read_across_tags(&read, &allowance)).await;
         }
         let partition = self.partition_of(key)?;

@@ -43,6 +43,7 @@ pub struct Coordinator {
     id: TransactionId,
     priority: Option<Priority>,
     is_ordered: bool,
+    allows_partial_effect: bool,
     /// The size of the values that the driver has memory for.
     read_bytes_max: usize,
     /// The limit on the reads of each prepare in progress.
@@ -133,6 +134,7 @@ impl Coordinator {
         let participant = |part| Participant { part, progress: Progress::Idle };
         Self {
             is_ordered: parts.len() <= 1,
+            allows_partial_effect: false,
             participants: parts.into_iter().map(participant).collect(),
             phase: Phase::Paused(home.partition),
             home,
@@ -222,6 +224,12 @@ impl Coordinator {
     /// it is the limit for all transactions.
     pub fn limit_reads(&mut self, bytes_max: usize) {
         self.read_bytes_max = bytes_max;
+    }
+
+    /// Lets the coordinator discard the intents after it has reported an unknown outcome, although the home
+    /// may have committed. Use it only for writes that share the transaction to keep their order.
+    pub fn allow_partial_effect(&mut self) {
+        self.allows_partial_effect = true;
     }
 
     /// Sets the priority between two attempts, unless the transaction has one. Needs feature level 16.

@@ -63,7 +63,7 @@ pub async fn txn(
     body.shrink_to(writes.iter().map(Write::size).sum());
     let atomic = Atomic::new(Kind::Transaction, &writes, idempotency_key.is_some())?;
     let idempotency_key = idempotency_key.map(|it| batch_key(&app, it));
-    let allowance = Allowance { deadline, response: Some(reserved.clone()) };
+    let allowance = Allowance { response: Some(reserved.clone()), ..deadline.into() };
     let served =
         app.service().execute_transaction(Transaction { writes, idempotency_key }, allowance);
     atomic.respond(&app, ticket.run(served).await, reserved.take()).await

@@ -150,6 +150,7 @@ impl Coordinator {
             Err(StepError::Unknown | StepError::Unavailable) if !self.has_timed_out => {
                 self.on_commit_lost(actions);
             }
+            Ok(_) | Err(_) if self.allows_partial_effect => self.finish(Outcome::Unknown, actions),
             // The locks must stay until a recovery learns the decision.
             Ok(_) | Err(_) => {
                 self.phase = Phase::Done;

@@ -80,12 +80,17 @@ pub(super) async fn coordinate<C: Cluster>(
     let ttl_ms = millis(cluster.scaled(LOCK_TTL));
     let mut coordinator =
         Coordinator::new(transaction, cluster.partitioner()?, ttl_ms, cluster.faults());
+    if allowance.is_pipeline {
+        coordinator.allow_partial_effect();
+    }
+
     if let Some(reservation) = reservation.and_then(|mut guard| guard.reservation.take()) {
         coordinator = coordinator.replacing(reservation);
     } else if coordinator.may_move_home() && cluster.level() >= Level::WOUND_WAIT {
         // The home takes no locks, so its keys do not make transactions run one at a time.
         let keys: Vec<_> = coordinator.keys().map(|(it, key)| (it, lock_hash(key))).collect();
-        if let Some(partition) = cluster.with_state(|state| state.popularity.count(keys))
+        let popular = cluster.with_state(|state| state.popularity.count(keys));
+        if let Some(partition) = allowance.home.or(popular)
             && coordinator.move_home(partition)
         {
             cluster.observe(Observation::HomeMoved);

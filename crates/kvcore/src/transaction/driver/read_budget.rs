@@ -29,11 +29,15 @@ pub struct Allowance {
     pub deadline: Instant,
     /// Where large values are reserved. Without it, they use [`Cluster::reserve_memory`].
     pub response: Option<Arc<dyn ResponseBuffer>>,
+    /// Whether the writes are [independent](crate::transaction::Coordinator::allow_partial_effect).
+    pub is_pipeline: bool,
+    /// The partition that should be the home.
+    pub home: Option<placement::PartitionId>,
 }
 
 impl From<Instant> for Allowance {
     fn from(deadline: Instant) -> Self {
-        Self { deadline, response: None }
+        Self { deadline, response: None, is_pipeline: false, home: None }
     }
 }
 
