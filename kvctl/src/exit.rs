@@ -126,6 +126,17 @@ impl From<ClientError> for Failure {
             ClientError::Unknown { .. } => {
                 Some("check whether the request was applied before you retry".to_owned())
             }
+            // The released error type has the TLS library's reason only as text.
+            ClientError::Unreachable { .. }
+                if ["CertificateExpired", "certificate expired", "not valid yet"]
+                    .iter()
+                    .any(|reason| error.to_string().contains(reason)) =>
+            {
+                Some(
+                    "check the clocks of this machine and the nodes, and the certificates' expiry"
+                        .to_owned(),
+                )
+            }
             ClientError::Unreachable { .. } => {
                 Some("check --endpoints, or start a node with `kvctl dev up`".to_owned())
             }

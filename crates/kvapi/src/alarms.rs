@@ -214,7 +214,7 @@ table! {
             "correct the zone", "scaling.md";
         SettingsDiffer = "settings-differ", Warning, Ongoing, "settings",
             "A setting that must be equal differs between nodes",
-            "use one value on all nodes", "configuration.md";
+            "use one value on all nodes", "reference-kvnode.md";
         FewVoters = "few-voters", Warning, Ongoing, "settings",
             "The membership service tolerates fewer failures than the data",
             "add membership voters", "scaling.md";

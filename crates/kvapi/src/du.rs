@@ -41,6 +41,10 @@ pub struct DiskUsage {
     pub estimated: bool,
     /// The number of partitions that are left out, because no node has reported on them.
     pub partitions_missing: u32,
+    /// The number of partitions without a leader, whose latest writes may be left out.
+    pub partitions_stale: u32,
+    /// The nodes that did not respond.
+    pub silent: Vec<String>,
     /// The disks of the nodes that responded. Empty unless the token has the `view` scope.
     pub nodes: Vec<NodeDisk>,
 }

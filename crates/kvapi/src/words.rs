@@ -49,6 +49,15 @@ impl NodeInfo {
 }
 
 impl NodeStatus {
+    /// The replicas that the ring assigns to the node, or that it keeps for the grace period of its drain.
+    #[must_use]
+    pub fn replicas_held(&self) -> u32 {
+        match &self.info {
+            Some(info) if self.state == placement::NodeState::Draining => info.partitions,
+            _ => self.replicas,
+        }
+    }
+
     /// The node's membership state. If two nodes share a name, the new one is `replacement`.
     #[must_use]
     pub fn state_name(&self) -> String {

@@ -66,14 +66,15 @@ async fn every_kind_of_slow_request_names_its_sender_and_shows_its_key_only_to_r
         ensure!(send(&cluster, spare, &shop, traced).await?.status < 300);
     }
     redis.expect("SET secret/0 v -> +OK").await?;
+    redis.pipeline(&["MULTI", "SET secret/1 v", "SET secret/2 v", "EXEC"]).await?;
 
     let slow: SlowRequests =
         serde_json::from_str(&kvctl_ok(&cluster, &["slow", "-o", "json"]).await?)?;
-    for operation in ["PUT", "batch", "txn", "scan", "redis SET"] {
+    for operation in ["PUT", "batch", "txn", "scan", "redis SET", "redis EXEC"] {
         let request = slow
             .requests
             .iter()
-            .find(|request| request.operation == operation)
+            .rfind(|request| request.operation == operation)
             .context(operation)?;
         ensure!(
             request.token.as_deref() == Some("shop") && request.client.is_some(),
@@ -81,7 +82,7 @@ async fn every_kind_of_slow_request_names_its_sender_and_shows_its_key_only_to_r
         );
         ensure!(request.key.as_ref().is_some_and(|key| key.starts_with("secret/")), "{request:?}");
         ensure!(
-            operation == "redis SET" || request.trace_id.as_deref() == Some(TRACE_ID),
+            operation.starts_with("redis") || request.trace_id.as_deref() == Some(TRACE_ID),
             "{request:?}"
         );
         ensure!(
@@ -141,6 +142,9 @@ async fn the_log_level_changes_without_a_restart() -> anyhow::Result<()> {
     ensure!(kvctl_ok(&cluster, &["log-level"]).await? == before);
 
     kvctl_ok(&cluster, &["log-level", "debug", "--node", "n2"]).await?;
+    let events = kvctl_ok(&cluster, &["events"]).await?;
+    ensure!(events.contains("log level on n2: debug"), "{events}");
+
     cluster.node(0).kill()?;
     wait_for("a debug line", READY_DEADLINE, async || {
         let log = cluster.node(spare).log();
@@ -189,8 +193,83 @@ async fn du_counts_each_key_once_and_needs_read_access() -> anyhow::Result<()> {
             kvctl_ok(&cluster, &["du", "-o", "json"]).await.map_err(|error| error.to_string())?;
         let usage: DiskUsage = serde_json::from_str(&json).map_err(|error| error.to_string())?;
         let disks = usage.nodes.iter().filter(|disk| disk.idempotency > 0 && disk.log > 0);
-        (usage.total.keys == 400 && disks.count() == 2).then_some(()).ok_or(json)
+        (usage.total.keys == 400 && disks.count() == 2 && usage.silent == ["n3"])
+            .then_some(())
+            .ok_or(json)
     })
     .await?;
+
+    cluster.node(1).kill()?;
+    wait_for("an error for stale figures", READY_DEADLINE, async || {
+        let error = kvctl_ok(&cluster, &["du"]).await.err().ok_or("du succeeds")?.to_string();
+        error.contains("may be out of date").then_some(()).ok_or(error)
+    })
+    .await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_read_is_listed_even_if_its_client_cancels_it() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(ClusterOptions { is_secure: false, ..secure_node() }).await?;
+    let spare = cluster.add_spare_with("z1", &["--slow-request-threshold", "10ms"]).await?;
+    cluster.node(0).pause()?;
+
+    let url = format!("http://{}/v1/kv/abandoned", cluster.node(spare).client_address());
+    wait_for("a cancelled read", READY_DEADLINE, async || {
+        let mut curl = tokio::process::Command::new("curl");
+        curl.args([
+            "--silent",
+            "--noproxy",
+            "*",
+            "--http2-prior-knowledge",
+            "--max-time",
+            "0.3",
+            &url,
+        ]);
+        curl.output().await.map_err(|error| error.to_string())?;
+
+        let log = cluster.node(spare).log();
+        log.contains("s (cancelled ").then_some(()).ok_or(log)
+    })
+    .await?;
+
+    cluster.node(0).resume()?;
+    let slow = kvctl_ok(&cluster, &["slow", "-o", "wide"]).await?;
+    ensure!(slow.contains("abandoned"), "{slow}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_surveys_the_nodes_once() -> anyhow::Result<()> {
+    const FRAMES: &str = "ringkv_peer_frames_sent_total{kind=\"requests\"}";
+    let mut cluster = Cluster::start(secure_node()).await?;
+    cluster.add_spare("z1").await?;
+
+    // Background requests count too, so one quiet attempt suffices.
+    let frames = async || {
+        let before = integration_tests::metrics::total(&cluster, FRAMES).await?;
+        integration_tests::plans::kvctl_through(&[cluster.node(0)], &["status"]).await?;
+        anyhow::Ok(integration_tests::metrics::total(&cluster, FRAMES).await? - before)
+    };
+    wait_for("one frame for the report and the hot keys", READY_DEADLINE, async || {
+        let frames = frames().await.map_err(|error| error.to_string())?;
+        (frames == 1.0).then_some(()).ok_or(format!("{frames} frames"))
+    })
+    .await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrong_clock_is_named_as_a_cause_of_a_failed_handshake() -> anyhow::Result<()> {
+    let cluster = Cluster::start(secure_node()).await?;
+
+    let mut command = tokio::process::Command::new("faketime");
+    command.args(["-f", "-30d"]).arg(integration_tests::cluster::find_binary("kvctl", "KVCTL")?);
+    command.args(["--endpoints", &cluster.node(0).client_address(), "--timeout", "3s", "slow"]);
+    command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+    command.env("KVCTL_CREDENTIALS", &cluster.credentials().context("no credentials")?.directory);
+
+    let error = String::from_utf8(command.output().await?.stderr)?;
+    ensure!(error.contains("check the clocks"), "{error}");
     cluster.finish()
 }

@@ -165,6 +165,10 @@ fn partitions(status: &ClusterStatus) -> Line {
         text.push_str(&format!("; partitions without a majority: {}{more}", first.join(", ")));
     }
     let mut findings = if lost == 0 { vec![] } else { vec![(Verdict::Fail, text)] };
+    if lost == 0 && !status.availability.is_full && status.availability.can_change_membership {
+        findings.push((Verdict::Fail, format!("unavailable: {}", status.availability.now)));
+    }
+
     let members = status.nodes.iter().filter(|node| node.replicas > 0).count();
     let stored = node_reports(status).fold(0, |sum, (_, info)| info.data_bytes.saturating_add(sum));
     let replicas = members.min(status.replication_factor.into()).max(1) as u64;

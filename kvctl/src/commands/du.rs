@@ -61,14 +61,19 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             "These are estimates from samples, which can miss small groups and single keys.",
         );
     }
-    if usage.partitions_missing > 0 {
-        let message = format!(
-            "the figures leave out {}",
-            output::count(usage.partitions_missing, "partition")
-        );
-        return Err(Failure::new(Exit::CheckFailed, message).with_hint("kvctl status"));
+    if !usage.silent.is_empty() {
+        output::note(&format!("no response from {}", usage.silent.join(", ")));
     }
-    Ok(())
+
+    let partitions = |count: u32| output::count(count, "partition");
+    let message = match (usage.partitions_missing, usage.partitions_stale) {
+        (0, 0) => return Ok(()),
+        (0, stale) => {
+            format!("the figures may be out of date for {} without a leader", partitions(stale))
+        }
+        (missing, _) => format!("the figures leave out {}", partitions(missing)),
+    };
+    Err(Failure::new(Exit::CheckFailed, message).with_hint("kvctl status"))
 }
 
 fn groups(globals: &Globals, usage: &DiskUsage, by_tag: bool) -> String {

@@ -32,7 +32,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
 
     if globals.output == Format::Json {
         output::json(&response)?;
-    } else {
+    } else if !response.levels.is_empty() {
         let rows =
             response.levels.iter().map(|(node, level)| vec![Cell::new(node), Cell::new(level)]);
         output::text(&output::sentence_table(&["node", "level"], rows.collect()))?;

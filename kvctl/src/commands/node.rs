@@ -92,7 +92,7 @@ async fn list(globals: &Globals) -> Result<(), Failure> {
             health_cell(&status, node),
             Cell::new(node.state_name()),
             Cell::new(&node.client_address),
-            Cell::new(node.replicas),
+            Cell::new(node.replicas_held()),
             Cell::new(node.primaries),
             Cell::new(node.weight),
             Cell::new(&node.peer_address),

@@ -112,20 +112,23 @@ fn list(globals: &Globals, list: &TokenList) -> Result<(), Failure> {
         return output::text("no tokens\n");
     }
 
-    let row_with_use = |token: &ListedToken| {
+    print(
+        globals,
+        &Tokens { tokens: list.tokens.iter().map(|token| token.info.clone()).collect() },
+    )?;
+
+    let row_of_use = |token: &ListedToken| {
         let last_used = token
             .idle_ms
             .map_or("unknown".to_owned(), |millis| format!("{} ago", output::span(millis)));
         let rate = token.requests_per_second.map_or("-".to_owned(), output::rate);
 
-        let mut cells = row(&token.info);
-        cells.splice(3..3, [Cell::new(last_used), Cell::new(rate)]);
-        cells
+        vec![Cell::new(&token.info.name), Cell::new(last_used), Cell::new(rate)]
     };
-    let columns = ["name", "id", "expires", "last used", "req/s", "scopes"];
-    output::text(&output::sentence_table(
-        &columns,
-        list.tokens.iter().map(row_with_use).collect(),
+    let rows = list.tokens.iter().map(row_of_use).collect();
+    output::text(&format!(
+        "\n{}",
+        globals.table(&["name", "last used", "requests per second"], rows)
     ))?;
 
     if !list.silent.is_empty() {
@@ -135,6 +138,8 @@ fn list(globals: &Globals, list: &TokenList) -> Result<(), Failure> {
             "All uses in the last {} are known. A node forgets them when it restarts.",
             output::span(millis)
         ));
+    } else {
+        note("The use of tokens is reported from feature level 17: finish the upgrade.");
     }
     Ok(())
 }

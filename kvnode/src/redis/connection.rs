@@ -1,7 +1,7 @@
 //! A client connection, which parses requests and executes them in order.
 
 mod admit;
-mod finished;
+pub(super) mod finished;
 mod groups;
 mod input;
 mod plan;

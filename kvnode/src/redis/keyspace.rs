@@ -17,6 +17,7 @@ use super::keys::{CONCURRENT_PARTS_MAX, Keys};
 use super::serve::RedisServer;
 use crate::admission::Cost;
 use crate::frontend::auth::{Caller, Permission};
+use crate::observability::clients::trace;
 use crate::rpc::scan::KeyRange;
 
 /// The number of keys that are matched against a pattern before the task yields.
@@ -132,6 +133,8 @@ impl Keyspace<'_> {
         let pattern = scan.pattern.as_deref().unwrap_or(b"*");
         let prefix = Bytes::from([&root[..], glob::prefix(pattern)].concat());
         self.keys.require([Permission::Read(&prefix)])?;
+        trace::update(|trace| trace.key = Some(prefix.clone()));
+
         // A `TYPE` filter needs whole records.
         let (keys_max, keys_only) = (scan.count.min(PAGE_KEYS_MAX), scan.kind.is_none());
         let range = KeyRange {

@@ -22,6 +22,7 @@ use crate::admission::{Cost, Kind};
 use crate::frontend::auth::Permission;
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::body_rejection;
+use crate::observability::clients::trace;
 use crate::runtime::memory::Permit;
 
 /// An open transaction that holds more than `HELD_BYTES_MAX` for longer than `HOLD_TIMEOUT` is
@@ -228,6 +229,12 @@ impl Commands<'_> {
                 "EXECABORT Transaction discarded because of previous errors.".to_owned(),
             ));
         };
+
+        trace::update(|trace| trace.operations = Some(commands.len()));
+        if let Some(Queued { call: Ok(first), .. }) = commands.first() {
+            super::connection::finished::trace_key(first);
+        }
+
         let transactions = self.transactions();
         transactions.require_level()?;
         if has_lost_watch {

@@ -97,11 +97,7 @@ impl PageInput<'_> {
                 NodeCondition::Down => Health::Down,
             },
             state: display_name(&node.state_name()),
-            // A node that has left the ring keeps its replicas for the grace period.
-            replicas: match info {
-                Some(info) if node.state == placement::NodeState::Draining => info.partitions,
-                _ => node.replicas,
-            },
+            replicas: node.replicas_held(),
             // Other nodes take over the leaderships of a node that does not respond.
             leaders: info.map_or(0, |info| info.leaders),
             data_bytes: info.map(|info| info.data_bytes),

@@ -200,6 +200,18 @@ fn a_node_with_misplaced_replicas_is_reported() {
 }
 
 #[test]
+fn partitions_that_have_leaders_but_take_no_writes_fail() {
+    let mut status = status(&ring());
+    status.availability.is_full = false;
+    status.availability.now = "writes to 4 of 4 partitions".to_owned();
+
+    assert_eq!(
+        verdict_and_detail(&partitions(&status)),
+        (Verdict::Fail, "unavailable: writes to 4 of 4 partitions")
+    );
+}
+
+#[test]
 fn exactly_the_critical_alarms_fail_their_check() {
     for &kind in AlarmKind::ALL {
         let mut status = status(&ring());

@@ -22,9 +22,11 @@ use crate::http::server::app::App;
 use crate::http::server::extract::{Json, NoParams, Params};
 use crate::http::server::values::text_or_base64;
 use crate::observability::clients::slow::SlowEntry;
+use crate::observability::journal::{Kind, Line};
 use crate::observability::logging;
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
 use crate::status::millis;
+use crate::status::words::all_of;
 
 const SLOW_LIMIT_DEFAULT: u16 = 20;
 const LEVEL_BYTES_MAX: usize = 1024;
@@ -134,7 +136,14 @@ pub async fn set_log_level(
         LOG_LEVEL_RESET => request.level,
         level => logging::standard_level(level).map_err(|error| malformed(error.to_string()))?,
     };
-    query_levels(&app, &request.nodes, Some(level)).await
+    let response = query_levels(&app, &request.nodes, Some(level.clone())).await?;
+
+    let Json(LogLevels { levels, .. }) = &response;
+    if !levels.is_empty() {
+        let line = Line::info(format!("log level on {}: {level}", all_of(levels.keys())));
+        app.admin().journal().log(line.event(Kind::SettingsChanged));
+    }
+    Ok(response)
 }
 
 async fn query_levels(

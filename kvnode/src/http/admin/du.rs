@@ -9,7 +9,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvapi::ProblemCode;
 use kvapi::du::{DU_PATH, DU_TIMEOUT, DiskUsage, DiskUsageRequest, KeyGroup, LargeKey, NodeDisk};
 use kvcore::Level;
-use kvcore::report::NodeReport;
+use kvcore::report::{NodeReport, RaftRole};
 use placement::{NodeId, PartitionId};
 use storage::{Amount, Breakdown, DiskUse, UsageQuery};
 
@@ -44,14 +44,19 @@ pub async fn disk_usage(
 ) -> Result<Json<DiskUsage>, ApiError> {
     let limit = request.limit.unwrap_or(GROUPS_DEFAULT).into();
     let query = parse(request)?;
-    caller.require(Permission::Read(&query.prefix))?;
+    let hint = "name a prefix that the token may read; the whole cluster needs `--read ''`";
+    caller
+        .require(Permission::Read(&query.prefix))
+        .map_err(|error| error.into_problem().with_hint(hint))?;
     app.require_level(Level::DIAGNOSTICS, "adding up keys by prefix")?;
 
     let (view, reports) = view_and_reports(app.admin()).await?;
+    let mut usage = DiskUsage::default();
     let mut assigned: BTreeMap<NodeId, Vec<PartitionId>> =
         reports.keys().map(|node| (*node, Vec::new())).collect();
     for (node, replica) in status::most_advanced_replicas(&reports) {
         assigned.entry(node).or_default().push(replica.partition);
+        usage.partitions_stale += u32::from(replica.raft.role != RaftRole::Leader);
     }
 
     let deadline = Instant::now() + DU_TIMEOUT;
@@ -62,13 +67,15 @@ pub async fn disk_usage(
         calls.push(async move { (node, call.await) });
     }
 
-    let mut usage = DiskUsage::default();
+    let mut silent: Vec<_> =
+        view.state.nodes.keys().filter(|node| !view.state.is_evicted(**node)).collect();
     let mut keys = Breakdown::default();
     usage.partitions_missing = view.ring.partition_bits().count();
     while let Some((node, response)) = calls.next().await {
         let Some(Diagnostic::Usage(of_node)) = response else { continue };
 
         usage.partitions_missing = usage.partitions_missing.saturating_sub(of_node.partitions);
+        silent.retain(|other| **other != node);
         keys.merge(of_node.keys);
         if caller.require(Permission::View).is_ok() {
             usage.nodes.push(node_disk(&view, node, &reports[&node], of_node.disk));
@@ -81,6 +88,8 @@ pub async fn disk_usage(
     usage.largest_keys =
         keys.largest_keys.iter().rev().map(|(bytes, key)| large_key(key, *bytes)).collect();
     usage.estimated = keys.is_estimate;
+    usage.silent =
+        status::words::sorted(silent.into_iter().map(|node| status::plans::name_of(&view, *node)));
     usage.nodes.sort_by(|one, other| one.node.cmp(&other.node));
     Ok(Json(usage))
 }
@@ -90,7 +99,7 @@ fn parse(request: DiskUsageRequest) -> Result<UsageQuery, ApiError> {
 
     let separators = request.separators.unwrap_or_else(|| "/:".to_owned());
     if !separators.is_ascii() || !(1..=SEPARATORS_MAX).contains(&separators.len()) {
-        let detail = format!("`separators` must be 1 to {SEPARATORS_MAX} ASCII characters");
+        let detail = format!("the separators must be 1 to {SEPARATORS_MAX} ASCII characters");
         return Err(reject(ProblemCode::MalformedRequest, detail));
     }
     Ok(UsageQuery { prefix, separators: separators.into(), by_tag: request.by_tag })

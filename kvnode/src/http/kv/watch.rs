@@ -34,6 +34,7 @@ use crate::http::server::body::read;
 use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::values::text_or_base64;
 use crate::http::server::watchdog::OpenRequest;
+use crate::observability::clients::trace;
 use crate::runtime::clock;
 use crate::runtime::memory::Permit;
 use crate::watch::{
@@ -172,6 +173,8 @@ fn parse_interest(
     let prefix = parse_key(params.prefix.clone(), params.prefix_b64.clone(), "prefix")?;
     let prefix = prefix.unwrap_or_default();
     caller.require(Permission::Read(&prefix))?;
+    trace::update(|trace| trace.key = Some(prefix.clone()));
+
     let progress_interval =
         headers.get(KV_PROGRESS_INTERVAL_MS).map(progress_interval).transpose()?;
     Ok(Subscription { prefix, all: params.all, needs_full_resume: false, progress_interval })

@@ -28,7 +28,7 @@ use super::authorization::required_permission;
 use super::body::RequestBody;
 use super::extract::Deadline;
 use super::overload::{Overloaded, RejectionPacer};
-use super::slow::RequestInfo;
+use super::slow::{CancellableRead, RequestInfo};
 use super::stream_limits::StreamLimits;
 use super::values::decimal;
 use super::{basic_auth, caching, cors, cross_site, history, request_memory, routes};
@@ -166,6 +166,14 @@ impl HttpServer {
                 return finish(app, response, &head.method, operation, started);
             }
         };
+
+        let cancellable =
+            caller.as_ref().ok().filter(|_| is_http2 && head.method.is_safe()).map(|caller| {
+                let request = RequestInfo::new(&head.headers, caller.clone(), connection.address);
+                CancellableRead::new(app, &head, request, started)
+            });
+        let note_response = || cancellable.into_iter().for_each(CancellableRead::finish);
+
         let Some(key) = KeyPath::split(head.uri.path()) else {
             if head.uri.path() == MULTIPLEX_PATH {
                 let quotas = app.quotas_of_client(&connection.quotas, divisors, token);
@@ -177,18 +185,16 @@ impl HttpServer {
                 head.extensions.insert(origin);
             }
             // Boxed to keep the future of key requests small.
-            return Box::pin(self.respond_to_other(
-                head,
-                body,
-                caller,
-                connection.address,
-                started,
-            ))
-            .await;
+            let responding = self.respond_to_other(head, body, caller, connection.address, started);
+            let response = Box::pin(responding).await;
+            note_response();
+            return response;
         };
 
         let reads_value = key.call == KeyCall::Kv && head.method.is_safe();
         let executed = KeyResponse::execute(app, &head, &mut body, key, caller, started).await;
+        note_response();
+
         let mut response = executed.finish(app, &head, connection.address);
         basic_auth::add_challenge(&mut response, &head);
         if reads_value {

@@ -36,14 +36,17 @@ impl Connection {
                     format!("redis {}", rejection::name(std::slice::from_ref(name)).to_uppercase());
                 let entry = SlowEntry::new(operation, took, &trace::take());
                 let entry = entry.sent_by(caller.name(), self.session.address);
-                SlowEntry { operations: Some(commands).filter(|count| *count > 1), ..entry }
+                SlowEntry {
+                    operations: Some(commands).filter(|count| *count > 1).or(entry.operations),
+                    ..entry
+                }
             });
         }
     }
 }
 
 /// Adds a command's first key to its trace.
-pub(super) fn trace_key(call: &Call) {
+pub fn trace_key(call: &Call) {
     let key = match call.single_operation() {
         Some(operation) => Some(operation.key.clone()),
         None => call.key_uses().first().map(|first| Bytes::copy_from_slice(first.key)),

@@ -8,9 +8,15 @@ use crate::status;
 
 /// Describes a three-node cluster in which the nodes `down` are down.
 fn seen(down: &[u128], traffic: &RecentTraffic) -> Cluster {
+    seen_with(down, traffic, |_| ())
+}
+
+fn seen_with(down: &[u128], traffic: &RecentTraffic, change: fn(&mut ClusterStatus)) -> Cluster {
     let view = first_view();
     let reports = reports(&view, down);
-    let status = status::status(&view, Duration::ZERO, &reports, false);
+    let mut status = status::status(&view, Duration::ZERO, &reports, false);
+    change(&mut status);
+
     let input = PageInput {
         here: &name("n1"),
         at_ms: 1_700_000_000_000,
@@ -44,6 +50,16 @@ fn values_that_a_dead_node_does_not_report_are_absent() {
     let cluster = seen(&[2, 3], &RecentTraffic::default());
     assert_eq!(cluster.condition, Condition::Unavailable);
     assert!(cluster.partitions.iter().all(|it| it.leader.is_none()));
+}
+
+#[test]
+fn a_drained_node_shows_the_replicas_that_it_keeps() {
+    let cluster = seen_with(&[], &RecentTraffic::default(), |status| {
+        status.nodes[0].state = placement::NodeState::Draining;
+        status.nodes[0].replicas = 0;
+    });
+
+    assert_eq!(cluster.nodes[0].replicas, 16);
 }
 
 #[test]
