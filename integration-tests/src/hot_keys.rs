@@ -1,11 +1,12 @@
 //! Clients that contend for a few keys. They send every kind of call to random nodes, with short
 //! timeouts.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use parking_lot::{Mutex, MutexGuard};
 use rand::Rng;
 use rand::rngs::SmallRng;
 use tokio::time::{MissedTickBehavior, interval};
@@ -57,7 +58,7 @@ impl HotKeys {
     }
 
     fn slots(&self) -> MutexGuard<'_, [(usize, usize); HOT_KEYS]> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+        self.slots.lock()
     }
 }
 

@@ -2,10 +2,10 @@
 //! acknowledged write must stay readable forever.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 
 use crate::caller::Caller;
@@ -161,7 +161,7 @@ impl Ledger {
     }
 
     fn writes(&self) -> MutexGuard<'_, BTreeMap<String, (u64, WriteStatus)>> {
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writes.lock()
     }
 }
 

@@ -2,12 +2,13 @@
 //! version order of its key.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures_util::StreamExt;
 use kvapi::{Client, ClientOptions, WatchOptions, Watched};
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::cluster::Cluster;
@@ -52,7 +53,7 @@ impl WatchChecker {
                         other => bail!("{other:?}: nothing should have been lost"),
                     };
                     let key = String::from_utf8(key.to_vec())?;
-                    let mut events = events.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut events = events.lock();
                     let versions = events.entry(key.clone()).or_default();
                     let last = versions.last_key_value().map(|(last, _)| *last);
                     ensure!(last < Some(version), "{key}: {version} was delivered after {last:?}");
@@ -90,7 +91,7 @@ impl WatchChecker {
                 | Outcome::Unknown => {}
             }
         }
-        let events = || self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = || self.events.lock();
         let missing = || {
             let events = events();
             seen.iter().find_map(|(key, versions)| {

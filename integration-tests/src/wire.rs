@@ -6,7 +6,7 @@ mod http2;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use kvapi::stream::Stream;
 use kvapi::{Problem, Security};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
@@ -29,11 +30,11 @@ static SECURE: LazyLock<Mutex<HashMap<String, Security>>> = LazyLock::new(Mutex:
 
 /// Makes all further connections to `address` use `security`.
 pub fn set_security(address: String, security: Security) {
-    SECURE.lock().unwrap_or_else(PoisonError::into_inner).insert(address, security);
+    SECURE.lock().insert(address, security);
 }
 
 fn security_of(address: &str) -> Option<Security> {
-    SECURE.lock().unwrap_or_else(PoisonError::into_inner).get(address).cloned()
+    SECURE.lock().get(address).cloned()
 }
 
 /// Returns whether `RINGKV_HTTP2` is set, which makes every [`Wire`] speak HTTP/2.

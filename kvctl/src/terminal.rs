@@ -8,8 +8,8 @@ mod screen;
 
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::termios::tcgetwinsize;
 
 pub use screen::Screen;
@@ -49,7 +49,7 @@ fn can_move_cursor() -> bool {
 
 /// Replaces the status line. An empty line erases it.
 pub fn draw(line: &str) {
-    let mut last = STATUS_LINE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = STATUS_LINE.lock();
     let Some(last) = last.as_mut().filter(|last| !(last.is_empty() && line.is_empty())) else {
         return;
     };
@@ -79,7 +79,7 @@ fn whole_clauses(line: &str, columns: usize) -> &str {
 
 /// Prints a line to stderr, above the status line.
 pub fn print(line: &str) {
-    let last = STATUS_LINE.lock().unwrap_or_else(PoisonError::into_inner);
+    let last = STATUS_LINE.lock();
     match last.as_deref() {
         None | Some("") => write_stderr(&format!("{line}\n")),
         Some(last) => write_stderr(&format!("\r\x1b[K{line}\n{last}")),
@@ -90,7 +90,7 @@ pub fn print(line: &str) {
 /// exits.
 pub fn close() {
     draw("");
-    *STATUS_LINE.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    *STATUS_LINE.lock() = None;
 }
 
 /// Writes in one call to avoid flicker. A failed write to stderr cannot be reported.

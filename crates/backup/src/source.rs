@@ -7,7 +7,7 @@ mod temp_space;
 
 use std::collections::HashMap;
 use std::env::temp_dir;
-use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::{Duration, Instant};
 
 use backup_format::{ContentDigest, Item, Sorted, Sorter, StreamElement};
@@ -15,6 +15,7 @@ use bytes::{Bytes, BytesMut};
 use kvapi::client::Contents;
 use kvapi::contents::{ContentsParams, PartitionHead};
 use kvapi::{Client, ClientError, ErrorKind, Health};
+use parking_lot::{Mutex, MutexGuard};
 use placement::PartitionId;
 use retry::Backoff;
 use tokio::time::sleep;
@@ -255,11 +256,11 @@ impl Source {
     }
 
     fn reads(&self) -> MutexGuard<'_, HashMap<Arc<str>, usize>> {
-        self.reads.lock().unwrap_or_else(PoisonError::into_inner)
+        self.reads.lock()
     }
 
     fn unreachable(&self) -> MutexGuard<'_, HashMap<Arc<str>, Instant>> {
-        self.unreachable.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unreachable.lock()
     }
 
     fn params(&self, partition: PartitionId) -> ContentsParams {

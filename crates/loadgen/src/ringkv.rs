@@ -1,7 +1,7 @@
 //! The ringkv client of a worker. It routes by the ring and keeps one connection per node.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -263,7 +263,7 @@ impl RingkvClient {
         match &self.table {
             Some((cached, table)) if *cached == generation => Arc::clone(table),
             Some(_) | None => {
-                let table = routes.table.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                let table = routes.table.lock().clone();
                 let previous = self.table.replace((generation, Arc::clone(&table)));
                 self.connections = match previous {
                     Some((_, previous)) => {

@@ -1,10 +1,11 @@
 //! The route table that all workers share, refreshed in the background while a load runs.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use kvapi::{Client, RouteTable};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::ringkv::Route;
@@ -47,7 +48,7 @@ impl Routes {
 
     /// Installs `table`, unless it is already the current table.
     fn replace(&self, table: Arc<RouteTable>) {
-        let mut current = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.table.lock();
         if !Arc::ptr_eq(&current, &table) {
             *current = table;
             self.generation.fetch_add(1, Ordering::Release);

@@ -1,9 +1,10 @@
 //! Runs a load: starts the threads and their workers, and paces an open loop.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -136,7 +137,7 @@ fn run_thread<C: Client>(
             () = wait_for_drain(load, ends_at) => {}
         }
     });
-    let mut stats = stats.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut stats = stats.lock();
     let mut stats = std::mem::replace(&mut *stats, Stats::new(None));
     stats.record_unfinished();
     Ok(stats)

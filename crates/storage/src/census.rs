@@ -9,10 +9,10 @@ mod tally;
 mod trend;
 
 use std::collections::HashMap;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use kvcore::Generation;
+use parking_lot::MutexGuard;
 use placement::PartitionId;
 
 use self::count::{Count, Progress, RUN_BYTES};
@@ -186,7 +186,7 @@ impl Database {
     }
 
     fn census(&self) -> MutexGuard<'_, Census> {
-        self.inner.census.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.census.lock()
     }
 }
 

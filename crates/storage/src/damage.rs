@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
-use std::sync::PoisonError;
 
 use super::database::Database;
 use super::keys::Family;
@@ -20,7 +19,7 @@ impl Database {
     /// Records the table file named in the RocksDB error message of a failed read.
     pub fn record_damage(&self, message: &str) {
         let Some(file) = file_in(message) else { return };
-        let mut damaged = self.inner.damaged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut damaged = self.inner.damaged.lock();
         if damaged.is_empty() {
             self.set_auto_compactions(false);
         }
@@ -31,13 +30,13 @@ impl Database {
 
     /// Returns whether a damaged table file is recorded, in which case compactions are disabled.
     pub(super) fn has_damage(&self) -> bool {
-        !self.inner.damaged.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        !self.inner.damaged.lock().is_empty()
     }
 
     /// Returns the damaged files that still exist. Re-enables compactions once there are none.
     #[must_use]
     pub fn damaged_files(&self) -> Vec<String> {
-        let mut damaged = self.inner.damaged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut damaged = self.inner.damaged.lock();
         // RocksDB lists its files under its mutex, so query it only after a file has been deleted.
         let store = self.inner.directory.store();
         if damaged.iter().all(|file| store.join(file).exists()) {

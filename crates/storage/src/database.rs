@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvcore::storage::Boot;
+use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions};
 
 use super::blobs::Blobs;
@@ -226,7 +227,7 @@ impl Database {
     }
 
     pub(super) fn incoming_lock(&self) -> MutexGuard<'_, ()> {
-        self.inner.incoming.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.inner.incoming.lock()
     }
 
     pub(super) fn family(&self, family: Family) -> &ColumnFamily {

@@ -4,8 +4,10 @@ use std::error::Error;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::damage::persist_for_next_start;
 use super::error::chain;
@@ -20,14 +22,14 @@ static FLUSH: Mutex<Option<Box<dyn FnOnce() + Send>>> = Mutex::new(None);
 
 /// Sets the function that [`flush_log_and_print`] uses to flush the log.
 pub fn flush_before_exit(flush: impl FnOnce() + Send + 'static) {
-    *FLUSH.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(flush));
+    *FLUSH.lock() = Some(Box::new(flush));
 }
 
 /// Flushes the log, then prints `line`, if any. Times out after a second, because standard error
 /// may be blocked.
 pub fn flush_log_and_print(line: Option<String>) {
     let write = move || {
-        let mut flush = FLUSH.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flush = FLUSH.lock();
         if let Some(flush) = flush.take() {
             flush();
         }

@@ -10,11 +10,12 @@ use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use kvcore::cluster::ClusterState;
 use kvcore::{ClusterId, Level, codec};
+use parking_lot::Mutex;
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -84,7 +85,7 @@ pub enum AcceptError {
 impl Database {
     #[must_use]
     pub fn identity(&self) -> Identity {
-        self.inner.identity.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
+        self.inner.identity.lock().clone()
     }
 
     /// Permanently binds the node to `cluster`, and stores the initial view. Durable on return.
@@ -100,8 +101,7 @@ impl Database {
         if view.cluster != cluster {
             return Err(AcceptError::ForeignView { offered: cluster, of: view.cluster });
         }
-        let mut identity =
-            self.inner.identity.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut identity = self.inner.identity.lock();
         match identity.cluster {
             Some(ours) if ours == cluster => return Ok(identity.clone()),
             Some(ours) => return Err(AcceptError::OtherCluster { ours, offered: cluster }),
@@ -211,7 +211,7 @@ impl Directory {
     /// Raises the level in the `FORMAT` file. Called before a state of this feature level is
     /// stored, so that an older binary rejects the directory.
     pub(super) fn raise_level(&self, to: Level) -> io::Result<()> {
-        let mut level = self.level.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut level = self.level.lock();
         if *level < to {
             write_format_file(&self.path, to)?;
             *level = to;
@@ -221,7 +221,7 @@ impl Directory {
 
     /// Returns the feature level in the `FORMAT` file.
     pub(super) fn level(&self) -> Level {
-        *self.level.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.level.lock()
     }
 
     /// RocksDB's own directory.

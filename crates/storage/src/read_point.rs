@@ -5,13 +5,13 @@
 //! requires `unsafe` code.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::partition::Need;
 use kvcore::storage::{Progress, ReplicaRecord};
 use kvcore::{Generation, GroupId};
+use parking_lot::{Mutex, MutexGuard};
 use placement::PartitionId;
 use rocksdb::{DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot};
 
@@ -48,7 +48,7 @@ impl Readers {
     }
 
     fn lock(&self) -> MutexGuard<'_, (Mark, BTreeSet<Mark>)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

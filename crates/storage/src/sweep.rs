@@ -1,9 +1,9 @@
 //! Deletes data that will not be read again, and reclaims its space.
 
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kvcore::{Generation, GroupId};
+use parking_lot::MutexGuard;
 use placement::PartitionId;
 
 use super::database::Database;
@@ -122,7 +122,7 @@ impl Database {
     }
 
     fn to_reclaim(&self) -> MutexGuard<'_, Vec<DeletedRange>> {
-        self.inner.to_reclaim.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.to_reclaim.lock()
     }
 
     /// Returns whether any deleted range is waiting to be reclaimed.

@@ -9,11 +9,12 @@
 //! before `write` returns. A sync that starts after a request therefore covers everything written
 //! before that request.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use kvcore::{ShardId, Shards, SyncId};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::database::Database;
 use super::error::StorageError;
@@ -59,7 +60,7 @@ struct State {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.state.lock()
     }
 }
 
@@ -196,8 +197,9 @@ fn run(
 /// Waits for the next batch of requests. Returns `None` when the thread should stop.
 fn next_requests(shared: &Shared) -> Option<Waiting> {
     let is_gathering = |state: &mut State| state.expected != 0 && !state.stopping;
-    let gathered = shared.wake.wait_timeout_while(shared.lock(), GATHER_MAX, is_gathering);
-    let (mut state, _) = gathered.unwrap_or_else(|poisoned| poisoned.into_inner());
+    let mut state = shared.lock();
+    shared.wake.wait_while_for(&mut state, is_gathering, GATHER_MAX);
+
     loop {
         if let Some(waiting) = state.waiting.take() {
             state.running = Some(waiting.since);
@@ -206,6 +208,6 @@ fn next_requests(shared: &Shared) -> Option<Waiting> {
         if state.stopping {
             return None;
         }
-        state = shared.wake.wait(state).unwrap_or_else(|poisoned| poisoned.into_inner());
+        shared.wake.wait(&mut state);
     }
 }

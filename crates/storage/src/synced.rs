@@ -8,8 +8,8 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::MutexGuard;
 
+use parking_lot::MutexGuard;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::database::Database;
@@ -42,7 +42,7 @@ impl Database {
     /// Makes everything written so far durable, and advances both marks.
     pub(super) fn sync_and_mark(&self) {
         // A concurrent snapshot ingestion advances the manifest's mark itself.
-        if let Ok(incoming) = self.inner.incoming.try_lock() {
+        if let Some(incoming) = self.inner.incoming.try_lock() {
             self.mark_manifest(&incoming);
         }
         let _guard = self.inner.marking.lock();

@@ -2,12 +2,12 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use kvinput::quoted;
 use kvinput::table::{Layout, Row, Rows, is_total};
 use kvinput::text::{Counted, ReadBytes, Text};
 use kvinput::value::{self, is_grouped};
+use parking_lot::Mutex;
 use placement::key_hash;
 use placement::simulate::{Load, Sample};
 
@@ -76,7 +76,7 @@ impl KeyFile {
     /// `None` at the end of the file.
     pub fn visit_batch(&self, mut visit: impl FnMut(&Sample)) -> Result<Option<u64>, Error> {
         let failed = |error: kvinput::Error| self.error(&error.to_string());
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.lines.lock();
         let rows = std::iter::from_fn(|| lines.rows.read().transpose()).take(BATCH_LINES);
         let rows: Vec<Row> = rows.collect::<Result<_, _>>().map_err(failed)?;
         lines.has_keys |= !rows.is_empty();

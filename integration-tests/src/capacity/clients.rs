@@ -5,8 +5,8 @@
 
 use std::collections::HashSet;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -15,6 +15,7 @@ use kvapi::batch::{
 };
 use kvapi::paths::encode_key64;
 use kvapi::{Client, ClientError, GetOptions, Precondition, ProblemCode, PutOptions, Ttl};
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
@@ -249,7 +250,7 @@ impl Clients {
         };
         let (bytes, started) = (value.len(), Instant::now());
         let written = self.client.put(key.as_bytes(), value.into(), &options).await;
-        let mut uncertain = self.uncertain.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut uncertain = self.uncertain.lock();
         match written {
             Ok(_) if precondition == Precondition::Absent => {
                 self.record_wrong(number, "was created again")

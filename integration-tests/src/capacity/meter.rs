@@ -1,8 +1,9 @@
 //! Rates, latencies and errors of the current phase.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::measure::Times;
 
@@ -68,7 +69,7 @@ impl Meter {
     }
 
     fn current(&self) -> MutexGuard<'_, Option<Phase>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

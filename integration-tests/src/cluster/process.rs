@@ -4,10 +4,10 @@ use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::compose::Container;
@@ -95,11 +95,11 @@ impl Node {
 
     /// Changes the node's binary. Takes effect at its next start.
     pub fn set_binary(&self, binary: &Path) {
-        binary.clone_into(&mut self.binary.lock().unwrap_or_else(PoisonError::into_inner));
+        binary.clone_into(&mut self.binary.lock());
     }
 
     pub fn binary(&self) -> PathBuf {
-        self.binary.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.binary.lock().clone()
     }
 
     pub(super) fn set_own_arguments(&mut self, arguments: &[&str]) {
@@ -351,7 +351,7 @@ impl Node {
     }
 
     fn child(&self) -> MutexGuard<'_, Option<Child>> {
-        self.child.lock().unwrap_or_else(PoisonError::into_inner)
+        self.child.lock()
     }
 }
 

@@ -1,8 +1,8 @@
 //! The keys of the lists, and the unique elements that clients append to them.
 
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use placement::PartitionId;
 
 use super::checker::Step;
@@ -70,6 +70,6 @@ impl Lists {
     }
 
     fn appends(&self) -> MutexGuard<'_, Vec<u64>> {
-        self.appends.lock().unwrap_or_else(PoisonError::into_inner)
+        self.appends.lock()
     }
 }

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use comfy_table::Cell;
 use kvapi::{Client, ClientError, ClientOptions, Endpoint, InitRequest, ProblemCode};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -36,7 +36,7 @@ struct Exited {
 type DepartedNodes = Mutex<BTreeSet<String>>;
 
 fn has_left(left: &DepartedNodes, node: &DevNode) -> bool {
-    left.lock().unwrap_or_else(PoisonError::into_inner).contains(&node.name)
+    left.lock().contains(&node.name)
 }
 
 /// Runs the cluster in a directory until interrupted. Stops all nodes before it returns, also on
@@ -209,7 +209,7 @@ async fn first_failure(
             end.name,
             layout.log_file(&end.name).display()
         ));
-        left.lock().unwrap_or_else(PoisonError::into_inner).insert(end.name);
+        left.lock().insert(end.name);
     }
     std::future::pending().await
 }

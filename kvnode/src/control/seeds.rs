@@ -4,11 +4,12 @@
 //! new node then, but bootstrapping it would create a second cluster at the first one's addresses.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use kvcore::decisions::bootstrap::SeedInCluster;
+use parking_lot::Mutex;
 
 use crate::observability::log_once::LogOnce;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
@@ -77,12 +78,12 @@ impl Seeds {
             }
         });
         let found = join_all(queries).await.into_iter().flatten().next();
-        self.last_found.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&found);
+        self.last_found.lock().clone_from(&found);
         found
     }
 
     fn note(&self, seed: &String, error: Option<&AddressCallError>, reports_absence: bool) {
-        let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut errors = self.errors.lock();
         let Some(error) = error else {
             errors.remove(seed);
             if self.logged.succeeded(seed) {
@@ -111,7 +112,7 @@ impl Seeds {
 
     /// Returns the errors of the last [`Seeds::find_cluster`].
     pub fn last_errors(&self) -> SeedErrors {
-        let errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let errors = self.errors.lock();
         SeedErrors {
             errors: errors.values().map(|error| error.text.clone()).collect(),
             any_incompatible: errors.values().any(|error| error.is_incompatible),
@@ -121,6 +122,6 @@ impl Seeds {
 
     /// Returns the result of the last [`Seeds::find_cluster`].
     pub fn last_found(&self) -> Option<SeedInCluster> {
-        self.last_found.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_found.lock().clone()
     }
 }

@@ -11,11 +11,12 @@
 //!
 //! Small commands cost CPU time rather than bytes, so their number is limited by a [`LoadShedder`].
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use kvcore::Time;
+use parking_lot::Mutex;
 use placement::PartitionId;
 use retry::{InFlight, LoadShedder};
 
@@ -237,8 +238,8 @@ impl Shared {
         self.adjust_at.store((now + ADJUST_INTERVAL).as_nanos(), Ordering::Relaxed);
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, AdaptiveLimit> {
-        self.adaptive.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, AdaptiveLimit> {
+        self.adaptive.lock()
     }
 }
 

@@ -4,11 +4,12 @@
 //! late. The backup then reads another replica, or takes a new cut.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use kvapi::cuts::CUT_IDLE_TIMEOUT;
 use kvcore::partition::transaction::CutId;
+use parking_lot::{Mutex, MutexGuard};
 use placement::PartitionId;
 use storage::ReadPoint;
 
@@ -140,7 +141,7 @@ impl KeptCuts {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

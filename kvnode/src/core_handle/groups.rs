@@ -4,14 +4,15 @@
 //! effects, then publish the whole table once if anything changed. While a thread is blocked, the
 //! leaders of its groups are published as unknown.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, Guard};
 use kvcore::partition::KeyEvent;
 use kvcore::read_gate::ReadGate;
 use kvcore::{GroupId, ShardId, Shards};
+use parking_lot::{Mutex, MutexGuard};
 use placement::{NodeId, PartitionId};
 use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
@@ -208,7 +209,7 @@ impl GroupTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, Groups> {
-        self.private.lock().unwrap_or_else(PoisonError::into_inner)
+        self.private.lock()
     }
 
     fn publish(&self) {

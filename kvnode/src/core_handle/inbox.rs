@@ -4,8 +4,9 @@
 //! batches, is woken only once per sleep, and does not spin before it sleeps.
 
 use std::collections::VecDeque;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::Input;
 
@@ -33,7 +34,7 @@ struct State {
 
 impl Inbox {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Enqueues an input. Returns it instead if the queue holds `inputs_max` inputs or is closed,
@@ -56,7 +57,7 @@ impl Inbox {
         let mut state = self.lock();
         while !state.is_closed && state.inputs.len() >= inputs_max {
             state.blocked += 1;
-            state = self.not_full.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.not_full.wait(&mut state);
             state.blocked -= 1;
         }
         if !state.is_closed {
@@ -104,10 +105,7 @@ impl Inbox {
             && let Some(remaining) = until.checked_duration_since(Instant::now())
         {
             state.is_asleep = true;
-            (state, _) = self
-                .not_empty
-                .wait_timeout(state, remaining)
-                .unwrap_or_else(PoisonError::into_inner);
+            self.not_empty.wait_for(&mut state, remaining);
         }
         let count = state.inputs.len().min(count_max);
         into.extend(state.inputs.drain(..count));

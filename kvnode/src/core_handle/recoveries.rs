@@ -2,9 +2,10 @@
 //! homes.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use kvcore::partition::transaction::{Holder, Lock};
+use parking_lot::{Mutex, MutexGuard};
 use placement::PartitionId;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -56,6 +57,6 @@ impl Recoveries {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashSet<(PartitionId, Holder)>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 }

@@ -4,9 +4,9 @@
 //! must be dropped well before the disk reaches its reserve.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use kvcore::flow::log_space::DiskHeadroom;
+use parking_lot::Mutex;
 
 /// Permits its holders to keep a read point until it is revoked.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ impl SpaceLease {
 
     /// Revokes the lease once writes have used half of the space above the reserve.
     pub(super) fn update(&self, now: DiskSample) {
-        let mut best = self.best.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut best = self.best.lock();
         let best = best.get_or_insert(now);
         let spare = now.headroom.spare_bytes;
         best.free_bytes = best.free_bytes.max(now.free_bytes);

@@ -17,8 +17,8 @@
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -26,6 +26,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use kvcore::partition::PartitionState;
 use kvcore::snapshot::BuiltSnapshot;
 use kvcore::{Event, Generation, GroupId, LogIndex, SnapshotId};
+use parking_lot::Mutex;
 use placement::{NodeId, PartitionBits, PartitionId};
 use storage::snapshot::{BuildError, Snapshots};
 use storage::{Compactor, Database, DiskGuard, LogCompactor, ReadPoint, chain, store_failed};
@@ -147,7 +148,7 @@ impl Background {
             | Job::BuildSnapshot { is_streamed: true, .. }
             | Job::DropSnapshot { .. } => self.log.start(job),
             Job::ComputeDigest(request) => {
-                let mut newest = lock(&self.newest_digests);
+                let mut newest = self.newest_digests.lock();
                 newest.insert(request.group, request.index);
                 drop(newest);
                 if request.is_deferred { &self.scrub } else { &self.verify }.start(job);
@@ -157,10 +158,6 @@ impl Background {
             | Job::ReclaimLog { .. } => self.bulk.start(job),
         }
     }
-}
-
-fn lock(newest: &NewestDigests) -> MutexGuard<'_, HashMap<GroupId, LogIndex>> {
-    newest.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Drop for Background {
@@ -358,7 +355,7 @@ impl WorkerContext {
     }
 
     fn is_digest_wanted(&self, request: &DigestRequest) -> bool {
-        lock(&self.newest_digests).get(&request.group) == Some(&request.index)
+        self.newest_digests.lock().get(&request.group) == Some(&request.index)
     }
 
     fn build(&self, group: GroupId, is_streamed: bool) -> Option<BuiltSnapshot> {

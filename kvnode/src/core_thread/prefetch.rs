@@ -6,13 +6,14 @@
 //! the core has at most one per partition.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kvcore::partition::{Need, RowRead};
 use kvcore::storage::{FetchedRow, Prefetch, Unreadable};
 use kvcore::{Event, Generation};
 use metrics::{Counter, counter};
+use parking_lot::Mutex;
 use placement::PartitionId;
 use storage::{Database, StoreHandle, WarmRead, chain};
 use tokio::runtime::{Builder, Runtime};
@@ -115,7 +116,7 @@ impl Prefetcher {
         generation: Generation,
         rows: Vec<RowRead>,
     ) {
-        let mut warming = lock(&self.warming);
+        let mut warming = self.warming.lock();
         if warming.rows.len() < WARM_ROWS_MAX {
             self.rows.increment(rows.len() as u64);
             let read = |it: RowRead| store.warm(partition, generation.of(it.kind), it.key, it.need);
@@ -130,7 +131,7 @@ impl Prefetcher {
         else {
             return;
         };
-        let mut warming = lock(&self.warming);
+        let mut warming = self.warming.lock();
         let wanted = warming.rows.len().div_ceil(ROWS_PER_WARMER).min(WARMERS_MAX);
         let more = wanted.saturating_sub(warming.threads);
         warming.threads += more;
@@ -145,7 +146,7 @@ impl Prefetcher {
 
 impl Drop for Prefetcher {
     fn drop(&mut self) {
-        lock(&self.warming).rows.clear();
+        self.warming.lock().rows.clear();
     }
 }
 
@@ -165,7 +166,7 @@ impl Job {
         let indexes = std::iter::repeat_with(|| self.next.fetch_add(1, Ordering::Relaxed));
         let indexes = indexes.take_while(|index| *index < self.request.rows.len());
         let fetched: Vec<FetchedRow> = indexes.filter_map(|index| self.read(index)).collect();
-        let mut done = lock(&self.done);
+        let mut done = self.done.lock();
         let (rows, readers) = &mut *done;
         rows.extend(fetched);
         *readers -= 1;
@@ -200,7 +201,7 @@ impl Job {
 fn warm(warming: &Mutex<Warming>, database: &Database) {
     let _abort = AbortOnPanic("a prefetch thread");
     loop {
-        let mut queue = lock(warming);
+        let mut queue = warming.lock();
         let Some(read) = queue.rows.pop_front() else {
             queue.threads -= 1;
             return;
@@ -208,8 +209,4 @@ fn warm(warming: &Mutex<Warming>, database: &Database) {
         drop(queue);
         read.run(database);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

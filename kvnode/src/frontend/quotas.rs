@@ -4,10 +4,11 @@
 //! connection. Usage of a child counts against its parent too.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use kvapi::batch::BATCH_BYTES_MAX;
 use kvcore::cluster::AccessTokenId;
+use parking_lot::Mutex;
 
 use super::limits::ClientLimits;
 use crate::runtime::memory::Pool;
@@ -133,7 +134,7 @@ impl ClientQuotas {
     /// node's quotas.
     pub fn of_token(&self, token: Option<AccessTokenId>) -> Arc<Quotas> {
         let Some(token) = token else { return Arc::clone(&self.node_wide) };
-        let mut by_token = self.by_token.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_token = self.by_token.lock();
         if let Some(existing) = by_token.get(&token) {
             return Arc::clone(existing);
         }

@@ -6,10 +6,11 @@
 //! A response that holds memory abandons its stalled reads while other requests wait for memory.
 
 use std::future::pending;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvapi::batch::BATCH_BYTES_MAX;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
@@ -115,8 +116,7 @@ impl<'a> ResponseMemory<'a> {
 
     /// Returns the memory reserved for the values, or `None` for a small response.
     pub fn into_share(self) -> Option<Permit> {
-        let State { share, bytes, .. } =
-            self.state.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let State { share, bytes, .. } = self.state.into_inner();
         let mut share = share?;
         share.shrink_to(bytes);
         Some(share)
@@ -189,7 +189,7 @@ impl<'a> ResponseMemory<'a> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -1,10 +1,11 @@
 //! Lets a transaction reserve its share of the response buffer before it fetches large values.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
 use kvcore::transaction::driver::ResponseBuffer;
+use parking_lot::Mutex;
 
 use crate::runtime::memory::{Permit, Pool};
 
@@ -25,7 +26,7 @@ impl ResponseReservation {
     }
 
     fn replace(&self, share: Option<Permit>) -> Option<Permit> {
-        std::mem::replace(&mut self.share.lock().unwrap_or_else(PoisonError::into_inner), share)
+        std::mem::replace(&mut self.share.lock(), share)
     }
 }
 

@@ -1,10 +1,11 @@
 //! The connection limit of a client port. Near the limit, unused connections are closed.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::runtime::memory::{Permit, Pool};
@@ -80,7 +81,7 @@ impl Slots {
 
     /// Returns a new connection's slot, and the permit to hold until it has closed. Returns `None` at the limit.
     pub fn admit(&self) -> Option<(Arc<Slot>, Permit)> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let (limit, now) = (self.count.limit(), Instant::now());
         let is_scarce = self.used() + 1 + limit / RESERVE_DIVISOR >= limit;
         if is_scarce || open.len() == open.capacity() {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvapi::alarms::AlarmKind;
@@ -14,6 +14,7 @@ use kvcore::cluster::RecoveryInfo;
 use kvcore::identity::{
     Fence, IdentityState, Incarnation, Introduction, Lineage, OperatorDecisions, has_majority,
 };
+use parking_lot::{Mutex, MutexGuard};
 use placement::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -275,7 +276,7 @@ impl Admissions {
     /// Writes `PEERS`. No connection waits for this: after a crash, the peer is checked against one
     /// of its earlier incarnations.
     fn save(&self, directory: &Path) {
-        let mut saved = self.0.saved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut saved = self.0.saved.lock();
         let admitted = self.peers().admitted.clone();
         // Peers that connect at the same time share a write.
         if admitted == *saved {
@@ -368,6 +369,6 @@ impl Admissions {
     }
 
     fn peers(&self) -> MutexGuard<'_, Peers> {
-        self.0.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.peers.lock()
     }
 }

@@ -1,10 +1,11 @@
 //! This node's identity, shared by every component that talks to peers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use kvcore::ClusterId;
 use kvcore::cluster::Registration;
+use parking_lot::Mutex;
 use placement::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -125,7 +126,7 @@ impl LocalNode {
     /// majority of group 0 has moved.
     pub(crate) fn note_address(&self, node: NodeId, address: &str) {
         let Some(view) = self.view.load() else { return };
-        let mut claimed = self.shared.claimed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut claimed = self.shared.claimed.lock();
         claimed.insert(node, address.to_owned());
         claimed.retain(|node, address| {
             view.node(*node).is_some_and(|it| it.registration.peer_address != *address)
@@ -135,12 +136,12 @@ impl LocalNode {
     /// Returns the address that a member has announced, if it differed from the registered address
     /// at the time.
     pub(crate) fn claimed_address(&self, node: NodeId) -> Option<String> {
-        self.shared.claimed.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
+        self.shared.claimed.lock().get(&node).cloned()
     }
 
     /// Records that a peer has connected to this node.
     pub(crate) fn note_handshake(&self, node: NodeId) {
-        let handshakes = self.shared.handshakes.lock().unwrap_or_else(PoisonError::into_inner);
+        let handshakes = self.shared.handshakes.lock();
         if let Some(sender) = handshakes.get(&node) {
             sender.send_replace(());
         }
@@ -148,7 +149,7 @@ impl LocalNode {
 
     /// Subscribes to a peer's future connections to this node.
     pub(crate) fn subscribe_handshakes(&self, node: NodeId) -> watch::Receiver<()> {
-        let mut handshakes = self.shared.handshakes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut handshakes = self.shared.handshakes.lock();
         handshakes.retain(|_, sender| !sender.is_closed());
         handshakes.entry(node).or_default().subscribe()
     }

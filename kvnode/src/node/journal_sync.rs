@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use kvcore::Level;
+use parking_lot::Mutex;
 use placement::NodeId;
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -175,7 +176,7 @@ impl JournalSync {
 
     /// Returns whether both nodes have all entries. Concurrent calls merely repeat some entries.
     async fn exchange_with(&self, hub: NodeId, deadline: Instant) -> bool {
-        let cursors = || self.cursors.lock().unwrap_or_else(PoisonError::into_inner);
+        let cursors = || self.cursors.lock();
         while Instant::now() < deadline {
             let HubCursors { sent, received } = cursors().get(&hub).copied().unwrap_or_default();
             let JournalPage { entries, next } =

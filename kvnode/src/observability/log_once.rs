@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// The last logged error of each subject that is still failing. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -34,7 +36,7 @@ impl<K: Eq + Hash> LogOnce<K> {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<K, String>> {
-        self.logged.lock().unwrap_or_else(PoisonError::into_inner)
+        self.logged.lock()
     }
 }
 

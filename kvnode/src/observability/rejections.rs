@@ -2,7 +2,8 @@
 //! these errors.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Global, like the metrics recorder. The names come from a fixed set.
 static COUNTS: Mutex<BTreeMap<&'static str, u64>> = Mutex::new(BTreeMap::new());
@@ -10,7 +11,7 @@ static COUNTS: Mutex<BTreeMap<&'static str, u64>> = Mutex::new(BTreeMap::new());
 /// Counts a rejected command, and logs the first one of each name.
 pub fn note(name: &'static str, reason: &str) {
     metrics::counter!("ringkv_redis_rejected_commands_total", "command" => name).increment(1);
-    let mut counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut counts = COUNTS.lock();
     let count = counts.entry(name).or_default();
     *count += 1;
     if *count == 1 {
@@ -27,6 +28,6 @@ pub fn note_in_scripts(names: &[&'static str]) {
 
 /// The counts since the process started.
 pub fn counts() -> BTreeMap<String, u64> {
-    let counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let counts = COUNTS.lock();
     counts.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect()
 }

@@ -5,9 +5,10 @@
 //! nodes match. A step's traffic is the difference between two samples of the [totals](Totals).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -77,7 +78,7 @@ impl Traffic {
             if let Some((step, before)) = started
                 && step + 1 == now
             {
-                lock(&self.own).merge([(step, totals.since(&before))], now);
+                self.own.lock().merge([(step, totals.since(&before))], now);
             }
             started = Some((now, totals));
         }
@@ -86,31 +87,31 @@ impl Traffic {
     /// Returns this node's history after `step`.
     #[must_use]
     pub fn own_after(&self, step: StepNumber) -> History {
-        let own = lock(&self.own);
+        let own = self.own.lock();
         History(own.0.range(step.saturating_add(1)..).map(|(step, it)| (*step, *it)).collect())
     }
 
     /// Returns the last step that `node` has reported, or 0.
     pub(crate) fn last_step_of(&self, node: NodeId) -> StepNumber {
-        let reported = lock(&self.reported);
+        let reported = self.reported.lock();
         reported.get(&node).and_then(|history| history.0.keys().next_back()).copied().unwrap_or(0)
     }
 
     /// Stores a peer's history, which is kept even if the peer dies.
     pub(crate) fn record_peer(&self, node: NodeId, history: History) {
         let now = step_at(clock::wall_ms());
-        lock(&self.reported).entry(node).or_default().merge(history.0, now);
+        self.reported.lock().entry(node).or_default().merge(history.0, now);
     }
 
     /// Sums the histories of all nodes, per step.
     pub(crate) fn aggregate(&self, now_ms: u64) -> Vec<Option<Totals>> {
         let end = step_at(now_ms.saturating_sub(SETTLED_AFTER_MS));
-        let mut reported = lock(&self.reported);
+        let mut reported = self.reported.lock();
         reported.retain(|_, history| {
             history.merge([], step_at(now_ms));
             !history.0.is_empty()
         });
-        let own = lock(&self.own);
+        let own = self.own.lock();
         let sum = |step: StepNumber| {
             let steps = reported.values().chain([&*own]).filter_map(|history| history.0.get(&step));
             steps.copied().reduce(|mut sum, more| {
@@ -126,10 +127,6 @@ fn step_at(unix_ms: u64) -> StepNumber {
     unix_ms / STEP_MS
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -142,7 +139,7 @@ mod tests {
     fn steps_of_all_nodes_are_summed_including_dead_nodes() {
         let (traffic, now) = (Traffic::default(), step_at(clock::wall_ms()));
         let other = NodeId::from_u128(2);
-        lock(&traffic.own).merge([(now - 3, totals(1)), (now - 2, totals(2))], now);
+        traffic.own.lock().merge([(now - 3, totals(1)), (now - 2, totals(2))], now);
         traffic.record_peer(other, History([(now - 2, totals(40))].into()));
         assert_eq!(traffic.last_step_of(other), now - 2);
         let steps = traffic.aggregate(now * STEP_MS + SETTLED_AFTER_MS);
@@ -150,7 +147,7 @@ mod tests {
         assert_eq!(steps[87..], [Some(totals(1)), Some(totals(42)), None]);
         // Old steps are dropped.
         let steps = traffic.aggregate((now + 100) * STEP_MS);
-        assert!(steps.iter().all(Option::is_none) && lock(&traffic.reported).is_empty());
+        assert!(steps.iter().all(Option::is_none) && traffic.reported.lock().is_empty());
     }
 
     #[test]
@@ -161,14 +158,14 @@ mod tests {
             node,
             History((0..now + 5).rev().take(1000).map(|it| (it, totals(1))).collect()),
         );
-        assert!(lock(&traffic.reported)[&node].0.len() as u64 <= STEPS_MAX + 1);
+        assert!(traffic.reported.lock()[&node].0.len() as u64 <= STEPS_MAX + 1);
         assert!(traffic.last_step_of(node) <= step_at(clock::wall_ms()));
     }
 
     #[test]
     fn only_new_steps_are_reported() {
         let (traffic, now) = (Traffic::default(), step_at(clock::wall_ms()));
-        lock(&traffic.own).merge([(now - 2, totals(1)), (now - 1, totals(2))], now);
+        traffic.own.lock().merge([(now - 2, totals(1)), (now - 1, totals(2))], now);
         assert_eq!(traffic.own_after(now - 2), History([(now - 1, totals(2))].into()));
         assert_eq!(traffic.own_after(u64::MAX), History::default());
     }

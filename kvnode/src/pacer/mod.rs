@@ -7,11 +7,12 @@
 mod control;
 mod latencies;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use metrics::gauge;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -152,7 +153,7 @@ impl Pacer {
     }
 
     fn control(&self) -> MutexGuard<'_, Controller> {
-        self.0.control.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.control.lock()
     }
 }
 

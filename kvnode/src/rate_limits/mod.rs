@@ -8,7 +8,7 @@ mod shares;
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
@@ -16,6 +16,7 @@ use bytes::Bytes;
 use kvcore::cluster::{ClusterState, RateLimit, RateLimits};
 use kvcore::partition::{Action, Command, Write};
 use metrics::{Counter, counter};
+use parking_lot::Mutex;
 use placement::NodeId;
 use thiserror::Error;
 
@@ -208,7 +209,7 @@ impl Limiter {
         demand: RatesByPrefix,
         state: &ClusterState,
     ) -> Option<RatesByPrefix> {
-        lock(&self.shares).assign(
+        self.shares.lock().assign(
             node,
             demand,
             &state.rate_limits,
@@ -308,7 +309,7 @@ impl Bucket {
     /// the bucket is empty.
     fn check(&self, now: Instant) -> Option<u64> {
         let limit = self.limit?;
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.requests += 1;
         let elapsed = now.saturating_duration_since(state.refilled_at).as_secs_f64();
         let capacity = (state.per_second * BURST.as_secs_f64()).max(1.0);
@@ -321,12 +322,12 @@ impl Bucket {
 
     fn take(&self, count: u64) {
         if self.limit.is_some() {
-            lock(&self.state).tokens -= count as f64;
+            self.state.lock().tokens -= count as f64;
         }
     }
 
     fn refund(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.refunds >= 1.0 {
             state.refunds -= 1.0;
             state.tokens += 1.0;
@@ -337,7 +338,7 @@ impl Bucket {
     /// Returns the recent demand in thousandths of a request per second, and starts a new
     /// measurement.
     fn demand(&self, now: Instant) -> u64 {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let span = now.saturating_duration_since(state.counted_from).as_secs_f64().max(0.001);
         // An exponential moving average, because a single second may not be typical.
         state.demand_per_second = (state.demand_per_second + state.requests as f64 / span) / 2.0;
@@ -346,12 +347,8 @@ impl Bucket {
     }
 
     fn set_share(&self, thousandths: u64) {
-        lock(&self.state).per_second = thousandths as f64 / 1000.0;
+        self.state.lock().per_second = thousandths as f64 / 1000.0;
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -442,7 +439,7 @@ mod tests {
     #[test]
     fn a_bucket_admits_requests_at_its_refill_rate() {
         let bucket = Bucket::new(Some(100), 1);
-        let start = lock(&bucket.state).refilled_at;
+        let start = bucket.state.lock().refilled_at;
         let mut admitted = 0;
         for milli in 0..10_000 {
             if bucket.check(start + Duration::from_millis(milli)).is_none() {

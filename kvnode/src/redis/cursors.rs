@@ -2,9 +2,9 @@
 //! node maps numbers to keys.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 /// The maximum number of stored cursors. The oldest is dropped first.
 const CURSORS_MAX: usize = 4096;
@@ -43,7 +43,7 @@ impl Cursors {
     /// Issues a cursor that resumes after the key `after`. `previous` is the cursor of the page
     /// that ended there.
     pub fn add(&self, after: Bytes, previous: u64) -> u64 {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.0.lock();
         table.last += 1;
         let cursor = table.last;
         table.positions.insert(cursor, Position { after, previous });
@@ -56,7 +56,7 @@ impl Cursors {
     /// Returns the key after which a cursor resumes, or `None` if the cursor is unknown.
     /// Invalidates the previous cursor.
     pub fn find(&self, cursor: u64) -> Option<Bytes> {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.0.lock();
         let Position { after, previous } = table.positions.get(&cursor)?;
         let (after, previous) = (after.clone(), *previous);
         table.positions.remove(&previous);
@@ -87,6 +87,6 @@ mod tests {
             cursors.add("c".into(), 0);
         }
         assert_eq!(cursors.find(second), None);
-        assert_eq!(cursors.0.lock().unwrap().positions.len(), CURSORS_MAX);
+        assert_eq!(cursors.0.lock().positions.len(), CURSORS_MAX);
     }
 }

@@ -9,7 +9,7 @@ mod row;
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX};
 use kvcore::partition::ClockOffset;
 use kvcore::transaction::serve::Holders;
 use kvcore::{Generation, LogIndex};
+use parking_lot::{Mutex, MutexGuard};
 use placement::PartitionId;
 use storage::{Page, PageRequest, ReadPoint, StorageError};
 
@@ -171,7 +172,7 @@ impl Cursors {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<CachedCursor>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use kvlua::{Lua, MEMORY_BYTES_MAX};
 use kvredis::Reply;
 use kvredis::script::{Halt, Host, Interpreter, Script, ScriptId};
+use parking_lot::Mutex;
 use placement::PartitionId;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
@@ -97,8 +98,7 @@ impl Scripts {
         partition: Option<PartitionId>,
     ) -> Option<OwnedSemaphorePermit> {
         let semaphore = {
-            let mut partition_permits =
-                self.partition_permits.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut partition_permits = self.partition_permits.lock();
             let new = || Arc::new(Semaphore::new(RUNNING_PER_PARTITION_MAX));
             Arc::clone(partition_permits.entry(partition).or_insert_with(new))
         };
@@ -159,7 +159,7 @@ impl PooledInterpreter {
     }
 
     fn lua(&mut self) -> Result<&mut Lua, Reply> {
-        let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let idle = || self.idle.lock().pop();
         let lua = self.lua.take().or_else(idle).map_or_else(Lua::new, Ok);
         Ok(self.lua.insert(lua.map_err(Reply::error)?))
     }
@@ -192,7 +192,7 @@ impl Interpreter for PooledInterpreter {
 
 impl Drop for PooledInterpreter {
     fn drop(&mut self) {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).extend(self.lua.take());
+        self.idle.lock().extend(self.lua.take());
     }
 }
 

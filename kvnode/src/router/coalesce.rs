@@ -6,9 +6,10 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
@@ -50,18 +51,18 @@ impl<K: Hash + Eq + Clone, V: Clone> Coalesced<K, V> {
     pub async fn call(&self, key: &K, request: impl Future<Output = V>) -> V {
         let guard = self.enter(key);
         let lane = &guard.lane;
-        let shared = Arc::clone(lock(&lane.next).get_or_insert_default());
+        let shared = Arc::clone(lane.next.lock().get_or_insert_default());
         let send = async || {
             let _permit = timeout(IN_FLIGHT_WAIT_MAX, lane.in_flight.acquire()).await;
             // From this point on, no caller can join the request.
-            lock(&lane.next).take_if(|next| Arc::ptr_eq(next, &shared));
+            lane.next.lock().take_if(|next| Arc::ptr_eq(next, &shared));
             request.await
         };
         shared.get_or_init(send).await.clone()
     }
 
     fn enter<'a>(&'a self, key: &'a K) -> LaneGuard<'a, K, V> {
-        let mut lanes = lock(&self.lanes);
+        let mut lanes = self.lanes.lock();
         let lane = match lanes.get(key) {
             Some(lane) => Arc::clone(lane),
             None => {
@@ -76,16 +77,12 @@ impl<K: Hash + Eq + Clone, V: Clone> Coalesced<K, V> {
 
 impl<K: Hash + Eq, V> Drop for LaneGuard<'_, K, V> {
     fn drop(&mut self) {
-        let mut lanes = lock(&self.coalesced.lanes);
+        let mut lanes = self.coalesced.lanes.lock();
         // Only the map and this guard refer to the lane.
         if Arc::strong_count(&self.lane) == 2 {
             lanes.remove(self.key);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -117,7 +114,7 @@ mod tests {
         };
         join_all((0..16).map(call)).await;
         assert!(sent.load(Ordering::SeqCst) < 16 * 200 / 4, "few were shared: {sent:?}");
-        assert!(lock(&coalesced.lanes).is_empty());
+        assert!(coalesced.lanes.lock().is_empty());
     }
 
     #[tokio::test]
@@ -133,6 +130,6 @@ mod tests {
         drop(sender);
         assert_eq!(timeout(Duration::from_secs(20), waiter).await, Ok("from the waiter"));
         drop(in_flight);
-        assert!(lock(&coalesced.lanes).is_empty());
+        assert!(coalesced.lanes.lock().is_empty());
     }
 }

@@ -1,6 +1,6 @@
 //! Hands clients' transactions to the [`driver`], and counts their outcomes.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use kvcore::partition::transaction::Failure;
@@ -8,6 +8,7 @@ use kvcore::partition::{StoredResult, WriteOutcome};
 use kvcore::transaction::driver::{self, Allowance, DriverState, ReservationGuard};
 use kvcore::transaction::{Outcome, Transaction};
 use metrics::{Counter, counter};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::conflicts::Conflicts;

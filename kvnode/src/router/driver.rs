@@ -1,6 +1,5 @@
 //! Connects the [transaction driver](kvcore::transaction::driver) to the router.
 
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
@@ -102,7 +101,7 @@ impl Cluster for Router {
     }
 
     fn with_state<T>(&self, access: impl FnOnce(&mut DriverState) -> T) -> T {
-        access(&mut self.coordination.state.lock().unwrap_or_else(PoisonError::into_inner))
+        access(&mut self.coordination.state.lock())
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {

@@ -8,13 +8,13 @@
 use std::collections::HashMap;
 use std::future::pending;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvcore::cluster::Health;
 use kvcore::{GroupId, Level};
+use parking_lot::RwLock;
 use placement::{NodeId, PartitionId};
 use tokio::time::{sleep, timeout_at};
 
@@ -92,7 +92,7 @@ impl Router {
         let now = Instant::now();
         let reset_after = self.node.view().scaled(OUTAGE_RESET_AFTER);
         let new = Outage { first_failure: now, last_failure: now };
-        let mut outages = self.outages.by_partition.write().unwrap_or_else(PoisonError::into_inner);
+        let mut outages = self.outages.by_partition.write();
         for partition in partitions {
             let outage = outages.entry(*partition).or_insert(new);
             if now.saturating_duration_since(outage.last_failure) >= reset_after {
@@ -108,7 +108,7 @@ impl Router {
         if self.find_outage(partitions, |_| true).is_none() {
             return;
         }
-        let mut outages = self.outages.by_partition.write().unwrap_or_else(PoisonError::into_inner);
+        let mut outages = self.outages.by_partition.write();
         for partition in partitions {
             outages.remove(partition);
         }
@@ -142,7 +142,7 @@ impl Router {
         if self.outages.count.load(Ordering::Relaxed) == 0 {
             return None;
         }
-        let outages = self.outages.by_partition.read().unwrap_or_else(PoisonError::into_inner);
+        let outages = self.outages.by_partition.read();
         partitions.iter().copied().find(|it| outages.get(it).copied().is_some_and(&is_wanted))
     }
 

@@ -9,7 +9,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -18,6 +17,7 @@ use kvapi::scan::ScanOrder;
 use kvcore::partition::Record;
 use kvcore::transaction::driver::LockWait;
 use kvcore::{GroupId, Overload, Rejection};
+use parking_lot::Mutex;
 use placement::{NodeId, PartitionId, key_tag};
 use tokio::time::{sleep, sleep_until, timeout_at};
 
@@ -75,7 +75,7 @@ impl Scan<'_> {
     /// Charges a node's result to the pool. Fails with `Overloaded` if it does not fit.
     fn admit(&self, result: ScanResult) -> Result<ScanResult, RequestError> {
         let bytes: usize = result.records.iter().map(|(key, it)| key.len() + it.len()).sum();
-        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut memory = self.memory.lock();
         let total = memory.bytes() + bytes;
         let fits = total <= SMALL_SCAN_BYTES || self.pool.used() + bytes <= self.pool.limit();
         if !fits && !self.is_large {

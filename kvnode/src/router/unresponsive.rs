@@ -4,9 +4,9 @@
 //! with an unknown outcome.
 
 use std::collections::HashMap;
-use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::RwLock;
 use placement::NodeId;
 
 /// How long a node is avoided. If it still hangs after that, node heartbeats will have detected it.
@@ -21,20 +21,20 @@ pub(super) struct UnresponsiveNodes {
 impl UnresponsiveNodes {
     /// Whether the node recently failed to respond.
     pub fn contains(&self, node: NodeId) -> bool {
-        let since = self.since.read().unwrap_or_else(PoisonError::into_inner);
+        let since = self.since.read();
         since.get(&node).is_some_and(|at| at.elapsed() < AVOIDED_FOR)
     }
 
     /// Records that a request was sent to the node and got no response.
     pub fn add(&self, node: NodeId) {
-        let mut since = self.since.write().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.since.write();
         since.insert(node, Instant::now());
     }
 
     /// Records that the node has responded.
     pub fn remove(&self, node: NodeId) {
         if self.contains(node) {
-            self.since.write().unwrap_or_else(PoisonError::into_inner).remove(&node);
+            self.since.write().remove(&node);
         }
     }
 }

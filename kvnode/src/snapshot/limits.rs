@@ -1,9 +1,10 @@
 //! The limits on snapshot transfers, which are set from the view.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use kvcore::Event;
 use kvcore::cluster::TransferLimits;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::core_handle::CoreHandle;
@@ -83,7 +84,7 @@ impl Slots {
             let freed = self.used.freed.notified();
             let allowed = limits.borrow_and_update().moves_per_node;
             {
-                let mut count = self.used.count.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut count = self.used.count.lock();
                 if *count < allowed {
                     *count += 1;
                     return Slot(Arc::clone(&self.used));
@@ -99,7 +100,7 @@ impl Slots {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        *self.0.count.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
+        *self.0.count.lock() -= 1;
         // Waiters that do not get the slot wait for the next release.
         self.0.freed.notify_waiters();
     }

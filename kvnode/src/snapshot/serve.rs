@@ -1,14 +1,15 @@
 //! Serves chunks of this node's snapshots to other nodes.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::cluster::TransferLimits;
 use kvcore::{Event, GroupId, Rejection, SnapshotId};
 use metrics::{counter, gauge};
+use parking_lot::Mutex;
 use placement::NodeId;
 use storage::chain;
 use storage::snapshot::{ChunkError, Snapshots};
@@ -187,7 +188,7 @@ impl Budget {
     /// Removes the idle receivers, and runs `work` on the rest.
     fn with_receivers<T>(&self, work: impl FnOnce(&mut Receivers) -> T) -> T {
         let now = Instant::now();
-        let mut receivers = self.receivers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut receivers = self.receivers.lock();
         receivers.retain(|_, last| now.duration_since(*last) < RECEIVER_IDLE_MAX);
         work(&mut receivers)
     }

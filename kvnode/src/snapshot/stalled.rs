@@ -4,8 +4,9 @@
 //! others wait without a slot until a chunk arrives.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use placement::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -49,6 +50,6 @@ impl StalledSources {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<NodeId, Arc<Semaphore>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -3,11 +3,11 @@
 //! The token bucket is our own, because `governor` fixes its rate at construction and has no rate
 //! of zero. Here the rate changes, to zero and back, while a transfer waits.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use kvcore::cluster::TransferLimits;
 use metrics::histogram;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// The direction of a transfer.
@@ -140,6 +140,6 @@ impl Throttle {
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Bucket) -> T) -> T {
-        work(&mut self.bucket.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut self.bucket.lock())
     }
 }

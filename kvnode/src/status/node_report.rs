@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -16,6 +16,7 @@ use kvcore::report::{
     AlarmReport, Downtime, NodeReport, NodeStats, RaftReport, ReplicaReads, ReplicaReport,
 };
 use kvcore::{GroupId, Level};
+use parking_lot::{Mutex, MutexGuard};
 use placement::{NodeId, PartitionId};
 use storage::{CountedReplica, Database, DiskGuard, DiskSpace, ReplicaSize};
 use tokio::time::timeout;
@@ -408,7 +409,7 @@ impl Reporter {
     }
 
     fn samples(&self) -> MutexGuard<'_, RequestSamples> {
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
+        self.samples.lock()
     }
 }
 

@@ -4,11 +4,12 @@
 //! request, it counts as sent, even if the write fails.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use metrics::{Counter, Histogram, counter, histogram};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
@@ -71,7 +72,7 @@ struct Unsent(Mutex<Option<PeerRequest>>);
 
 impl Unsent {
     fn take(&self) -> Option<PeerRequest> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 
     /// Drops the request. Returns `false` if it was already taken.
@@ -289,13 +290,13 @@ impl CallsTask {
 
 /// Waits until no caller waits for a response any more.
 async fn drained(pending: &Pending) {
-    while !lock(pending).values().all(oneshot::Sender::is_closed) {
+    while !pending.lock().values().all(oneshot::Sender::is_closed) {
         tokio::time::sleep(DRAIN_POLL).await;
     }
 }
 
 fn fail_all(pending: &Pending) {
-    for (_, reply) in lock(pending).drain() {
+    for (_, reply) in pending.lock().drain() {
         // The caller may have been dropped.
         let _ = reply.send(Err(CallError::Lost));
     }
@@ -320,7 +321,7 @@ fn take(call: QueuedCall, id: u64, now: Instant, body: &mut Vec<u8>, pending: &P
         reject(call, NotSent::TooLong);
         return false;
     }
-    let mut pending = lock(pending);
+    let mut pending = pending.lock();
     if pending.len() >= PENDING_MAX {
         // The IDs of callers that have timed out are removed only here.
         pending.retain(|_, reply| !reply.is_closed());
@@ -347,7 +348,7 @@ async fn read_responses(
             tracing::debug!(%error, "malformed answers");
             FrameError::NotAFrame
         })?;
-        let mut pending = lock(pending);
+        let mut pending = pending.lock();
         for (id, reply) in responses {
             if let Some(caller) = pending.remove(&id) {
                 let _ = caller.send(reply.map_err(|_undecodable| CallError::Lost));
@@ -355,8 +356,4 @@ async fn read_responses(
         }
     }
     Err(FrameError::Truncated)
-}
-
-fn lock(pending: &Pending) -> std::sync::MutexGuard<'_, HashMap<u64, oneshot::Sender<CallResult>>> {
-    pending.lock().unwrap_or_else(PoisonError::into_inner)
 }

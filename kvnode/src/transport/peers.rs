@@ -1,7 +1,7 @@
 //! Outgoing connections to all peers.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -9,6 +9,7 @@ use kvcore::codec::DecodeError;
 use kvcore::health::Segments;
 use kvcore::message::PeerMessage;
 use metrics::counter;
+use parking_lot::Mutex;
 use placement::NodeId;
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
@@ -244,7 +245,7 @@ impl Peers {
         if node == shared.local.id() || view.node(node).is_none() {
             return None;
         }
-        let _changing = shared.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _changing = shared.changing.lock();
         let mut peers = HashMap::clone(&shared.peers.load());
         if let Some(peer) = peers.get(&node) {
             return Some(Arc::clone(peer));

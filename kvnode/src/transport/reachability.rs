@@ -1,9 +1,10 @@
 //! Tracks the peers that cannot be reached directly, with the reason or the relay in use.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use placement::NodeId;
 use tokio::sync::Semaphore;
 
@@ -84,6 +85,6 @@ impl Reachability {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerStatus>> {
-        self.by_node.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_node.lock()
     }
 }

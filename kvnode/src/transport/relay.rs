@@ -5,12 +5,13 @@
 //! and the admission exchange as on a direct connection. So with TLS a relay can neither read nor
 //! forge the traffic. Relaying is invisible above the transport.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures_util::future::select_ok;
 use kvcore::Level;
 use kvcore::cluster::{Health, NodeRecord};
 use metrics::counter;
+use parking_lot::Mutex;
 use placement::NodeId;
 use rand::seq::SliceRandom;
 use tokio::io::copy_bidirectional_with_sizes;
@@ -71,11 +72,11 @@ pub(super) async fn dial_through(
     let connect = || async {
         let tunnels = relays.iter().map(|relay| Box::pin(tunnel(local, *relay, target)));
         let ((relay, socket), _others) = select_ok(tunnels).await?;
-        *used.lock().unwrap_or_else(PoisonError::into_inner) = Some(relay);
+        *used.lock() = Some(relay);
         Ok(socket)
     };
     let framed = handshake_over(local, &address, (Some(target), channel), connect).await?;
-    let relay = used.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let relay = used.into_inner();
     Ok(AdmittedConnection { relay, ..admit(local, &address, framed).await? })
 }
 

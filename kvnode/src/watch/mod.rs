@@ -34,9 +34,10 @@ mod window;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use placement::{PartitionId, key_tag};
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore};
@@ -237,7 +238,7 @@ impl Watches {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Scales a timeout with the election timeout.

@@ -1,8 +1,9 @@
 //! Limits concurrent requests per node, so that a paused node blocks only its own slots.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use placement::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -24,7 +25,7 @@ impl Slots {
     }
 
     fn of(&self, node: NodeId) -> Arc<Semaphore> {
-        let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.nodes.lock();
         Arc::clone(nodes.entry(node).or_insert_with(|| Arc::new(Semaphore::new(self.per_node))))
     }
 }

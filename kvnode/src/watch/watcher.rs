@@ -9,13 +9,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::log_summary::Anchor;
 use kvcore::partition::{Change, KeyEvent};
 use kvcore::{Time, Version};
+use parking_lot::{Mutex, MutexGuard};
 use placement::PartitionId;
 use tokio::sync::Notify;
 
@@ -179,7 +180,7 @@ impl Watcher {
 
     /// Locks the queue. Use [`Watcher::update`] for a change that must wake the watcher.
     pub fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     /// Changes the queue, and wakes the watcher if it has something to do.

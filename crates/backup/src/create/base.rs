@@ -1,9 +1,10 @@
 //! Finds the earlier entries that a pass can build on. It loads only the pages that the pass needs.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use backup_format::{ChunkId, Manifest, Page, Range, RangeEntry};
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::inventory::Inventory;
@@ -64,7 +65,7 @@ impl Bases {
     }
 
     fn cached(&self, page: &Page) -> CachedPage {
-        let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pages = self.pages.lock();
         let index = pages.iter().position(|(id, _)| *id == page.chunk.id);
         let cached = index.and_then(|it| pages.remove(it)).map(|(_, it)| it).unwrap_or_default();
         pages.truncate(CACHED_PAGES_MAX - 1);

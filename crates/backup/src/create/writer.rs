@@ -1,9 +1,10 @@
 //! Writes the ranges of a pass concurrently and in any order, and adds them to the manifest in order.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use backup_format::{Manifest, Range, RangeContent, RangeEntry};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, Semaphore};
 
 use super::base::Bases;
@@ -124,6 +125,6 @@ impl Writer {
     }
 
     fn results(&self) -> MutexGuard<'_, Results> {
-        self.results.lock().unwrap_or_else(PoisonError::into_inner)
+        self.results.lock()
     }
 }

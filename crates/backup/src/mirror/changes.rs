@@ -2,13 +2,14 @@
 //! keys in batches.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use kvapi::watch::with_anchor;
 use kvapi::{Client, ClientError, Watch, WatchOptions, WatchStatus, Watched};
+use parking_lot::{Mutex, MutexGuard};
 use placement::key_hash;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -162,7 +163,7 @@ async fn listen(shared: Arc<Shared>, mut events: Watch) {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -11,6 +11,7 @@ use loadgen::{
     Client, Completion, ConnectionError, Operation, Report, RingkvClient, RunOptions, Schedule,
     Target, Write, classify,
 };
+use parking_lot::Mutex;
 
 use crate::cluster::Cluster;
 use crate::http;
@@ -85,7 +86,7 @@ impl Writes<'_> {
         };
         let report = loadgen::run(&plan, Schedule::Closed(self.duration), &options, client)?;
         session.check_interrupted()?;
-        let errors = std::mem::take(&mut *errors.lock().unwrap_or_else(PoisonError::into_inner));
+        let errors = std::mem::take(&mut *errors.lock());
         Ok((report, errors))
     }
 }
@@ -121,7 +122,7 @@ impl Client for Writer {
                 Err(ConnectionError::Broken) => "broken connection".to_owned(),
                 Err(ConnectionError::Timeout) => "client timeout".to_owned(),
             };
-            self.errors.lock().unwrap_or_else(PoisonError::into_inner).count(error);
+            self.errors.lock().count(error);
         }
         (completion, redirects)
     }

@@ -1,5 +1,4 @@
 use std::convert::Infallible;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use bytes::Bytes;
@@ -10,6 +9,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kvapi::headers::KV_ROUTE;
 use kvapi::{Directory, DirectoryNode, Health, ProblemCode, RingDocument};
+use parking_lot::Mutex;
 use placement::{
     NodeId, NodeName, NodeSpec, NodeState, PartitionBits, ReplicationFactor, RingSnapshot,
     SnapshotParts, TokenPolicy, Topology, Weight, Zone,
@@ -167,7 +167,7 @@ impl Pair {
             tokio::spawn(stop_after_two_operations(Arc::clone(&load)));
         }
         Worker::new(load, Arc::clone(&stats), client).run().await;
-        let stats = stats.lock().expect("no worker panicked");
+        let stats = stats.lock();
         stats.report(Duration::from_secs(1))
     }
 

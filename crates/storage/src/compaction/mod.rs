@@ -17,11 +17,11 @@ mod survey;
 pub(super) mod tombstones;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use kvcore::storage::{WriteBatch, WriteOp};
 use librocksdb_sys as ffi;
+use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, BottommostLevelCompaction};
 
 use super::census::WriteCounters;
@@ -250,7 +250,7 @@ impl Database {
     }
 
     fn compaction_work(&self) -> MutexGuard<'_, Work> {
-        self.inner.compactions.work.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.compactions.work.lock()
     }
 }
 

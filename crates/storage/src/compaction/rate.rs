@@ -7,9 +7,9 @@
 #![expect(unsafe_code, reason = "the wrapper has only a rate limiter that never changes")]
 
 use std::ops::RangeInclusive;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use librocksdb_sys as ffi;
+use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{AsRawPtr, Options};
 
 /// The limiter grants bytes for one period at a time, and a grant stays valid when the rate is
@@ -107,7 +107,7 @@ impl WriteRate {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

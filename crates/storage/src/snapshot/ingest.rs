@@ -4,10 +4,11 @@
 //! at the same time share one ingestion.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kvcore::{Generation, GroupId};
+use parking_lot::{Mutex, MutexGuard};
 use placement::PartitionId;
 use rocksdb::IngestExternalFileOptions;
 
@@ -39,7 +40,7 @@ impl Ingestions {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Arc<(Ingestion, AtomicBool)>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

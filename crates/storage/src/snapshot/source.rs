@@ -2,12 +2,13 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::{ControlFlow, Range};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::snapshot::{BuiltSnapshot, SnapshotManifest};
 use kvcore::{Generation, GroupId, SnapshotId, codec};
+use parking_lot::Mutex;
 use placement::{NodeId, PartitionId};
 use thiserror::Error;
 
@@ -123,7 +124,7 @@ impl Snapshots {
         let (partition, generation) = (source.partition, source.generation);
         let replica = CountedReplica { partition, generation };
         built.manifest.bytes = self.database.estimated_bytes(&replica);
-        lock(&self.open).insert(source.id, Arc::new(Mutex::new(source)));
+        self.open.lock().insert(source.id, Arc::new(Mutex::new(source)));
         Ok(built)
     }
 
@@ -152,22 +153,22 @@ impl Snapshots {
         // The time of this read must not count against the receiver.
         (source.written, source.used_at) = (self.database.written(), Instant::now());
         manifest.checksum = total.checksum();
-        lock(&self.open).insert(source.id, Arc::new(Mutex::new(source)));
+        self.open.lock().insert(source.id, Arc::new(Mutex::new(source)));
         Ok(built)
     }
 
     /// Reads a chunk. Repeated reads return the same bytes. May block on disk I/O.
     pub fn chunk(&self, id: SnapshotId, number: u32) -> Result<ServedChunk, ChunkError> {
-        let source = lock(&self.open).get(&id).cloned().ok_or(ChunkError::NoSnapshot(id))?;
-        lock(&source).chunk(number, &self.ahead)
+        let source = self.open.lock().get(&id).cloned().ok_or(ChunkError::NoSnapshot(id))?;
+        source.lock().chunk(number, &self.ahead)
     }
 
     /// Drops a snapshot, if it exists.
     pub fn discard(&self, id: SnapshotId) {
-        let source = lock(&self.open).remove(&id);
+        let source = self.open.lock().remove(&id);
         // Dropped after releasing the lock, because RocksDB takes its own mutex.
         drop(source);
-        lock(&self.ahead.0).retain(|(snapshot, ..)| *snapshot != id);
+        self.ahead.0.lock().retain(|(snapshot, ..)| *snapshot != id);
     }
 
     /// Drops the snapshots that no transfer is reading, if the store has written more than
@@ -191,9 +192,11 @@ impl Snapshots {
 
     fn discard_if(&self, is_costly: impl Fn(&Source) -> bool) -> usize {
         // A snapshot that is locked is being read.
-        let costly: Vec<SnapshotId> = lock(&self.open)
+        let costly: Vec<SnapshotId> = self
+            .open
+            .lock()
             .values()
-            .filter_map(|source| Some(source.try_lock().ok().filter(|it| is_costly(it))?.id))
+            .filter_map(|source| Some(source.try_lock().filter(|it| is_costly(it))?.id))
             .collect();
         costly.iter().for_each(|id| self.discard(*id));
         costly.len()
@@ -238,7 +241,7 @@ impl Snapshots {
 
     /// Allocates an ID that this node has never used, even before a crash.
     fn next_id(&self) -> Result<SnapshotId, StorageError> {
-        let mut reserved = lock(&self.reserved);
+        let mut reserved = self.reserved.lock();
         if let Some(id) = reserved.next() {
             return Ok(SnapshotId(id));
         }
@@ -265,7 +268,7 @@ impl ReadAhead {
             chunks.len() > AHEAD_MAX
                 || chunks.iter().map(|(.., chunk)| chunk.len()).sum::<usize>() > AHEAD_BYTES_MAX
         };
-        let mut chunks = lock(&self.0);
+        let mut chunks = self.0.lock();
         chunks.push_back((id, index, chunk));
         while is_full(&chunks) {
             chunks.pop_front();
@@ -273,7 +276,7 @@ impl ReadAhead {
     }
 
     fn take(&self, id: SnapshotId, index: usize) -> Option<Bytes> {
-        let mut chunks = lock(&self.0);
+        let mut chunks = self.0.lock();
         let position = chunks.iter().position(|it| it.0 == id && it.1 == index)?;
         chunks.remove(position).map(|(.., chunk)| chunk)
     }
@@ -360,8 +363,4 @@ impl Source {
         }
         range
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -13,7 +13,7 @@ use kvcore::{Faults, Level};
 use placement::{NodeId, PartitionId};
 
 use super::router::{Call, Served};
-use super::tasks::{Task, locked};
+use super::tasks::Task;
 use crate::simulation::fixtures::partition_of;
 use crate::simulation::profile::MILLIS;
 use crate::simulation::world::{SimEvent, World};
@@ -113,7 +113,7 @@ impl Cluster for Task {
     }
 
     fn with_state<T>(&self, access: impl FnOnce(&mut DriverState) -> T) -> T {
-        access(&mut locked(&self.driver))
+        access(&mut self.driver.lock())
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {

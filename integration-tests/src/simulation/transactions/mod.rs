@@ -16,16 +16,17 @@ mod tasks;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kvcore::partition::transaction::{CutId, TransactionId};
 use kvcore::transaction::driver::DriverState;
+use parking_lot::Mutex;
 use placement::PartitionId;
 
 pub use self::router::{Call, CallFault, ScriptedFault};
+use self::tasks::Tasks;
 pub(crate) use self::tasks::{Oneshot, TaskId};
-use self::tasks::{Tasks, locked};
 pub use self::workload::Operation;
 use super::profile::Setup;
 use super::report::Violation;
@@ -115,6 +116,6 @@ impl World {
     pub(super) fn are_transactions_idle(&self) -> bool {
         let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         self.transactions.tasks.is_empty()
-            && processes.all(|process| locked(&process.transactions.driver).to_forget.is_empty())
+            && processes.all(|process| process.transactions.driver.lock().to_forget.is_empty())
     }
 }

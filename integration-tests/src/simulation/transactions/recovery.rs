@@ -6,7 +6,6 @@ use kvcore::transaction::driver::cleanup::{self, ORPHAN_SWEEP_SECONDS};
 use kvcore::transaction::recovery::{self, FORGET_AFTER_MS, ORPHANED_AFTER_MS};
 use placement::PartitionId;
 
-use super::tasks::locked;
 use crate::simulation::invariants::transactions::rows_with_prefix;
 use crate::simulation::profile::MILLIS;
 use crate::simulation::world::World;
@@ -46,7 +45,7 @@ impl World {
         let local = self.local(node);
         local.sweeps += 1;
         let looks_for_orphans = is_early || local.sweeps.is_multiple_of(ORPHAN_SWEEP_SECONDS);
-        if !locked(&local.driver).to_forget.is_empty() {
+        if !local.driver.lock().to_forget.is_empty() {
             let early = if is_early { FORGET_AFTER_MS * MILLIS } else { 0 };
             self.spawn(node, async move |task| cleanup::forget_due(&task, task.after(early)).await);
         }

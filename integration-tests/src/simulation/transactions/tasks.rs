@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,7 @@ use kvcore::cluster::ClusterState;
 use kvcore::read_gate::ReadGate;
 use kvcore::transaction::driver::DriverState;
 use kvcore::{Faults, GroupId, Level, Time};
+use parking_lot::Mutex;
 use placement::NodeId;
 
 use crate::simulation::report::Violation;
@@ -87,7 +88,7 @@ struct TaskWaker(TaskId, Weak<Executor>);
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
         if let Some(executor) = self.1.upgrade() {
-            locked(&executor.woken).insert(self.0);
+            executor.woken.lock().insert(self.0);
         }
     }
 }
@@ -99,9 +100,9 @@ impl Tasks {
 
     /// Drops the tasks of a process that has ended, and whatever their destructors start.
     pub fn cancel(&mut self, node: usize) {
-        let before = locked(&self.executor.accesses).len();
+        let before = self.executor.accesses.lock().len();
         self.running.retain(|id, _| id.node != node);
-        let started = locked(&self.executor.accesses).split_off(before);
+        let started = self.executor.accesses.lock().split_off(before);
         drop(started);
     }
 }
@@ -132,21 +133,21 @@ impl World {
     pub(crate) fn poll_task(&mut self, id: TaskId) -> Result<(), Violation> {
         let Some(mut task) = self.transactions.tasks.running.remove(&id) else { return Ok(()) };
         let executor = Arc::clone(&self.transactions.tasks.executor);
-        *locked(&executor.frame) = Some(self.frame(id.node));
+        *executor.frame.lock() = Some(self.frame(id.node));
         task.timers.extract_if(.., |(at, _)| *at <= self.now).for_each(|(_, timer)| timer.set(()));
-        locked(&executor.woken).insert(id);
+        executor.woken.lock().insert(id);
         let mut has_ended = false;
-        while locked(&executor.woken).remove(&id) && !has_ended {
+        while executor.woken.lock().remove(&id) && !has_ended {
             has_ended = task.future.as_mut().poll(&mut Context::from_waker(&task.waker)).is_ready();
             loop {
-                let accesses = std::mem::take(&mut *locked(&executor.accesses));
+                let accesses = std::mem::take(&mut *executor.accesses.lock());
                 if accesses.is_empty() {
                     break;
                 }
                 accesses.into_iter().try_for_each(|access| access(self))?;
             }
         }
-        let frame = locked(&executor.frame).take().expect("tasks are polled one at a time");
+        let frame = executor.frame.lock().take().expect("tasks are polled one at a time");
         if !has_ended {
             frame.new_timers.iter().for_each(|(at, _)| self.at(*at, SimEvent::Poll(id)));
             task.timers.extend(frame.new_timers);
@@ -172,7 +173,7 @@ impl World {
     }
 
     fn schedule_woken_tasks(&mut self) {
-        let woken = std::mem::take(&mut *locked(&self.transactions.tasks.executor.woken));
+        let woken = std::mem::take(&mut *self.transactions.tasks.executor.woken.lock());
         woken.into_iter().for_each(|id| self.at(self.now, SimEvent::Poll(id)));
     }
 }
@@ -189,7 +190,7 @@ impl<T> Oneshot<T> {
 
     pub(super) async fn receive(self) -> T {
         poll_fn(|context| {
-            let (value, waker) = &mut *locked(&self.0);
+            let (value, waker) = &mut *self.0.lock();
             *waker = Some(context.waker().clone());
             value.take().map_or(Poll::Pending, Poll::Ready)
         })
@@ -197,7 +198,7 @@ impl<T> Oneshot<T> {
     }
 
     fn set(&self, value: T) {
-        let (_, waker) = std::mem::replace(&mut *locked(&self.0), (Some(value), None));
+        let (_, waker) = std::mem::replace(&mut *self.0.lock(), (Some(value), None));
         waker.into_iter().for_each(Waker::wake);
     }
 }
@@ -210,7 +211,7 @@ impl<T> Clone for Oneshot<T> {
 
 impl Task {
     pub fn frame<T>(&self, access: impl FnOnce(&mut Frame) -> T) -> T {
-        access(locked(&self.executor.frame).as_mut().expect("a task is being polled"))
+        access(self.executor.frame.lock().as_mut().expect("a task is being polled"))
     }
 
     /// Returns the instant that is `length` nanoseconds from now.
@@ -225,7 +226,7 @@ impl Task {
 
     /// Checks an invariant. A violation ends the run.
     pub fn check(&self, check: impl FnOnce(&mut World) -> Result<(), Violation> + Send + 'static) {
-        locked(&self.executor.accesses).push(Box::new(check));
+        self.executor.accesses.lock().push(Box::new(check));
     }
 
     /// Changes the world before the task is polled again.
@@ -254,8 +255,4 @@ impl Task {
             timer.receive().await;
         }
     }
-}
-
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,11 +1,12 @@
 //! A client that sends the same requests over either version of HTTP, and never retries.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use integration_tests::plain_http;
 use integration_tests::wire::{Exchange, Reply, Request, Wire};
+use parking_lot::Mutex;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
@@ -57,9 +58,9 @@ impl Client {
         request: &Request,
         timeout: Duration,
     ) -> anyhow::Result<Reply> {
-        let mut wire = lock(idle).pop().unwrap_or_else(|| Wire::new(&self.address));
+        let mut wire = idle.lock().pop().unwrap_or_else(|| Wire::new(&self.address));
         let exchange = wire.exchange(request, timeout).await;
-        lock(idle).push(wire);
+        idle.lock().push(wire);
 
         match exchange {
             Exchange::Responded(reply) => Ok(reply),
@@ -89,8 +90,4 @@ impl Client {
 
         Ok(reply)
     }
-}
-
-fn lock(idle: &Mutex<Vec<Wire>>) -> MutexGuard<'_, Vec<Wire>> {
-    idle.lock().unwrap_or_else(PoisonError::into_inner)
 }

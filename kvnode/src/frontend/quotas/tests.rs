@@ -43,8 +43,8 @@ fn one_token_cannot_exhaust_the_node_quota_with_many_connections() {
     let shared = quotas.of_request(&connections[0], Divisors::CONNECTION, other);
     shares.extend(exhaust(&shared));
     assert_eq!(shares.len(), 2 * BATCHES, "the other token gets the rest");
-    assert_eq!(quotas.by_token.lock().unwrap().len(), 2);
+    assert_eq!(quotas.by_token.lock().len(), 2);
     drop((shares, shared, connections));
     quotas.of_request(&ConnectionQuotas::default(), Divisors::CONNECTION, Some(AccessTokenId(3)));
-    assert_eq!(quotas.by_token.lock().unwrap().len(), 1, "unused token quotas are removed");
+    assert_eq!(quotas.by_token.lock().len(), 1, "unused token quotas are removed");
 }

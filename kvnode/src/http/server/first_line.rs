@@ -5,9 +5,8 @@
 //! before hyper parses them. It sees only the first of several pipelined requests, and no HTTP/2
 //! requests.
 
-use std::sync::{Mutex, PoisonError};
-
 use http::Request;
+use parking_lot::Mutex;
 
 /// Longer lines are not tracked, because hyper rejects such requests.
 const BYTES_MAX: usize = 1 << 16;
@@ -30,7 +29,7 @@ enum Line {
 impl FirstLine {
     /// Inspects bytes read from the connection. `is_new` is true if they start a request.
     pub fn inspect(&self, bytes: &[u8], is_new: bool) {
-        let mut line = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut line = self.0.lock();
         let mut partial = match std::mem::take(&mut *line) {
             _ if is_new => Vec::new(),
             Line::Partial(partial) => partial,
@@ -56,7 +55,7 @@ impl FirstLine {
 
     /// Returns whether hyper truncated this request's target at a `#`.
     pub fn was_truncated<B>(&self, request: &Request<B>) -> bool {
-        let mut line = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut line = self.0.lock();
         match std::mem::take(&mut *line) {
             Line::Truncated(truncated) => {
                 truncated == format!("{} {}", request.method(), request.uri()).into_bytes()

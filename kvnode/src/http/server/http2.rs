@@ -13,9 +13,9 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -27,6 +27,7 @@ use http::{Method, Request, Version};
 use hyper::rt::Executor;
 use hyper_util::rt::TokioTimer;
 use hyper_util::server::conn::auto::Builder;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 use tokio::time::sleep;
@@ -203,7 +204,7 @@ impl StreamExecutor {
     }
 
     fn added(&self) -> MutexGuard<'_, Vec<BoxFuture<'static, ()>>> {
-        self.0.added.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.added.lock()
     }
 }
 

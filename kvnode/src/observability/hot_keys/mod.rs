@@ -4,11 +4,12 @@
 mod sketch;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::partition::Command;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use sketch::Sketch;
@@ -128,7 +129,7 @@ impl HotKeys {
     /// Returns the hottest keys of the last 30 to 60 seconds.
     #[must_use]
     pub fn hottest(&self) -> HottestKeys {
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.windows.lock();
         windows.rotate();
         let Windows { current, previous, .. } = &*windows;
         let ranking = |of: fn(&Window) -> &Sketch| {
@@ -149,7 +150,7 @@ impl HotKeys {
     }
 
     fn with(&self, count: impl FnOnce(&mut Window)) {
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.windows.lock();
         match windows.until_clock_check.checked_sub(1) {
             Some(left) => windows.until_clock_check = left,
             None => {

@@ -14,10 +14,11 @@ mod requester;
 mod tests;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use kvcore::ClusterClock;
 use kvcore::cluster::{ClusterCommand, ClusterState, CommandId};
+use parking_lot::{Mutex, MutexGuard};
 use placement::{NodeId, NodeName};
 use tokio::sync::watch;
 
@@ -212,6 +213,6 @@ impl Journal {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

@@ -3,8 +3,8 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::mem;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use kvcore::partition::Command;
 use kvcore::{Overload, Rejection};
 use kvredis::multi::tag_of;
 use kvredis::transaction::{Transaction, Verdict};
+use parking_lot::{Mutex, MutexGuard};
 use placement::PartitionId;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
@@ -133,7 +134,7 @@ impl TransactionQueues {
     }
 
     fn share_of(&self, partition: PartitionId) -> Pool {
-        let mut shares = self.0.by_partition.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shares = self.0.by_partition.lock();
         let new = || Pool::new(self.0.pool.limit() / PARTITION_SHARE);
         shares.entry(partition).or_insert_with(new).clone()
     }
@@ -230,7 +231,7 @@ impl TransactionQueues {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Bytes, Queue>> {
-        self.0.by_tag.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.by_tag.lock()
     }
 }
 

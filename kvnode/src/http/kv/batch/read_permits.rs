@@ -6,9 +6,10 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use placement::PartitionId;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
@@ -62,7 +63,7 @@ impl ReadPermits {
     }
 
     fn probed(&self, partition: Option<PartitionId>) -> Arc<OnceCell<()>> {
-        let mut probed = self.probed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probed = self.probed.lock();
         Arc::clone(probed.entry(partition).or_default())
     }
 }
