@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 
 use backup_format::changes::{ChangeFile, Run};
 use backup_format::{Content, Item, Sorted, Sorter};
-use kvapi::changes::ChangesStatus;
+use kvapi::changes::{ChangesStatus, RECORDING_PATH, Recording};
 
 use crate::catalog::RecoveryPoint;
 use crate::source::{Failures, SORTED_BYTES_MAX, temp_read_error, temp_write_error};
@@ -95,6 +95,11 @@ async fn visit(
         newest = Some(file);
     }
 
+    // Reading the cluster's changes would start the recording again.
+    if has_stopped_recording(source).await {
+        return Ok(false);
+    }
+
     let newest = newest.map_or_else(|| Ok(progress.clone()), |it| chain.progress(&it))?;
     let has_lost_none = newest.iter().map(|it| it.since).eq(progress.iter().map(|it| it.since));
 
@@ -116,4 +121,10 @@ async fn visit(
         Err(error) if error.kind == kvapi::ErrorKind::Denied => Ok(false),
         failures => Ok(failures?.is_empty() && has_lost_none && is_complete.get()),
     }
+}
+
+/// Returns false if the cluster is too old to report its recording, or the token may not view it.
+async fn has_stopped_recording(source: &Source) -> bool {
+    let recording = source.client.ask::<Recording>(RECORDING_PATH).await;
+    recording.is_ok_and(|recording| recording.partitions == 0)
 }

@@ -45,6 +45,23 @@ async fn an_operator_stops_the_recording() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undo_does_not_start_a_stopped_recording() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    site.fill("k/", 10, "good").await?;
+    let at = save(&site).await?;
+    site.fill("k/", 10, "bad").await?;
+    let until = save(&site).await?;
+    site.run("backup stop-recording --yes").await?;
+
+    let undo = format!("undo T --prefix k/ --at {at} --until {until} --yes");
+    site.kvctl(&undo).exits(0, "not all later writes are known").await?;
+
+    ensure!(site.run("get k/1").await?.starts_with("good"));
+    ensure!(site.json("status").await?["recording"].is_null());
+    site.cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partition_is_read_again_while_a_base_is_running() -> anyhow::Result<()> {
     let site = Site::start().await?;
     site.fill("k/", 100, "0").await?;
