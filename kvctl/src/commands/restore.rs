@@ -1,9 +1,12 @@
 //! `kvctl restore`: fills an empty cluster from a backup.
 
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::Duration;
 
 use backup::{Backup, Part, Reader, RestoreOptions, RestoreRequest, Restored, UnfinishedRestore};
+use kvapi::moment::RemoteClock;
+use kvapi::{Client, ClientError};
 use serde::Serialize;
 
 use crate::commands::backup::{
@@ -18,6 +21,8 @@ use crate::output::{self, Format, bytes, entry, shell_word};
 
 /// Minimum request timeout, because the nodes' disks are busy during a restore.
 const TIMEOUT_MIN: Duration = Duration::from_secs(60);
+/// How long the command waits for its first response before it says so.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// Arguments of `restore`.
 #[derive(Debug, clap::Args)]
@@ -91,7 +96,7 @@ async fn open(globals: &Globals, args: &Args, reader: &Reader) -> Result<Backup,
     }
 
     let client = globals.client();
-    let now_ms = Some(client.clock().await?.now_ms());
+    let now_ms = Some(read_clock(&client).await?.now_ms());
     let Some(unfinished) = backup::unfinished_restore(&client).await? else {
         return args
             .point
@@ -123,6 +128,18 @@ async fn open(globals: &Globals, args: &Args, reader: &Reader) -> Result<Backup,
         output::note("resuming the unfinished restore");
     }
     Ok(backup)
+}
+
+async fn read_clock(client: &Client) -> Result<RemoteClock, ClientError> {
+    let mut clock = pin!(client.clock());
+
+    match tokio::time::timeout(SILENCE_MAX, &mut clock).await {
+        Ok(clock) => clock,
+        Err(_) => {
+            output::note("waiting for a node to respond");
+            clock.await
+        }
+    }
 }
 
 async fn check_location(

@@ -89,3 +89,19 @@ async fn a_restore_writes_in_key_order_and_needs_no_temporary_space() -> anyhow:
     }
     site.cluster.finish()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_says_that_it_waits_for_its_cluster() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    site.back_up("saved").await?;
+    let empty = site.other().await?;
+    empty.cluster.node(0).kill()?;
+
+    let mut restore = empty.kvctl("restore T").spawn()?;
+    restore.wait_note("waiting for a node").await?;
+    empty.cluster.node(0).start()?;
+
+    restore.wait().await?.check(0, "the cluster matches the backup")?;
+    empty.cluster.finish()?;
+    site.cluster.finish()
+}
