@@ -25,6 +25,8 @@ mod terminal;
 use std::process::ExitCode;
 
 use crate::cli::{Cli, ParseError};
+#[doc(hidden)]
+pub use crate::commands::import::count_keys;
 use crate::exit::{Exit, Failure};
 
 /// Parses the process arguments and runs the command.

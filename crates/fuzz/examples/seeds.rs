@@ -89,6 +89,16 @@ const FILES: [&str; 5] = [
     "0000000000000abc 0707070707070707070707070707070707070707070707070707070707070707",
 ];
 
+/// Sample files for `kvctl import`.
+const IMPORTS: [&str; 6] = [
+    "key,value,ttl\na,1,30\n\"b,\",\"two\nlines\",\n",
+    "\u{feff}sep=;\r\nname;value;flags\r\na;YQ==;0\r\n",
+    "{\"key\":\"a\",\"value\":\"1\",\"ttl\":30}\n{\"key_b64\":\"Yg\",\"value_b64\":\"\"}\n",
+    "[{\"key\":\"a\",\"value\":\"1\",\"content_type\":\"text/plain\"}]",
+    "{\"header\":{\"revision\":2},\"kvs\":[{\"key\":\"YQ==\",\"mod_revision\":2,\"value\":\"MQ==\",\"lease\":7}],\"count\":1}",
+    "[{\"key\":\"a\",\"flags\":0,\"value\":\"MQ==\"}]",
+];
+
 fn main() -> io::Result<()> {
     for (number, (target, seed)) in fuzz::backups::seeds().into_iter().enumerate() {
         write(target, &number.to_string(), [seed])?;
@@ -113,6 +123,9 @@ fn main() -> io::Result<()> {
     write_requests()?;
     for (number, file) in FILES.into_iter().enumerate() {
         write("files", &number.to_string(), [file])?;
+    }
+    for (number, file) in IMPORTS.into_iter().enumerate() {
+        write("imports", &number.to_string(), [file])?;
     }
     let certified = rcgen::generate_simple_self_signed(vec!["n1".to_owned()]);
     write("files", "certificate", [certified.expect("a legal name").cert.der()])?;

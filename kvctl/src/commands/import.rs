@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use kvapi::{Client, ClientError, Outcome, bulk};
 use kvinput::quoted;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use self::sink::{Chunk, Sink};
 use crate::exit::{Exit, Failure};
@@ -163,6 +163,23 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             format!("the import is incomplete: {} cannot be stored", count(over_limits, "key")),
         )),
     }
+}
+
+/// Reads a file as `kvctl import` does with these arguments, without a cluster. Returns the number of keys
+/// that it would send, or `None` if it rejects the file. The fuzzer calls this.
+#[must_use]
+pub fn count_keys(arguments: &[&str]) -> Option<usize> {
+    let command = <Args as clap::Args>::augment_args(clap::Command::new("import"));
+    let matches = command.no_binary_name(true).get_matches_from(arguments);
+    let args = <Args as clap::FromArgMatches>::from_arg_matches(&matches).ok()?;
+
+    let (sender, mut chunks) = mpsc::channel(Semaphore::MAX_PERMITS);
+    let mut sink = Sink::new(sender, None);
+    file::read(&args, &mut sink).ok()?;
+    sink.finish();
+
+    let chunks = std::iter::from_fn(|| chunks.try_recv().ok());
+    Some(chunks.map(|chunk| chunk.ops.len()).sum())
 }
 
 /// Progress of the writes.
