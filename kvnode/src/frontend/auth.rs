@@ -75,7 +75,8 @@ impl Caller {
     /// # Errors
     /// 401 if the token has expired.
     pub fn lookup_local(frontend: &Frontend, token: &Token) -> Result<Option<Self>, ApiError> {
-        let (id, hash) = (AccessTokenId(token.id), token.hash());
+        let id = AccessTokenId(token.id);
+        let hash = token.hash();
         let view = frontend.service().view();
         if let Some(view) = view.as_ref()
             && let Some(stored) = view.state.access_tokens.by_id.get(&id)

@@ -119,7 +119,8 @@ impl ChunkTimer {
             if let Ok(chunk) = timeout_at(due_at.min(self.check_at).into(), &mut chunk).await {
                 return Some(chunk);
             }
-            let (now, is_stalled) = (Instant::now(), self.progress.is_stalled(self.bytes));
+            let now = Instant::now();
+            let is_stalled = self.progress.is_stalled(self.bytes);
             if now >= due_at || (is_stalled && memory.is_some_and(Permit::is_contended)) {
                 return None;
             }

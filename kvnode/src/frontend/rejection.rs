@@ -84,6 +84,7 @@ pub fn not_initialised() -> ApiError {
 pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
     let detail = error.to_string();
     let problem = |code| Problem::new(code, detail.clone());
+
     ApiError::from(match error {
         RequestError::NotInitialised => return not_initialised(),
         RequestError::NotLeader { partition, leader, owners, epoch } => {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvapi::batch::BATCH_BYTES_MAX;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
@@ -52,7 +52,8 @@ struct State {
 impl<'a> ResponseMemory<'a> {
     /// Creates the state for a response with `values` values.
     pub fn new(quota: &'a Pool, limits: &ClientLimits, values: usize, deadline: Instant) -> Self {
-        let (state, waited) = (Mutex::default(), OnceCell::new());
+        let state = Mutex::default();
+        let waited = OnceCell::new();
         Self { quota, value_bytes_max: limits.value_bytes_max, deadline, values, state, waited }
     }
 
@@ -66,7 +67,8 @@ impl<'a> ResponseMemory<'a> {
         read: impl Fn() -> F,
         size: impl Fn(&T) -> Option<usize>,
     ) -> Option<T> {
-        let (mut has_waited, mut retries) = (false, 0);
+        let mut has_waited = false;
+        let mut retries = 0;
         loop {
             let missing = {
                 let value = tokio::select! {
@@ -81,6 +83,7 @@ impl<'a> ResponseMemory<'a> {
                     missing => missing,
                 }
             };
+
             match missing {
                 Some(_) if has_waited => return None,
                 Some(_) => has_waited = true,
@@ -89,6 +92,7 @@ impl<'a> ResponseMemory<'a> {
                     Box::pin(sleep(RETRY_PAUSE)).await;
                 }
             }
+
             // Boxed to keep the future of a get small.
             if !Box::pin(self.wait(missing.unwrap_or(self.value_bytes_max))).await {
                 return None;
@@ -98,9 +102,9 @@ impl<'a> ResponseMemory<'a> {
 
     /// Adds the only value of a response, for which `share` was reserved. Returns whether it fits.
     pub fn adopt(&self, share: Permit, bytes: usize) -> bool {
-        self.lock().share = Some(share).filter(|share| share.bytes() > 0);
+        self.state.lock().share = Some(share).filter(|share| share.bytes() > 0);
         let fits = self.try_add(bytes);
-        self.lock().share.take_if(|_| !fits);
+        self.state.lock().share.take_if(|_| !fits);
         fits
     }
 
@@ -111,7 +115,7 @@ impl<'a> ResponseMemory<'a> {
 
     /// Returns the total size of the values read so far.
     pub fn bytes(&self) -> usize {
-        self.lock().bytes
+        self.state.lock().bytes
     }
 
     /// Returns the memory reserved for the values, or `None` for a small response.
@@ -137,13 +141,13 @@ impl<'a> ResponseMemory<'a> {
     }
 
     fn is_stalled(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.progress_at.is_some_and(|at| at.elapsed() >= STALLED_AFTER)
             && state.share.as_ref().is_some_and(Permit::is_contended)
     }
 
     fn try_add(&self, bytes: usize) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let total = state.bytes + bytes;
         if total >= LARGE_RESPONSE_BYTES {
             if state.share.is_none() {
@@ -164,17 +168,17 @@ impl<'a> ResponseMemory<'a> {
     /// share afterward.
     async fn wait(&self, bytes: usize) -> bool {
         self.waited.get_or_init(|| self.reserve(bytes)).await;
-        self.lock().share.is_some()
+        self.state.lock().share.is_some()
     }
 
     async fn reserve(&self, bytes: usize) {
         let estimate = {
-            let state = self.lock();
+            let state = self.state.lock();
             state.share.is_none().then(|| self.estimate(&state, bytes))
         };
         let Some(estimate) = estimate else { return };
         if let Some(share) = self.quota.admit(estimate, self.deadline).await {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.share = Some(share);
             state.progress_at = Some(Instant::now());
         }
@@ -186,10 +190,6 @@ impl<'a> ResponseMemory<'a> {
         let total = state.bytes + next_bytes;
         let average = total.div_ceil(state.values + 1);
         average.saturating_mul(self.values).min(BATCH_BYTES_MAX).max(total)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 

@@ -82,7 +82,8 @@ impl Slots {
     /// Returns a new connection's slot, and the permit to hold until it has closed. Returns `None` at the limit.
     pub fn admit(&self) -> Option<(Arc<Slot>, Permit)> {
         let mut open = self.open.lock();
-        let (limit, now) = (self.count.limit(), Instant::now());
+        let limit = self.count.limit();
+        let now = Instant::now();
         let is_scarce = self.used() + 1 + limit / RESERVE_DIVISOR >= limit;
         if is_scarce || open.len() == open.capacity() {
             open.retain(|slot| Arc::strong_count(slot) > 1);
@@ -92,7 +93,8 @@ impl Slots {
         if is_scarce && let Some((_, index)) = unused.min() {
             open.swap_remove(index).close.notify_one();
         }
-        let (permit, slot) = (self.count.take(1)?, Arc::<Slot>::default());
+        let permit = self.count.take(1)?;
+        let slot = Arc::<Slot>::default();
         open.push(Arc::clone(&slot));
         Some((slot, permit))
     }

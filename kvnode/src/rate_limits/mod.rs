@@ -179,7 +179,8 @@ impl Limiter {
     ) -> Result<(), LimitExceeded> {
         let table = self.table.load();
         let Some(table) = table.as_deref() else { return Ok(()) };
-        let (now, mut reads) = (Instant::now(), HashMap::<&Bytes, (u64, &Arc<Bucket>)>::new());
+        let now = Instant::now();
+        let mut reads = HashMap::<&Bytes, (u64, &Arc<Bucket>)>::new();
         for key in keys {
             for (limited, buckets) in table.buckets_for(key) {
                 reads.entry(limited).or_insert((0, &buckets[Access::Read as usize])).0 += 1;
@@ -292,7 +293,8 @@ impl Table {
 
 impl Bucket {
     fn new(limit: Option<u64>, nodes: usize) -> Self {
-        let (per_second, now) = (limit.unwrap_or(0) as f64 / nodes.max(1) as f64, Instant::now());
+        let per_second = limit.unwrap_or(0) as f64 / nodes.max(1) as f64;
+        let now = Instant::now();
         let state = BucketState {
             per_second,
             tokens: 1.0,

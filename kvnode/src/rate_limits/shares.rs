@@ -45,9 +45,11 @@ impl Shares {
             self.since = Some(now);
         }
         self.demand.insert(node, (now, demand));
+
         if self.since.is_none_or(|since| now - since < WARM_UP) {
             return None;
         }
+
         let share = |limit: Option<u64>, prefix: &Bytes, rate: fn(&Rates) -> u64| {
             let of = |(_, demand): &(Instant, RatesByPrefix)| demand.get(prefix).map_or(0, rate);
             let others = self.demand.iter().filter(|(other, _)| **other != node);
@@ -55,6 +57,7 @@ impl Shares {
             let limit = limit.unwrap_or(0).saturating_mul(1000);
             share(limit, of(&self.demand[&node]), &others, nodes)
         };
+
         let shares = limits.iter().map(|(prefix, limit)| {
             let reads = share(limit.reads, prefix, |rates| rates.reads);
             let writes = share(limit.writes, prefix, |rates| rates.writes);
@@ -75,7 +78,8 @@ fn share(limit: u64, own: u64, others: &[u64], nodes: usize) -> u64 {
     }
     let mut rates: Vec<u64> = others.iter().copied().chain([own]).collect();
     rates.sort_unstable();
-    let (mut left, mut count) = (limit, rates.len() as u64);
+    let mut left = limit;
+    let mut count = rates.len() as u64;
     for rate in rates {
         let equal = left / count;
         if rate >= equal {

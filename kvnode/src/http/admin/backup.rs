@@ -73,6 +73,7 @@ pub async fn contents(
     let partition = params.partition;
     require_partition(&view, partition)?;
     let cut = parse_cut(&headers)?;
+
     let contents_request = ContentsRequest {
         partition,
         cut,
@@ -86,6 +87,7 @@ pub async fn contents(
     };
     let contents = app.admin().contents(contents_request, deadline).await;
     let contents = contents.map_err(|error| request_rejection(error, Some(&view)))?;
+
     let head = PartitionHead {
         cluster: view.state.cluster.to_string(),
         node: app.admin().node_name().to_string(),
@@ -98,6 +100,7 @@ pub async fn contents(
         head["cursor"] = cursor.to_string().into();
     }
     let line = format!("{head}\n");
+
     let cut_header = match cut {
         CutChoice::Cut(_) => headers.get(KV_CUT).cloned(),
         CutChoice::NoCut | CutChoice::Unspecified => {
@@ -200,7 +203,8 @@ pub async fn restore(
 /// Parses backup records and their trailer. Returns `None` if the body is malformed or its digest
 /// does not match.
 fn parse_records(mut bytes: Bytes) -> Option<Vec<RestoredRecord>> {
-    let (mut records, mut digest) = (Vec::new(), backup_format::ContentDigest::default());
+    let mut records = Vec::new();
+    let mut digest = backup_format::ContentDigest::default();
     loop {
         match StreamElement::take(&mut bytes).ok()?? {
             StreamElement::End(end) => {

@@ -82,7 +82,8 @@ pub(super) async fn report_of(
     // The blocking thread holds the lock, so that a caller who gives up does not start a second computation.
     let mut cached = Arc::clone(&app.balance_cache.0).lock_owned().await;
     let compute = move || {
-        let (started, revision) = (Instant::now(), view.state.revision);
+        let started = Instant::now();
+        let revision = view.state.revision;
         cached.take_if(|it| it.revision != revision || it.expires <= started);
         let entry = cached.get_or_insert_with(|| {
             let report = status::balance::report(&view, &reports, &hot_keys);

@@ -39,10 +39,12 @@ pub async fn read_changes(
 ) -> Result<Response, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
     app.require_level(Level::CONTINUOUS_BACKUPS, "a continuous backup")?;
+
     let malformed = |detail: &str| reject(ProblemCode::MalformedRequest, detail.to_owned());
     if request.partitions.len() > PARTITIONS_MAX {
         return Err(malformed(&format!("`partitions` must have at most {PARTITIONS_MAX} entries")));
     }
+
     let cut = request.cut.map(|it| CutId::parse(&it).ok_or("`cut` must be the ID of a cut"));
     let mut wanted = WantedChanges {
         cut: cut.transpose().map_err(malformed)?,
@@ -57,6 +59,8 @@ pub async fn read_changes(
         });
         wanted.cursors.insert(partition, cursor.transpose().map_err(malformed)?);
     }
+
     let chunks = app.admin().changes(wanted, deadline).await;
-    Ok(streamed(None, chunks.map_err(|error| request_rejection(error, Some(&view)))?, &extensions))
+    let chunks = chunks.map_err(|error| request_rejection(error, Some(&view)))?;
+    Ok(streamed(None, chunks, &extensions))
 }

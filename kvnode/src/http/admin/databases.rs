@@ -19,7 +19,8 @@ pub async fn require_unused(app: &App, deadline: Instant) -> Result<(), ApiError
         return Ok(());
     }
     let first_key = |database: Database| {
-        let (prefix, bytes_max) = (database.prefix(), PAGE_BYTES_MAX);
+        let prefix = database.prefix();
+        let bytes_max = PAGE_BYTES_MAX;
         let range =
             KeyRange { prefix, keys_max: 1, bytes_max, keys_only: true, ..KeyRange::default() };
         app.service().list(range, ScanOrder::Partition, Default::default(), deadline)

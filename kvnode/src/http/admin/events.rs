@@ -49,8 +49,8 @@ pub async fn timeline(service: &dyn AdminService, limit: usize) -> Vec<ClusterEv
     const REPEATS_MAX: usize = 3;
     // The page reports unreachable nodes elsewhere.
     let _ = service.refresh_journal().await;
-    let (entries, mut repeats) =
-        (service.journal().newest(usize::MAX, |_| true).0, BTreeMap::new());
+    let entries = service.journal().newest(usize::MAX, |_| true).0;
+    let mut repeats = BTreeMap::new();
     let shown = entries.iter().rev().filter(|it| {
         let count = repeats.entry((&it.kind, &it.node, it.plan, &it.subject)).or_insert(0);
         *count += 1;

@@ -53,14 +53,17 @@ pub async fn hot_keys(
     let service = app.admin();
     let view = service.view().ok_or_else(not_initialised)?;
     let nodes = service.hot_keys(true, Instant::now() + TIMEOUT).await;
+
     let top = |ranking: fn(&HottestKeys) -> &Ranking| {
         aggregate(nodes.values(), ranking, limit.min(LIMIT_MAX))
     };
-    let (reads, writes, mut bytes) =
-        (top(|it| &it.reads), top(|it| &it.writes), top(|it| &it.bytes));
+    let reads = top(|keys| &keys.reads);
+    let writes = top(|keys| &keys.writes);
+    let mut bytes = top(|keys| &keys.bytes);
     bytes.retain(|(key, rate)| {
         rate.min >= BYTES_PER_SECOND_MIN || reads.iter().chain(&writes).any(|it| it.0 == key)
     });
+
     let described = |keys: Vec<(Bytes, Rate)>| {
         let describe = |(key, rate): (Bytes, Rate)| {
             let partition = view.ring.partition_of(&key);
@@ -72,6 +75,7 @@ pub async fn hot_keys(
         };
         keys.into_iter().map(describe).collect()
     };
+
     let unresponsive = view.state.nodes.iter().filter(|(node, _)| !nodes.contains_key(node));
     Ok(Json(HotKeys {
         reads: described(reads),

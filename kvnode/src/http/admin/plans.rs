@@ -287,14 +287,11 @@ pub async fn configure(
     Deadline(deadline): Deadline,
     Json(request): Json<SettingsRequest>,
 ) -> Reply<ClusterSettings> {
-    if request.moves_per_node == Some(0) {
-        let detail = "`moves_per_node` must be at least 1; to pause transfers, set \
-            `copy_bytes_per_second` to 0";
-        return Err(reject(ProblemCode::MalformedRequest, detail));
+    check_settings(&request)?;
+    if request.enable_redis_databases {
+        super::databases::require_unused(&app, deadline).await?;
     }
-    if request.grace_ms.is_some_and(|grace_ms| grace_ms > GRACE_MS_MAX) {
-        return Err(reject(ProblemCode::MalformedRequest, "`grace_ms` must be at most 100 years"));
-    }
+
     let SettingsRequest {
         copy_bytes_per_second,
         moves_per_node,
@@ -305,21 +302,6 @@ pub async fn configure(
         election_timeout_ms,
         enable_redis_databases,
     } = request;
-    check_election_timeout(election_timeout_ms)?;
-    if repair_after_ms.is_some_and(|after| (1..1000).contains(&after) || after > GRACE_MS_MAX) {
-        let detail = "`repair_after_ms` must be 0, or between 1 second and 100 years";
-        return Err(reject(ProblemCode::MalformedRequest, detail));
-    }
-    if group0_voters.is_some_and(|voters| !matches!(voters, 3 | 5)) {
-        return Err(reject(ProblemCode::MalformedRequest, "`membership_voters` must be 3 or 5"));
-    }
-    if scrub_every_ms.is_some_and(|every| (1..60_000).contains(&every) || every > GRACE_MS_MAX) {
-        let detail = "`scrub_every_ms` must be 0, or between 1 minute and 100 years";
-        return Err(reject(ProblemCode::MalformedRequest, detail));
-    }
-    if enable_redis_databases {
-        super::databases::require_unused(&app, deadline).await?;
-    }
     let change = SettingsChange {
         copy_bytes_per_second: copy_bytes_per_second.map(usable_rate),
         moves_per_node,
@@ -332,7 +314,41 @@ pub async fn configure(
     };
     let changed = commands::configure(app.admin(), change, deadline).await;
     changed.map_err(|error| app.rejection(error))?;
+
     settings(State(app), no_params).await
+}
+
+/// Rejects settings that are out of range.
+fn check_settings(request: &SettingsRequest) -> Result<(), ApiError> {
+    if request.moves_per_node == Some(0) {
+        let detail = "`moves_per_node` must be at least 1; to pause transfers, set \
+            `copy_bytes_per_second` to 0";
+        return Err(reject(ProblemCode::MalformedRequest, detail));
+    }
+
+    if request.grace_ms.is_some_and(|grace_ms| grace_ms > GRACE_MS_MAX) {
+        return Err(reject(ProblemCode::MalformedRequest, "`grace_ms` must be at most 100 years"));
+    }
+
+    check_election_timeout(request.election_timeout_ms)?;
+
+    let is_invalid_delay = |after: u64| (1..1000).contains(&after) || after > GRACE_MS_MAX;
+    if request.repair_after_ms.is_some_and(is_invalid_delay) {
+        let detail = "`repair_after_ms` must be 0, or between 1 second and 100 years";
+        return Err(reject(ProblemCode::MalformedRequest, detail));
+    }
+
+    if request.membership_voters.is_some_and(|voters| !matches!(voters, 3 | 5)) {
+        return Err(reject(ProblemCode::MalformedRequest, "`membership_voters` must be 3 or 5"));
+    }
+
+    let is_invalid_period = |every: u64| (1..60_000).contains(&every) || every > GRACE_MS_MAX;
+    if request.scrub_every_ms.is_some_and(is_invalid_period) {
+        let detail = "`scrub_every_ms` must be 0, or between 1 minute and 100 years";
+        return Err(reject(ProblemCode::MalformedRequest, detail));
+    }
+
+    Ok(())
 }
 
 /// Raises a transfer rate so low that no plan would ever finish. A rate of 0 is kept, and pauses
@@ -350,7 +366,8 @@ fn usable_rate(rate: u64) -> u64 {
 
 /// Rejects an election timeout that nodes would not use.
 pub(super) fn check_election_timeout(millis: Option<u64>) -> Result<(), ApiError> {
-    let (min, max) = (ELECTION_TIMEOUT.as_millis(), ELECTION_TIMEOUT_MAX.as_millis());
+    let min = ELECTION_TIMEOUT.as_millis();
+    let max = ELECTION_TIMEOUT_MAX.as_millis();
     match millis.filter(|millis| !(min..=max).contains(&u128::from(*millis))) {
         Some(millis) => Err(reject(
             ProblemCode::MalformedRequest,

@@ -67,7 +67,8 @@ pub struct VersionAnswer {
 pub async fn version(State(app): State<Arc<App>>, _: Params<NoParams>) -> Json<VersionAnswer> {
     let node = app.admin().node_name().to_string();
     let feature_levels = (Level::INITIAL.get()..=Level::NEWEST.get()).collect();
-    let (program, version) = ("kvnode", env!("CARGO_PKG_VERSION"));
+    let program = "kvnode";
+    let version = env!("CARGO_PKG_VERSION");
     Json(VersionAnswer { program, version, node, feature_levels })
 }
 
@@ -90,22 +91,26 @@ pub async fn metrics(State(app): State<Arc<App>>, _: Params<NoParams>) -> impl I
         ("ringkv_watches_open", "Open watches on this node.", app.quotas().watchers.used() as u64),
     ];
     let mut text = app.metrics().render(&frontend_gauges);
+
     if let Some(credentials) = app.credentials() {
         let name = "ringkv_certificate_expiry_timestamp_seconds";
         let help = "Expiry time of this node's certificate, in Unix seconds.";
         gauge(&mut text, name, help, &[(String::new(), credentials.expires_s() as f64)]);
     }
-    app.admin().hot_keys(false, Instant::now()).await.values().for_each(|keys| {
+
+    for keys in app.admin().hot_keys(false, Instant::now()).await.values() {
         text.push_str(&gauges::hottest_keys(keys));
-    });
+    }
+
     let reports = app.admin().reports(false, Instant::now()).await;
-    reports.values().for_each(|report| {
+    for report in reports.values() {
         text.push_str(&gauges::load(report));
         text.push_str(&partitions::series(report));
-    });
+    }
     if let (Some(view), Some(local_node)) = (app.admin().view(), reports.keys().next()) {
         text.push_str(&gauges::render(&view, *local_node, &reports, app.admin().view_age()));
         text.push_str(&gauges::times(&view, &reports[local_node], app.admin().clock_ms()));
     }
+
     ([(CONTENT_TYPE, PROMETHEUS)], text)
 }

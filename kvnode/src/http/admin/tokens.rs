@@ -87,6 +87,7 @@ pub async fn create(
 ) -> Result<Json<CreatedToken>, ApiError> {
     let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
     let scopes = parse_scopes(&request.scopes).map_err(malformed)?;
+
     let is_valid_name = |name: &str| {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         (1..=AccessToken::NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
@@ -98,16 +99,20 @@ pub async fn create(
         );
         return Err(malformed(detail));
     }
+
     let secret = token::Token::new(rand::random(), rand::random());
-    let (id, now_ms) = (AccessTokenId(secret.id), app.admin().clock_ms());
+    let id = AccessTokenId(secret.id);
+    let now_ms = app.admin().clock_ms();
     let expires_at_ms = request.valid_ms.map(|valid_ms| now_ms.saturating_add(valid_ms));
     let token = AccessToken { name: request.name, hash: secret.hash(), scopes, expires_at_ms };
     let info = info(id, &token);
+
     remove_expired(&app, &token.name, now_ms, deadline).await?;
     let command = ClusterCommand::CreateAccessToken { id, token };
     commands::submit(app.admin(), command, deadline).await.map_err(|error| app.rejection(error))?;
     commands::wait_until_visible(app.admin(), |state| state.access_tokens.by_id.contains_key(&id))
         .await;
+
     Ok(Json(CreatedToken { token: secret.reveal(), info }))
 }
 
@@ -192,7 +197,8 @@ fn info(id: AccessTokenId, token: &AccessToken) -> TokenInfo {
         prefixes.iter().map(|prefix| String::from_utf8_lossy(prefix).into_owned()).collect()
     };
     let Scopes { read, write, metrics, view, admin } = &token.scopes;
-    let (read, write) = (text(read), text(write));
+    let read = text(read);
+    let write = text(write);
     TokenInfo {
         name: token.name.clone(),
         id: format!("{:016x}", id.0),

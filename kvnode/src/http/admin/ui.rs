@@ -199,11 +199,13 @@ async fn collect_cluster_info(app: &App) -> Result<Cluster, ApiError> {
         events::timeline(service, EVENTS_MAX),
     );
     let (view, reports) = page_data?;
+
     let status = status_of(service, &view, &reports, false).await;
     let draft = match view.state.draft.is_empty() {
         true => None,
         false => commands::draft_in(Arc::clone(&view), reports.clone()).await.ok(),
     };
+
     let cluster_info = PageInput {
         here: service.node_name(),
         at_ms: service.clock_ms(),
@@ -216,6 +218,7 @@ async fn collect_cluster_info(app: &App) -> Result<Cluster, ApiError> {
         events: &history,
     };
     let cluster = cluster_info.cluster();
+
     let (balance, hot_key) = super::balance::report_of(app, view, reports, hot_keys).await?;
     Ok(Cluster { balance: balance.detail, overloading_key: hot_key.map(Vec::from), ..cluster })
 }

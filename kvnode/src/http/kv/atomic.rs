@@ -56,6 +56,7 @@ impl Atomic {
         let with_origin = |problem: Problem| {
             ApiError::from(problem.with_partition(served.partition).with_epoch(served.epoch))
         };
+
         let (mut response, is_replay) = match served.value {
             WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_replay } => {
                 let results = self.op_results(results, is_replay, &mut share);
@@ -77,6 +78,7 @@ impl Atomic {
             }
             other => return Err(unexpected_outcome(&other).into()),
         };
+
         if is_replay {
             response.headers_mut().insert(KV_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
         }

@@ -53,24 +53,27 @@ impl WriteConditions {
     ) -> Result<Self, ApiError> {
         let only = |first| Ok(Self { first, others: Vec::new() });
         match parse(headers) {
-            Ok(Precondition::None) => return only(Condition::Always),
-            Ok(Precondition::Absent) => return only(Condition::Absent),
-            Ok(Precondition::Exists) => return only(Condition::Present),
-            Ok(Precondition::Version(version)) => {
-                return only(Condition::Version(Version(version)));
-            }
+            Ok(Precondition::None) => only(Condition::Always),
+            Ok(Precondition::Absent) => only(Condition::Absent),
+            Ok(Precondition::Exists) => only(Condition::Present),
+            Ok(Precondition::Version(version)) => only(Condition::Version(Version(version))),
             Err(
                 ConditionError::WeakTag { header }
                 | ConditionError::List { header }
                 | ConditionError::Malformed { header },
-            ) if header == IF_MATCH => {}
-            Err(error) => return Err(condition_rejection(error)),
+            ) if header == IF_MATCH => Self::of_tag_list(headers),
+            Err(error) => Err(condition_rejection(error)),
         }
+    }
+
+    /// Parses an `If-Match` header that is not a single version.
+    fn of_tag_list(headers: &HeaderMap) -> Result<Self, ApiError> {
         if headers.contains_key(IF_NONE_MATCH) {
             return Err(condition_rejection(ConditionError::Both));
         }
+
         let Some(mut others) = required(headers)?.versions().map(<[u64]>::to_vec) else {
-            return only(Condition::Present);
+            return Ok(Self { first: Condition::Present, others: Vec::new() });
         };
         others.sort_unstable();
         others.dedup();
@@ -78,6 +81,7 @@ impl WriteConditions {
             let detail = format!("`if-match` may list at most {VERSIONS_MAX} versions");
             return Err(reject(ProblemCode::MalformedCondition, detail));
         }
+
         // Tags that are not versions match nothing. No key ever reaches `u64::MAX`.
         let first = if others.is_empty() { u64::MAX } else { others.remove(0) };
         Ok(Self { first: Condition::Version(Version(first)), others })

@@ -69,10 +69,12 @@ pub async fn handle(
         response.headers_mut().insert(ALLOW, allowed);
         return (response, None);
     }
+
     let key = match path.key() {
         Ok(key) => key,
         Err(error) => return (rejection_response(app, key_rejection(error), None), None),
     };
+
     let permission = match head.method {
         Method::GET | Method::HEAD => Permission::Read(&key),
         _ => Permission::Write(&key),
@@ -80,6 +82,7 @@ pub async fn handle(
     if let Err(rejection) = caller.require(permission) {
         return (rejection_response(app, rejection, Some(&key)), None);
     }
+
     let mut received_at = None;
     let response = match head.method {
         Method::GET | Method::HEAD => get(app, head, key.clone()).await,
@@ -89,10 +92,10 @@ pub async fn handle(
         Method::DELETE => Box::pin(delete(app, head, body, key.clone())).await,
         _ => unreachable!("other methods were rejected above"),
     };
-    (
-        response.unwrap_or_else(|rejection| rejection_response(app, rejection, Some(&key))),
-        received_at,
-    )
+
+    let response =
+        response.unwrap_or_else(|rejection| rejection_response(app, rejection, Some(&key)));
+    (response, received_at)
 }
 
 /// Read a key.
@@ -212,7 +215,8 @@ async fn put(
     // Reject invalid headers before reading the body.
     request_options(app, head)?;
     let buffered = read_value(app, head, body).await?;
-    let (value, condition) = (buffered.bytes, conditions.first);
+    let value = buffered.bytes;
+    let condition = conditions.first;
     let command = match (lifetime, idempotency_key) {
         (Lifetime::Unlimited, None) => Command::Put { key, value, content_type, condition },
         (lifetime, idempotency_key) => {
@@ -377,26 +381,24 @@ async fn write(
         matches!(&command, Command::Write(write) if write.idempotency_key.is_some());
     let options = request_options(app, head)?;
     super::claims::require(app, &head.headers, options.deadline).await?;
+
     // A command has one condition, so an `If-Match` list may take several attempts.
     let served = loop {
         let retry_command = conditions.is_list().then(|| command.clone());
         let served = app.service().write(command, options).await;
-        let current = served.as_ref().ok().and_then(|it| conflicting_version(&it.value));
-        match retry_command
+
+        let current = served.as_ref().ok().and_then(|served| conflicting_version(&served.value));
+        let retry = retry_command
             .zip(current)
-            .and_then(|(retry_command, current)| conditions.retry(retry_command, current))
-        {
+            .and_then(|(command, current)| conditions.retry(command, current));
+        match retry {
             Some(retry) => command = retry,
             None => break served,
         }
     };
-    let (outcome, origin) = split_origin(served.map_err(|error| match (error, is_idempotent) {
-        (RequestError::OutcomeUnknown, true) => {
-            let problem = to_api_error(app, RequestError::OutcomeUnknown).into_problem();
-            problem.with_outcome(Outcome::Unknown, Retry::SameIdempotencyKey).into()
-        }
-        (error, _) => to_api_error(app, error),
-    })?);
+    let served = served.map_err(|error| write_error(app, error, is_idempotent))?;
+
+    let (outcome, origin) = split_origin(served);
     let (result, is_replay) = match outcome {
         WriteOutcome::Put(version) => (WriteResult::Put(version), false),
         WriteOutcome::Deleted(version) => (WriteResult::Deleted(version), false),
@@ -429,27 +431,47 @@ async fn write(
         | WriteOutcome::ReadOnlyPending
         | WriteOutcome::ReadOnlySet(_) => return Err(unexpected_outcome(&outcome)),
     };
-    let mut response = match (problem_of(&result), result) {
-        (Some(problem), _) => problem_response(problem, &origin),
-        (None, WriteResult::Put(version) | WriteResult::Touched(version)) => {
+
+    let mut response = match problem_of(&result) {
+        Some(problem) => problem_response(problem, &origin),
+        None => applied_response(result),
+    };
+
+    if is_replay {
+        response.headers_mut().insert(KV_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
+    }
+    add_origin_headers(app, &mut response, &origin);
+    Ok(response)
+}
+
+/// Converts the error of a write. With an idempotency key, an unknown outcome can be retried.
+fn write_error(app: &App, error: RequestError, is_idempotent: bool) -> ApiError {
+    match (error, is_idempotent) {
+        (RequestError::OutcomeUnknown, true) => {
+            let problem = to_api_error(app, RequestError::OutcomeUnknown).into_problem();
+            problem.with_outcome(Outcome::Unknown, Retry::SameIdempotencyKey).into()
+        }
+        (error, _) => to_api_error(app, error),
+    }
+}
+
+/// Builds the response to a write that succeeded.
+fn applied_response(result: WriteResult) -> Response {
+    match result {
+        WriteResult::Put(version) | WriteResult::Touched(version) => {
             let mut response = empty_response(StatusCode::NO_CONTENT);
             response.headers_mut().insert(ETAG, etag(version.get()));
             response
         }
-        (None, WriteResult::Incremented { version, number }) => {
+        WriteResult::Incremented { version, number } => {
             let mut response = Response::new(Body::from(number.to_string()));
             let headers = response.headers_mut();
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
             headers.insert(ETAG, etag(version.get()));
             response
         }
-        (None, _) => empty_response(StatusCode::NO_CONTENT),
-    };
-    if is_replay {
-        response.headers_mut().insert(KV_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
+        _ => empty_response(StatusCode::NO_CONTENT),
     }
-    add_origin_headers(app, &mut response, &origin);
-    Ok(response)
 }
 
 /// Returns the key's current version if the write's condition failed.

@@ -141,6 +141,7 @@ pub(super) fn parse_all(
             let detail = format!("operation {index}: `check` requires `\"atomic\": true`");
             return Err(reject(ProblemCode::MalformedRequest, detail));
         }
+
         let permission = match write.action.changes_key() {
             true => Permission::Write(&write.key),
             false => Permission::Read(&write.key),
@@ -149,6 +150,7 @@ pub(super) fn parse_all(
             ProblemCode::Forbidden => in_operation(index, error),
             _ => error,
         })?;
+
         writes.push(write);
     }
     Ok(writes)
@@ -175,10 +177,12 @@ pub(super) fn in_operation(index: u32, error: ApiError) -> ApiError {
 fn parse(app: &App, op: BatchOp, idempotency_key: Option<IdempotencyKey>) -> Result<Write, String> {
     op.check()?;
     let BatchOp { op: kind, key, key_b64, value, value_b64, content_type, ttl, by, .. } = op;
+
     let key = decode_text_or_base64(key, key_b64, "key")?.unwrap_or_default();
     if !(1..=Limits::KEY_BYTES_MAX).contains(&key.len()) {
         return Err(format!("a key must be 1 to {} bytes long", Limits::KEY_BYTES_MAX));
     }
+
     let condition = parse_condition(op.if_match, op.if_none_match.is_some())?;
     let condition = match (condition, op.if_expires_at_ms) {
         (condition, None) => condition,
@@ -190,14 +194,17 @@ fn parse(app: &App, op: BatchOp, idempotency_key: Option<IdempotencyKey>) -> Res
             return Err("`if_expires_at_ms` requires a version in `if_match`".to_owned());
         }
     };
+
     let is_default = |text: &String| text.is_empty() || text == CONTENT_TYPE_DEFAULT;
     let content_type = content_type.filter(|text| !is_default(text));
+
     let ttl = ttl.map(|ttl| match ttl {
         TtlField::Seconds(seconds) => seconds.to_string(),
         TtlField::Text(text) => text,
     });
     let lifetime =
         |keyword| ttl.as_deref().map_or(Ok(Lifetime::Unlimited), |text| parse_ttl(text, keyword));
+
     let value = decode_text_or_base64(value, value_b64, "value")?.unwrap_or_default();
     let action = match kind {
         OpKind::Get => Action::Read,
@@ -295,7 +302,8 @@ fn known_version(version: Version) -> Option<u64> {
 
 pub(super) fn failure(problem: Problem) -> OpResult {
     let version = problem.etag.as_deref().and_then(kvapi::headers::parse_etag);
-    let (status, outcome) = (problem.status, problem.outcome);
+    let status = problem.status;
+    let outcome = problem.outcome;
     OpResult { status, outcome, version, problem: Some(problem), ..OpResult::default() }
 }
 

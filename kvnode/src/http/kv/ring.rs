@@ -125,10 +125,12 @@ pub async fn ring(
             }
         }
     };
+
     let known = KnownVersions::of(&headers).map_err(condition_rejection)?;
     if known.contains(view.epoch().get()) {
         return Ok(not_modified(view.epoch()));
     }
+
     let rendered = app.rendered_ring.of(&view);
     let mut response = match wants_canonical_bytes(&headers) {
         true => ring_response(rendered.epoch, CONTENT_TYPE_DEFAULT, rendered.canonical.clone()),

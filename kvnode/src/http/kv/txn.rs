@@ -48,6 +48,7 @@ pub async fn txn(
         operations;
     app.require_level(Level::TRANSACTIONS, "a transaction")?;
     super::claims::require(&app, &headers, deadline).await?;
+
     let writes = parse_all(&app, &caller, request.ops, None, true)?;
     if has_ttl_header {
         check_ttl_header_is_unused(&writes)?;
@@ -56,14 +57,17 @@ pub async fn txn(
         check_write(write, app.limits().value_bytes_max)
             .map_err(|error| in_operation(index, request_rejection(error, None)))?;
     }
+
     let reserved = ResponseReservation::new(&app.quotas_of(&extensions).responses);
     if writes.is_empty() {
         return Ok(responses::document(&app, BatchAnswer::default(), reserved.take()).await);
     }
+
     body.shrink_to(writes.iter().map(Write::size).sum());
     let atomic = Atomic::new(Kind::Transaction, &writes, idempotency_key.is_some())?;
-    let idempotency_key = idempotency_key.map(|it| batch_key(&app, it));
+    let idempotency_key = idempotency_key.map(|key| batch_key(&app, key));
     let allowance = Allowance { response: Some(reserved.clone()), ..deadline.into() };
+
     let served =
         app.service().execute_transaction(Transaction { writes, idempotency_key }, allowance);
     atomic.respond(&app, ticket.run(served).await, reserved.take()).await

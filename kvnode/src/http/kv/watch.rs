@@ -184,8 +184,8 @@ fn progress_interval(value: &HeaderValue) -> Result<Duration, ApiError> {
     let interval =
         value.to_str().ok().and_then(|text| text.parse().ok()).map(Duration::from_millis);
     interval.filter(|interval| PROGRESS_INTERVALS.contains(interval)).ok_or_else(|| {
-        let (min, max) =
-            (PROGRESS_INTERVALS.start().as_millis(), PROGRESS_INTERVALS.end().as_millis());
+        let min = PROGRESS_INTERVALS.start().as_millis();
+        let max = PROGRESS_INTERVALS.end().as_millis();
         let detail = format!("`KV-Progress-Interval-Ms` must be a number from {min} to {max}");
         reject(ProblemCode::MalformedRequest, detail)
     })
@@ -225,16 +225,21 @@ async fn start_watch(
     let Some(slot) = app.quotas_of(extensions).watchers.take(1) else {
         return Err(overloaded(Overload::Watches).into());
     };
-    let (prefix, interval) = (interest.prefix.clone(), interest.progress_interval);
+
+    let prefix = interest.prefix.clone();
+    let interval = interest.progress_interval;
     let started_at = clock::now();
     let watching = app.service().watch(interest, from, deadline).await;
     let watching = watching.map_err(|error| watch_rejection(&app, error))?;
+
     let stopping = app.stopping();
     let keepalive = Keepalive::new(interval);
-    let interval = interval.map(|it| [(KV_PROGRESS_INTERVAL_MS, it.as_millis().to_string())]);
+    let interval_header =
+        interval.map(|interval| [(KV_PROGRESS_INTERVAL_MS, interval.as_millis().to_string())]);
     let open_request = extensions.get::<Arc<OpenRequest>>().cloned();
     let window = watching.window();
-    let unchecked = watching.has_unchecked_token().then_some([(KV_TOKEN_UNCHECKED, "true")]);
+    let unchecked_header = watching.has_unchecked_token().then_some([(KV_TOKEN_UNCHECKED, "true")]);
+
     // Boxed because the stream moves its state for each frame.
     let body = Box::new(EventStream {
         app,
@@ -250,18 +255,20 @@ async fn start_watch(
         _slot: slot,
         _open_request: open_request,
     });
+
     let events = stream::unfold(body, async |mut body| {
         let frame = body.next().await?;
         let is_allowed = body.caller.is_still_allowed(&body.app, Permission::Read(&body.prefix));
         is_allowed.then_some((Ok::<_, Infallible>(frame), body))
     });
+
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE_EVENTS)),
         (CACHE_CONTROL, HeaderValue::from_static("no-store")),
         // Without this header, nginx buffers events until its buffer is full.
         (http::HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no")),
     ];
-    Ok((headers, unchecked, interval, Body::from_stream(events)).into_response())
+    Ok((headers, unchecked_header, interval_header, Body::from_stream(events)).into_response())
 }
 
 fn invalid_token() -> ApiError {
@@ -351,12 +358,14 @@ impl EventStream {
             if value.is_complete() {
                 return Some(self.window.send(tail));
             }
+
             // Clients discard an incomplete event, and receive it again when they resume.
             let chunk = self.watching.next_chunk(&mut value).await.ok()?;
             let frame = self.window.send_chunks(chunk, std::iter::from_fn(|| value.next_cached()));
             self.unfinished = Some((value, tail));
             return Some(frame);
         }
+
         loop {
             let notice = tokio::select! {
                 biased;
@@ -364,6 +373,7 @@ impl EventStream {
                 notice = self.watching.next() => notice?,
                 () = self.keepalive.next() => return Some(Bytes::from_static(COMMENT)),
             };
+
             match notice {
                 Notification::Progress(progress) => {
                     let event = progress_event(&progress, true, self.started_at);
@@ -418,7 +428,8 @@ fn progress_event(
     fields.behind = freshness.behind.iter().map(|partition| partition.get()).collect();
     fields.unavailable = freshness.unavailable.iter().map(|partition| partition.get()).collect();
     let token = has_token.then_some(token.as_str());
-    let (kind, data) = (EventKind::Progress.as_str(), json(&Data { token, freshness: fields }));
+    let kind = EventKind::Progress.as_str();
+    let data = json(&Data { token, freshness: fields });
     let id = token.map(|token| format!("id: {token}\n")).unwrap_or_default();
     [&id, "event: ", kind, "\ndata: ", &data, "\n\n"].concat().into_bytes()
 }
@@ -433,7 +444,8 @@ fn around_value(Item { partition, event, anchor, source: _ }: &Item) -> (Vec<u8>
         Change::ReadOnly => EventKind::ReadOnly,
     };
     let (key, key_b64) = text_or_base64(&event.key);
-    let (number, version) = (partition.get(), event.version.get());
+    let number = partition.get();
+    let version = event.version.get();
     let data =
         json(&KeyChange { key, key_b64, partition: number, version, ..KeyChange::default() });
     let fields = data.strip_suffix('}').expect("a struct is a JSON object");

@@ -38,42 +38,48 @@ pub fn parse_idempotency_key(
             false => Ok(None),
         };
     };
-    let window = match single_header(headers, &KV_IDEMPOTENCY_WINDOW)? {
-        None => WINDOW_SECONDS_DEFAULT,
-        Some(text) => {
-            let seconds = u64::from_str(text).ok().filter(|it| text == it.to_string());
-            seconds
-                .filter(|it| (1..=IdempotencyKey::WINDOW_MS_MAX / 1000).contains(it))
-                .ok_or_else(|| {
-                    let max = IdempotencyKey::WINDOW_MS_MAX / 1000;
-                    let detail =
-                        format!("`{KV_IDEMPOTENCY_WINDOW}` must be between 1 and {max} seconds");
-                    reject(ProblemCode::MalformedRequest, detail)
-                })?
-        }
-    };
+    let window_seconds = parse_window_seconds(headers)?;
+
     // Strip the quotes only from keys that would be too long with them. Earlier releases store
     // shorter keys with their quotes, and a retry must find those records.
     let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix('"'));
     let name = unquoted.filter(|_| name.len() > IdempotencyKey::BYTES_MAX).unwrap_or(name);
-    let (text, window_ms) = (name.to_owned(), window * 1000);
+
     let level = app.service().view().map_or(Level::INITIAL, |view| view.state.level);
     let idempotency_key = IdempotencyKey {
-        text,
+        text: name.to_owned(),
         position: 0,
         received_ms: app.service().clock_ms(),
-        window_ms,
+        window_ms: window_seconds * 1000,
         is_packed: false,
         hashes_long_key: level >= Level::HASHED_IDEMPOTENCY_ROWS,
     };
+
     if !idempotency_key.is_valid() || idempotency_key.as_sent() != idempotency_key.text {
         let max = IdempotencyKey::BYTES_MAX;
         let detail = format!("`{IDEMPOTENCY_KEY}` must be 1 to {max} visible ASCII characters");
         return Err(reject(ProblemCode::MalformedRequest, detail));
     }
+
     require_extended_writes(app, "the header `Idempotency-Key`")?;
     let is_upgraded = level >= Level::UNQUOTED_IDEMPOTENCY_KEYS;
     Ok(Some(if is_upgraded { idempotency_key.in_any_spelling() } else { idempotency_key }))
+}
+
+/// Parses `KV-Idempotency-Window`, which must be a decimal number in its canonical form.
+fn parse_window_seconds(headers: &HeaderMap) -> Result<u64, ApiError> {
+    let Some(text) = single_header(headers, &KV_IDEMPOTENCY_WINDOW)? else {
+        return Ok(WINDOW_SECONDS_DEFAULT);
+    };
+
+    let max = IdempotencyKey::WINDOW_MS_MAX / 1000;
+    match u64::from_str(text) {
+        Ok(seconds) if text == seconds.to_string() && (1..=max).contains(&seconds) => Ok(seconds),
+        _ => {
+            let detail = format!("`{KV_IDEMPOTENCY_WINDOW}` must be between 1 and {max} seconds");
+            Err(reject(ProblemCode::MalformedRequest, detail))
+        }
+    }
 }
 
 fn single_header<'a>(

@@ -106,7 +106,8 @@ impl App {
             problem.hint = Some(SEED_HINT.to_owned());
             Some(SeedState::InCluster)
         } else if !errors.is_empty() {
-            let (name, which) = (self.admin.node_name(), if any_responds { "some" } else { "any" });
+            let name = self.admin.node_name();
+            let which = if any_responds { "some" } else { "any" };
             problem.detail = format!(
                 "{name} is not initialised, and cannot use {which} of its seeds: {}",
                 errors.join("; ")

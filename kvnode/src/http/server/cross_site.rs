@@ -22,11 +22,13 @@ pub fn check(app: &App, head: &Parts) -> Result<(), ApiError> {
     let host = authority.or_else(|| text(head.headers.get(HOST)));
     // Browsers always send a host, so this client is not a browser.
     let Some(host) = host else { return Ok(()) };
+
     if !is_allowed_host(app, host_of(host)) {
         let detail =
             format!("unknown host name {:?}: allow it with `kvnode --host-names`", host_of(host));
         return Err(reject(ProblemCode::ForeignSite, detail));
     }
+
     let reject_cross_site = || {
         Err(reject(
             ProblemCode::ForeignSite,
@@ -42,9 +44,10 @@ pub fn check(app: &App, head: &Parts) -> Result<(), ApiError> {
             header_is(SEC_FETCH_SITE, "cross-site") && !header_is(SEC_FETCH_MODE, "navigate");
         return if is_cross_site { reject_cross_site() } else { Ok(()) };
     };
+
     let site = text(Some(origin)).and_then(|origin| origin.split_once("://"));
-    if site.is_some_and(|(_, site)| site.eq_ignore_ascii_case(host))
-        || cors::allowed_origin(&app.security.allowed_origins, &head.headers).is_some()
+    let is_same_site = site.is_some_and(|(_, site)| site.eq_ignore_ascii_case(host));
+    if is_same_site || cors::allowed_origin(&app.security.allowed_origins, &head.headers).is_some()
     {
         return Ok(());
     }

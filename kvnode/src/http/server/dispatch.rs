@@ -262,9 +262,11 @@ impl HttpServer {
             }
             caller => caller?,
         };
+
         let is_audited = head.uri.path().starts_with("/v1/admin/");
         let audit = self.app.security.audit.as_ref().filter(|_| is_audited);
         let audit = audit.map(|log| (log, AuditEntry::new(&head, &caller, address)));
+
         if let Err(rejection) = caller.require(permission) {
             // Unauthenticated requests are not audited.
             if rejection.code == ProblemCode::Forbidden
@@ -274,18 +276,22 @@ impl HttpServer {
             }
             return Err(rejection);
         }
+
         // Do not reveal the cluster's ID to callers without a token.
         let reveals_cluster = permission != Permission::Public;
         if reveals_cluster {
             history::require(&self.app, &head.headers)?;
         }
+
         if let Some((log, call)) = &audit {
             log.write(call).await?;
         }
+
         let requester = is_audited.then(|| Requester {
             token: caller.name().map(str::to_owned),
-            client: address.map(|it| it.ip().to_canonical().to_string()),
+            client: address.map(|address| address.ip().to_canonical().to_string()),
         });
+
         head.extensions.insert(caller);
         let request = Request::from_parts(head, Body::new(body));
         let routed = self.router.clone().call(request);
@@ -293,16 +299,12 @@ impl HttpServer {
             Some(requester) => requester.scope(routed).await,
             None => routed.await,
         };
-        if let Some(Ok(methods)) = response.headers().get(ALLOW).map(HeaderValue::to_str) {
-            // axum separates the methods without a space.
-            let methods = HeaderValue::try_from(methods.replace(',', ", "));
-            response
-                .headers_mut()
-                .insert(ALLOW, methods.expect("adding spaces keeps the header valid"));
-        }
+
+        add_spaces_to_allow(&mut response);
         if let Some(history) = history::current(&self.app).filter(|_| reveals_cluster) {
             response.headers_mut().insert(KV_CLUSTER, history.header());
         }
+
         if let Some((log, call)) = audit {
             let rejection = response.extensions().get::<ApiError>();
             let status = rejection.map_or(response.status().as_u16(), |rejection| rejection.status);
@@ -310,6 +312,7 @@ impl HttpServer {
             // outcome was not recorded.
             let _ = log.write(&call.completed(status)).await;
         }
+
         Ok(response)
     }
 }
@@ -460,5 +463,14 @@ fn operation_of(head: &Parts) -> Operation {
         _ if is_under("/v1/ring") => Operation::Ring,
         _ if is_under("/v1/admin") || is_under("/ui") => Operation::Admin,
         _ => Operation::Other,
+    }
+}
+
+/// Adds a space after each comma in `Allow`, because axum separates the methods without one.
+fn add_spaces_to_allow(response: &mut Response) {
+    if let Some(Ok(methods)) = response.headers().get(ALLOW).map(HeaderValue::to_str) {
+        let methods = HeaderValue::try_from(methods.replace(',', ", "));
+        let methods = methods.expect("adding spaces keeps the header valid");
+        response.headers_mut().insert(ALLOW, methods);
     }
 }

@@ -177,7 +177,8 @@ fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
         return Err(reject(ProblemCode::MalformedRequest, "the body must be a JSON object"));
     }
     serde_json::from_slice::<T>(bytes).map_err(|error| {
-        let (is_data, reason) = (error.is_data(), shorten(error.to_string(), REASON_BYTES_MAX));
+        let is_data = error.is_data();
+        let reason = shorten(error.to_string(), REASON_BYTES_MAX);
         // The error can be as large as the body, and the second pass creates it again.
         drop(error);
         let path = if is_data { error_path::<T>(bytes) } else { String::new() };

@@ -28,7 +28,8 @@ pub fn require(app: &App, headers: &HeaderMap) -> Result<(), ApiError> {
     let expected =
         History::parse(header).ok_or_else(|| reject(ProblemCode::MalformedRequest, malformed))?;
     let view = app.service().view().ok_or_else(not_initialised)?;
-    let (node, cluster) = (app.service().node_name(), view.state.cluster);
+    let node = app.service().node_name();
+    let cluster = view.state.cluster;
     let conflict = |detail| Err(reject(ProblemCode::Conflict, detail));
     let local = recoveries(&view.state);
     match expected.recoveries {

@@ -33,6 +33,7 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
     let mut tasks = JoinSet::new();
     let mut shutdown_grace = pin!(shutdown_grace(stop.clone()));
     let (close, closing) = watch::channel(false);
+
     let admit = |stream: TcpStream, tasks: &mut JoinSet<()>| {
         let server = Arc::clone(&server);
         if let Some((slot, permit)) = slots.admit() {
@@ -41,8 +42,8 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
             tasks.spawn(async move {
                 let _guard = ConnectionGuard::new(&server.app);
                 if admit_connection(&stream, accepted_at).await {
-                    let signals =
-                        Signals { stop, closing, activity: Arc::new(Activity::new(slot)) };
+                    let activity = Arc::new(Activity::new(slot));
+                    let signals = Signals { stop, closing, activity };
                     // Boxed, so that a connection that is never served stays cheap.
                     Box::pin(connection::serve(stream, &server, signals)).await;
                 }
@@ -58,6 +59,7 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
             }
         }
     };
+
     loop {
         // A connection that cannot be answered stays in the backlog, because it may be a probe's.
         let has_slot =
@@ -68,6 +70,7 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
             // Reap the tasks of finished connections.
             Some(_) = tasks.join_next() => continue,
         };
+
         match accepted {
             Ok((stream, _)) => {
                 accept_errors.succeeded(&());
@@ -76,10 +79,14 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
             Err(error) => pause_after(&error, &accept_errors).await,
         }
     }
+
     // Close the listener first, so that disconnected clients cannot reconnect to a node that is
     // stopping.
-    drain_backlog(listener).into_iter().for_each(|stream| admit(stream, &mut tasks));
+    for stream in drain_backlog(listener) {
+        admit(stream, &mut tasks);
+    }
     close.send_replace(true);
+
     let all_ended = async { while tasks.join_next().await.is_some() {} };
     if timeout(app.limits().drain_timeout, all_ended).await.is_err() {
         tracing::info!(

@@ -55,6 +55,7 @@ pub const SEED_HINT: &str = "run `kvctl status` on the seed's node, and `kvctl r
 pub fn init_rejection(error: InitError) -> ApiError {
     let detail = error_chain(&error);
     let problem = |code| Problem::new(code, detail);
+
     ApiError::from(match error {
         InitError::Unreachable { address: _, reason: _ } => problem(ProblemCode::NodeUnreachable),
         InitError::SameNode { first: _, second: _ } | InitError::InvalidRing(_) => {
@@ -120,6 +121,7 @@ pub fn command_rejection(error: &CommandError, view: Option<&View>) -> ApiError 
     let violated = |rule: &str| {
         Problem::new(ProblemCode::PlanRefused, format!("{rule}: {detail}")).with_rule(rule)
     };
+
     ApiError::from(match error {
         CommandError::Request(error) => return request_rejection(error.clone(), view),
         CommandError::Cluster(rejection) => return cluster_rejection(rejection, &detail, view),
@@ -201,6 +203,7 @@ fn cluster_rejection(rejection: &ClusterRejection, detail: &str, view: Option<&V
     let violated = |rule: &str| {
         Problem::new(ProblemCode::PlanRefused, format!("{rule}: {detail}")).with_rule(rule)
     };
+
     ApiError::from(match rejection {
         ClusterRejection::NotDown { node } => {
             let member = view.filter(|view| view.state.ring.topology().get(*node).is_some());

@@ -153,10 +153,12 @@ fn finish_description(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
              `outcome` of the request."
         )))
         .build();
+
     for (raw, base64) in KEY_PATHS {
         let item = api.paths.paths.get(raw).cloned().expect("the key paths are described");
         api.paths.paths.insert(base64.to_owned(), item);
     }
+
     for (path, item) in &mut api.paths.paths {
         let encoding = if path.contains("64/") { "_base64" } else { "" };
         for (method, operation) in operations(item) {
@@ -164,19 +166,40 @@ fn finish_description(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
             if required_permission(&Method::GET, path) == Some(Permission::Public) {
                 operation.security = Some(Vec::new());
             }
+
             // A handler can serve several methods and paths, but generated clients need a unique ID
             // for each operation.
             let name = operation.operation_id.take().unwrap_or_default();
             operation.operation_id = Some(format!("{method}{name}{encoding}"));
         }
     }
+
     let mut api = serde_json::to_value(&api).expect("a description has only strings and numbers");
+    describe_authentication(&mut api);
+    constrain_base64_keys(&mut api);
+    close_ring_changes(&mut api);
+    for (path, item) in api["paths"].as_object_mut().expect("there are paths") {
+        for (method, operation) in item.as_object_mut().expect("a path has methods") {
+            describe_headers(path, method, operation);
+        }
+    }
+    correct_types(&mut api);
+    constrain_bodies(&mut api);
+    widen_large_integers(&mut api);
+
+    api.to_string().into_bytes()
+}
+
+fn describe_authentication(api: &mut Value) {
     api["components"]["securitySchemes"] = json!({"token": {
         "type": "http",
         "scheme": "bearer",
         "description": "An access token, `rk_...`. Required only if the cluster has credentials.",
     }});
     api["security"] = json!([{"token": []}, {}]);
+}
+
+fn constrain_base64_keys(api: &mut Value) {
     for (_, base64) in KEY_PATHS {
         let item = api["paths"][base64].as_object_mut().expect("the base64 path was added above");
         for operation in item.values_mut() {
@@ -185,20 +208,20 @@ fn finish_description(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
                 json!({"type": "string", "minLength": 2, "pattern": BASE64_URL});
         }
     }
-    // utoipa does not pass `deny_unknown_fields` on to the variants of an enum.
+}
+
+/// Forbids unknown fields in each variant of `RingChange`, because utoipa does not pass
+/// `deny_unknown_fields` on to the variants of an enum.
+fn close_ring_changes(api: &mut Value) {
     let changes = api["components"]["schemas"]["RingChange"]["oneOf"].as_array_mut();
     for change in changes.expect("RingChange is an enum") {
         change["additionalProperties"] = json!(false);
     }
-    for (path, item) in api["paths"].as_object_mut().expect("there are paths") {
-        for (method, operation) in item.as_object_mut().expect("a path has methods") {
-            describe_headers(path, method, operation);
-        }
-    }
-    correct_types(&mut api);
-    constrain_bodies(&mut api);
-    // These can reach 2^63, where a generated client would fail to decode the whole response as
-    // `int64`.
+}
+
+/// Allows `double` for the fields that can reach 2^63, where a generated client would fail to
+/// decode the whole response as `int64`.
+fn widen_large_integers(api: &mut Value) {
     for (schema, name) in [("LocateAnswer", "key_hash"), ("ClusterStatus", "read_only_until_ms")] {
         let field = &mut api["components"]["schemas"][schema]["properties"][name];
         let types = [
@@ -207,7 +230,6 @@ fn finish_description(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
         ];
         *field = json!({"description": field["description"], "anyOf": types});
     }
-    api.to_string().into_bytes()
 }
 
 /// Declares the headers of an operation's responses. Generated clients expose only declared
@@ -218,8 +240,10 @@ fn describe_headers(path: &str, method: &str, operation: &mut Value) {
         let schema = [("type".to_owned(), json!(kind))].into_iter().chain(format);
         json!({"description": description, "schema": Value::Object(schema.collect())})
     };
+
     let is_on_key = path.starts_with("/v1/kv") && path.ends_with("{key}");
     let is_read = is_on_key && ["get", "head"].contains(&method);
+
     for (status, response) in operation["responses"].as_object_mut().expect("there is a default") {
         let is_error = status == "default";
         let all = [
@@ -252,6 +276,7 @@ fn describe_headers(path: &str, method: &str, operation: &mut Value) {
                 header("boolean", "An unavailable partition may have lost writes"),
             ),
         ];
+
         for (_, name, header) in all.into_iter().filter(|(applies, _, _)| *applies) {
             response["headers"][name] = header;
         }

@@ -90,16 +90,23 @@ struct Buffers<R> {
 impl Context {
     pub async fn serve(&self, reader: impl AsyncRead + Unpin, sender: mpsc::Sender<Bytes>) {
         let responses = &self.origin.quotas.responses;
-        let (input, output, share) = (BytesMut::new(), BytesMut::new(), responses.empty_permit());
-        let mut buffers =
-            Buffers { reader: Some(reader), input, last_id: 0, output, share, shed: None };
+        let mut buffers = Buffers {
+            reader: Some(reader),
+            input: BytesMut::new(),
+            last_id: 0,
+            output: BytesMut::new(),
+            share: responses.empty_permit(),
+            shed: None,
+        };
         let mut calls = FuturesUnordered::new();
+
         let mut stopping = pin!(signaled(self.app.stopping()));
         let mut aged = pin!(sleep(self.age_max));
         let period = IDLE_INTERVAL.min(self.app.limits().idle_timeout);
         let mut ticks = interval_at(tokio::time::Instant::now() + period, period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_id_at_tick = 0;
+
         loop {
             while buffers.has_capacity(calls.len())
                 && let Some(frame) = buffers.next_request()
@@ -112,11 +119,13 @@ impl Context {
                     calls.push(self.execute(frame));
                     continue;
                 };
+
                 if let Some(rejection) = shed.reject(&self.app, &frame, calls.len() >= CALLS_MAX) {
                     encode_response(&mut buffers.output, frame.id, rejection);
                     self.charge_output(&mut buffers);
                     continue;
                 }
+
                 // Start the request, so that it counts in the decision on the next request.
                 calls.push(self.execute(frame));
                 if let Poll::Ready(Some((id, response))) =
@@ -125,10 +134,13 @@ impl Context {
                     self.respond(&mut buffers, id, response);
                 }
             }
-            let (is_open, has_output) = (buffers.reader.is_some(), !buffers.output.is_empty());
+
+            let is_open = buffers.reader.is_some();
+            let has_output = !buffers.output.is_empty();
             if !is_open && !has_output && calls.is_empty() {
                 return;
             }
+
             let may_read = buffers.has_capacity(calls.len());
             tokio::select! {
                 biased;
@@ -142,8 +154,8 @@ impl Context {
                 () = &mut aged, if is_open => buffers.go_away("the stream has reached its maximum age"),
                 _ = ticks.tick() => {
                     buffers.shed = None;
-                    let had_request = std::mem::replace(&mut last_id_at_tick, buffers.last_id)
-                        != buffers.last_id;
+                    let had_request = buffers.last_id != last_id_at_tick;
+                    last_id_at_tick = buffers.last_id;
                     match (had_request || !calls.is_empty(), is_open) {
                         (true, _) => {}
                         (false, true) => buffers.go_away("the stream is idle"),
@@ -168,11 +180,13 @@ impl Context {
     }
 
     async fn handle(&self, frame: Frame) -> Result<Response, TooLarge> {
-        let (app, started) = (&*self.app, Instant::now());
+        let app = &*self.app;
+        let started = Instant::now();
         let rejected = |rejection: ApiError, method: &Method, operation| {
             Ok(finish(app, rejection.into_response(), method, operation, started))
         };
         let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
+
         let bytes = CALL_OVERHEAD_BYTES + frame.head.len() + frame.body.len();
         let (mut head, body) = match frame.into_request() {
             Ok(request) => request.into_parts(),
@@ -180,22 +194,27 @@ impl Context {
                 return rejected(malformed(error.to_string()), &Method::GET, Operation::Other);
             }
         };
+
         // As over HTTP/2, a request must not wait for memory that other requests of its stream hold.
         head.version = Version::HTTP_2;
         head.extensions.insert(Arc::clone(&self.origin.quotas));
+
         let Some(key) = KeyPath::split(head.uri.path()).filter(|key| key.call == KeyCall::Kv)
         else {
             let detail = "only requests for /v1/kv/{key} and /v1/kv64/{key} can be multiplexed";
             return rejected(malformed(detail.to_owned()), &head.method, Operation::Other);
         };
+
         let Some(_memory) = self.origin.quotas.bodies.try_admit(bytes) else {
             let operation = Operation::on_key(&head.method, head.uri.query());
             return rejected(body_rejection(BodyError::Overloaded), &head.method, operation);
         };
+
         // The token may have expired or been revoked since the stream was opened.
         let caller = Caller::authenticate(app, self.origin.security, &self.head).await;
         let mut body = RequestBody::buffered(body);
         let handled = KeyResponse::execute(app, &head, &mut body, key, caller, started).await;
+
         let response = &handled.response;
         let size = response.body().size_hint().lower();
         if head.method == Method::GET
@@ -203,9 +222,12 @@ impl Context {
             && size > PART_BYTES_MAX as u64
         {
             // The client repeats the read, which must count only once.
-            key.key().iter().for_each(|key| app.service().refund_read(key));
+            if let Ok(key) = key.key() {
+                app.service().refund_read(&key);
+            }
             return Err(TooLarge(size));
         }
+
         Ok(handled.finish(app, &head, self.origin.address))
     }
 
