@@ -226,6 +226,7 @@ impl BatchOp {
     /// A message that describes the first violated rule.
     pub fn check(&self) -> Result<(), String> {
         use OpKind::{Append, Check, Delete, Incr, Put, Touch};
+
         let has_value = self.value.is_some() || self.value_b64.is_some();
         let fields: [(&str, bool, &[OpKind]); 6] = [
             ("value", has_value, &[Put, Append]),
@@ -235,11 +236,11 @@ impl BatchOp {
             ("if_none_match", self.if_none_match.is_some(), &[Put, Incr, Append, Touch, Check]),
             ("if_match", self.if_match.is_some(), &[Put, Delete, Incr, Append, Touch, Check]),
         ];
-        if let Some((name, ..)) =
-            fields.iter().find(|(_, is_set, ops)| *is_set && !ops.contains(&self.op))
-        {
+        let misplaced = fields.iter().find(|(_, is_set, ops)| *is_set && !ops.contains(&self.op));
+        if let Some((name, ..)) = misplaced {
             return Err(format!("`{name}` does not apply to this `op`"));
         }
+
         let has_condition = self.if_match.is_some() || self.if_none_match.is_some();
         let rules = [
             (self.key.is_none() && self.key_b64.is_none(), "`key` or `key_b64` is missing"),
@@ -267,10 +268,10 @@ impl BatchOp {
                 "`content_type` is not a valid media type",
             ),
         ];
-        rules
-            .iter()
-            .find(|(is_broken, _)| *is_broken)
-            .map_or(Ok(()), |(_, rule)| Err((*rule).to_owned()))
+        match rules.iter().find(|(is_broken, _)| *is_broken) {
+            Some((_, rule)) => Err((*rule).to_owned()),
+            None => Ok(()),
+        }
     }
 
     /// Returns the key as bytes, if the operation has a key.

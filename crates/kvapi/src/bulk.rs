@@ -54,7 +54,8 @@ enum Request {
 
 /// Groups operations into requests, and keeps their order.
 fn requests(ops: Vec<BatchOp>) -> Vec<Request> {
-    let (mut requests, mut bytes) = (Vec::new(), 0);
+    let mut requests = Vec::new();
+    let mut bytes = 0;
     for op in ops {
         let length = op.value_b64.as_ref().map_or(0, String::len);
         match requests.last_mut() {
@@ -103,7 +104,8 @@ impl Request {
     async fn send_with_retries(&self, client: &Client) -> Result<(), ClientError> {
         let started = Instant::now();
         let mut keyed = client.with_idempotency_key(IdempotencyKey::for_one_call());
-        let (mut unknown, mut backoff) = (None, Backoff::JOB);
+        let mut unknown = None;
+        let mut backoff = Backoff::JOB;
         loop {
             let Err(error) = self.send(&keyed).await else { return Ok(()) };
             if error.is_idempotency_unsupported() {

@@ -60,7 +60,8 @@ pub(crate) async fn addresses_of(address: &str) -> io::Result<Vec<SocketAddr>> {
 /// Starts an attempt for each address, without waiting long for the earlier attempts. Returns the
 /// first connection.
 pub(crate) async fn race(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
-    let (mut order, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
+    let mut order = addresses.into_iter();
+    let mut attempts = FuturesUnordered::new();
     let mut last_error = io::ErrorKind::AddrNotAvailable.into();
     loop {
         attempts.extend(order.next().map(TcpStream::connect));

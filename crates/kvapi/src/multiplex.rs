@@ -93,7 +93,8 @@ impl Frame {
             other => return Err(FrameError::UnknownKind(other)),
         };
         let id = prefix.get_u64();
-        let (head_bytes, body_bytes) = (usize::from(prefix.get_u16()), prefix.get_u32() as usize);
+        let head_bytes = usize::from(prefix.get_u16());
+        let body_bytes = prefix.get_u32() as usize;
         if head_bytes.max(body_bytes) > bytes_max {
             return Err(FrameError::TooLarge(bytes_max));
         }

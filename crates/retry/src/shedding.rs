@@ -109,8 +109,8 @@ impl Estimator {
         let window = self.window.get_or_insert_with(|| Window::new(now, in_flight));
         window.add(latency, self.base);
         window.in_flight_max = window.in_flight_max.max(in_flight);
-        let (length, mean) =
-            (now.saturating_duration_since(window.began), window.total / window.count);
+        let length = now.saturating_duration_since(window.began);
+        let mean = window.total / window.count;
         if length < WINDOW_MIN.max(mean) {
             return;
         }
@@ -135,8 +135,8 @@ impl Estimator {
     fn admits(&mut self, in_flight: usize, timeout: Duration, now: Instant) -> bool {
         let estimate = self.estimate.filter(|it| in_flight >= IN_FLIGHT_MIN && now < it.expires_at);
         let Some(estimate) = estimate else { return true };
-        let (base, spare) =
-            (self.base.min(timeout).as_secs_f64(), timeout.saturating_sub(self.base).as_secs_f64());
+        let base = self.base.min(timeout).as_secs_f64();
+        let spare = timeout.saturating_sub(self.base).as_secs_f64();
         // Requests that wait for a lock or an election are in flight, but delay no others.
         let has_queue = estimate.shed_timeout >= Some(timeout / 2)
             || estimate.median.as_secs_f64() >= spare * STANDING_SHARE;

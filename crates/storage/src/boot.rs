@@ -112,24 +112,29 @@ fn collect_partial(
             obsolete.push(path);
             continue;
         };
+
         let group = GroupId::of_partition(partition);
         // A generation that had data in the store was fully received: it is either current or was
         // swept.
         let can_resume =
             replica_of(replicas, group).is_some_and(|replica| generation > replica.generation_max);
         let is_superseded = partial.get(&group).is_some_and(|(_, it)| it.generation > generation);
+
         if can_resume && !is_superseded {
-            let copy = PartialTransfer { group, generation, manifest };
-            obsolete.extend(partial.insert(group, (path, copy)).map(|(path, _)| path));
+            let transfer = PartialTransfer { group, generation, manifest };
+            if let Some((replaced, _)) = partial.insert(group, (path, transfer)) {
+                obsolete.push(replaced);
+            }
         } else {
             obsolete.push(path);
         }
     }
+
     for path in obsolete {
         tracing::debug!(path = %path.display(), "deleting a copy that will not go on");
         snapshot::discard(&path)?;
     }
-    Ok(partial.into_values().map(|(_, copy)| copy).collect())
+    Ok(partial.into_values().map(|(_, transfer)| transfer).collect())
 }
 
 fn contradiction(group: GroupId, what: &str) -> StorageError {
@@ -145,6 +150,7 @@ fn read_meta(database: &Database) -> Result<Meta, StorageError> {
         let parsed = keys::parse_meta(&key).ok_or_else(|| {
             StorageError::contradiction(Family::Meta, &key, "the key is unknown".to_owned())
         })?;
+
         match parsed {
             MetaKey::Identity | MetaKey::SnapshotId | MetaKey::AcceptedView => {}
             MetaKey::Cluster => meta.cluster = Some(Arc::new(codec::decode(&key, &value)?)),
@@ -184,11 +190,13 @@ fn read_tail(
             "truncated, applied and committed index are out of order",
         ));
     }
+
     let first = progress.applied.index.next();
     let range = keys::log_range(group, first, LogIndex(u64::MAX));
     let mut iterator =
         database.inner.db.raw_iterator_cf_opt(database.family(Family::Log), scan_options(range));
     iterator.seek_to_first();
+
     let mut tail: Vec<Entry> = Vec::new();
     let mut expected = first;
     let mut term = progress.applied.term.get();
@@ -203,12 +211,14 @@ fn read_tail(
             );
             return Err(StorageError::contradiction(Family::Log, key, what));
         }
+
         term = entry.get_term();
         expected = index.next();
         tail.push(entry);
         iterator.next();
     }
     iterator.status().map_err(StorageError::engine("reading the log"))?;
+
     if expected <= progress.commit {
         let what = format!("the log ends before the committed index {}", progress.commit);
         return Err(StorageError::contradiction(Family::Log, &keys::log(group, expected), what));
@@ -242,6 +252,7 @@ fn generations(
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     let mut iterator = database.inner.db.raw_iterator_cf_opt(family, options);
+
     let mut from = keys::data_prefix(PartitionId::new(0), Generation(0));
     loop {
         iterator.seek(from);
@@ -271,6 +282,7 @@ fn generations(
             }
             (None, Err(source)) => return Err(StorageError::engine("listing the data")(source)),
         };
+
         let found = generations.found.entry(partition).or_default();
         if !found.contains(&generation.without_system()) {
             found.push(generation.without_system());

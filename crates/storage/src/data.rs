@@ -124,12 +124,16 @@ impl Database {
             from: keys::data(partition, generation, &from),
             to: keys::data(partition, generation, &to),
         };
+
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(range.from);
         options.set_iterate_upper_bound(range.to);
         let mut iterator = self.inner.db.raw_iterator_cf_opt(self.family(Family::Data), options);
         iterator.seek_to_first();
-        let (mut due, mut next_ms, mut bytes) = (Vec::new(), u64::MAX, 0);
+
+        let mut due = Vec::new();
+        let mut next_ms = u64::MAX;
+        let mut bytes = 0;
         while let Some(key) = iterator.key() {
             let row = Bytes::copy_from_slice(&key[DATA_PREFIX_BYTES..]);
             let Some(at_ms) = Expiration::parse(&row).map(|due| due.at_ms) else { break };
@@ -141,6 +145,7 @@ impl Database {
             due.push(row);
             iterator.next();
         }
+
         iterator.status().map_err(StorageError::engine("scanning for expired keys"))?;
         Ok((due, next_ms))
     }
@@ -184,11 +189,13 @@ impl ReadPoint {
         mut pace: impl FnMut(usize) -> ControlFlow<()>,
     ) -> Result<Option<PartitionDigest>, StorageError> {
         type Add = fn(&mut PartitionDigestBuilder, &[u8], &[u8]);
+
         let mut digest = PartitionDigestBuilder::new(partition, bits);
         let parts: [(Generation, Add); 2] = [
             (generation, PartitionDigestBuilder::add),
             (generation.system(), PartitionDigestBuilder::add_system),
         ];
+
         let mut read = 0;
         for (generation, add) in parts {
             let mut iterator = self.scan(Family::Data, keys::data_range(partition, generation));
@@ -205,6 +212,7 @@ impl ReadPoint {
             }
             self.check_end(&iterator, "computing a digest")?;
         }
+
         Ok(Some(digest.finish(state)))
     }
 }

@@ -237,7 +237,8 @@ impl Database {
 
 /// Prepares the manifest and the WAL for replay.
 fn prepare_logs(directory: &Directory) -> Result<(), OpenError> {
-    let (path, store) = (&directory.path, directory.store());
+    let path = &directory.path;
+    let store = directory.store();
     let rejection = |error, damage: fn(wal::WalDamage) -> Damage| match error {
         wal::WalError::Damage(source) => {
             OpenError::Damaged { path: path.clone(), source: damage(source) }
@@ -260,18 +261,17 @@ fn open_engine(
     trash: &Trash,
     auto_compactions: bool,
 ) -> Result<DB, OpenError> {
-    let (path, store) = (&directory.path, directory.store());
+    let path = &directory.path;
+    let store = directory.store();
     let io = |source| OpenError::Io { what: "opening data directory", path: path.clone(), source };
     let level = directory.level();
+
     let open = |write_rate: &WriteRate, trash: &Trash, auto_compactions| {
         let mut options = options::database(settings, directory.fresh)?;
         trash.install(&mut options);
         write_rate.install(&mut options);
-        DB::open_cf_descriptors(
-            &options,
-            &store,
-            options::families(settings, auto_compactions, level)?,
-        )
+        let families = options::families(settings, auto_compactions, level)?;
+        DB::open_cf_descriptors(&options, &store, families)
     };
     let inspect = || {
         let (options, families) =
@@ -282,12 +282,14 @@ fn open_engine(
         true => OpenError::Damaged { path: path.clone(), source: Damage::Engine(source) },
         false => OpenError::Unavailable { path: path.clone(), source },
     };
+
     let had_incoming_snapshot = !snapshot::list(path).map_err(io)?.is_empty();
     if let Some(synced) =
         synced::read_mark(path, synced::MANIFEST).filter(|_| had_incoming_snapshot)
     {
         manifest::roll_back_ingestion(&store, synced, inspect).map_err(io)?;
     }
+
     // RocksDB detects a missing WAL file only if the next file refers to it, and the file created
     // at startup does not.
     if let Some(synced) = synced::read_mark(path, synced::WAL).filter(|it| it.offset > 0)
@@ -301,6 +303,7 @@ fn open_engine(
             return Err(OpenError::Damaged { path: path.clone(), source });
         }
     }
+
     if settings.compaction_bytes_per_second > 0 && !directory.fresh {
         // Opening flushes the contents of the WAL, which would take minutes under the rate limit.
         drop(open(&WriteRate::new(0), &Trash::new(), false).map_err(rejection)?);

@@ -49,7 +49,8 @@ impl LatencyMeter {
         let began = Instant::now();
         self.lock().running.push(began);
         let result = operation();
-        let (elapsed, mut state) = (began.elapsed(), self.lock());
+        let elapsed = began.elapsed();
+        let mut state = self.lock();
         let index = state.running.iter().position(|it| *it == began).expect("it was added above");
         state.running.swap_remove(index);
         state.completed = state.completed.saturating_add(1);
@@ -65,7 +66,8 @@ impl LatencyMeter {
     /// Returns the number of operations that completed since the last call, and their mean latency. If
     /// there were none, the latency is that of the oldest running operation.
     pub fn take(&self) -> (u32, Option<Duration>) {
-        let (oldest, mut state) = (self.oldest(), self.lock());
+        let oldest = self.oldest();
+        let mut state = self.lock();
         let completed = std::mem::take(&mut state.completed);
         (completed, std::mem::take(&mut state.total).checked_div(completed).or(oldest))
     }

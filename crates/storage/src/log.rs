@@ -27,10 +27,12 @@ impl Database {
         if low >= high {
             return Ok(entries);
         }
+
         let options = scan_options(keys::log_range(group, low, high));
         let family = self.family(Family::Log);
         let mut iterator = self.inner.db.raw_iterator_cf_opt(family, options);
         iterator.seek_to_first();
+
         let mut expected = low;
         let mut bytes = 0_u64;
         while let Some((key, value)) = iterator.item() {
@@ -42,14 +44,17 @@ impl Database {
                 let what = format!("the log has a gap at index {expected}");
                 return Err(StorageError::contradiction(Family::Log, key, what));
             }
+
             bytes = bytes.saturating_add(value.len() as u64);
             if bytes > bytes_max && !entries.is_empty() {
                 return Ok(entries);
             }
+
             entries.push(codec::decode_entry(group, index, value)?);
             expected = index.next();
             iterator.next();
         }
+
         iterator.status().map_err(StorageError::engine("reading the log"))?;
         Ok(entries)
     }

@@ -79,18 +79,23 @@ pub(super) fn roll_back_ingestion(
     let Some((_, path)) = current(store)?.filter(|(log, _)| *log == synced.log) else {
         return Ok(());
     };
-    let (bytes, file) = (fs::read(&path)?, File::options().write(true).open(&path)?);
+
+    let bytes = fs::read(&path)?;
+    let file = File::options().write(true).open(&path)?;
     let mut unmarked = wal::offsets(&bytes);
     unmarked.retain(|offset| *offset as u64 >= synced.offset);
     if unmarked.is_empty() || classify(store, inspect())? != Inspection::TableMissing {
         return Ok(());
     }
-    let (mut kept, mut inspection) = (bytes.len(), Ok(Inspection::TableMissing));
+
+    let mut kept = bytes.len();
+    let mut inspection = Ok(Inspection::TableMissing);
     while let (Ok(Inspection::TableMissing), Some(offset)) = (&inspection, unmarked.pop()) {
         kept = offset;
         file.set_len(kept as u64)?;
         inspection = classify(store, inspect());
     }
+
     match inspection {
         Ok(Inspection::Intact) => {
             tracing::warn!("the disk failed while a copy was put in place; it will be taken again");

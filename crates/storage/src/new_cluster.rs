@@ -25,7 +25,8 @@ impl Database {
         cluster: ClusterId,
         reset: impl Fn(&mut Registration),
     ) -> Result<(), StorageError> {
-        let (meta, log) = (self.family(Family::Meta), self.family(Family::Log));
+        let meta = self.family(Family::Meta);
+        let log = self.family(Family::Log);
         let mut batch = rocksdb::WriteBatch::default();
         let identity = Identity { cluster: Some(cluster), ..self.identity() };
         batch.put_cf(meta, keys::IDENTITY, codec::encode(&identity));

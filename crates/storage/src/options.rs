@@ -100,9 +100,11 @@ pub(super) fn database(
     options = options.get_options_from_string("allow_fallocate=false")?;
     // All data is in the WAL, but after a probe RocksDB assumes that some is not.
     options = options.get_options_from_string("avoid_flush_during_shutdown=true")?;
+
     // Only an empty directory gets a new database: a missing CURRENT file is damage.
     options.create_if_missing(create);
     options.create_missing_column_families(create);
+
     // A truncated record at the very end of the WAL was never synced. Any other corruption makes
     // the open fail.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
@@ -111,15 +113,18 @@ pub(super) fn database(
     options.set_track_and_verify_wals_in_manifest(true);
     // Stop writing at the first sign of corruption, in flushes and compactions too.
     options.set_paranoid_checks(true);
+
     // No atomic flush: every column family uses the WAL, and closed WAL files are synced before a
     // flush is recorded, so replay brings all families to the same point. Atomic flushes would
     // write out `meta` and `data` each time `log` fills.
     options.set_atomic_flush(false);
+
     // RocksDB gives a quarter of them, at least one, to flushes.
     options.set_max_background_jobs(settings.background_jobs);
     options.set_max_subcompactions(1);
     // RocksDB's default, which it would otherwise take from the rate limiter.
     options = options.get_options_from_string("delayed_write_rate=16777216")?;
+
     // RocksDB never reads ahead in blob files, so a scan would wait for the disk once per large
     // value. The kernel reads ahead on sequential access, unless it is advised that access is
     // random.
@@ -127,21 +132,26 @@ pub(super) fn database(
     options.set_max_open_files(settings.open_files_max);
     options.set_db_write_buffer_size(settings.memtable_bytes);
     options.set_max_total_wal_size(settings.wal_bytes_max);
+
     // Write back dirty pages of table files incrementally, so that a WAL sync does not queue behind
     // hundreds of MiB of them.
     options.set_bytes_per_sync(1 << 20);
     // Delete obsolete files on background threads, never on a reader's thread.
     options.set_avoid_unnecessary_blocking_io(true);
+
     // With a single writer, support for concurrent writes is pure overhead.
     options.set_allow_concurrent_memtable_write(settings.has_many_writers);
     options.set_enable_write_thread_adaptive_yield(false);
+
     // Keep RocksDB's info logs small, and disable periodic stats dumps: metrics cover those.
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options.set_keep_log_file_num(4);
     options.set_max_log_file_size(8 << 20);
+
     // A manifest is rewritten well before replaying it takes noticeable time.
     options.set_max_manifest_file_size(16 << 20);
+
     Ok(options)
 }
 

@@ -33,7 +33,8 @@ impl PeriodicThread {
     /// Measures reads even if no client read reaches the disk. The thread does nothing else, because other work could
     /// hang unmeasured.
     pub fn probing_reads(database: Database) -> io::Result<Self> {
-        let (store, mut files) = (database.inner.directory.store(), Vec::new());
+        let store = database.inner.directory.store();
+        let mut files = Vec::new();
         Self::spawn("read-probe", move || {
             // Only the reads of data decide whether the data is damaged.
             let _ = database.meters().reads.time(|| read_next(&store, &mut files));

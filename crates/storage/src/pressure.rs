@@ -77,7 +77,8 @@ impl Database {
     /// Slows overwrites that outrun blob garbage collection, before their garbage takes the disk's
     /// last free space.
     fn garbage_pressure(&self) -> Pressure {
-        let (blobs, headroom) = (self.blob_bytes(), self.headroom());
+        let blobs = self.blob_bytes();
+        let headroom = self.headroom();
         if !self.is_short_of_space() || headroom == 0 {
             return Pressure::default();
         }

@@ -185,7 +185,8 @@ impl ReadPoint {
         may_wait: bool,
     ) -> Result<CacheLookup, StorageError> {
         self.database.inner.rows_read.increment(1);
-        let (key, mut options) = (keys::data(partition, generation, key), ReadOptions::default());
+        let key = keys::data(partition, generation, key);
+        let mut options = ReadOptions::default();
         options.set_read_tier(if may_wait { ReadTier::All } else { ReadTier::BlockCache });
         let get =
             || self.snapshot.get_pinned_cf_opt(self.database.family(Family::Data), key, options);

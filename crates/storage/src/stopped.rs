@@ -85,6 +85,7 @@ impl StoppedStore {
             source,
         };
         let damaged = |source| OpenError::Damaged { path: path.to_owned(), source };
+
         let mut losses = Vec::new();
         let format = fs::read(path.join(FORMAT_FILE)).unwrap_or_default();
         let level = match identity::parse_level(path, &format) {
@@ -94,10 +95,12 @@ impl StoppedStore {
             }
             level => level?,
         };
+
         let lock = File::open(path.join(LOCK_FILE)).ok();
         if let Some(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
             return Err(OpenError::Locked { path: path.to_owned() });
         }
+
         if outdated::is_marked(path) {
             losses.push("it is marked as having lost writes".to_owned());
         }
@@ -109,6 +112,7 @@ impl StoppedStore {
                 ));
             }
         }
+
         let prepare = |losses: &mut Vec<String>| {
             let shadow = tempfile::Builder::new()
                 .prefix(SHADOW_PREFIX)
@@ -120,6 +124,7 @@ impl StoppedStore {
                     source,
                 })?;
             fill_shadow(shadow.path(), &path.join(STORE)).map_err(io)?;
+
             let current = shadow.path().join("CURRENT");
             let named = fs::read_to_string(&current).unwrap_or_default();
             if let Some(newest) = newest_manifest(shadow.path())
@@ -128,19 +133,25 @@ impl StoppedStore {
                 losses.push(format!("db/CURRENT is missing or damaged, so {newest} is used"));
                 fs::write(current, format!("{newest}\n")).map_err(io)?;
             }
+
             manifest::prepare(shadow.path(), synced::read_mark(path, synced::MANIFEST)).map_err(
                 |error| match error {
                     WalError::Damage(damage) => damaged(Damage::Manifest(damage)),
                     WalError::Io(error) => io(error),
                 },
             )?;
+
             let cut = wal::truncate_at_damage(shadow.path(), synced::read_mark(path, synced::WAL))
                 .map_err(io)?;
-            losses.extend(cut.map(|it| {
-                format!("its write-ahead log {:06}.log is damaged from byte {}", it.log, it.offset)
-            }));
+            if let Some(cut) = cut {
+                losses.push(format!(
+                    "its write-ahead log {:06}.log is damaged from byte {}",
+                    cut.log, cut.offset
+                ));
+            }
             Ok::<_, OpenError>(shadow)
         };
+
         let mut shadow = prepare(&mut losses)?;
         let db = match open_engine(shadow.path(), Strictness::AsNode) {
             Ok(db) => db,
@@ -155,14 +166,14 @@ impl StoppedStore {
                     .map_err(|_| damaged(Damage::Engine(error)))?
             }
         };
-        let (cluster, replicas) = (None, BTreeMap::new());
+
         let mut store = Self {
             db,
             _shadow: shadow,
             _lock: lock,
             path: path.to_owned(),
-            cluster,
-            replicas,
+            cluster: None,
+            replicas: BTreeMap::new(),
             losses,
         };
         store.read_meta().map_err(|error| OpenError::from_storage_error(path, error))?;
@@ -182,7 +193,8 @@ impl StoppedStore {
         partition: PartitionId,
         index: LogIndex,
     ) -> (Vec<Entry>, Option<StorageError>) {
-        let (group, mut entries) = (GroupId::of_partition(partition), Vec::new());
+        let group = GroupId::of_partition(partition);
+        let mut entries = Vec::new();
         let mut read = || {
             let mut rows =
                 self.scan(Family::Log, keys::log_range(group, index.next(), LogIndex(u64::MAX)));
@@ -260,20 +272,22 @@ impl StoppedStore {
                 options,
                 self.family(Family::Data).inner(),
             );
+
             ffi::rocksdb_iter_seek(rows, from.as_ptr().cast(), from.len());
             let mut result = Ok(());
             while result.is_ok() && ffi::rocksdb_iter_valid(rows) != 0 {
                 let mut length = 0;
                 let key = ffi::rocksdb_iter_key(rows, &raw mut length);
-                result = visit(
-                    &std::slice::from_raw_parts(key.cast::<u8>(), length)[DATA_PREFIX_BYTES..],
-                );
+                let key = std::slice::from_raw_parts(key.cast::<u8>(), length);
+                result = visit(&key[DATA_PREFIX_BYTES..]);
                 ffi::rocksdb_iter_next(rows);
             }
+
             let mut error = std::ptr::null_mut();
             ffi::rocksdb_iter_get_error(rows, &raw mut error);
             let is_complete = error.is_null();
             ffi::rocksdb_free(error.cast());
+
             ffi::rocksdb_iter_destroy(rows);
             ffi::rocksdb_readoptions_destroy(options);
             result.map(|()| is_complete)
@@ -281,23 +295,23 @@ impl StoppedStore {
     }
 
     fn read_meta(&mut self) -> Result<(), StorageError> {
-        let (mut records, mut progress) = (BTreeMap::new(), BTreeMap::new());
+        let mut records = BTreeMap::new();
+        let mut progress = BTreeMap::new();
         let mut views = Vec::new();
         let mut rows = self.db.raw_iterator_cf(self.family(Family::Meta));
         rows.seek_to_first();
         while let Some((key, value)) = rows.item() {
             match keys::parse_meta(key) {
                 Some(MetaKey::View | MetaKey::Cluster | MetaKey::AcceptedView) => {
-                    views.push(
-                        decode_cluster(value)
-                            .map_err(|error| StorageError::value(Family::Meta, key, error))?,
-                    );
+                    let view = decode_cluster(value)
+                        .map_err(|error| StorageError::value(Family::Meta, key, error))?;
+                    views.push(view);
                 }
                 Some(MetaKey::Replica(group)) => {
-                    drop(records.insert(group, codec::decode::<ReplicaRecord>(key, value)?))
+                    records.insert(group, codec::decode::<ReplicaRecord>(key, value)?);
                 }
                 Some(MetaKey::Progress(group)) => {
-                    progress.extend([(group, codec::decode::<Progress>(key, value)?)])
+                    progress.insert(group, codec::decode::<Progress>(key, value)?);
                 }
                 Some(_) | None => {}
             }
@@ -305,6 +319,7 @@ impl StoppedStore {
         }
         rows.status().map_err(StorageError::engine("reading the node's state"))?;
         drop(rows);
+
         self.cluster = views.into_iter().max_by_key(|view| view.revision);
         let replica = |(group, record): (GroupId, _)| {
             Some((group.partition()?, (record, *progress.get(&group)?)))
@@ -360,7 +375,8 @@ fn newest_manifest(store: &Path) -> Option<String> {
 fn fill_shadow(shadow: &Path, store: &Path) -> io::Result<()> {
     for entry in fs::read_dir(fs::canonicalize(store)?)? {
         let entry = entry?;
-        let (name, target) = (entry.file_name(), shadow.join(entry.file_name()));
+        let name = entry.file_name();
+        let target = shadow.join(entry.file_name());
         let name = name.to_string_lossy();
         if name.ends_with(".sst") || name.ends_with(".blob") {
             symlink(entry.path(), target)?;

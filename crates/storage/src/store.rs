@@ -119,11 +119,13 @@ impl StoreHandle {
                 batch.delete_cf(meta, keys::replica(group));
                 batch.delete_cf(meta, keys::progress(group));
                 batch.put_cf(meta, keys::tombstone(group, replica), codec::encode(&()));
+
                 if group == GroupId::CLUSTER {
                     batch.delete_cf(meta, keys::CLUSTER);
                     let range = keys::cluster_changes();
                     batch.delete_range_cf(meta, range.from, range.to);
                 }
+
                 // Leftover entries must not become the log tail of a later replica.
                 let range = keys::log_of(group);
                 batch.delete_range_cf(log, range.from, range.to);
@@ -194,11 +196,13 @@ impl Store for StoreHandle {
         if batch.is_empty() {
             return Ok(());
         }
-        let level = batch.ops.iter().filter_map(|op| match op {
+
+        let levels = batch.ops.iter().filter_map(|op| match op {
             WriteOp::Cluster { state } | WriteOp::View { state } => Some(state.level),
             _ => None,
         });
-        let level = level.max();
+        let level = levels.max();
+
         let database = self.database.clone();
         let mut attempts = 0;
         let written = disk_full::write(&database, || {
@@ -206,15 +210,18 @@ impl Store for StoreHandle {
             if let Some(level) = level {
                 self.database.raise_level(level)?;
             }
+
             let bytes = batch.ops.iter().map(expected_bytes).sum();
             let mut raw = rocksdb::WriteBatch::with_capacity_bytes(bytes);
             let families = Families::of(&database);
             for op in &batch.ops {
                 self.add(&mut raw, op, families);
             }
+
             let inner = &self.database.inner;
             inner.db.write_opt(raw, &inner.write).map_err(StorageError::engine("writing a batch"))
         });
+
         database.record_written(&batch);
         if attempts > 1 && written.is_ok() {
             // A full disk leaves a WAL file that looks torn. Advance the synced mark past it before

@@ -44,7 +44,8 @@ struct JoinedRanges {
 impl Database {
     /// Queues the log of a destroyed replica for the next [`Database::reclaim_deleted`].
     pub fn reclaim_log(&self, group: GroupId) {
-        let (family, range) = (Family::Log, keys::log_of(group));
+        let family = Family::Log;
+        let range = keys::log_of(group);
         self.reclaim_later(DeletedRange {
             family,
             range,

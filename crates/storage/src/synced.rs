@@ -46,7 +46,8 @@ impl Database {
             self.mark_manifest(&incoming);
         }
         let _guard = self.inner.marking.lock();
-        let (store, marked) = (self.inner.directory.store(), read_mark(self.path(), WAL));
+        let store = self.inner.directory.store();
+        let marked = read_mark(self.path(), WAL);
         if let Some(Position { log, offset }) = marked
             && fs::metadata(wal::path(&store, log)).is_ok_and(|file| file.len() < offset)
         {

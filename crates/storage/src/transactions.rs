@@ -32,8 +32,9 @@ impl ReadPoint {
         deadline: Instant,
         mut visit: impl FnMut(&[u8], Lock) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let (prefix, after, before) =
-            (Lock::row(prefix), after.map(Lock::row), before.map(Lock::row));
+        let prefix = Lock::row(prefix);
+        let after = after.map(Lock::row);
+        let before = before.map(Lock::row);
         let bounds = (after.as_deref(), before.as_deref());
         let range = key_range(partition, generation.system(), &prefix, bounds);
         if range.from >= range.to {

@@ -302,7 +302,8 @@ fn truncate_at(store: &Path, tear: Position) -> io::Result<()> {
             let file = File::options().write(true).open(&path)?;
             file.set_len(tear.offset)?;
             file.sync_all()?;
-            let (file, offset) = (path.display(), tear.offset);
+            let file = path.display();
+            let offset = tear.offset;
             tracing::warn!(
                 %file,
                 offset,
@@ -328,12 +329,14 @@ fn damage_in(mut file: impl Read) -> io::Result<Option<u64>> {
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     let mut block_at = 0_u64;
     let mut broken_at: Option<u64> = None;
+
     loop {
         block.clear();
         file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
         if block.is_empty() {
             return Ok(None);
         }
+
         if broken_at.is_some() {
             // Every block starts with a record. After a break, one intact record there proves the
             // damage.
@@ -352,6 +355,7 @@ fn damage_in(mut file: impl Read) -> io::Result<Option<u64>> {
                 }
             }
         }
+
         block_at += block.len() as u64;
     }
 }
@@ -389,7 +393,8 @@ pub(super) fn offsets(log: &[u8]) -> Vec<usize> {
 
 /// Returns the payloads of a log's records, up to the first record that is not intact.
 pub(super) fn records(log: &[u8]) -> Vec<Vec<u8>> {
-    let (mut records, mut payload) = (Vec::new(), Vec::new());
+    let mut records = Vec::new();
+    let mut payload = Vec::new();
     for fragment in offsets(log).into_iter().map(|at| &log[at..]).take_while(|it| is_intact(it)) {
         let Some((length, kind)) = header(fragment) else { break };
         payload.extend(&fragment[HEADER_BYTES..HEADER_BYTES + length]);

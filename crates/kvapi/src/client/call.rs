@@ -149,8 +149,10 @@ impl Client {
             transport_error: None,
             is_unknown: false,
         };
+
         loop {
-            let (routes, now) = (self.routes(), Instant::now());
+            let routes = self.routes();
+            let now = Instant::now();
             let Some(mut choice) = self.choose(call, routes.as_deref(), &state.avoided, now)?
             else {
                 if state.is_hopeless() {
@@ -161,7 +163,9 @@ impl Client {
                 continue;
             };
             choice.is_direct &= !state.needs_forwarding;
-            let (node, timeouts) = (&choice.pool.authority, state.timeouts(call.effect, now));
+
+            let node = &choice.pool.authority;
+            let timeouts = state.timeouts(call.effect, now);
             let admits = |now: Instant| {
                 choice.pool.multiplexer.shedder.admits(timeouts.remaining(now), now.into_std())
             };
@@ -170,9 +174,11 @@ impl Client {
                 state.wait_for_capacity(now, admits).await?;
                 continue;
             }
+
             let exchange = self.attempt(call, &choice, routes.as_deref(), &timeouts).await;
             state.is_misconfigured &=
-                matches!(&exchange, Exchange::NotSent(it) if it.is_misconfigured);
+                matches!(&exchange, Exchange::NotSent(error) if error.is_misconfigured);
+
             let wait = match exchange {
                 Exchange::Responded(response) => {
                     self.check_epoch(&response, node);
@@ -210,6 +216,7 @@ impl Client {
                     Some(Duration::ZERO)
                 }
             };
+
             if let Some(wait) = wait {
                 self.back_off(&mut state, wait).await?;
             }
@@ -223,7 +230,8 @@ impl Client {
         routes: Option<&RouteTable>,
         timeouts: &Timeouts,
     ) -> Exchange {
-        let (pools, pool) = (&self.shared.pools, &choice.pool);
+        let pools = &self.shared.pools;
+        let pool = &choice.pool;
         let mut request = build_request(call, choice, routes);
         timeouts.set_header(request.headers_mut(), timeouts.began);
         request.headers_mut().extend(self.claim.map(|claim| (KV_CLAIM, claim.header())));
@@ -325,7 +333,8 @@ impl Client {
 
     /// Returns for how long the client has failed to reach a leader, and probes that leader.
     fn unreachable_for(&self, leader: &str) -> Option<Duration> {
-        let (pool, now) = (self.shared.pools.get(leader).ok()?, Instant::now());
+        let pool = self.shared.pools.get(leader).ok()?;
+        let now = Instant::now();
         (pool.health(now) != NodeHealth::Responsive).then(|| {
             pool.probe_after(URGENT_PROBE_PAUSE);
             self.refresh_after_failure();
@@ -440,8 +449,8 @@ impl CallState {
     ) -> Result<(), ClientError> {
         let pause = (self.deadline - now) / 4;
         tokio::time::sleep_until(now + jittered(pause.min(SHED_BACKOFF))).await;
-        let (now, detail) =
-            (Instant::now(), "the node has too many calls of this client to respond in time");
+        let now = Instant::now();
+        let detail = "the node has too many calls of this client to respond in time";
         self.rejection = Some(Box::new(Problem::new(ProblemCode::Overloaded, detail)));
         if pause >= SHED_BACKOFF || admits(now) {
             self.check_time(now)
@@ -523,6 +532,7 @@ fn classify(call: &Call, authority: &str, response: Response<Bytes>) -> Verdict 
     if status.is_success() || status == StatusCode::NOT_MODIFIED || is_absent {
         return Verdict::Done(response);
     }
+
     let Some(problem) = problem_of(&response) else {
         let reason = format!("status {status} without a problem document");
         let node = authority.to_owned();
@@ -535,15 +545,18 @@ fn classify(call: &Call, authority: &str, response: Response<Bytes>) -> Verdict 
             }
         });
     };
+
     let is_unknown = problem.outcome == Outcome::Unknown;
     if call.effect == Effect::Write && is_unknown {
         let reason = ClientError::Problem(Box::new(problem)).to_string();
         return Verdict::Failed(ClientError::Unknown { reason: format!("{authority}: {reason}") });
     }
+
     // A missing key is a valid result, and the node that served it should be cached as the leader.
     if problem.code == ProblemCode::NotFound {
         return Verdict::Done(response);
     }
+
     let wait = retry_after(response.headers());
     let is_safe = problem.outcome == Outcome::NotApplied && problem.retry == Retry::Safe;
     match problem.code {

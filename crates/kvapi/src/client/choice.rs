@@ -29,7 +29,8 @@ impl Client {
         avoided: &[Arc<str>],
         now: Instant,
     ) -> Result<Option<Choice>, ClientError> {
-        let (mut unhealthy, mut has_responsive) = (Vec::new(), false);
+        let mut unhealthy = Vec::new();
+        let mut has_responsive = false;
         for (address, is_direct) in self.candidates(call, routes) {
             let choice = Choice { pool: self.shared.pools.get(address)?, is_direct };
             match (choice.pool.health(now), avoided.contains(&choice.pool.authority)) {
@@ -43,11 +44,14 @@ impl Client {
                 (health, false) => unhealthy.push((health, choice)),
             }
         }
+
         if has_responsive {
-            for (_, choice) in unhealthy.extract_if(.., |(it, _)| *it == NodeHealth::Silent) {
+            let silent = unhealthy.extract_if(.., |(health, _)| *health == NodeHealth::Silent);
+            for (_, choice) in silent {
                 choice.pool.probe_after(URGENT_PROBE_PAUSE);
             }
         }
+
         // Among silent nodes, prefer the node that has responded last.
         let rank = |(health, choice): &(NodeHealth, Choice)| {
             (*health, std::cmp::Reverse(choice.pool.activity.state().progressed_at))
@@ -84,6 +88,7 @@ impl Client {
         let nodes = routes.map_or(&[][..], RouteTable::nodes);
         let uses_ring = self.shared.options.routing != Routing::Any;
         let ring = routes.zip(hash).filter(|_| uses_ring);
+
         let owners = ring.into_iter().flat_map(move |(routes, hash)| {
             let partition = routes.ring().partition_bits().partition_of(hash);
             let spread = self.is_spread(call).then(|| routes.live_owners(partition).collect());
@@ -91,19 +96,21 @@ impl Client {
             let leader_first = routes.leader(partition).into_iter().chain(routes.owners(partition));
             spread.chain(leader_first.map(|index| (index, true)))
         });
+
         let others = only.is_none().then_some(&self.shared.endpoints).into_iter().flat_map(
             move |endpoints| {
                 let is_down = |address: &&str| {
                     nodes
                         .iter()
-                        .any(|it| it.health == Health::Down && it.client_address == *address)
+                        .any(|node| node.health == Health::Down && node.client_address == *address)
                 };
                 let (down, up) = endpoints.iter().map(|it| &**it.authority()).partition(is_down);
                 let known =
                     nodes.iter().take_while(move |_| uses_ring || self.are_endpoints_dead());
-                shuffled(up).chain(shuffled(down)).chain(known.map(|it| &*it.client_address))
+                shuffled(up).chain(shuffled(down)).chain(known.map(|node| &*node.client_address))
             },
         );
+
         let owners = owners.map(|(index, is_direct)| (&*nodes[index].client_address, is_direct));
         owners.chain(only.into_iter().chain(others).map(|address| (address, false)))
     }

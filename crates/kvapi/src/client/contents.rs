@@ -74,7 +74,6 @@ impl Client {
         params: &ContentsParams,
         cut: Option<HeaderValue>,
     ) -> Result<Contents, ClientError> {
-        let mut request = Request::new(Full::new(Bytes::new()));
         let mut path = format!(
             "{CONTENTS_PATH}?partition={}&stale={}&digest={}&alive_at_ms={}",
             params.partition, params.stale, params.digest, params.alive_at_ms
@@ -82,10 +81,15 @@ impl Client {
         if let Some(rate) = params.bytes_per_second {
             path.push_str(&format!("&bytes_per_second={rate}"));
         }
+
+        let mut request = Request::new(Full::new(Bytes::new()));
         *request.uri_mut() = uri(&path)?;
         request.headers_mut().extend(cut.map(|cut| (KV_CUT, cut)));
+
         let (headers, mut body) = self.download(address, request).await?;
-        let (cut, node) = (headers.get(KV_CUT).cloned(), address.to_owned());
+        let cut = headers.get(KV_CUT).cloned();
+        let node = address.to_owned();
+
         let mut line = BytesMut::new();
         let end = loop {
             if let Some(end) = line.iter().position(|byte| *byte == b'\n') {
@@ -99,6 +103,7 @@ impl Client {
                 }
             }
         };
+
         let head = serde_json::from_slice(&line[..end]);
         let head = head.map_err(|error| ClientError::Unexpected {
             node: node.clone(),
@@ -106,6 +111,7 @@ impl Client {
         })?;
         let fields: serde_json::Value = serde_json::from_slice(&line[..end]).unwrap_or_default();
         let cursor = fields["cursor"].as_str().map(str::to_owned);
+
         line.advance(end + 1);
         let first = Some(line.freeze());
         Ok(Contents { head, cursor, cut, first, body })

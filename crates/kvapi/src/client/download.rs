@@ -36,12 +36,14 @@ impl Client {
         let started = Instant::now();
         let unreachable =
             |last: String| ClientError::Unreachable { waited: started.elapsed(), last };
+
         let pool = self.shared.pools.get(address)?;
         pool.add_headers(request.headers_mut());
         self.add_pin(request.headers_mut());
         // Give the node 90% of the deadline, so that its error response arrives in time.
         let timeout_ms = u64::try_from(self.deadline.as_millis() * 9 / 10).unwrap_or(u64::MAX);
         request.headers_mut().insert(KV_TIMEOUT_MS, HeaderValue::from(timeout_ms.max(1)));
+
         let send = async {
             let mut connection = pool.dial_unmonitored().await?;
             let response = connection.send_request(request).await;
@@ -51,6 +53,7 @@ impl Client {
             Ok(result) => result.map_err(unreachable)?,
             Err(_) => return Err(unreachable(format!("{address}: request timed out"))),
         };
+
         let (Parts { status, headers, .. }, body) = response.into_parts();
         let node = address.to_owned();
         if status != StatusCode::OK {
@@ -62,6 +65,7 @@ impl Client {
                 None => ClientError::Unexpected { node, reason: format!("status {status}") },
             });
         }
+
         Ok((headers, Download { node, body, _connection: connection }))
     }
 }

@@ -84,11 +84,14 @@ pub(super) async fn exchange_in_turn(
     else {
         return Exchange::still_queued(pool, timeouts);
     };
+
     let mut exchange = pin!(try_connections(pool, request, timeouts, || pools.make_room()));
     if !turn.has_bytes() {
         return exchange.await;
     }
-    let (began, bytes) = (Instant::now(), pool.limits.bytes_in_flight());
+
+    let began = Instant::now();
+    let bytes = pool.limits.bytes_in_flight();
     let result = match timeout(pool.limits.stall_timeout(), &mut exchange).await {
         Ok(result) => result,
         Err(_) => {
@@ -96,6 +99,7 @@ pub(super) async fn exchange_in_turn(
             exchange.await
         }
     };
+
     if let Exchange::Responded(response) = &result
         && response.status().is_success()
         && request.body().len().max(response.body().len()) > PART_BYTES_MAX
@@ -126,26 +130,27 @@ async fn try_connections(
             Some(connection) => connection,
             None => {
                 before_dial();
-                match timeout_at(
-                    timeouts.send_by(),
-                    Box::pin(pool.dial(Arc::default(), timeouts.stretch)),
-                )
-                .await
-                {
+                let connect_by = timeouts.send_by();
+                let dial = Box::pin(pool.dial(Arc::default(), timeouts.stretch));
+                match timeout_at(connect_by, dial).await {
                     Ok(Ok(connection)) => connection,
                     Ok(Err(error)) => return Exchange::NotSent(error),
                     Err(_) => return Exchange::NotSent(pool.not_sent("connection timed out")),
                 }
             }
         };
+
         let Connection { sender, activity, .. } = &mut connection;
         if !matches!(timeout_at(timeouts.send_by(), sender.ready()).await, Ok(Ok(()))) {
             continue;
         }
-        let (mut request, sent_at) = (outgoing(pool, request), Instant::now());
+
+        let mut request = outgoing(pool, request);
+        let sent_at = Instant::now();
         timeouts.update_header(request.headers_mut(), sent_at);
         let due = || timeouts.response_due(pool, activity, sent_at);
         let result = timeouts.run(pin!(send(sender, request)), due).await;
+
         match result {
             Some(Ok(None)) => {}
             Some(Ok(Some(response))) => {
@@ -160,6 +165,7 @@ async fn try_connections(
             None => return Exchange::timed_out(pool, timeouts),
         }
     }
+
     Exchange::NotSent(pool.not_sent("the node closes new connections immediately"))
 }
 

@@ -52,7 +52,8 @@ impl NodePool {
 
     /// Starts a probe, unless one is running or has failed within `pause`.
     pub fn probe_after(self: &Arc<Self>, pause: Duration) {
-        let (now, mut probe) = (Instant::now(), self.lock_probe());
+        let now = Instant::now();
+        let mut probe = self.lock_probe();
         if probe.failed_at.is_some_and(|at| now < at + pause) {
             return;
         }
@@ -62,7 +63,8 @@ impl NodePool {
         tokio::spawn(async move {
             pool.close_idle();
             let result = pool.check_liveness(deadline).await;
-            let (mut probe, node) = (pool.lock_probe(), &*pool.authority);
+            let mut probe = pool.lock_probe();
+            let node = &*pool.authority;
             probe.failed_at = result.is_err().then(Instant::now);
             match (std::mem::replace(&mut probe.is_reported, result.is_err()), result) {
                 (false, Err(reason)) => tracing::warn!(node, reason, "failing over to other nodes"),

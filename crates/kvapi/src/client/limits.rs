@@ -63,8 +63,8 @@ impl ClientLimits {
     pub fn new(idle_max: usize) -> Self {
         let connections_max =
             idle_max.saturating_mul(2).clamp(CONNECTIONS_MAX, Semaphore::MAX_PERMITS);
-        let (connections, bytes) =
-            (Semaphore::new(connections_max), Semaphore::new(BYTES_MAX as usize));
+        let connections = Semaphore::new(connections_max);
+        let bytes = Semaphore::new(BYTES_MAX as usize);
         Self { connections_max, connections, bytes }
     }
 

@@ -100,7 +100,8 @@ impl StreamHandle {
         let retires_at = Instant::now() + jittered(AGE_MAX);
         let handle = Self { opening, activity, retires_at, queue, _in_use };
         let queue = Queue { receiver, batch: VecDeque::new() };
-        let (opening, activity) = (Arc::clone(&handle.opening), Arc::clone(&handle.activity));
+        let opening = Arc::clone(&handle.opening);
+        let activity = Arc::clone(&handle.activity);
         tokio::spawn(async move {
             let authority = Arc::clone(&pool.authority);
             let opened = Box::pin(connect(pool, activity, stretch)).await;
@@ -126,7 +127,8 @@ impl StreamHandle {
         request: Request<Bytes>,
         timeouts: &Timeouts,
     ) -> Delivery {
-        let ((caller, delivery), sent_at) = (oneshot::channel(), Arc::<OnceLock<_>>::default());
+        let (caller, delivery) = oneshot::channel();
+        let sent_at = Arc::<OnceLock<_>>::default();
         let in_flight = pool.multiplexer.shedder.begin(timeouts.began.into_std());
         let submission = Submission {
             request,
@@ -138,6 +140,7 @@ impl StreamHandle {
         if let Err(rejected) = self.queue.send(submission) {
             return Delivery::Returned(rejected.0.request);
         }
+
         let due = || {
             let turn_due = timeouts.turn_due(pool, &self.activity);
             if turn_due <= Instant::now() {
@@ -146,6 +149,7 @@ impl StreamHandle {
             let sent_at = sent_at.get().copied().flatten();
             sent_at.map_or(turn_due, |it| timeouts.response_due(pool, &self.activity, it))
         };
+
         let exchange = match (timeouts.run(delivery, due).await, self.opening.get()) {
             (_, Some(Opening::Unreachable(error))) => Exchange::NotSent(error.clone()),
             (Some(Ok(delivery)), _) => return delivery,
@@ -294,7 +298,8 @@ impl Connection {
     }
 
     fn deliver_all(&mut self) -> io::Result<()> {
-        let (mut newest, now) = (None, Instant::now());
+        let mut newest = None;
+        let now = Instant::now();
         while let Some(frame) =
             Frame::take(&mut self.input, RESPONSE_BYTES_MAX).map_err(io::Error::other)?
         {

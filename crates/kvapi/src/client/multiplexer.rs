@@ -77,7 +77,9 @@ pub(super) async fn exchange_multiplexed(
     let multiplexer = &pool.multiplexer;
     let is_concurrent = multiplexer.calls.fetch_add(1, Ordering::Relaxed) > 0;
     let _guard = CallGuard(&multiplexer.calls);
-    let (is_get, mut value_bytes) = (request.method() == Method::GET, 0);
+
+    let is_get = request.method() == Method::GET;
+    let mut value_bytes = 0;
     // The value may be small after all, so it must not queue behind large values.
     if is_get && pool.limits.has_room() && multiplexer.take_bypass() {
         value_bytes = multiplexer.value_bytes.load(Ordering::Relaxed);
@@ -96,6 +98,7 @@ pub(super) async fn exchange_multiplexed(
             }
         }
     }
+
     // Boxed to keep the future of a multiplexed call small.
     let result = Box::pin(exchange_in_turn(pools, pool, &request, value_bytes, timeouts)).await;
     if is_get
@@ -115,7 +118,9 @@ impl Multiplexer {
         may_open: bool,
         stretch: u32,
     ) -> Option<Arc<StreamHandle>> {
-        let (now, mut state) = (Instant::now(), self.lock());
+        let now = Instant::now();
+        let mut state = self.lock();
+
         if let Some(next) = state.next.take_if(|it| it.opening.get().is_some() || it.is_closed()) {
             match next.opening.get() {
                 Some(Opening::Upgraded) => {
@@ -125,13 +130,15 @@ impl Multiplexer {
                 Some(_) | None => state.reopens_at = Some(now + state.backoff.next_delay()),
             }
         }
+
         // A silent connection may be half-open, or lead to a hung node behind a load balancer.
-        state
-            .current
-            .take_if(|it| it.is_closed() || it.activity.record_call(now) >= pool.silence_max());
+        state.current.take_if(|stream| {
+            stream.is_closed() || stream.activity.record_call(now) >= pool.silence_max()
+        });
+
         if may_open
             && state.next.is_none()
-            && state.current.as_ref().is_none_or(|it| it.retires_at <= now)
+            && state.current.as_ref().is_none_or(|stream| stream.retires_at <= now)
             && state.reopens_at.is_none_or(|at| at <= now)
         {
             if state.current.is_some() {
@@ -140,6 +147,7 @@ impl Multiplexer {
             }
             state.next = Some(StreamHandle::open(Arc::clone(pool), stretch));
         }
+
         // After a failure, the next stream will probably fail too, so no call waits for it.
         let next = state.next.as_ref().filter(|_| state.reopens_at.is_none());
         state.current.as_ref().or(next).cloned()

@@ -238,7 +238,8 @@ impl Client {
 
     /// Refreshes the ring, because a node may have left or have a new address.
     pub(super) fn refresh_after_failure(&self) {
-        let (now, last) = (Instant::now(), &self.shared.refreshed_after_failure);
+        let now = Instant::now();
+        let last = &self.shared.refreshed_after_failure;
         let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
         if last.is_none_or(|at| now - at >= REFRESH_PAUSE) {
             *last = Some(now);
@@ -261,7 +262,8 @@ impl Client {
 
     async fn refresh_from(&self, first: Option<Arc<str>>) -> Result<Arc<RouteTable>, ClientError> {
         let started = Instant::now();
-        let (mut failure, mut addresses) = (None, self.shared.all_addresses(first));
+        let mut failure = None;
+        let mut addresses = self.shared.all_addresses(first);
         addresses
             .sort_by_cached_key(|it| self.shared.pools.get(it).ok().map(|it| it.health(started)));
         for authority in addresses {
@@ -347,6 +349,7 @@ impl Client {
                 json.map_err(|error| ClientError::Argument { reason: error.to_string() })?.into()
             }
         };
+
         let uri = uri(path)?;
         let avoided = match effect {
             Effect::Read => Vec::new(),
@@ -354,6 +357,7 @@ impl Client {
         };
         let call =
             Call { method, uri, headers, body, effect, target, learns_leader: false, avoided };
+
         let response = self.call(&call).await?;
         match problem_of(&response) {
             Some(problem) => Err(ClientError::Problem(Box::new(problem))),

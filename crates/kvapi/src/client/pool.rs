@@ -205,7 +205,8 @@ impl NodePool {
 
     async fn open_socket(&self) -> io::Result<Stream> {
         let order = || self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mut addresses, now) = (dial::addresses_of(&self.authority).await?, Instant::now());
+        let mut addresses = dial::addresses_of(&self.authority).await?;
+        let now = Instant::now();
         if self.health(now) == NodeHealth::Silent {
             order().note_silence(self.silence_max(), now);
         }

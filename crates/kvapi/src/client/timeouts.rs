@@ -38,7 +38,8 @@ impl Timeouts {
     /// Returns the limits of a request that is sent only once.
     pub fn until(deadline: Instant) -> Self {
         let began = Instant::now();
-        let (silence, response_margin) = (deadline - began, Duration::ZERO);
+        let silence = deadline - began;
+        let response_margin = Duration::ZERO;
         Self {
             began,
             deadline,

@@ -80,7 +80,8 @@ impl Client {
         F: Future<Output = Result<T, E>>,
     {
         let mut retries = ConflictRetries::start(self, "transact")?;
-        let (deadline, mut earlier_reads) = (retries.deadline(), Vec::new());
+        let deadline = retries.deadline();
+        let mut earlier_reads = Vec::new();
         loop {
             let transaction =
                 Transaction { client: self.clone(), deadline, attempt: Arc::default() };
@@ -130,7 +131,8 @@ impl Transaction {
         content_type: Option<&str>,
         ttl: Ttl,
     ) {
-        let (key, mut attempt) = (copy(key.as_ref()), self.attempt());
+        let key = copy(key.as_ref());
+        let mut attempt = self.attempt();
         let ttl = match (ttl, attempt.writes.get(&key)) {
             (Ttl::Keep, Some(earlier)) => earlier.as_ref().map_or(Ttl::Unlimited, |put| put.ttl),
             _ => ttl,

@@ -275,6 +275,7 @@ impl Watcher {
             if let Some(listed) = self.listed.next() {
                 return Ok(Watched::Listed(listed));
             }
+
             if let Some(listing) = &self.listing {
                 match self.client.scan_page(listing).await {
                     Ok((keys, next)) => {
@@ -282,7 +283,8 @@ impl Watcher {
                         self.listed = keys.into_iter();
                         let listing = self.listing.take();
                         self.listing = next
-                            .and_then(|after| Some(ScanOptions { after: Some(after), ..listing? }));
+                            .zip(listing)
+                            .map(|(after, listing)| ScanOptions { after: Some(after), ..listing });
                     }
                     Err(ClientError::Problem(problem)) if problem.code == ProblemCode::Conflict => {
                         return Err(ClientError::Problem(problem));
@@ -292,6 +294,7 @@ impl Watcher {
                 }
                 continue;
             }
+
             let Some(events) = &mut self.events else {
                 match self.connect().await? {
                     Opened::Events(events) => {
@@ -314,6 +317,7 @@ impl Watcher {
                 }
                 continue;
             };
+
             match events.next().await {
                 Some(event) => {
                     self.backoff.reset();
@@ -361,7 +365,8 @@ impl Watcher {
 
     /// Handles a `handle_progress` event. Returns its token, if it has one.
     fn handle_progress(&mut self, data: &str) -> Option<String> {
-        let (events, now) = (self.events.as_mut()?, Instant::now());
+        let events = self.events.as_mut()?;
+        let now = Instant::now();
         // Nodes of 0.2.0 do not report freshness.
         let freshness = serde_json::from_str::<Freshness>(data).ok();
         self.status.update(freshness.map(|it| (events.clock.sent_at(it.elapsed_ms, now), it)));
@@ -391,7 +396,9 @@ impl Watcher {
             learns_leader: false,
             avoided: Vec::new(),
         };
-        let (routes, now) = (self.client.routes(), Instant::now());
+
+        let routes = self.client.routes();
+        let now = Instant::now();
         let Some(Choice { pool, .. }) =
             self.client.choose(&call, routes.as_deref(), &self.avoided, now)?
         else {
@@ -400,18 +407,22 @@ impl Watcher {
         };
         self.avoided.push(Arc::clone(&pool.authority));
         pool.activity.record_call(now);
+
         let clock = StreamClock::new(now);
         let send = async {
             let mut connection = pool.dial_unmonitored().await?;
             let mut request = Request::new(Full::new(call.body));
-            (*request.method_mut(), *request.uri_mut()) = (call.method, call.uri);
+            *request.method_mut() = call.method;
+            *request.uri_mut() = call.uri;
             pool.add_headers(request.headers_mut());
             self.client.add_pin(request.headers_mut());
             request.headers_mut().insert(KV_PARTIAL_RESUME, HeaderValue::from_static("true"));
             request.headers_mut().insert(KV_PROGRESS_INTERVAL_MS, PROGRESS_INTERVAL_MS);
+
             let response = connection.send_request(request).await;
             Ok::<_, String>((response.map_err(|error| error.to_string())?, connection))
         };
+
         // If the first node hangs, another endpoint must still get a chance.
         let is_first = self.avoided.len() == 1 && self.client.endpoints().len() > 1;
         let limit = self.client.deadline / if is_first { 2 } else { 1 };
@@ -421,6 +432,7 @@ impl Watcher {
             Err(_) => return Ok(Err("request timed out".to_owned())),
         };
         pool.activity.record_progress(Instant::now());
+
         let (head, body) = response.into_parts();
         if matches!(head.status, StatusCode::OK | StatusCode::GONE) {
             // Pin the cluster but not its history: after a recovery, the watch restarts with a
@@ -429,9 +441,11 @@ impl Watcher {
                 History::of_response(&head.headers).map(|it| History::new(it.cluster, None));
             self.client.pinned = self.client.pinned.or(cluster);
         }
+
         if self.needs_checked_token && head.headers.contains_key(KV_TOKEN_UNCHECKED) {
             return Ok(Err("cannot check the resume token: a partition is unavailable".to_owned()));
         }
+
         if head.status == StatusCode::OK {
             let silence_max = match head.headers.contains_key(KV_PROGRESS_INTERVAL_MS) {
                 true => SILENCE_MAX,
@@ -446,6 +460,7 @@ impl Watcher {
                 _connection: connection,
             }))));
         }
+
         let body = Limited::new(body, REJECTION_BYTES_MAX).collect();
         let problem = match timeout(self.client.deadline, body).await {
             Ok(Ok(body)) => serde_json::from_slice::<Problem>(&body.to_bytes()).ok(),

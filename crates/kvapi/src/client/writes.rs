@@ -164,6 +164,7 @@ impl Client {
         let started = Instant::now();
         let mut earlier_results: Option<Vec<OpResult>> = None;
         let mut was_lost = false;
+
         loop {
             let sent = self.write_idempotent(call.clone(), &idempotency_key);
             let response = match &earlier_results {
@@ -174,9 +175,11 @@ impl Client {
                     })
                 }
             };
+
             for key in request.ops.iter().filter_map(BatchOp::key_bytes) {
                 self.shared.near.iter().for_each(|near| near.invalidate(&key, Instant::now()));
             }
+
             let (results, is_last) = match (response, &earlier_results) {
                 (Ok(response), _) => {
                     was_lost |= response.extensions().get::<EarlierUnknown>().is_some();
@@ -190,6 +193,7 @@ impl Client {
             };
             let results =
                 merge_results(&request.ops, earlier_results.unwrap_or_default(), results, was_lost);
+
             let is_known = results.iter().all(|result| result.outcome != Outcome::Unknown);
             let options = &self.shared.options;
             let is_last = is_last || started.elapsed() + options.backoff_max >= self.deadline;
@@ -197,6 +201,7 @@ impl Client {
             {
                 return Ok(BatchAnswer { results });
             }
+
             earlier_results = Some(results);
             // On the retry, operations that were already applied return their stored results.
             tokio::time::sleep(jittered(options.backoff_max)).await;
@@ -371,7 +376,8 @@ fn merge_results(
             None if was_lost && is_write => {
                 let detail = "an earlier attempt may have been applied";
                 let problem = Problem::new(ProblemCode::OutcomeUnknown, detail);
-                let (status, outcome) = (problem.status, problem.outcome);
+                let status = problem.status;
+                let outcome = problem.outcome;
                 OpResult { status, outcome, problem: Some(problem), ..OpResult::default() }
             }
             None => now,

@@ -171,7 +171,8 @@ fn compressed_bytes(block: &[u8]) -> u64 {
     }
     let mut target = vec![0_u8; block.len().min(PIECE_BYTES)];
     let compress = |piece: &[u8]| {
-        let (length, limit) = (piece.len() as c_int, (piece.len() / 8 * 7) as c_int);
+        let length = piece.len() as c_int;
+        let limit = (piece.len() / 8 * 7) as c_int;
         // SAFETY: the target is at least as long as the piece. The result is 0 if the limit is too
         // low.
         let written = unsafe {

@@ -67,11 +67,13 @@ pub(super) fn round(
     // A flush may still be writing the newest file.
     let live = usize::try_from(database.property(Family::Data, "rocksdb.num-blob-files"));
     let all = &all[..all.len().min(live.unwrap_or(usize::MAX))];
+
     let wanted = &all[..all.partition_point(|file| file.number <= through)];
     let Some(oldest) = wanted.first() else { return Ok(0) };
     if space.available < oldest.bytes {
         return Err(Obstacle::NoSpace);
     }
+
     // The old files are deleted only after the round, and RocksDB may relocate more than the
     // requested share as new files appear. A round must not make the node reject writes, so it uses
     // the reserve only if the reserve is already in use.
@@ -83,8 +85,11 @@ pub(super) fn round(
     };
     let files = &wanted[..files_within(wanted, bytes_max, |file| file.bytes)];
     let files = &files[..files_within(files, moved_max, live_bytes)];
+
     let should_continue = || !database.is_stopping();
-    if !files.iter().take_while(|_| should_continue()).all(|file| blobs::is_intact(&file.path)) {
+    let are_intact =
+        files.iter().take_while(|_| should_continue()).all(|file| blobs::is_intact(&file.path));
+    if !are_intact {
         // Corrupt garbage is harmless, unless a reader of an older state still keeps that value
         // alive.
         if let Some(replicas) = database.unreadable_replicas(&should_continue) {
@@ -94,6 +99,7 @@ pub(super) fn round(
             return Err(Obstacle::InUse);
         }
     }
+
     let share = ((files.len() as f64 + 0.5) / all.len() as f64).min(1.0);
     // The optimized mode skips the files that level 0 was just merged into. It also stops at the
     // first step that has only such files, so under steady writes it misses the same later files
@@ -104,6 +110,7 @@ pub(super) fn round(
     };
     database.compact_with(Family::Data, &keys::everything(), Some(share), bottommost);
     database.measure_blobs();
+
     Ok(files.iter().map(|file| file.bytes).sum())
 }
 

@@ -132,7 +132,8 @@ impl Compactor {
         if self.check_obstacles().is_err() {
             return Ok(());
         }
-        let (load, space) = (self.meter.load(), self.database.check_space(&self.disk)?);
+        let load = self.meter.load();
+        let space = self.database.check_space(&self.disk)?;
         let Some(finding) = self.survey.step(&self.database, load, space, now) else {
             return Ok(());
         };
@@ -256,6 +257,7 @@ impl Compactor {
         if database.has_damage() {
             return Ok(());
         }
+
         if std::mem::take(&mut database.compaction_work().has_hidden_garbage) {
             self.rewrite_through = database.blob_files()?.last().map(|file| file.number);
         }
@@ -265,6 +267,7 @@ impl Compactor {
             }
             return Ok(());
         }
+
         let blobs = database.blob_bytes();
         let space = database.check_space(&self.disk)?;
         let (tolerance, bytes_max) = match self.meter.load() == Load::Busy && space.headroom > 0 {
@@ -272,12 +275,14 @@ impl Compactor {
             true => (Tolerance::Busy { headroom: space.headroom }, blobs.total / 2),
             false => (Tolerance::Tight, u64::MAX),
         };
+
         let is_collecting = &database.inner.compactions.is_collecting;
         let is_due = blobs.garbage > 0 && {
             let tables = database.all_table_bytes(Family::Data);
             blob_gc::is_due(blobs, tables, tolerance, is_collecting.load(Ordering::Relaxed))
         };
         is_collecting.store(is_due, Ordering::Relaxed);
+
         if is_due {
             self.blob_round(u64::MAX, bytes_max)?;
             self.survey.reset_after_compaction(&self.database);
@@ -315,7 +320,8 @@ impl Compactor {
         const DELETION_DELAY: Duration = Duration::from_secs(1);
         const POLL: Duration = Duration::from_millis(100);
         let readers = &self.database.inner.readers;
-        let (started, mark) = (Instant::now(), readers.mark());
+        let started = Instant::now();
+        let mark = readers.mark();
         while file.exists() {
             self.check_obstacles()?;
             self.database.discard_incomplete_blob_files()?;

@@ -89,6 +89,7 @@ pub(crate) fn visit_versions(
             is_tombstone: raw.is_tombstone,
         })
     }
+
     // SAFETY: the store and its column family are open, the key is passed with its length, and the
     // visitor outlives the call.
     unsafe {

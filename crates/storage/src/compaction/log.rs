@@ -64,9 +64,14 @@ impl LogCompactor {
         self.meter.update(database, now);
         // The disk guard reports errors.
         let Ok(space) = database.check_space(&self.disk) else { return };
-        if self.pinned.take_if(|(mark, _)| !database.inner.readers.any_before(*mark)).is_some() {
+
+        let is_released =
+            self.pinned.is_some_and(|(mark, _)| !database.inner.readers.any_before(mark));
+        if is_released {
+            self.pinned = None;
             self.settled_at = None;
         }
+
         let sequence = database.inner.db.latest_sequence_number();
         if now < self.not_before
             || self.settled_at == Some(sequence)
@@ -76,17 +81,20 @@ impl LogCompactor {
         {
             return;
         }
+
         let started = Instant::now();
         let mut usage = measure(database);
         let factor = if space.is_short { SHORT_PAUSE_FACTOR } else { PAUSE_FACTOR };
         self.not_before = now + (started.elapsed() * factor).clamp(PAUSE_MIN, PAUSE_MAX);
+
         usage.garbage = usage.garbage.saturating_sub(self.pinned.map_or(0, |(_, bytes)| bytes));
         if usage.garbage < tolerated(usage.live, Load::Idle, space) {
             self.settled_at = Some(sequence);
         } else if usage.garbage >= tolerated(usage.live, self.meter.load(), space)
             && space.available >= usage.live.min(COMPACTION_BYTES_MAX) + FLUSH_BYTES_MIN
         {
-            let (readers, mark) = (&database.inner.readers, database.inner.readers.mark());
+            let readers = &database.inner.readers;
+            let mark = readers.mark();
             let has_readers = readers.any_before(mark);
             database.compact(Family::Log, &keys::everything(), None);
             self.pinned = has_readers.then(|| (mark, measure(database).garbage));

@@ -138,7 +138,8 @@ impl Database {
 
     /// Counts the rows of a written batch, and records deletions of user keys.
     pub(super) fn record_written(&self, batch: &WriteBatch) {
-        let (mut work, mut deleted) = (self.compaction_work(), 0);
+        let mut work = self.compaction_work();
+        let mut deleted = 0;
         for op in &batch.ops {
             work.written_by_partition.record(op);
             match op {
@@ -194,8 +195,10 @@ impl Database {
     ) {
         /// `BlobGarbageCollectionPolicy::kForce`.
         const FORCE: i32 = 0;
+
         let KeyRange { from, to } = range;
         let _reclaiming = self.inner.write_rate.reclaiming(family == Family::Log);
+
         // SAFETY: the options live from here to the end of the block. The store and its column
         // family are open while `self` lives, and each key is passed with its length.
         unsafe {
@@ -208,6 +211,7 @@ impl Database {
                 ffi::rocksdb_compactoptions_set_blob_garbage_collection_policy(options, FORCE);
                 ffi::rocksdb_compactoptions_set_blob_garbage_collection_age_cutoff(options, share);
             }
+
             ffi::rocksdb_compact_range_cf_opt(
                 self.inner.db.as_raw_ptr(),
                 self.family(family).inner(),

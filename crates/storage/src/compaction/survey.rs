@@ -129,16 +129,21 @@ impl Survey {
         let has_grown = grown >= (space.headroom / 4).max(URGENT_BYTES_MIN);
         let is_urgent = has_grown || space.headroom == 0;
         let is_strict = is_urgent || space.is_short || load != Load::Busy;
-        if self.pass.is_none() && self.space_needed.take_if(|it| space.available >= *it).is_some() {
+
+        if self.pass.is_none() && self.space_needed.is_some_and(|needed| space.available >= needed)
+        {
+            self.space_needed = None;
             self.last = None;
         }
         if self.pass.is_none() && (has_grown || now >= self.next_pass) {
             self.start_pass(database, is_strict, now);
         }
+
         let started = Instant::now();
         while started.elapsed() < CALL_MAX && !database.is_stopping() {
             let pass = self.pass.as_mut()?;
             pass.is_urgent |= is_urgent;
+
             let batch_started = Instant::now();
             let (paid_at, share, budget) = match load {
                 Load::Idle => (&mut self.idle_paid_at, IDLE_TIME_SHARE, BUDGET_MAX),
@@ -149,6 +154,7 @@ impl Survey {
             if !pass.is_urgent && *paid_at > now + budget * share {
                 return None;
             }
+
             let is_strict = is_strict || pass.is_urgent;
             let (finding, has_ended) = pass.advance(database, is_strict);
             if finding.is_some() {
@@ -157,6 +163,7 @@ impl Survey {
             } else if !pass.is_urgent {
                 *paid_at = now.max(*paid_at) + batch_started.elapsed() * share;
             }
+
             if has_ended {
                 self.last = self.pass.take().map(|pass| pass.coverage);
             }
@@ -216,9 +223,14 @@ impl Pass {
     /// whether the pass has ended.
     fn advance(&mut self, database: &Database, is_strict: bool) -> (Option<Finding>, bool) {
         let pins = Pins::of(database);
-        let (tally, current) = (&mut self.tally, &self.current);
+        let tally = &mut self.tally;
+        let current = &self.current;
         let stop_at = tally.scanned + BATCH_BYTES;
-        let (mut key, mut newer, mut is_swept, mut next) = (Vec::<u8>::new(), None, false, None);
+
+        let mut key = Vec::<u8>::new();
+        let mut newer = None;
+        let mut is_swept = false;
+        let mut next = None;
         let is_readable =
             inspect::visit_versions(database, &self.next, DeletedRanges::Visit, &mut |version| {
                 if version.key != key.as_slice() {
@@ -233,22 +245,28 @@ impl Pass {
                     key.extend_from_slice(version.key);
                     newer = None;
                 }
-                tally.add(version, newer.replace(version.sequence), is_swept, pins);
+
+                let newer_sequence = newer.replace(version.sequence);
+                tally.add(version, newer_sequence, is_swept, pins);
                 true
             });
+
         if !is_readable {
             // A compaction must not hit the corruption. Reads and scrubs report it.
             return (None, true);
         }
+
         let has_ended = next.is_none();
         self.next = next.unwrap_or_else(|| keys::everything().to);
         if !has_ended && self.tally.scanned < slice_bytes(database) {
             return (None, false);
         }
+
         let tally = std::mem::take(&mut self.tally);
         let from = std::mem::replace(&mut self.from, self.next.clone());
         self.coverage.is_strict &= is_strict;
         self.coverage.pinned_by = self.coverage.pinned_by.or(tally.pinned_by);
+
         let range = KeyRange { from, to: self.next.clone() };
         let finding = Finding { range, live_table_bytes: tally.live_tables };
         (tally.is_worth_compacting(is_strict).then_some(finding), has_ended)

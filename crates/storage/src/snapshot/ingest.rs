@@ -47,8 +47,8 @@ impl Ingestions {
 /// Ingests a snapshot durably, together with all other queued snapshots. After a failure, each of
 /// the other threads retries its own.
 pub(super) fn ingest(database: &Database, ingestion: Ingestion) -> Result<(), InstallError> {
-    let (own, waiting) =
-        (Arc::new((ingestion, AtomicBool::new(false))), &database.inner.ingestions);
+    let own = Arc::new((ingestion, AtomicBool::new(false)));
+    let waiting = &database.inner.ingestions;
     waiting.lock().push(Arc::clone(&own));
     // A sweep of the generation runs either before this, and has then deleted the snapshot's
     // directory, or after it.

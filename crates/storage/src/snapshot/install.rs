@@ -102,17 +102,20 @@ impl SnapshotInstaller {
         generation: Generation,
     ) -> Result<Self, InstallError> {
         reject_used_generation(database, partition, generation)?;
+
         let directory = partial::directory_of(database.path(), partition, generation);
         for path in partial::of_partition(database.path(), partition)? {
             if path != directory {
                 partial::discard(&path)?;
             }
         }
+
         let header = Header { partition, generation, manifest };
         let partial = match PartialSnapshot::open(&directory, &header)? {
             Some(partial) => partial,
             None => PartialSnapshot::create(&directory, &header)?,
         };
+
         let mut installer = Self {
             database: database.clone(),
             manifest: header.manifest,
@@ -273,17 +276,21 @@ impl SnapshotInstaller {
             };
             writer.put(&self.key, record).map_err(StorageError::engine("writing a table file"))?;
         }
+
         if let Some((key, _)) = records.last() {
             let last = self.last_key.get_or_insert_default();
             last.clear();
             last.extend_from_slice(key);
             self.file_section = self.section;
         }
+
         self.total.add(checksum, chunk_bytes);
         self.checksums.push(*checksum);
         self.chunk_bytes += chunk_bytes as u64;
+
         let settings = self.database.settings();
-        let (bytes_max, loss_max) = (settings.install_file_bytes, settings.install_loss_max);
+        let bytes_max = settings.install_file_bytes;
+        let loss_max = settings.install_loss_max;
         let is_slow = !self.keeps_tail && self.saved_at.elapsed() >= loss_max;
         let is_large = chunk_bytes >= LARGE_CHUNK_BYTES
             || (self.keeps_tail && self.chunk_bytes >= TAIL_BYTES_MAX);
@@ -293,6 +300,7 @@ impl SnapshotInstaller {
             self.finish_file()?;
             self.keeps_tail |= is_slow;
         }
+
         self.advance(records.is_empty());
         Ok(())
     }
@@ -342,7 +350,8 @@ impl SnapshotInstaller {
         let last = self.close_file()?;
         let files = (0..self.partial.files.len()).map(|number| self.partial.file(number));
         let files = files.chain(last).collect();
-        let (partition, generation) = (self.partition, self.generation);
+        let partition = self.partition;
+        let generation = self.generation;
         let directory = self.partial.path().to_owned();
         let ingestion = Ingestion { partition, generation, directory: directory.clone(), files };
         ingest(&self.database, ingestion)?;

@@ -173,6 +173,7 @@ impl PartialSnapshot {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             journal => journal?,
         };
+
         let mut whole = 0;
         let mut files = Vec::new();
         while let Some(bytes) = read_record(&mut journal)? {
@@ -190,6 +191,7 @@ impl PartialSnapshot {
         if whole == 0 {
             return Ok(None);
         }
+
         journal.set_len(whole)?;
         let partial = Self {
             path: directory.to_owned(),
@@ -198,12 +200,14 @@ impl PartialSnapshot {
             tail_bytes: 0,
             files,
         };
+
         let is_complete = |(number, file): (usize, &FileEntry)| {
             fs::metadata(partial.file(number)).is_ok_and(|found| found.len() == file.bytes)
         };
         if !partial.files.iter().enumerate().all(is_complete) {
             return Ok(None);
         }
+
         // A table file after those in the journal was never completed.
         discard_file(&partial.file(partial.files.len()))?;
         Ok(Some(partial))

@@ -121,7 +121,8 @@ impl Snapshots {
     /// Offers a partition's current state as a streamed snapshot. Reads no records.
     pub fn open(&self, group: GroupId, node: NodeId) -> Result<BuiltSnapshot, BuildError> {
         let (source, mut built) = self.source(group, node, true)?;
-        let (partition, generation) = (source.partition, source.generation);
+        let partition = source.partition;
+        let generation = source.generation;
         let replica = CountedReplica { partition, generation };
         built.manifest.bytes = self.database.estimated_bytes(&replica);
         self.open.lock().insert(source.id, Arc::new(Mutex::new(source)));
@@ -211,6 +212,7 @@ impl Snapshots {
         let partition = group.partition().ok_or(BuildError::NotAPartition)?;
         let point = self.database.read_point();
         let (record, progress) = point.replica(group)?.ok_or(BuildError::NoReplica(group))?;
+
         let id = self.next_id()?;
         let source = Source {
             id,
@@ -224,6 +226,7 @@ impl Snapshots {
             is_started: false,
             used_at: Instant::now(),
         };
+
         let manifest = SnapshotManifest {
             id,
             source: node,
@@ -245,7 +248,8 @@ impl Snapshots {
         if let Some(id) = reserved.next() {
             return Ok(SnapshotId(id));
         }
-        let (db, meta) = (&self.database.inner.db, self.database.family(Family::Meta));
+        let db = &self.database.inner.db;
+        let meta = self.database.family(Family::Meta);
         let last = db
             .get_pinned_cf(meta, keys::SNAPSHOT_ID)
             .map_err(StorageError::engine("reading the last snapshot id"))?;
@@ -284,7 +288,8 @@ impl ReadAhead {
 
 impl Source {
     fn chunk(&mut self, number: u32, ahead: &ReadAhead) -> Result<ServedChunk, ChunkError> {
-        let (id, index) = (self.id, number as usize);
+        let id = self.id;
+        let index = number as usize;
         (self.is_started, self.used_at) = (true, Instant::now());
         if index >= self.starts.len() + AHEAD_MAX {
             return Err(ChunkError::NoChunk { id, number });
