@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::database::Database;
 
@@ -47,10 +47,10 @@ struct State {
 impl LatencyMeter {
     pub(super) fn time<T>(&self, operation: impl FnOnce() -> T) -> T {
         let began = Instant::now();
-        self.lock().running.push(began);
+        self.0.lock().running.push(began);
         let result = operation();
         let elapsed = began.elapsed();
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let index = state.running.iter().position(|it| *it == began).expect("it was added above");
         state.running.swap_remove(index);
         state.completed = state.completed.saturating_add(1);
@@ -60,20 +60,16 @@ impl LatencyMeter {
 
     /// Returns for how long the oldest operation has been running.
     pub fn oldest(&self) -> Option<Duration> {
-        self.lock().running.iter().min().map(Instant::elapsed)
+        self.0.lock().running.iter().min().map(Instant::elapsed)
     }
 
     /// Returns the number of operations that completed since the last call, and their mean latency. If
     /// there were none, the latency is that of the oldest running operation.
     pub fn take(&self) -> (u32, Option<Duration>) {
         let oldest = self.oldest();
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let completed = std::mem::take(&mut state.completed);
         (completed, std::mem::take(&mut state.total).checked_div(completed).or(oldest))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
     }
 }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kvcore::partition::Need;
 use kvcore::storage::{Progress, ReplicaRecord};
 use kvcore::{Generation, GroupId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use placement::PartitionId;
 use rocksdb::{DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot};
 
@@ -28,27 +28,32 @@ pub(super) struct Mark(u64);
 
 /// The read points that are open.
 #[derive(Debug, Default)]
-pub(super) struct Readers(Mutex<(Mark, BTreeSet<Mark>)>);
+pub(super) struct Readers(Mutex<ReaderMarks>);
+
+#[derive(Debug, Default)]
+struct ReaderMarks {
+    /// The mark of the next read point.
+    next: Mark,
+    open: BTreeSet<Mark>,
+}
 
 impl Readers {
     /// Returns a mark that follows all existing read points.
     pub fn mark(&self) -> Mark {
-        self.lock().0
+        self.0.lock().next
     }
 
     /// Returns whether a read point taken before `mark` is still open.
     pub fn any_before(&self, mark: Mark) -> bool {
-        self.lock().1.first().is_some_and(|oldest| *oldest < mark)
+        self.0.lock().open.first().is_some_and(|oldest| *oldest < mark)
     }
 
     fn open(&self) -> Mark {
-        let (next, open) = &mut *self.lock();
-        open.insert(*next);
-        std::mem::replace(next, Mark(next.0 + 1))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, (Mark, BTreeSet<Mark>)> {
-        self.0.lock()
+        let mut marks = self.0.lock();
+        let mark = marks.next;
+        marks.open.insert(mark);
+        marks.next = Mark(mark.0 + 1);
+        mark
     }
 }
 
@@ -69,7 +74,7 @@ impl std::fmt::Debug for ReadPoint {
 
 impl Drop for ReadPoint {
     fn drop(&mut self) {
-        self.database.inner.readers.lock().1.remove(&self.mark);
+        self.database.inner.readers.0.lock().open.remove(&self.mark);
     }
 }
 

@@ -79,11 +79,7 @@ impl StoppedStore {
     /// # Errors
     /// [`OpenError`]; [`OpenError::Damaged`] if none of the data can be trusted.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
-        let io = |source| OpenError::Io {
-            what: "reading data directory",
-            path: path.to_owned(),
-            source,
-        };
+        let io = |source| read_error(path, source);
         let damaged = |source| OpenError::Damaged { path: path.to_owned(), source };
 
         let mut losses = Vec::new();
@@ -113,51 +109,12 @@ impl StoppedStore {
             }
         }
 
-        let prepare = |losses: &mut Vec<String>| {
-            let shadow = tempfile::Builder::new()
-                .prefix(SHADOW_PREFIX)
-                .rand_bytes(SHADOW_RANDOM_BYTES)
-                .tempdir()
-                .map_err(|source| OpenError::Io {
-                    what: "creating a directory in TMPDIR,",
-                    path: std::env::temp_dir(),
-                    source,
-                })?;
-            fill_shadow(shadow.path(), &path.join(STORE)).map_err(io)?;
-
-            let current = shadow.path().join("CURRENT");
-            let named = fs::read_to_string(&current).unwrap_or_default();
-            if let Some(newest) = newest_manifest(shadow.path())
-                && !named.strip_suffix('\n').is_some_and(|it| shadow.path().join(it).is_file())
-            {
-                losses.push(format!("db/CURRENT is missing or damaged, so {newest} is used"));
-                fs::write(current, format!("{newest}\n")).map_err(io)?;
-            }
-
-            manifest::prepare(shadow.path(), synced::read_mark(path, synced::MANIFEST)).map_err(
-                |error| match error {
-                    WalError::Damage(damage) => damaged(Damage::Manifest(damage)),
-                    WalError::Io(error) => io(error),
-                },
-            )?;
-
-            let cut = wal::truncate_at_damage(shadow.path(), synced::read_mark(path, synced::WAL))
-                .map_err(io)?;
-            if let Some(cut) = cut {
-                losses.push(format!(
-                    "its write-ahead log {:06}.log is damaged from byte {}",
-                    cut.log, cut.offset
-                ));
-            }
-            Ok::<_, OpenError>(shadow)
-        };
-
-        let mut shadow = prepare(&mut losses)?;
+        let mut shadow = prepare_shadow(path, &mut losses)?;
         let db = match open_engine(shadow.path(), Strictness::AsNode) {
             Ok(db) => db,
             Err(error) => {
                 losses.push(with_original_paths(error.as_ref(), path));
-                shadow = prepare(&mut Vec::new())?;
+                shadow = prepare_shadow(path, &mut Vec::new())?;
                 wal::truncate_at_gap(shadow.path()).map_err(io)?;
                 // RocksDB does not open a store without a WAL file. This empty one is too old to be
                 // replayed.
@@ -370,6 +327,56 @@ fn newest_manifest(store: &Path) -> Option<String> {
     let names = fs::read_dir(store).ok()?.filter_map(|it| it.ok()?.file_name().into_string().ok());
     let numbered = names.filter_map(|it| Some((it.strip_prefix("MANIFEST-")?.parse().ok()?, it)));
     numbered.max().map(|(_, name): (u64, String)| name)
+}
+
+fn read_error(path: &Path, source: io::Error) -> OpenError {
+    OpenError::Io { what: "reading data directory", path: path.to_owned(), source }
+}
+
+/// Creates the shadow of the data directory `path`, and repairs its `CURRENT` file and logs. Adds
+/// what the repairs may have lost to `losses`.
+fn prepare_shadow(path: &Path, losses: &mut Vec<String>) -> Result<TempDir, OpenError> {
+    let io = |source| read_error(path, source);
+
+    let shadow = tempfile::Builder::new()
+        .prefix(SHADOW_PREFIX)
+        .rand_bytes(SHADOW_RANDOM_BYTES)
+        .tempdir()
+        .map_err(|source| OpenError::Io {
+            what: "creating a directory in TMPDIR,",
+            path: std::env::temp_dir(),
+            source,
+        })?;
+    fill_shadow(shadow.path(), &path.join(STORE)).map_err(io)?;
+
+    let current = shadow.path().join("CURRENT");
+    let named = fs::read_to_string(&current).unwrap_or_default();
+    if let Some(newest) = newest_manifest(shadow.path())
+        && !named.strip_suffix('\n').is_some_and(|name| shadow.path().join(name).is_file())
+    {
+        losses.push(format!("db/CURRENT is missing or damaged, so {newest} is used"));
+        fs::write(current, format!("{newest}\n")).map_err(io)?;
+    }
+
+    manifest::prepare(shadow.path(), synced::read_mark(path, synced::MANIFEST)).map_err(
+        |error| match error {
+            WalError::Damage(damage) => {
+                OpenError::Damaged { path: path.to_owned(), source: Damage::Manifest(damage) }
+            }
+            WalError::Io(error) => io(error),
+        },
+    )?;
+
+    let cut =
+        wal::truncate_at_damage(shadow.path(), synced::read_mark(path, synced::WAL)).map_err(io)?;
+    if let Some(cut) = cut {
+        losses.push(format!(
+            "its write-ahead log {:06}.log is damaged from byte {}",
+            cut.log, cut.offset
+        ));
+    }
+
+    Ok(shadow)
 }
 
 fn fill_shadow(shadow: &Path, store: &Path) -> io::Result<()> {

@@ -51,7 +51,9 @@ impl Activity {
 
     pub fn record_progress(&self, now: Instant) {
         let mut state = self.lock();
-        (state.progressed_at, state.unanswered_since, state.refusal) = (Some(now), None, None);
+        state.progressed_at = Some(now);
+        state.unanswered_since = None;
+        state.refusal = None;
     }
 
     pub fn record_response(&self, sent_at: Instant) {

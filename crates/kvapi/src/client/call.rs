@@ -130,10 +130,10 @@ struct CallState {
 }
 
 impl Client {
-    /// Sends a call and retries it until it succeeds, fails permanently, or reaches its deadline.
-    pub(super) async fn call(&self, call: &Call) -> Result<Response<Bytes>, ClientError> {
+    /// Returns the state of a call that starts now.
+    fn begin_call(&self, call: &Call) -> CallState {
         let started = Instant::now();
-        let mut state = CallState {
+        CallState {
             started,
             deadline: started + self.deadline,
             response_margin: RESPONSE_MARGIN_MAX.min(self.deadline / 10),
@@ -148,7 +148,12 @@ impl Client {
             rejection: None,
             transport_error: None,
             is_unknown: false,
-        };
+        }
+    }
+
+    /// Sends a call and retries it until it succeeds, fails permanently, or reaches its deadline.
+    pub(super) async fn call(&self, call: &Call) -> Result<Response<Bytes>, ClientError> {
+        let mut state = self.begin_call(call);
 
         loop {
             let routes = self.routes();

@@ -92,7 +92,8 @@ pub(super) async fn exchange_multiplexed(
                 Delivery::Done(exchange) => return exchange,
                 Delivery::Returned(returned) => request = returned,
                 Delivery::TooLarge(returned, size) => {
-                    (request, value_bytes) = (returned, size);
+                    request = returned;
+                    value_bytes = size;
                     break;
                 }
             }

@@ -303,15 +303,7 @@ impl Watcher {
                         self.status.set_connected(true);
                     }
                     Opened::TooOld { token, .. } => {
-                        self.status.restart();
-                        self.last_versions.clear();
-                        self.anchor = None;
-                        self.options.from = Some(token);
-                        self.listing = Some(ScanOptions {
-                            prefix: self.options.prefix.clone(),
-                            keys_only: !self.options.values,
-                            ..ScanOptions::default()
-                        });
+                        self.restart(token);
                         return Ok(Watched::Restarted);
                     }
                 }
@@ -333,6 +325,19 @@ impl Watcher {
                 }
             }
         }
+    }
+
+    /// Starts over: lists the keys, then resumes the stream from `token`.
+    fn restart(&mut self, token: String) {
+        self.status.restart();
+        self.last_versions.clear();
+        self.anchor = None;
+        self.options.from = Some(token);
+        self.listing = Some(ScanOptions {
+            prefix: self.options.prefix.clone(),
+            keys_only: !self.options.values,
+            ..ScanOptions::default()
+        });
     }
 
     async fn wait(&mut self) {
@@ -363,7 +368,7 @@ impl Watcher {
         })
     }
 
-    /// Handles a `handle_progress` event. Returns its token, if it has one.
+    /// Handles a `progress` event. Returns its token, if it has one.
     fn handle_progress(&mut self, data: &str) -> Option<String> {
         let events = self.events.as_mut()?;
         let now = Instant::now();
@@ -376,8 +381,8 @@ impl Watcher {
         Some(token)
     }
 
-    /// Tries one node. The inner error is the reason to try another node.
-    async fn open(&mut self) -> Result<Result<Opened, String>, ClientError> {
+    /// Builds the request that opens the stream at the current position.
+    fn open_call(&self) -> Result<Call, ClientError> {
         let mut path = format!("{WATCH_PATH}?prefix_b64={}", encode_key64(&self.options.prefix));
         if self.options.values {
             path.push_str("&values=true");
@@ -385,8 +390,10 @@ impl Watcher {
         if self.options.all {
             path.push_str("&all=true");
         }
-        let from = self.options.from.as_ref().map(|it| with_anchor(it, self.anchor.as_deref()));
-        let call = Call {
+
+        let from =
+            self.options.from.as_ref().map(|token| with_anchor(token, self.anchor.as_deref()));
+        Ok(Call {
             method: Method::POST,
             uri: uri(&path)?,
             headers: HeaderMap::new(),
@@ -395,7 +402,12 @@ impl Watcher {
             target: Target::Any,
             learns_leader: false,
             avoided: Vec::new(),
-        };
+        })
+    }
+
+    /// Tries one node. The inner error is the reason to try another node.
+    async fn open(&mut self) -> Result<Result<Opened, String>, ClientError> {
+        let call = self.open_call()?;
 
         let routes = self.client.routes();
         let now = Instant::now();

@@ -97,7 +97,8 @@ impl WatchStatus {
     /// has listed all keys.
     pub(super) fn restart(&self) {
         let mut state = self.state();
-        (state.complete_at, state.disconnected_at) = (None, Instant::now());
+        state.complete_at = None;
+        state.disconnected_at = Instant::now();
     }
 
     /// Records that a node has returned a page of keys, so that the missing stream is not reported
@@ -110,12 +111,14 @@ impl WatchStatus {
     pub(super) fn update(&self, progress: Option<(Instant, Freshness)>) {
         let mut state = self.state();
         let Some((sent_at, Freshness { age_ms, behind, unavailable, .. })) = progress else {
-            (state.behind, state.unavailable) = (Vec::new(), Vec::new());
+            state.behind = Vec::new();
+            state.unavailable = Vec::new();
             return;
         };
         let complete_at = age_ms.and_then(|age| sent_at.checked_sub(Duration::from_millis(age)));
         state.complete_at = state.complete_at.max(complete_at);
-        (state.behind, state.unavailable) = (behind, unavailable);
+        state.behind = behind;
+        state.unavailable = unavailable;
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -144,7 +144,8 @@ impl Sampler {
     }
 
     fn sample(&mut self, bytes: u64, stored: u64) {
-        (self.bytes, self.stored) = (bytes, stored);
+        self.bytes = bytes;
+        self.stored = stored;
         self.next = self.seen + (1 + self.seen / 8).min(STRIDE_MAX);
     }
 

@@ -93,7 +93,8 @@ impl Compactor {
             self.database.property(Family::Data, "rocksdb.current-super-version-number");
         if std::mem::replace(&mut self.measured_super_version, super_version) != super_version {
             self.database.measure_blobs();
-            (self.have_files_changed, self.may_have_obsolete_files) = (true, true);
+            self.have_files_changed = true;
+            self.may_have_obsolete_files = true;
         }
         if self.meter.update(&self.database, now) {
             if self.meter.load() != Load::Busy && std::mem::take(&mut self.may_have_obsolete_files)
@@ -243,7 +244,8 @@ impl Compactor {
                 let gap = KeyRange { from: slice.to.clone(), to: own.from.clone() };
                 let gap = self.database.table_bytes(Family::Data, &gap);
                 if gap <= SLICE_BYTES_MIN && *total + gap + bytes <= bytes_max {
-                    (slice.to, *total) = (own.to, *total + gap + bytes);
+                    slice.to = own.to;
+                    *total += gap + bytes;
                     continue;
                 }
             }
@@ -342,7 +344,8 @@ impl Compactor {
         let after = self.disk_bytes();
         let mut work = self.database.compaction_work();
         let progress = &mut work.requested;
-        (progress.running, progress.disk_bytes_after) = (false, after);
+        progress.running = false;
+        progress.disk_bytes_after = after;
         match &outcome {
             Ok(()) => progress.bytes_done = progress.bytes_total,
             Err(obstacle) => progress.error = Some(obstacle.to_string()),

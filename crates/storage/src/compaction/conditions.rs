@@ -105,7 +105,8 @@ impl LoadMeter {
         } else {
             Load::Idle
         };
-        (self.since, self.written) = (now, written);
+        self.since = now;
+        self.written = written;
         true
     }
 }

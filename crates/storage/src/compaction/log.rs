@@ -38,9 +38,14 @@ pub struct LogCompactor {
     not_before: Instant,
     /// The store's sequence number when nothing was left to do.
     settled_at: Option<u64>,
-    /// Garbage that the last compaction kept because read points older than the mark can still see
-    /// it.
-    pinned: Option<(Mark, u64)>,
+    pinned: Option<PinnedGarbage>,
+}
+
+/// Garbage that the last compaction kept because read points older than `mark` can still see it.
+#[derive(Clone, Copy, Debug)]
+struct PinnedGarbage {
+    mark: Mark,
+    bytes: u64,
 }
 
 /// Bytes in the table files of the logs.
@@ -66,7 +71,7 @@ impl LogCompactor {
         let Ok(space) = database.check_space(&self.disk) else { return };
 
         let is_released =
-            self.pinned.is_some_and(|(mark, _)| !database.inner.readers.any_before(mark));
+            self.pinned.is_some_and(|pinned| !database.inner.readers.any_before(pinned.mark));
         if is_released {
             self.pinned = None;
             self.settled_at = None;
@@ -87,7 +92,8 @@ impl LogCompactor {
         let factor = if space.is_short { SHORT_PAUSE_FACTOR } else { PAUSE_FACTOR };
         self.not_before = now + (started.elapsed() * factor).clamp(PAUSE_MIN, PAUSE_MAX);
 
-        usage.garbage = usage.garbage.saturating_sub(self.pinned.map_or(0, |(_, bytes)| bytes));
+        let pinned_bytes = self.pinned.map_or(0, |pinned| pinned.bytes);
+        usage.garbage = usage.garbage.saturating_sub(pinned_bytes);
         if usage.garbage < tolerated(usage.live, Load::Idle, space) {
             self.settled_at = Some(sequence);
         } else if usage.garbage >= tolerated(usage.live, self.meter.load(), space)
@@ -97,7 +103,8 @@ impl LogCompactor {
             let mark = readers.mark();
             let has_readers = readers.any_before(mark);
             database.compact(Family::Log, &keys::everything(), None);
-            self.pinned = has_readers.then(|| (mark, measure(database).garbage));
+            self.pinned =
+                has_readers.then(|| PinnedGarbage { mark, bytes: measure(database).garbage });
             self.settled_at = Some(sequence);
         }
     }

@@ -184,7 +184,8 @@ impl Survey {
     pub fn reset_after_compaction(&mut self, database: &Database) {
         self.large_bytes = database.written().large_bytes;
         if self.pass.is_some() {
-            (self.pass, self.last) = (None, None);
+            self.pass = None;
+            self.last = None;
         }
     }
 

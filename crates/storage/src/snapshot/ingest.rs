@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvcore::{Generation, GroupId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use placement::PartitionId;
 use rocksdb::IngestExternalFileOptions;
 
@@ -28,51 +28,60 @@ pub(super) struct Ingestion {
     pub files: Vec<PathBuf>,
 }
 
-/// The snapshots queued for the next ingestion, each with a flag that is set once some thread has
-/// ingested it.
+#[derive(Debug)]
+struct Queued {
+    ingestion: Ingestion,
+    /// Set once some thread has ingested the snapshot.
+    is_done: AtomicBool,
+}
+
+/// The snapshots queued for the next ingestion.
 #[derive(Debug, Default)]
-pub(in super::super) struct Ingestions(Mutex<Vec<Arc<(Ingestion, AtomicBool)>>>);
+pub(in super::super) struct Ingestions(Mutex<Vec<Arc<Queued>>>);
 
 impl Ingestions {
     #[cfg(test)]
     pub fn waiting(&self) -> usize {
-        self.lock().len()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Arc<(Ingestion, AtomicBool)>>> {
-        self.0.lock()
+        self.0.lock().len()
     }
 }
 
 /// Ingests a snapshot durably, together with all other queued snapshots. After a failure, each of
 /// the other threads retries its own.
 pub(super) fn ingest(database: &Database, ingestion: Ingestion) -> Result<(), InstallError> {
-    let own = Arc::new((ingestion, AtomicBool::new(false)));
-    let waiting = &database.inner.ingestions;
+    let own = Arc::new(Queued { ingestion, is_done: AtomicBool::new(false) });
+    let waiting = &database.inner.ingestions.0;
     waiting.lock().push(Arc::clone(&own));
+
     // A sweep of the generation runs either before this, and has then deleted the snapshot's
     // directory, or after it.
     let held = database.incoming_lock();
-    if own.1.load(Ordering::Acquire) {
+    if own.is_done.load(Ordering::Acquire) {
         return Ok(());
     }
+
     let others = std::mem::take(&mut *waiting.lock());
-    check(database, &own.0)?;
+    check(database, &own.ingestion)?;
     let mut shared = vec![own];
     for other in others {
-        let is_new = shared.iter().all(|it| it.0.partition != other.0.partition);
-        if is_new && check(database, &other.0).is_ok() {
+        let is_new =
+            shared.iter().all(|queued| queued.ingestion.partition != other.ingestion.partition);
+        if is_new && check(database, &other.ingestion).is_ok() {
             shared.push(other);
         }
     }
-    let files: Vec<&PathBuf> = shared.iter().flat_map(|it| &it.0.files).collect();
+
+    let files: Vec<&PathBuf> = shared.iter().flat_map(|queued| &queued.ingestion.files).collect();
     if !files.is_empty() {
         add_files(database, files)?;
         // Advance the synced mark immediately: nothing else would detect that the manifest has lost
         // these files.
         database.mark_manifest(&held);
     }
-    shared.iter().for_each(|it| it.1.store(true, Ordering::Release));
+
+    for queued in &shared {
+        queued.is_done.store(true, Ordering::Release);
+    }
     Ok(())
 }
 

@@ -252,7 +252,8 @@ impl SnapshotInstaller {
             false => Section::End,
         };
         if section != self.section {
-            (self.section, self.last_key) = (section, None);
+            self.section = section;
+            self.last_key = None;
         }
     }
 

@@ -150,9 +150,11 @@ impl Snapshots {
             }
         }
         let manifest = &mut built.manifest;
-        (manifest.chunks, manifest.bytes) = (total.chunks, total.bytes);
+        manifest.chunks = total.chunks;
+        manifest.bytes = total.bytes;
         // The time of this read must not count against the receiver.
-        (source.written, source.used_at) = (self.database.written(), Instant::now());
+        source.written = self.database.written();
+        source.used_at = Instant::now();
         manifest.checksum = total.checksum();
         self.open.lock().insert(source.id, Arc::new(Mutex::new(source)));
         Ok(built)
@@ -290,7 +292,8 @@ impl Source {
     fn chunk(&mut self, number: u32, ahead: &ReadAhead) -> Result<ServedChunk, ChunkError> {
         let id = self.id;
         let index = number as usize;
-        (self.is_started, self.used_at) = (true, Instant::now());
+        self.is_started = true;
+        self.used_at = Instant::now();
         if index >= self.starts.len() + AHEAD_MAX {
             return Err(ChunkError::NoChunk { id, number });
         }
