@@ -1,11 +1,12 @@
-//! A file system of a given size for one node. Mounting needs root.
+//! File systems of a given size. Mounting needs root.
 //!
-//! The node's data directory is a symbolic link to the mount point, so a cluster and its volumes
-//! can be dropped in either order.
+//! A [`Volume`] belongs to one node. The node's data directory is a symbolic link to the mount
+//! point, so a cluster and its volumes can be dropped in either order. A [`Mount`] covers a
+//! directory that the caller chooses.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -20,7 +21,8 @@ const MIB: u64 = 1 << 20;
 /// A mounted file system. Dropping it unmounts and deletes it.
 #[derive(Debug)]
 pub struct Volume {
-    mount_point: PathBuf,
+    /// Declared first, so that it is unmounted before the directory is deleted.
+    mount: Mount,
     /// Holds the mount point and the image.
     _directory: TempDir,
 }
@@ -28,9 +30,9 @@ pub struct Volume {
 impl Volume {
     /// Mounts a tmpfs. Its files count against the memory cgroup of the process that writes them.
     pub fn tmpfs(bytes: u64) -> anyhow::Result<Self> {
-        let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]);
-        Self::mount(temporary_directory()?, &mut mount)
+        let directory = temporary_directory()?;
+        let mount = Mount::tmpfs(&directory.path().join("mount"), bytes)?;
+        Ok(Self { mount, _directory: directory })
     }
 
     /// Mounts an ext4 file system on a loop device, with about `bytes` available for files.
@@ -41,7 +43,7 @@ impl Volume {
     }
 
     pub fn available_bytes(&self) -> anyhow::Result<u64> {
-        let status = statvfs(&self.mount_point)?;
+        let status = statvfs(self.mount.path())?;
         Ok(status.f_bavail * status.f_frsize)
     }
 
@@ -50,7 +52,7 @@ impl Volume {
         ensure!(!node.is_started(), "{} is running", node.name);
         // If it is a link, this removes only the link.
         fs::remove_dir_all(&node.data_dir).context("cannot remove the data directory")?;
-        symlink(&self.mount_point, &node.data_dir).context("cannot link the data directory")
+        symlink(self.mount.path(), &node.data_dir).context("cannot link the data directory")
     }
 
     fn ext4_image(bytes: u64) -> anyhow::Result<Self> {
@@ -65,33 +67,54 @@ impl Volume {
                 .args(["-E", "nodiscard,lazy_itable_init=0,lazy_journal_init=1"])
                 .arg(&image),
         )?;
-        let mut mount = Command::new("mount");
-        mount.args(["-t", "ext4", "-o", "loop,noatime"]).arg(&image);
-        let volume = Self::mount(directory, &mut mount)?;
+
+        let mut command = Command::new("mount");
+        command.args(["-t", "ext4", "-o", "loop,noatime"]).arg(&image);
+        let mount = Mount::run(&mut command, &directory.path().join("mount"))?;
+        let volume = Self { mount, _directory: directory };
+
         let device = output_of(
             Command::new("findmnt")
                 .args(["-n", "-o", "SOURCE", "--mountpoint"])
-                .arg(&volume.mount_point),
+                .arg(volume.mount.path()),
         )?;
         // Otherwise the image's page cache would serve the reads that miss the node's own.
         output_of(Command::new("losetup").args(["--direct-io=on", &device]))?;
         Ok(volume)
     }
+}
+
+/// A file system that stays mounted on a directory until it is dropped.
+#[derive(Debug)]
+pub struct Mount {
+    path: PathBuf,
+}
+
+impl Mount {
+    /// Mounts a tmpfs on `path`, and creates that directory if it is missing.
+    pub fn tmpfs(path: &Path, bytes: u64) -> anyhow::Result<Self> {
+        let mut command = Command::new("mount");
+        command.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]);
+        Self::run(&mut command, path)
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
 
     /// Runs a `mount` command that lacks only the mount point.
-    fn mount(directory: TempDir, mount: &mut Command) -> anyhow::Result<Self> {
-        let mount_point = directory.path().join("mount");
-        fs::create_dir(&mount_point)?;
-        output_of(mount.arg(&mount_point))?;
-        Ok(Self { mount_point, _directory: directory })
+    fn run(command: &mut Command, path: &Path) -> anyhow::Result<Self> {
+        fs::create_dir_all(path)?;
+        output_of(command.arg(path))?;
+        Ok(Self { path: path.to_owned() })
     }
 }
 
-impl Drop for Volume {
+impl Drop for Mount {
     fn drop(&mut self) {
         // Unmount lazily, because the node may still be running. The kernel releases the loop
         // device after the last file is closed.
-        if let Err(error) = output_of(Command::new("umount").arg("-l").arg(&self.mount_point)) {
+        if let Err(error) = output_of(Command::new("umount").arg("-l").arg(&self.path)) {
             eprintln!("cannot unmount a volume: {error:#}");
         }
     }

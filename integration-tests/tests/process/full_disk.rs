@@ -5,8 +5,7 @@
 //! disk keeps running and eventually catches up.
 
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,6 +13,7 @@ use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
+use integration_tests::outage::volume::Mount;
 use integration_tests::plans::{
     HoldFile, PLAN_DEADLINE, finish, kvctl, kvctl_ok, wait_check, wait_plan,
 };
@@ -100,52 +100,29 @@ async fn restart_with(
 }
 
 /// Size of one node's private file system.
-const SMALL_DISK: &str = "size=640m";
+const SMALL_DISK: u64 = 640 << 20;
 /// Smaller than the free space that a node waits for on a large disk.
-const TINY_DISK: &str = "size=100m";
+const TINY_DISK: u64 = 100 << 20;
 /// Number of values written per round. Together they exceed the remaining free space.
 const ROUND_VALUES: u8 = 120;
 const VALUE_BYTES: usize = 1 << 20;
 /// Time for a node to catch up with one round.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(60);
 
-/// A tmpfs that is mounted on a directory until dropped.
-struct SmallDisk {
-    path: PathBuf,
-}
-
-impl SmallDisk {
-    /// Mounts the file system.
-    fn mount(path: &Path, size: &str) -> anyhow::Result<Self> {
-        let mount = ["-t", "tmpfs", "-o", size, "tmpfs"];
-        let mounted = Command::new("mount").args(mount).arg(path).output()?;
-        let reason = String::from_utf8_lossy(&mounted.stderr);
-        ensure!(mounted.status.success(), "cannot mount a small disk: {}", reason.trim());
-        Ok(Self { path: path.to_owned() })
-    }
-
-    /// Creates or grows a filler file until only `bytes` are free, and returns its path.
-    fn fill_until_free(&self, bytes: u64) -> anyhow::Result<PathBuf> {
-        let path = self.path.join("filler");
-        let file = File::options().create(true).append(true).open(&path)?;
-        loop {
-            let status = rustix::fs::statvfs(&self.path)?;
-            let more = (status.f_bavail * status.f_frsize).saturating_sub(bytes);
-            let length = file.metadata()?.len() + more;
-            match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, length) {
-                // The node wrote something since `statvfs`.
-                Err(rustix::io::Errno::NOSPC) if more > 0 => {}
-                Err(rustix::io::Errno::INVAL) if length == 0 => return Ok(path),
-                done => return Ok(done.map(|()| path)?),
-            }
+/// Creates or grows a filler file until only `bytes` are free, and returns its path.
+fn fill_until_free(disk: &Mount, bytes: u64) -> anyhow::Result<PathBuf> {
+    let path = disk.path().join("filler");
+    let file = File::options().create(true).append(true).open(&path)?;
+    loop {
+        let status = rustix::fs::statvfs(disk.path())?;
+        let more = (status.f_bavail * status.f_frsize).saturating_sub(bytes);
+        let length = file.metadata()?.len() + more;
+        match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, length) {
+            // The node wrote something since `statvfs`.
+            Err(rustix::io::Errno::NOSPC) if more > 0 => {}
+            Err(rustix::io::Errno::INVAL) if length == 0 => return Ok(path),
+            done => return Ok(done.map(|()| path)?),
         }
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // Unmount lazily, because files may still be open.
-        let _ = Command::new("umount").arg("-l").arg(&self.path).output();
     }
 }
 
@@ -162,12 +139,12 @@ async fn a_member_whose_disk_fills_up_three_times_survives_and_catches_up_each_t
         }
         // The last round leaves no free space at all.
         let left = if round == 2 { 0 } else { 48 << 20 };
-        let filler = disk.fill_until_free(left)?;
+        let filler = fill_until_free(&disk, left)?;
         if round == 1 {
             // The node would have to flush at startup whatever it accepts before it notices the
             // full disk. Until it notices, it may still delete files, so keep filling.
             wait_for("the node to see that its disk is full", CATCH_UP_DEADLINE, async || {
-                disk.fill_until_free(left).map_err(|error| error.to_string())?;
+                fill_until_free(&disk, left).map_err(|error| error.to_string())?;
                 match last_disk_message(&cluster) {
                     Some(message) if message.contains("disk is full") => Ok(()),
                     other => Err(format!("{other:?}")),
@@ -199,7 +176,7 @@ async fn a_member_without_a_reserve_fills_its_disk_and_resumes_when_space_is_fre
 -> anyhow::Result<()> {
     let (cluster, disk) = start_with_small_disk(SMALL_DISK, "0").await?;
     for round in 0..2 {
-        let filler = disk.fill_until_free(0)?;
+        let filler = fill_until_free(&disk, 0)?;
         write_round(&cluster, round).await?;
         cluster.node(2).check_running()?;
         let text = cluster.node(2).log();
@@ -227,7 +204,7 @@ async fn a_node_that_starts_on_a_tiny_full_disk_resumes_when_space_is_freed() ->
     send_with_retry(&mut wire, &Request::put("/v1/kv/before", vec![1; VALUE_BYTES])).await?;
     wait_caught_up(&cluster).await?;
     cluster.node(2).kill()?;
-    let filler = disk.fill_until_free(0)?;
+    let filler = fill_until_free(&disk, 0)?;
     cluster.node(2).start()?;
     wait_for("the node to wait for space", CATCH_UP_DEADLINE, async || {
         let log = cluster.node(2).log();
@@ -279,7 +256,7 @@ async fn a_restore_onto_a_full_disk_fails_with_advice_that_works() -> anyhow::Re
 }
 
 /// Starts a cluster whose third node has its own small disk. All nodes keep `reserve` free.
-async fn start_with_small_disk(size: &str, reserve: &str) -> anyhow::Result<(Cluster, SmallDisk)> {
+async fn start_with_small_disk(bytes: u64, reserve: &str) -> anyhow::Result<(Cluster, Mount)> {
     let options = ClusterOptions {
         partitions: 4,
         arguments: vec!["--disk-reserve-bytes".to_owned(), reserve.to_owned()],
@@ -288,7 +265,7 @@ async fn start_with_small_disk(size: &str, reserve: &str) -> anyhow::Result<(Clu
     let cluster = Cluster::start_without_bootstrap(options).await?;
     cluster.node(2).kill()?;
     cluster.node(2).wipe()?;
-    let disk = SmallDisk::mount(&cluster.node(2).data_dir, size)?;
+    let disk = Mount::tmpfs(&cluster.node(2).data_dir, bytes)?;
     cluster.node(2).start()?;
     cluster.wait_status(2, "/livez", 200).await?;
     cluster.bootstrap().await?;

@@ -1,10 +1,8 @@
 //! Plans and transfers count on-disk bytes.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
-
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::outage::volume::Mount;
 use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok, wait_check, wait_plan};
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
@@ -12,27 +10,6 @@ use kvapi::plans::{DraftAnswer, PLAN_PATH, PlanPhase, PlanRecord};
 use rand::RngCore;
 
 const MIB: usize = 1 << 20;
-
-/// A tmpfs that stays mounted until it is dropped.
-pub struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    /// Mounts the file system.
-    pub fn mount(path: &Path, mib: usize) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(path)?;
-        let arguments = ["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"];
-        let mounted = Command::new("mount").args(arguments).arg(path).output()?;
-        let reason = String::from_utf8_lossy(&mounted.stderr);
-        ensure!(mounted.status.success(), "cannot mount a small disk: {}", reason.trim());
-        Ok(Self(path.to_owned()))
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.0).output();
-    }
-}
 
 async fn put(wire: &mut Wire, key: &str, value: Vec<u8>) -> anyhow::Result<()> {
     let request = Request::put(format!("/v1/kv/{key}"), value);
@@ -68,7 +45,7 @@ async fn a_disk_that_holds_the_data_only_compressed_is_accepted_as_a_replacement
     let lost = cluster.node(2);
     lost.kill()?;
     lost.wipe()?;
-    let disk = SmallDisk::mount(&lost.data_dir, 160)?;
+    let disk = Mount::tmpfs(&lost.data_dir, 160 << 20)?;
     lost.start()?;
     cluster.wait_registered(2).await?;
     kvctl_ok(&cluster, &["settings", "--repair-after", "3s"]).await?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions};
+use integration_tests::outage::volume::Mount;
 use integration_tests::plain_http;
 use integration_tests::wait::hold;
 use kvapi::PutOptions;
@@ -12,12 +13,11 @@ use kvapi::batch::BatchOp;
 use rand::RngCore;
 
 use super::site::{PRUNE, Site};
-use crate::small_disks::SmallDisk;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_target_can_be_pruned_again_and_again() -> anyhow::Result<()> {
     let site = Site::start().await?;
-    let _disk = SmallDisk::mount(&site.path("T"), 2)?;
+    let _disk = Mount::tmpfs(&site.path("T"), 2 << 20)?;
     for value in ["1", "2", "3", "4"] {
         site.back_up(value).await?;
     }
@@ -95,7 +95,7 @@ async fn changes_that_cannot_be_sorted_in_tmpdir_leave_the_cluster_empty() -> an
     site.run("backup follow T --once").await?;
 
     // The changes fit once, but not twice.
-    let _disk = SmallDisk::mount(&site.path("tmp"), 50)?;
+    let _disk = Mount::tmpfs(&site.path("tmp"), 50 << 20)?;
     other.kvctl("restore T --at latest").env("TMPDIR", "tmp").exits(1, "set TMPDIR").await?;
 
     other.kvctl("get ringkv/restore").exits(3, "").await?;
@@ -103,7 +103,7 @@ async fn changes_that_cannot_be_sorted_in_tmpdir_leave_the_cluster_empty() -> an
 }
 
 /// Starts a node on a disk of the recommended size.
-async fn sized_for(data_mib: usize) -> anyhow::Result<(Site, SmallDisk)> {
+async fn sized_for(data_mib: usize) -> anyhow::Result<(Site, Mount)> {
     let arguments =
         ["--disk-reserve-bytes=128MiB", "--wal-bytes-max=64MiB"].map(str::to_owned).to_vec();
     let options = ClusterOptions {
@@ -120,7 +120,8 @@ async fn sized_for(data_mib: usize) -> anyhow::Result<(Site, SmallDisk)> {
     };
     node.kill()?;
     ensure!(copy(&node.data_dir, &saved)?.success());
-    let disk = SmallDisk::mount(&node.data_dir, data_mib * 3 / 2 + 128 + 64)?;
+    let disk_mib = data_mib as u64 * 3 / 2 + 128 + 64;
+    let disk = Mount::tmpfs(&node.data_dir, disk_mib << 20)?;
     ensure!(copy(&saved, &node.data_dir)?.success());
     site.cluster.restart(0).await?;
     Ok((site, disk))
