@@ -8,7 +8,7 @@
 //! [`plan`](mod@plan). [`weighting`] holds the measured load that plans can use.
 //! [`balance`] and [`skew`] measure a ring, [`availability`] computes what the live nodes
 //! can serve, [`alternatives`] has other schemes for comparison, and [`simulate`] shows how each
-//! scheme distributes a load.
+//! scheme distributes a load. [`units`] formats sizes for display.
 //!
 //! Invariants:
 //! - Every token is on the last hash of a partition, so a partition has exactly one owner list.
@@ -46,6 +46,8 @@ pub mod restrictions;
 pub mod alternatives;
 
 pub mod simulate;
+
+pub mod units;
 
 pub mod error;
 

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use placement::NodeState;
+use placement::units::format_bytes;
 
 use crate::admin::{ClusterStatus, NodeInfo, NodeStage, NodeStatus};
 use crate::kv::Health;
@@ -180,12 +181,7 @@ pub fn count(number: impl Into<u64>, thing: &str) -> String {
 /// Formats a byte count with a binary unit.
 #[must_use]
 pub fn bytes(count: u64) -> String {
-    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let Some(unit) = (count.max(1).ilog2() / 10).checked_sub(1) else {
-        return format!("{count} B");
-    };
-    let amount = count as f64 / 1024_f64.powi(unit as i32 + 1);
-    format!("{amount:.2} {}", UNITS[unit as usize])
+    format_bytes(count, 2)
 }
 
 #[cfg(test)]

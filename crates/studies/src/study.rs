@@ -188,14 +188,7 @@ impl Cell {
 
 /// Formats a byte count with a binary unit.
 pub fn in_bytes(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut amount = bytes as f64;
-    let mut unit = 0;
-    while amount >= 1024.0 && unit + 1 < UNITS.len() {
-        amount /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{bytes} B") } else { format!("{amount:.1} {}", UNITS[unit]) }
+    placement::units::format_bytes(bytes, 1)
 }
 
 #[cfg(test)]
@@ -209,7 +202,7 @@ mod tests {
             (Cell::Number(1.0, 3), "1.000", json!(1.0)),
             (Cell::Bytes(1023), "1023 B", json!(1023)),
             (Cell::Bytes(203 << 30), "203.0 GiB", json!(203_u64 << 30)),
-            (Cell::Bytes(u64::MAX), "16384.0 PiB", json!(u64::MAX)),
+            (Cell::Bytes(u64::MAX), "16.0 EiB", json!(u64::MAX)),
             (Cell::Missing, "-", Value::Null),
         ];
         for (cell, displayed, raw) in table {
