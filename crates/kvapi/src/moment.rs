@@ -2,6 +2,7 @@
 
 use std::time::{Instant, UNIX_EPOCH};
 
+use chrono::{DateTime, Datelike, Timelike};
 use http::HeaderMap;
 use http::header::DATE;
 
@@ -9,6 +10,9 @@ use crate::headers::KV_TIME_MS;
 
 /// A `Date` header is rounded down to the second, and may be cached for another.
 const DATE_LAG_MS_MAX: u64 = 2000;
+/// The Gregorian calendar repeats after 400 years, which have 146,097 days.
+const CYCLE_YEARS: u64 = 400;
+const CYCLE_SECONDS: u64 = 146_097 * 86_400;
 
 /// Another machine's clock, which was read once. It continues on the monotonic clock, so it can only fall behind.
 #[derive(Clone, Copy, Debug)]
@@ -49,10 +53,15 @@ impl RemoteClock {
 /// Formats Unix milliseconds as a UTC time, to the second.
 #[must_use]
 pub fn utc(unix_ms: u64) -> String {
+    // chrono's years end long before `u64::MAX` milliseconds, so whole cycles are counted apart.
     let seconds = unix_ms / 1000;
-    let (days, of_day) = (seconds / 86_400, seconds % 86_400);
-    let (year, month, day) = civil(days);
-    let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
+    let cycles = seconds / CYCLE_SECONDS;
+    let time = DateTime::from_timestamp((seconds % CYCLE_SECONDS) as i64, 0)
+        .expect("the 400 years after 1970 are within chrono's range");
+
+    let year = time.year() as u64 + cycles * CYCLE_YEARS;
+    let (month, day) = (time.month(), time.day());
+    let (hour, minute, second) = (time.hour(), time.minute(), time.second());
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 
@@ -66,19 +75,6 @@ pub fn utc_millis(unix_ms: u64) -> String {
 pub fn now_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
-}
-
-/// Converts days since 1970 to year, month and day. This is `civil_from_days` from Howard Hinnant's
-/// "chrono-Compatible Low-Level Date Algorithms", in which years begin in March.
-fn civil(days: u64) -> (u64, u64, u64) {
-    let shifted = days + 719_468;
-    let (era, of_era) = (shifted / 146_097, shifted % 146_097);
-    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let from_march = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * from_march + 2) / 5 + 1;
-    let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
-    (year_of_era + era * 400 + u64::from(month <= 2), month, day)
 }
 
 #[cfg(test)]
@@ -105,6 +101,9 @@ mod tests {
             (951_825_600_000, "2000-02-29T12:00:00Z"),
             (1_700_000_000_000, "2023-11-14T22:13:20Z"),
             (4_102_444_800_000, "2100-01-01T00:00:00Z"),
+            (12_622_780_799_999, "2369-12-31T23:59:59Z"),
+            (12_622_780_800_000, "2370-01-01T00:00:00Z"),
+            (u64::MAX, "584556019-04-03T14:25:51Z"),
         ];
         for (unix_ms, want) in table {
             assert_eq!(utc(unix_ms), want);
