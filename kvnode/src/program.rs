@@ -142,15 +142,19 @@ pub fn run_with(arguments: Vec<OsString>, hooks: TestHooks) -> ! {
 fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
     let environment = |name: &str| std::env::var_os(name);
     let read_file = |path: &Path| kvinput::text::read_small(std::fs::File::open(path)?);
+
     // Must come first, because the default of `open_files_max` depends on the raised limit.
     let raised = raise_descriptor_limit();
     let machine = Machine::detect();
+
     // For the offline commands, which read no configuration.
     let memory = ByteSize::of_u64(machine.memory_bytes);
     allocator::limit_arenas(config::malloc_arenas(machine.cpus, memory));
+
     if let Some(done) = offline::run(arguments.get(1..).unwrap_or_default()) {
         return Ok(done?);
     }
+
     match config::load(arguments, environment, read_file, &machine)? {
         Invocation::Print(text) => {
             let mut output = std::io::stdout();
@@ -164,15 +168,19 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
             // Must happen before the logger starts its thread.
             allocator::limit_arenas(config.malloc_arenas(&machine));
             logging::start(&config.log_level, config.log_format)?;
+
             if let Err(error) = raised {
                 let current = machine.descriptors;
                 tracing::warn!(%error, current, "cannot raise the limit of open files");
             }
-            config.tilde_warnings().for_each(|warning| tracing::warn!("{warning}"));
+            for warning in config.tilde_warnings() {
+                tracing::warn!("{warning}");
+            }
             for warning in config.raise_tiny_sizes() {
                 tracing::warn!("{warning}");
             }
             divide_descriptors(&mut config, machine.descriptors);
+
             let mut builder = tokio::runtime::Builder::new_multi_thread();
             builder.enable_all().thread_name("kvnode-io");
             if let Some(threads) = config.network_threads() {
@@ -182,6 +190,7 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
                 context: "cannot start the runtime",
                 source,
             })?;
+
             let result = runtime.block_on(Box::pin(serve_until_stopped(&config, &machine, hooks)));
             // Remaining blocking calls must not delay the exit.
             runtime.shutdown_background();
@@ -399,6 +408,7 @@ fn node_config(
 ) -> NodeConfig {
     let text = |address: &HostPort| address.as_str().to_owned();
     let advertised = config.advertise_client_addr.as_ref().map(text);
+
     NodeConfig {
         name: config.name.clone(),
         zone: config.zone.clone(),

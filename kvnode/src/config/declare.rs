@@ -406,7 +406,8 @@ impl Config {
     /// Returns the core's settings. The core's timing is not configurable per node, because leases require it to be the same on all nodes.
     #[must_use]
     pub fn core_settings(&self) -> Settings {
-        let (memory, defaults) = (self.memory_bytes.get(), Settings::default());
+        let memory = self.memory_bytes.get();
+        let defaults = Settings::default();
         let log_memory_bytes = Purpose::Log.share_of(memory) as u64;
         Settings {
             log_memory_bytes,

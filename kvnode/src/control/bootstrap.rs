@@ -42,10 +42,12 @@ pub(crate) async fn init(
     if let (Some(_), Some(view)) = (local.cluster(), local.view().load()) {
         bootstrap::check_addresses(&view.state, &initial_nodes)?;
     }
+
     let mut candidates = Vec::new();
     for address in initial_nodes {
         candidates.push(candidate_at(peers, address).await?);
     }
+
     let accepted = candidates.iter().filter(|it| it.member.is_some()).count();
     let (state, start) = match bootstrap::resume(&mut candidates)? {
         Some(state) if accepted == candidates.len() => (state, BootstrapStart::Complete),
@@ -59,6 +61,7 @@ pub(crate) async fn init(
             (state, BootstrapStart::Fresh)
         }
     };
+
     accept_on_all(peers, &candidates, &state).await?;
     Ok(BootstrapSummary::of(&state, candidates, start))
 }
@@ -170,6 +173,7 @@ async fn accept_at(
     let address = candidate.address.clone();
     let cluster = state.cluster;
     let deadline = Instant::now() + ACCEPT_TIMEOUT + ACCEPT_TIMEOUT_EACH * initial_nodes as u32;
+
     let response = loop {
         let request = PeerRequest::AcceptBootstrap(Box::new(state.clone()));
         match peers.call_address(&address, request, deadline).await {
@@ -185,10 +189,12 @@ async fn accept_at(
             }
             response => break response,
         }
+
         if Instant::now() >= deadline {
             break Err(AddressCallError::Deadline { address: address.clone() });
         }
     };
+
     let reason = match response {
         Ok((_, PeerResponse::BootstrapAccepted)) => return Ok(()),
         Ok((_, PeerResponse::Rejected(Rejection::OtherCluster { cluster: peer_cluster }))) => {
@@ -258,8 +264,10 @@ impl Acceptor {
     /// Accepts the state of the cluster that admitted this node. The state is durable on return.
     pub async fn accept(&self, state: ClusterState) -> Result<(), Rejection> {
         state.check().map_err(|error| Rejection::BadBootstrap { reason: error.to_string() })?;
+
         let state = Arc::new(state);
-        let (database, accepted) = (self.database.clone(), Arc::clone(&state));
+        let database = self.database.clone();
+        let accepted = Arc::clone(&state);
         let accept = move || database.accept_cluster(accepted.cluster, &accepted);
         match tokio::task::spawn_blocking(accept).await {
             Ok(Ok(_identity)) => {}
@@ -274,11 +282,13 @@ impl Acceptor {
                 return Err(Rejection::Storage { reason: interrupted.to_string() });
             }
         }
+
         // The order matters. An initial node creates its replicas from the view that it accepted.
         // Once the cluster ID is set, messages from peers get through, and may carry a later view.
         let cluster = state.cluster;
         self.core.deliver(Event::AdoptView(state)).await;
         self.local.set_cluster(cluster);
+
         // The state is already accepted. Waiting for the view is only a convenience for the caller.
         let published = self.local.view().wait_until(|_any| true);
         if timeout(ADOPT_TIMEOUT, published).await.is_err() {

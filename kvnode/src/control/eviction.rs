@@ -179,6 +179,7 @@ impl Evictor {
             self.alarms.set_condition(AlarmKind::NotRepaired, None);
             return;
         };
+
         let names = all_of(nodes.iter().map(|node| name_of(view, *node)));
         let reason = with_names(reason, view);
         let state = &view.state;
@@ -187,8 +188,10 @@ impl Evictor {
         let shortage_of = |node: &NodeId| {
             shortages.iter().find(|it| Some(it.node) == state.successor(*node)).copied()
         };
+
         let spare = nodes.iter().find_map(|node| spare_in_zone(view, *node, shortages));
         let spare = spare.map_or("SPARE".to_owned(), |spare| name_of(view, spare));
+
         let is_evicted = nodes.iter().any(|node| state.is_evicted(*node));
         let lost = if is_evicted {
             "will not come back"
@@ -197,6 +200,7 @@ impl Evictor {
         } else {
             "has been down for too long"
         };
+
         let blocked = format!("Automatic repair is blocked: {reason}");
         let help = match nodes.iter().find(|node| is_replaced(node)) {
             Some(node) => match shortage_of(node) {
@@ -227,6 +231,7 @@ impl Evictor {
                  {spare} --now`. {blocked}"
             ),
         };
+
         let detail = format!("{names} {lost}. {help}");
         if self.alarms.set_condition(AlarmKind::NotRepaired, Some(detail.clone())) {
             tracing::warn!(node = %names, "{detail}");
@@ -251,7 +256,8 @@ fn explain(view: &View, rule: &str, reason: String) -> String {
 /// Finds a spare in the node's zone that is up, has enough disk space, and is not another node's
 /// replacement.
 fn spare_in_zone(view: &View, node: NodeId, shortages: &[Shortage]) -> Option<NodeId> {
-    let (state, zone) = (&view.state, &view.node(node)?.registration.zone);
+    let state = &view.state;
+    let zone = &view.node(node)?.registration.zone;
     let is_spare =
         |id: NodeId| !state.is_needed(id) && !state.is_down(id) && state.predecessor(id).is_none();
     let mut nodes = state.nodes.iter().filter(|(id, _)| shortages.iter().all(|it| it.node != **id));

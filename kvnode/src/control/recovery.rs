@@ -35,8 +35,10 @@ pub async fn find(
         let (mut reports, mut at_seeds) = join(reports, service.nodes_at_seeds()).await;
         at_seeds.retain(|node| !view.state.is_evicted(*node));
         reports.retain(|node, _| !view.state.is_evicted(*node));
+
         let found = findings(&view.state, &reports);
         let name = |node| name_of(&view, node);
+
         // Its replicas may have newer writes than its report shows.
         let blocked = reports.iter().find(|(_, it)| it.stall() == Some(Stall::Core));
         if let Some((node, _)) = blocked.filter(|_| !found.lost_nodes.is_empty()) {
@@ -45,6 +47,7 @@ pub async fn find(
                 name(*node)
             )));
         }
+
         let reached = |node: &NodeId| match at_seeds.contains(node) {
             // The node has a new address, and the connections have not followed yet.
             true => Some((name(*node), service.node_name().to_string())),
@@ -53,6 +56,7 @@ pub async fn find(
         let Some((node, witness)) = found.lost_nodes.iter().find_map(reached) else {
             return Ok((view, found));
         };
+
         if Instant::now() + RETRY_PAUSE + REPORT_TIMEOUT >= deadline {
             return Err(CommandError::StillReached { node, witness });
         }
@@ -74,24 +78,29 @@ pub async fn recover(
     deadline: Instant,
 ) -> Result<(Arc<View>, Findings), CommandError> {
     let (view, found) = find(service, deadline).await?;
+
     let missing: BTreeSet<String> = found.lost_nodes.iter().map(|it| name_of(&view, *it)).collect();
     if missing != lost_nodes.iter().map(ToString::to_string).collect() {
         return Err(CommandError::LostNodesChanged { lost: missing.into_iter().collect() });
     }
+
     if let Some(partition) = restart_empty.iter().find(|it| found.partitions.get(it) != Some(&None))
     {
         let reason =
             format!("partition {partition} is not a lost partition, so it is not restarted empty");
         return Err(CommandError::Malformed { reason });
     }
+
     if !restart_empty.is_empty() && view.state.level < Level::RECOVERY_HISTORY {
         return Err(ClusterRejection::LevelTooLow { needed: Level::RECOVERY_HISTORY }.into());
     }
+
     if let Some(node) = found.group0 {
         let before = view.state.revision;
         service.recover_group0(node, found.lost_nodes.clone(), deadline).await?;
         wait_until_visible(service, |state| state.revision > before).await;
     }
+
     let is_evicted =
         |node: &NodeId| service.view().is_some_and(|view| view.state.is_evicted(*node));
     // A partition restarts empty on a node that the repair assigns, and the repair begins once the
@@ -106,6 +115,7 @@ pub async fn recover(
         };
         continue_from(service, (&found, view.state.level), survivors, deadline).await?;
     }
+
     if !restart_empty.is_empty() {
         let empty = |now: &Findings| {
             let lost = restart_empty.iter().filter(|it| now.partitions.get(it) == Some(&None));
@@ -113,6 +123,7 @@ pub async fn recover(
         };
         continue_from(service, (&found, view.state.level), empty, deadline).await?;
     }
+
     Ok((view, found))
 }
 
@@ -127,7 +138,8 @@ async fn continue_from(
     let mut wanted = partitions(reviewed);
     loop {
         let before = service.view().map_or(0, |view| view.state.recoveries.len());
-        let (id, lost_nodes) = (RecoveryId(rand::random()), reviewed.lost_nodes.clone());
+        let id = RecoveryId(rand::random());
+        let lost_nodes = reviewed.lost_nodes.clone();
         let recovery = RecoveryProposal {
             id,
             lost_nodes,
@@ -135,6 +147,7 @@ async fn continue_from(
             non_voting: reviewed.non_voting.clone(),
             at_ms: 0,
         };
+
         let rejection = match submit(service, recovery.into_command(level), deadline).await {
             // Group 0's leader has not detected yet which nodes are up and which are down.
             Err(CommandError::Cluster(
@@ -148,6 +161,7 @@ async fn continue_from(
                 return Ok(());
             }
         };
+
         sleep(RETRY_PAUSE).await;
         let now = partitions(&find(service, deadline).await?.1);
         // The reports can take the rest of the time. A command sent now would be applied, but
@@ -155,6 +169,7 @@ async fn continue_from(
         if Instant::now() >= deadline {
             return Err(rejection.into());
         }
+
         if now.len() != wanted.len() {
             return Err(CommandError::Malformed {
                 reason: "nodes came or went during the recovery: run `kvctl recover` again"

@@ -60,11 +60,13 @@ fn explain_rejection(local: &LocalNode, rejection: &ClusterRejection) -> String 
     let name = &local.registration().name;
     let known = local.view().load();
     let known = known.as_ref().and_then(|view| view.node(local.id()));
+
     match (rejection, known.map(|known| &known.registration)) {
         (ClusterRejection::ZoneInUse { zone, .. }, _) => {
             let here = &local.registration().zone;
-            let can_move =
-                local.view().with(|it| it.is_some_and(|it| it.state.level >= Level::REZONING));
+            let can_move = local
+                .view()
+                .with(|view| view.is_some_and(|view| view.state.level >= Level::REZONING));
             let how = match can_move {
                 true => format!("run `kvctl rezone {name} {here} --now`"),
                 false => "finish the upgrade first".to_owned(),
@@ -113,6 +115,7 @@ impl Registrar {
         if self.state_from_view(was_member) == RegistrationState::Waiting {
             tracing::info!("{NO_CLUSTER_MESSAGE}");
         }
+
         loop {
             changes.borrow_and_update();
             let next = match self.state_from_view(was_member) {
@@ -126,6 +129,7 @@ impl Registrar {
                 }
                 next => next,
             };
+
             let settled = match &next {
                 RegistrationState::Waiting
                 | RegistrationState::Registered { .. }
@@ -134,6 +138,7 @@ impl Registrar {
             };
             was_member |= matches!(next, RegistrationState::Registered { .. });
             self.set_state(next);
+
             if settled {
                 backoff.reset();
                 if changes.changed().await.is_err() {
@@ -178,10 +183,12 @@ impl Registrar {
             _ => None,
         };
         self.alarms.set_condition(AlarmKind::RegistrationRefused, rejected.clone());
+
         self.state.send_if_modified(|state| {
             if *state == next {
                 return false;
             }
+
             match &next {
                 // Logged at startup, which is the only time that a node enters this state.
                 RegistrationState::Waiting => {}

@@ -137,6 +137,7 @@ fn replicas_to_replace(
     wrong: &BTreeSet<NodeId>,
 ) -> Result<BTreeMap<NodeId, Vec<PartitionId>>, CommandError> {
     let malformed = |reason| Err(CommandError::Malformed { reason });
+
     let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
     for (partition, Difference { matching, range }) in differences(reports) {
         // Replicas that were set aside serve nothing, so they cannot replace the leader's side.
@@ -146,6 +147,7 @@ fn replicas_to_replace(
             }
             continue;
         }
+
         let holders: BTreeSet<NodeId> = matching.iter().flatten().copied().collect();
         if holders.is_subset(wrong) {
             return malformed(format!("no replica of partition {partition} would be left"));
@@ -154,6 +156,7 @@ fn replicas_to_replace(
             wanted.entry(*node).or_default().push(partition);
         }
     }
+
     let group0 =
         || reports.iter().filter_map(|(node, it)| Some((*node, it.cluster_group.as_ref()?)));
     if group0().any(|(_, raft)| raft.role == RaftRole::Leader) {
@@ -161,6 +164,7 @@ fn replicas_to_replace(
             wanted.entry(node).or_default();
         }
     }
+
     if wanted.is_empty() {
         let names = all_of(wrong.iter().map(|node| name_of(view, *node)));
         return malformed(format!(

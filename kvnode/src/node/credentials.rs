@@ -43,6 +43,7 @@ async fn reload(credentials: &Credentials, alarms: &Alarms) {
         alarms.set_condition(AlarmKind::TlsOptional, Some(reason.to_owned()));
         tracing::warn!("{reason}");
     }
+
     let mut ticks = interval(RELOAD_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut hangups = signal(SignalKind::hangup()).ok();
@@ -52,6 +53,7 @@ async fn reload(credentials: &Credentials, alarms: &Alarms) {
             _ = ticks.tick() => false,
             Some(()) = async { hangups.as_mut()?.recv().await } => true,
         };
+
         match credentials.reload() {
             Ok(is_new) => {
                 has_failed = false;

@@ -85,7 +85,8 @@ impl Node {
         if !matches!(fenced.fence, Fence::Rival { .. } | Fence::LeftOut { .. }) {
             return;
         }
-        let (view, own) = (self.local.view().load(), self.local.registration());
+        let view = self.local.view().load();
+        let own = self.local.registration();
         let nodes = view.iter().flat_map(|view| view.state.nodes.values());
         let addresses =
             nodes.map(|node| &node.registration.peer_address).chain(self.seeds.addresses());

@@ -57,21 +57,28 @@ pub(super) async fn watch_disk(
     let checks = LogOnce::default();
     let mut reported = FreeSpace::Enough;
     let mut reported_spare = None;
+
     loop {
-        let (disk, database, snapshots) = (Arc::clone(&disk), database.clone(), snapshots.clone());
+        let disk = Arc::clone(&disk);
+        let database = database.clone();
+        let snapshots = snapshots.clone();
         let cuts = core.cuts().clone();
         let check = move || {
             let unflushed = database.unflushed_bytes();
-            let (free_space, headroom) = (disk.check(unflushed)?, disk.headroom(unflushed)?);
+            let free_space = disk.check(unflushed)?;
+            let headroom = disk.headroom(unflushed)?;
             cuts.set_spare_bytes(headroom.spare_bytes);
+
             if cuts.has_leases() {
-                let (free_bytes, written_bytes) =
-                    (disk.space()?.available, database.written_bytes());
+                let free_bytes = disk.space()?.available;
+                let written_bytes = database.written_bytes();
                 drop_cuts(&cuts, DiskSample { free_bytes, headroom, written_bytes });
             }
+
             if database.is_short_of_space() {
                 drop_idle_snapshots(&snapshots, free_space, headroom);
             }
+
             if free_space != FreeSpace::Enough {
                 database.free_log_files(disk.reserve() / 8, disk.space()?.available);
             } else {
@@ -79,6 +86,7 @@ pub(super) async fn watch_disk(
             }
             Ok::<_, std::io::Error>((free_space, headroom))
         };
+
         match tokio::task::spawn_blocking(check).await {
             Ok(Ok((free_space, headroom))) => {
                 checks.succeeded(&());
@@ -142,11 +150,14 @@ pub(super) async fn watch_pressure(
 ) {
     let mut reported = Pressure::default();
     let mut writes = WriteMeter::default();
+
     loop {
         let is_heavy = writes.sample(&database, Instant::now());
-        let (database, disk) = (database.clone(), Arc::clone(&disk));
+        let database = database.clone();
+        let disk = Arc::clone(&disk);
         let may_wait = reported == Pressure::default() && disk.free_space() == FreeSpace::Enough;
         let rate = core.pacer().share().filter(|_| may_wait);
+
         let check = move || {
             // `watch_disk` reports errors.
             let headroom = is_heavy.then(|| disk.headroom(database.unflushed_bytes()).ok());
@@ -154,12 +165,15 @@ pub(super) async fn watch_pressure(
             let pressure = database.pressure().if_significant().max(of_disk.unwrap_or_default());
             (pressure, database.pace_reclaiming(rate))
         };
+
         let Ok((pressure, paced)) = tokio::task::spawn_blocking(check).await else { return };
         if paced > 0 {
             // The store has already throttled itself.
             let _ = core.pacer().charge(paced);
         }
-        if std::mem::replace(&mut reported, pressure) != pressure {
+
+        if pressure != reported {
+            reported = pressure;
             core.deliver(Event::StorePressure(pressure)).await;
         }
         pause(&mut synced, reported == Pressure::default() && paced == 0).await;
@@ -187,16 +201,20 @@ pub(super) async fn run_housekeeping(
     snapshots: SnapshotSource,
 ) {
     let ReporterParts { core, database, alarms, .. } = reporter.parts().clone();
-    let mut last_summary = (None, Instant::now());
+    let mut summarized_turns = None;
+    let mut summarized_at = Instant::now();
+
     loop {
         let store = database.clone();
         if tokio::task::spawn_blocking(move || store.publish_stats()).await.is_err() {
             return;
         }
+
         let Activity { busy_turns, awake, retained_log_bytes } = core.activity().await;
         gauge!("ringkv_log_retained_bytes").set(retained_log_bytes as f64);
         publish_memory(core.memory());
         gauge!("ringkv_backup_cuts_kept").set(core.cuts().count() as f64);
+
         let age = |began_ms| (router.clock_ms().saturating_sub(began_ms) / 1000) as f64;
         if let Some(began_ms) = router.view().and_then(|view| view.state.backed_up_ms()) {
             gauge!("ringkv_backup_age_seconds").set(age(began_ms));
@@ -205,8 +223,10 @@ pub(super) async fn run_housekeeping(
             gauge!("ringkv_recovery_point_age_seconds").set(age(began_ms));
         }
         gauge!("ringkv_replicas_awake").set(awake as f64);
-        if last_summary.0 != Some(busy_turns) || last_summary.1.elapsed() >= SUMMARIES_AGE_MAX {
-            last_summary = (Some(busy_turns), Instant::now());
+
+        if summarized_turns != Some(busy_turns) || summarized_at.elapsed() >= SUMMARIES_AGE_MAX {
+            summarized_turns = Some(busy_turns);
+            summarized_at = Instant::now();
             reporter.note_summaries(core.summaries().await);
             super::backlogs::publish(&reporter.summaries(), &alarms);
             let stalled =
@@ -215,6 +235,7 @@ pub(super) async fn run_housekeeping(
         }
         alarms.set_and_log(AlarmKind::LeaderChurn, churn_alarm(&router.store().groups));
         reporter.note_requests();
+
         if let Some(view) = router.view() {
             let tokens = &view.state.access_tokens.by_id;
             router.store().activity.tokens.tick(Instant::now(), |id| tokens.contains_key(&id));
@@ -237,7 +258,8 @@ fn churn_alarm(groups: &GroupTable) -> Option<String> {
 
 fn publish_memory(memory: &Memory) {
     for purpose in Purpose::ALL {
-        let (pool, name) = (memory.pool(purpose), purpose.name());
+        let pool = memory.pool(purpose);
+        let name = purpose.name();
         gauge!("ringkv_memory_used_bytes", "pool" => name).set(pool.used() as f64);
         gauge!("ringkv_memory_limit_bytes", "pool" => name).set(pool.limit() as f64);
     }

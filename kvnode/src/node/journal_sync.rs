@@ -154,7 +154,8 @@ impl JournalSync {
                 "until `kvctl upgrade finish`, these are only the events that {name} has seen since it started"
             ));
         }
-        let (state, unreachable) = (&view.state, self.peers.unreachable());
+        let state = &view.state;
+        let unreachable = self.peers.unreachable();
         let others = state
             .nodes
             .keys()
@@ -164,7 +165,8 @@ impl JournalSync {
         let deadline = Instant::now() + self.local.view().scaled(EXCHANGE_TIMEOUT);
         let exchanges: Vec<_> =
             reachable.clone().take(HUBS).map(|hub| self.exchange_with(hub, deadline)).collect();
-        let (others, reachable) = (others.count(), reachable.count());
+        let others = others.count();
+        let reachable = reachable.count();
         let has_exchanged = join_all(exchanges).await.contains(&true);
         match others == 0 || (has_exchanged && 2 * reachable >= others) {
             true => Ok(()),
@@ -181,8 +183,8 @@ impl JournalSync {
             let HubCursors { sent, received } = cursors().get(&hub).copied().unwrap_or_default();
             let JournalPage { entries, next } =
                 self.journal.page_after(sent, JournalPage::ENTRIES_MAX);
-            let (offered, request) =
-                (entries.len(), PeerRequest::ExchangeJournal { entries, after: received });
+            let offered = entries.len();
+            let request = PeerRequest::ExchangeJournal { entries, after: received };
             let Ok(PeerResponse::Journal(page)) = self.peers.call(hub, request, deadline).await
             else {
                 break;

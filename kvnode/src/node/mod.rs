@@ -195,8 +195,8 @@ impl Node {
         let transfers = TransferControl::new(core.clone());
         let transfer_threads = snapshot::threads().map_err(StartError::Thread)?;
 
-        let (lease, disk_stall) =
-            (config.settings.lease(Duration::ZERO), config.settings.disk_stall);
+        let lease = config.settings.lease(Duration::ZERO);
+        let disk_stall = config.settings.disk_stall;
         let cluster_clock = Arc::<ClusterClock>::default();
         let journal = Journal::new(local.registration().name.clone(), Arc::clone(&cluster_clock));
         let journal_sync =
@@ -351,7 +351,8 @@ impl Node {
         };
         tasks.spawn(evictor.run());
         if let Some(credentials) = local.credentials() {
-            let (view, router) = (local.view().clone(), Arc::clone(&router));
+            let view = local.view().clone();
+            let router = Arc::clone(&router);
             tasks.spawn(maintain_credentials(credentials.clone(), alarms.clone(), view, router));
         }
         tasks.spawn(Arc::clone(&router).recover_locks(overdue_locks));

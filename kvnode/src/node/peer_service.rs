@@ -86,18 +86,14 @@ impl PeerService for PeerHandler {
             }
             PeerRequest::ReadKeys { partition, read } => {
                 self.respond_async(responder, async move |store| {
-                    to_response(
-                        store.read_keys(partition, read, deadline).await,
-                        PeerResponse::Replies,
-                    )
+                    let replies = store.read_keys(partition, read, deadline).await;
+                    to_response(replies, PeerResponse::Replies)
                 })
             }
             PeerRequest::Transact { partition, transaction } => {
                 self.respond_async(responder, async move |store| {
-                    to_response(
-                        store.transact(partition, *transaction, deadline).await,
-                        PeerResponse::Transacted,
-                    )
+                    let outcome = store.transact(partition, *transaction, deadline).await;
+                    to_response(outcome, PeerResponse::Transacted)
                 });
             }
             PeerRequest::ReadSnapshot { partition, request } => {
@@ -120,10 +116,8 @@ impl PeerService for PeerHandler {
             }
             PeerRequest::IsUncommitted(holder) => {
                 self.respond_async(responder, async move |store| {
-                    to_response(
-                        serve::is_uncommitted(&store, holder, deadline).await,
-                        PeerResponse::IsUncommitted,
-                    )
+                    let is_uncommitted = serve::is_uncommitted(&store, holder, deadline).await;
+                    to_response(is_uncommitted, PeerResponse::IsUncommitted)
                 })
             }
             PeerRequest::TransactionStatus { partition, with_locks } => {
@@ -149,23 +143,19 @@ impl PeerService for PeerHandler {
                 responder.respond(PeerResponse::Done);
             }
             PeerRequest::Cluster(command) => self.respond_async(responder, async move |store| {
-                to_response(
-                    store.execute_cluster_command(command, deadline).await,
-                    PeerResponse::Cluster,
-                )
+                let outcome = store.execute_cluster_command(command, deadline).await;
+                to_response(outcome, PeerResponse::Cluster)
             }),
             PeerRequest::TransferLeadership { group, to } => {
                 self.respond_async(responder, async move |store| {
-                    to_response(store.transfer_leadership(group, to, deadline).await, |()| {
-                        PeerResponse::Transferred
-                    })
+                    let result = store.transfer_leadership(group, to, deadline).await;
+                    to_response(result, |()| PeerResponse::Transferred)
                 });
             }
             PeerRequest::RecoverGroup0 { evicted: lost_nodes } => {
                 self.respond_async(responder, async move |store| {
-                    to_response(store.recover_group0(lost_nodes, deadline).await, |()| {
-                        PeerResponse::Done
-                    })
+                    let result = store.recover_group0(lost_nodes, deadline).await;
+                    to_response(result, |()| PeerResponse::Done)
                 })
             }
             PeerRequest::ReplaceData { partitions } => {
@@ -176,26 +166,20 @@ impl PeerService for PeerHandler {
             }
             PeerRequest::Scan { partitions, range } => {
                 self.respond_async(responder, async move |store| {
-                    to_response(
-                        store.scan(partitions, &range.into(), deadline).await,
-                        PeerResponse::Scanned,
-                    )
+                    let page = store.scan(partitions, &range.into(), deadline).await;
+                    to_response(page, PeerResponse::Scanned)
                 })
             }
             PeerRequest::ScanRange { partitions, range } => {
                 self.respond_async(responder, async move |store| {
-                    to_response(
-                        store.scan(partitions, &range, deadline).await,
-                        PeerResponse::Scanned,
-                    )
+                    let page = store.scan(partitions, &range, deadline).await;
+                    to_response(page, PeerResponse::Scanned)
                 })
             }
             PeerRequest::KeepEvents { partition, is_for_backup } => {
                 self.respond_async(responder, async move |store| {
-                    to_response(
-                        store.keep_events(partition, is_for_backup, deadline).await,
-                        PeerResponse::from,
-                    )
+                    let kept = store.keep_events(partition, is_for_backup, deadline).await;
+                    to_response(kept, PeerResponse::from)
                 })
             }
             PeerRequest::Events { cursors, prefixes } => {
@@ -250,15 +234,12 @@ impl PeerService for PeerHandler {
             }
             PeerRequest::ExchangeJournal { entries, after } => {
                 self.journal.merge(entries.into_iter().take(JournalPage::ENTRIES_MAX));
-                responder.respond(PeerResponse::Journal(
-                    self.journal.page_after(after, JournalPage::ENTRIES_MAX),
-                ));
+                let page = self.journal.page_after(after, JournalPage::ENTRIES_MAX);
+                responder.respond(PeerResponse::Journal(page));
             }
             PeerRequest::Diagnose(query) => self.respond_async(responder, async move |store| {
-                to_response(
-                    super::diagnostics::answer(&store, query, deadline).await,
-                    PeerResponse::Diagnostic,
-                )
+                let diagnostic = super::diagnostics::answer(&store, query, deadline).await;
+                to_response(diagnostic, PeerResponse::Diagnostic)
             }),
             PeerRequest::HotKeys => {
                 responder.respond(PeerResponse::HotKeys(self.router.store().hot_keys.hottest()));
@@ -274,10 +255,8 @@ impl PeerService for PeerHandler {
                 match self.router.store().read_index_under_lease(partition) {
                     Some(index) => responder.respond(PeerResponse::ReadIndex(index)),
                     None => self.respond_async(responder, async move |store| {
-                        to_response(
-                            store.read_index(partition, deadline).await,
-                            PeerResponse::ReadIndex,
-                        )
+                        let index = store.read_index(partition, deadline).await;
+                        to_response(index, PeerResponse::ReadIndex)
                     }),
                 }
             }

@@ -174,7 +174,8 @@ impl KeyService for NodeService {
         Box::pin(async move {
             // Each page counts against the limits of its prefix, and each key against any further
             // limits that match it.
-            let (limiter, prefix) = (self.node.limiter(), range.prefix.clone());
+            let limiter = self.node.limiter();
+            let prefix = range.prefix.clone();
             limiter.admit([(&prefix[..], Access::Read)].into_iter())?;
             let _timer = Timer::start(Phase::Reading);
             let page = self.node.router().scan(range, order, &skipped, deadline).await?;

@@ -19,7 +19,9 @@ const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// Awaits a startup step, and logs at growing intervals that it is still running.
 pub(super) async fn log_if_slow<T>(step: &str, work: impl Future<Output = T>) -> T {
-    let (mut work, began, mut pause) = (pin!(work), Instant::now(), REPORT_AFTER);
+    let mut work = pin!(work);
+    let began = Instant::now();
+    let mut pause = REPORT_AFTER;
     loop {
         if let Ok(done) = tokio::time::timeout(pause, &mut work).await {
             return done;

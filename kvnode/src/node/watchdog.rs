@@ -79,23 +79,28 @@ impl Watchdog {
     }
 
     fn run(&self, stopped: &mpsc::Receiver<()>) {
-        let (mut sample, mut workload) = (Sample::begin(), Workload::default());
-        let (mut findings, mut awake_since, mut checked_at) =
-            (Findings::default(), sample.began, sample.began);
+        let mut sample = Sample::begin();
+        let mut workload = Workload::default();
+        let mut findings = Findings::default();
+        let mut awake_since = sample.began;
+        let mut checked_at = sample.began;
+
         loop {
             let pause = Duration::from_millis(rand::random_range(CHECK_MILLIS));
             if stopped.recv_timeout(pause) != Err(mpsc::RecvTimeoutError::Timeout) {
                 return;
             }
-            let overslept =
-                std::mem::replace(&mut checked_at, Instant::now()).elapsed().saturating_sub(pause);
+
+            let previous_check = std::mem::replace(&mut checked_at, Instant::now());
+            let overslept = previous_check.elapsed().saturating_sub(pause);
             let timeout = self.view.scaled(ELECTION_TIMEOUT);
             // After the whole process was paused, operations only look old.
             if overslept > timeout / 2 && findings.stalls.is_empty() {
                 awake_since = checked_at;
             }
-            let current = match awake_since.elapsed() < timeout || self.disk.is_waiting_for_space()
-            {
+
+            let is_excused = awake_since.elapsed() < timeout || self.disk.is_waiting_for_space();
+            let current = match is_excused {
                 true => Findings::default(),
                 false => self.find_stalls(timeout, workload),
             };
@@ -103,11 +108,14 @@ impl Watchdog {
                 findings = current;
                 self.publish(&findings);
             }
+
             let turns = self.core.shards().all().filter_map(|it| self.core.inbox(it).busy_for());
             sample.turn_wait += turns.fold(overslept, Duration::max);
             sample.checks += 1;
+
             if sample.began.elapsed() >= SAMPLE_INTERVAL {
-                let measured = self.finish(&std::mem::replace(&mut sample, Sample::begin()));
+                let finished = std::mem::replace(&mut sample, Sample::begin());
+                let measured = self.finish(&finished);
                 self.core.health().set_measurements(measured);
                 workload = measured.workload;
                 // A blocked core would receive many outdated samples at once.

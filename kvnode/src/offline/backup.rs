@@ -55,8 +55,8 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
     let is_intact = |choice: &Option<Choice<'_>>| choice.as_ref().is_some_and(|it| it.is_readable);
     manifest.missing_partitions =
         choices.iter().filter(|(_, it)| !is_intact(it)).map(|(it, _)| it.get()).collect();
-    let (missing, is_partial) =
-        (list(&manifest.missing_partitions), !manifest.missing_partitions.is_empty());
+    let missing = list(&manifest.missing_partitions);
+    let is_partial = !manifest.missing_partitions.is_empty();
     if choices.iter().all(|(_, choice)| choice.is_none()) {
         return Err(Error::NoData);
     }
@@ -104,9 +104,11 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
         if history.cluster.has_current_hash {
             writer.write_sorted().map_err(write_error)?;
         }
-        let (version, clock_ms) = (replay.state.version.get(), replay.state.wall_ms());
+        let version = replay.state.version.get();
+        let clock_ms = replay.state.wall_ms();
         manifest.version = manifest.version.max(version);
-        let (index, node) = (replay.last.index.get(), replay.store.path.display().to_string());
+        let index = replay.last.index.get();
+        let node = replay.store.path.display().to_string();
         let partition = partition.get();
         manifest.partitions.push(PartitionPoint {
             partition,

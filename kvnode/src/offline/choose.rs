@@ -38,7 +38,8 @@ struct Conflict<'a> {
 
 impl fmt::Display for Conflict<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (one, other) = (self.one.path.display(), self.other.path.display());
+        let one = self.one.path.display();
+        let other = self.other.path.display();
         write!(formatter, "{one} and {other} have different writes in partition {}", self.partition)
     }
 }

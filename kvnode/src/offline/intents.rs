@@ -16,7 +16,8 @@ use super::warn;
 /// Resolves all intents of a replica. `homes` has the chosen replicas of all higher partitions.
 /// Returns whether every intent was resolved with certainty, and warns about the others.
 pub(super) fn resolve(replay: &mut Replay<'_>, homes: &BTreeMap<PartitionId, Choice<'_>>) -> bool {
-    let (partition, ids) = (replay.partition, replay.intent_ids());
+    let partition = replay.partition;
+    let ids = replay.intent_ids();
     let mut is_certain = ids.len() as u64 >= replay.state.transactions.intents;
     if !is_certain {
         warn(&format!("some unfinished transactions of partition {partition} cannot be read"));
@@ -42,7 +43,8 @@ fn resolve_one(
     })?;
     // An intent that only reads changes nothing, whatever the decision.
     let Some(intent) = intent.filter(Intent::is_writing) else { return Ok(()) };
-    let (home, keys) = (intent.lock.home, written_keys(&intent));
+    let home = intent.lock.home;
+    let keys = written_keys(&intent);
     // If the decision is unknown, the intent's writes stay unapplied, as after an abort.
     let verdict = verdict_of(id, homes.get(&home)).map_err(|reason| {
         format!(

@@ -44,7 +44,8 @@ impl<'a> Replay<'a> {
         loop {
             let (records, system) = Default::default();
             let is_intact = damage.is_none() && store.losses.is_empty();
-            let (state, last) = (progress.state, progress.applied);
+            let state = progress.state;
+            let last = progress.applied;
             let mut replay =
                 Self { store, record, state, last, is_intact, partition, records, system };
             let failed =
@@ -56,7 +57,8 @@ impl<'a> Replay<'a> {
                 continue;
             }
             if let Some(damage) = damage {
-                let (path, last) = (store.path.display(), replay.last.index);
+                let path = store.path.display();
+                let last = replay.last.index;
                 warn(&format!(
                     "partition {partition} in {path} lacks the writes after log entry {last}: {damage}"
                 ));
@@ -66,7 +68,8 @@ impl<'a> Replay<'a> {
     }
 
     pub fn surviving_replica(&self) -> SurvivingReplica {
-        let (replica, last) = (self.record.replica, self.last);
+        let replica = self.record.replica;
+        let last = self.last;
         let applied = self.store.replicas[&self.partition].1.applied.index;
         SurvivingReplica {
             is_set_aside: self.record.is_set_aside,
@@ -106,8 +109,9 @@ impl<'a> Replay<'a> {
     /// skipped keys.
     pub fn salvage(&self, mut emit: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
         self.changed_items(&mut emit)?;
-        let (partition, generation, mut last) =
-            (self.partition, self.record.generation, Vec::new());
+        let partition = self.partition;
+        let generation = self.record.generation;
+        let mut last = Vec::new();
         let is_complete = self.store.keys(partition, generation, |key| {
             key.clone_into(&mut last);
             let row = self.store.row(partition, generation, key).ok().flatten();

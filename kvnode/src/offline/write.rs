@@ -25,7 +25,8 @@ pub(super) struct Writer {
 impl Writer {
     pub fn create(target: Target) -> io::Result<Self> {
         target.create()?;
-        let (sorter, cutter) = (sorter(&target), Cutter::new(FileSizes::DEFAULT.range_bytes));
+        let sorter = sorter(&target);
+        let cutter = Cutter::new(FileSizes::DEFAULT.range_bytes);
         Ok(Self { target, sorter, cutter, ranges: Vec::new() })
     }
 

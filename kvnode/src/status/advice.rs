@@ -43,6 +43,7 @@ pub fn next_step(
 ) -> Option<String> {
     let plan = unfinished(view);
     let alarms = super::alarms::of_cluster(view, nodes, reports);
+
     let elect = || "wait a few seconds: partitions are electing a leader".to_owned();
     let is_lost = |partition: &placement::PartitionId| {
         let survivor = view.state.survivor(*partition).map(|(survivor, _)| survivor.member);
@@ -57,6 +58,7 @@ pub fn next_step(
             nodes.iter().filter_map(|node| node.info.as_ref()).flat_map(|it| &it.alarms);
         Some(alarms.find(|it| it.code == code)?.detail.clone())
     };
+
     // If the operator has already begun to change the ring, the next step is to complete that.
     let is_changing = plan.is_some_and(|it| it.is_moving()) || !view.state.draft.is_empty();
     let sick =
@@ -64,6 +66,7 @@ pub fn next_step(
     let has_outlier = reports
         .values()
         .any(|it| matches!(it.sickness, Some(Sickness::Slow { .. } | Sickness::Flaky { .. })));
+
     let evicted = view.state.evicted_members().len();
     let has_evicted_owners = evicted == view.state.ring.nodes().len();
     let is_evicting = evicted > 0 && !has_evicted_owners;
@@ -71,6 +74,7 @@ pub fn next_step(
     let refill = || "start more nodes, then `kvctl join`: the owners were evicted".to_owned();
     let enable_writes =
         |_| "the cluster is read-only: `kvctl read-only off` enables writes".to_owned();
+
     alarm(AlarmKind::DataLeftOut.code())
         .or_else(|| reconnect(view, nodes, reports))
         .or_else(|| restart(view, nodes, availability, reports))
@@ -117,7 +121,8 @@ fn waits_for_operator(alarm: &ActiveAlarm) -> bool {
 /// Advice for a node that appears down although a peer still receives its heartbeats.
 fn reconnect(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Option<String> {
     let (node, by) = nodes.iter().find_map(|node| Some((node, witness(reports, node.id)?)))?;
-    let (name, by) = (&node.name, name_of(view, by));
+    let name = &node.name;
+    let by = name_of(view, by);
     let is_missing = node.info.is_none();
     is_missing.then(|| {
         format!("fix the network of {name}: it is up, but only some nodes reach it, such as {by}")
@@ -172,16 +177,19 @@ fn restart(
     let needed = view.state.awaited_nodes();
     let evicted = changes.filter_map(evicted).filter(|node| !needed.contains(node));
     let evicted: Vec<NodeId> = evicted.collect();
+
     let is_missing = |node: &&NodeStatus| {
         is_down(node)
             && node.stage != NodeStage::Replacement
             && !evicted.contains(&node.id)
             && view.state.restarted_empty(node.id).is_none()
     };
+
     let is_up = |node: NodeId| view.node(node).is_some_and(|it| it.health == Health::Up);
     let has_successor = |node: &NodeStatus| view.state.successor(node.id).is_some_and(is_up);
     let (with_successor, down): (Vec<&NodeStatus>, Vec<_>) =
         nodes.iter().filter(is_missing).partition(|node| has_successor(node));
+
     let clear = if view.state.draft.is_empty() { "" } else { "`kvctl plan clear` and " };
     let moving = view.state.plans.iter().find(|plan| plan.is_moving());
     let cancels = moving.map(cancellation).unwrap_or_default();
@@ -190,6 +198,7 @@ fn restart(
     let is_draining =
         |node: NodeId| moving.is_some_and(|it| it.changes.contains(&Change::Drain(node)));
     let remove = |name| format!("{clear}`kvctl remove {name} --now`");
+
     // Spares hold no data, so they can wait.
     let can_wait = down.iter().all(|node| node.state == NodeState::Spare);
     if let Some(NodeStatus { id, name, .. }) = with_successor.first().filter(|_| can_wait) {
@@ -205,6 +214,7 @@ fn restart(
         }
         return Some(format!("a new {name} is ready to replace the dead one: {}", replace(name)));
     }
+
     let first = down.first()?;
     // A dead node and its replacement share a name.
     let names = down
@@ -217,6 +227,7 @@ fn restart(
         let here = nodes.iter().find(|node| node.info.is_some()).map(|node| &node.name)?;
         return Some(format!("{here} cannot reach any other node: query another node, or {start}"));
     }
+
     let is_displaced = is_displaced(reports, first.id);
     Some(match first.stage {
         // Nothing else helps until a majority is back.
@@ -291,6 +302,7 @@ fn evicted(change: &Change) -> Option<NodeId> {
 pub fn plan_step(view: &View, plan: &Plan) -> Option<String> {
     let blocked = plan.moves.iter().any(|mv| matches!(mv.stage, Stage::Blocked { .. }));
     let id = plan.id;
+
     let dead_owner = |mv: &Move| match mv.stage {
         Stage::Blocked { reason: Obstacle::OldOwnerDown(node), .. } => Some(node),
         _ => None,
@@ -301,6 +313,7 @@ pub fn plan_step(view: &View, plan: &Plan) -> Option<String> {
             "plan {id} cannot finish while {name} is down: restart {name}, or `kvctl remove {name}`"
         ));
     }
+
     match plan.phase {
         _ if blocked => Some(format!("moves of plan {id} are blocked: `kvctl migrate why`")),
         Phase::Moving | Phase::Published { .. } if plan.paused => {
@@ -415,15 +428,18 @@ fn grow(
     let is_short = redundancy.under_replicated || redundancy.needs_more_zones();
     let (spares, unwanted): (Vec<_>, Vec<_>) =
         nodes.iter().filter(is_spare).partition(|it| is_short || !was_taken_out(view, it.id));
+
     let all = match unwanted.is_empty() {
         true => "--all-spares".to_owned(),
         false => spares.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(" "),
     };
+
     let ids: Vec<NodeId> = spares.iter().map(|node| node.id).collect();
     if let Some(shortage) = Shortage::of_joining(view, reports, &ids) {
         let advice = disk_space_advice(view, shortage);
         return Some(format!("{advice} `kvctl join {all} --now {IGNORE_DISK_SPACE}`"));
     }
+
     match spares.as_slice() {
         [] if redundancy.under_replicated => Some(format!(
             "start more nodes, then `kvctl join`: the replication factor is {}",

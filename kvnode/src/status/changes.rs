@@ -92,10 +92,12 @@ impl Observer {
     async fn run(self, mut stopped: oneshot::Receiver<()>) {
         let mut changes = self.view.changes();
         let mut poll = pin!(next_second());
+
         let name = &self.reporter.parts().local.registration().name;
         let is_outage = |it: &Entry| it.is(Kind::LeaderLost) || it.is(Kind::LeaderRestored);
         let (outage, _) =
             self.journal.newest(1, |it| it.reporter == name.as_str() && is_outage(it));
+
         let mut logged = LoggedState {
             view: self.view.load(),
             replicas: Replicas::new(self.core.summaries().await)
@@ -107,6 +109,7 @@ impl Observer {
             progress: None,
             progress_at: Instant::now(),
         };
+
         loop {
             tokio::select! {
                 // This cannot fail: the sender lives as long as `self.view`.
@@ -119,6 +122,7 @@ impl Observer {
                 _ = &mut stopped => break,
             }
         }
+
         self.log_view(&mut logged);
         let name = |node| self.view.name_of(node);
         let now = Arc::new(self.core.summaries().await);

@@ -95,7 +95,8 @@ fn by_code(code: &str, count: usize) -> (String, f64) {
 
 /// Renders round trips, the clock offset and deadlines. `now_ms` is the cluster's time.
 pub fn times(view: &View, own: &NodeReport, now_ms: u64) -> String {
-    let (mut text, seconds) = (String::new(), |millis: u64| millis as f64 / 1000.0);
+    let mut text = String::new();
+    let seconds = |millis: u64| millis as f64 / 1000.0;
     let offset = (clock::wall_ms() as f64 - now_ms as f64) / 1000.0;
     let help = "How far this node's wall clock is ahead of the cluster's time.";
     gauge(&mut text, "ringkv_clock_offset_seconds", help, &[(String::new(), offset)]);
@@ -158,6 +159,7 @@ pub fn hottest_keys(keys: &HottestKeys) -> String {
 /// Renders this node's load, for comparison with other nodes.
 pub fn load(report: &NodeReport) -> String {
     let mut text = String::new();
+
     type Measure = fn(&ReplicaReport) -> u64;
     let measures: [(&str, &str, Measure); 3] = [
         ("ringkv_replicas", "Partition replicas on this node, by role.", |_| 1),
@@ -174,6 +176,7 @@ pub fn load(report: &NodeReport) -> String {
         (RaftRole::Learner, "learner"),
         (RaftRole::Candidate, "candidate"),
     ];
+
     for (name, help, measure) in measures {
         let series = roles.map(|(part, role)| {
             let replicas = report.replicas.iter().filter(|it| it.raft.role == part);
@@ -181,6 +184,7 @@ pub fn load(report: &NodeReport) -> String {
         });
         gauge(&mut text, name, help, &series);
     }
+
     for (name, help, value) in [
         ("ringkv_log_bytes", "Size of the Raft logs in bytes.", report.log_bytes),
         (
@@ -197,6 +201,7 @@ pub fn load(report: &NodeReport) -> String {
     ] {
         gauge(&mut text, name, help, &[(String::new(), value as f64)]);
     }
+
     text
 }
 
@@ -208,7 +213,9 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
         node == here || (is_up && !is_unreachable(node))
     };
     let survey = Survey { state: &view.state, reports: own, is_live };
-    let (partitions, cluster_group) = (survey.partitions(), survey.cluster_group());
+    let partitions = survey.partitions();
+    let cluster_group = survey.cluster_group();
+
     let gauges = [
         ("ringkv_partitions", "Number of partitions in the cluster.", partitions.groups),
         (
@@ -230,6 +237,7 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
     for (name, help, value) in gauges {
         gauge(text, name, help, &[(String::new(), f64::from(value))]);
     }
+
     let most = |stopped: Option<&u32>| f64::from(stopped.copied().unwrap_or(0));
     let at_risk = [
         ("of=\"node\"".to_owned(), most(partitions.stopped_by_node.values().max())),
@@ -238,11 +246,13 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
     let help =
         "Maximum number of partitions that one more node or zone failure would make unavailable.";
     gauge(text, "ringkv_partitions_at_risk", help, &at_risk);
+
     if let Some(record) = view.node(here) {
         let node = &record.registration;
         let labels = format!("node=\"{}\",zone=\"{}\"", node.name, node.zone);
         gauge(text, "ringkv_node_info", "Name and zone of this node.", &[(labels, 1.0)]);
     }
+
     // Skip evicted nodes. A node that lost its disk shares its name with its replacement, and
     // counts as down until the replacement has taken over.
     let mut up: BTreeMap<String, f64> = BTreeMap::new();
@@ -256,8 +266,10 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
         }
         up.entry(labels).and_modify(|known| *known = known.min(is_up)).or_insert(is_up);
     }
+
     let help = "1 if this node considers the node up, 0 if down.";
     gauge(text, "ringkv_node_up", help, &up.into_iter().collect::<Vec<_>>());
+
     let help = "1 for each node in maintenance mode.";
     gauge(text, "ringkv_node_maintenance", help, &in_maintenance);
 }

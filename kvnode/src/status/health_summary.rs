@@ -35,6 +35,7 @@ pub fn availability(
             .filter_map(|(node, count)| Some((view.name_of(*node)?.clone(), *count)))
             .collect()
     };
+
     AvailabilityStatus {
         now: now(view, partitions, can_change_membership, nodes),
         at_risk: at_risk(view, nodes, partitions, cluster_group),
@@ -74,12 +75,14 @@ fn now(
     nodes: &[NodeStatus],
 ) -> String {
     let all = partitions.groups;
+
     let down: Vec<&NodeStatus> = nodes.iter().filter(is_down).collect();
     let are_down = (!down.is_empty()).then(|| {
         let name = |node: &&NodeStatus| format!("{} ({})", name_of(view, node.id), node.zone);
         let names = all_of(down.iter().map(name));
         format!("{names} {} down", if down.len() == 1 { "is" } else { "are" })
     });
+
     let (text, cause) = match partitions.without_leader {
         0 if !can_change_membership => {
             (format!("membership changes; all {all} partitions are served"), "; ")
@@ -99,6 +102,7 @@ fn now(
             (format!("{lost} of {all} partitions {verb} no leader"), ": ")
         }
     };
+
     let has_stall = |node: &&NodeStatus| {
         node.info
             .iter()
@@ -109,6 +113,7 @@ fn now(
     let are_stalled = (!stalled.is_empty()).then(|| {
         format!("{} {} stalled", all_of(&stalled), if stalled.len() == 1 { "is" } else { "are" })
     });
+
     let causes: Vec<String> = are_down.into_iter().chain(are_stalled).collect();
     if causes.is_empty() { text } else { format!("{text}{cause}{}", causes.join("; ")) }
 }
@@ -122,7 +127,8 @@ fn at_risk(
 ) -> String {
     let live = nodes.iter().filter(|node| node.info.is_some() && node.stage == NodeStage::Member);
     let zones: BTreeSet<&Zone> = live.clone().map(|node| &node.zone).collect();
-    let (by_node, by_zone) = (&partitions.stopped_by_node, &partitions.stopped_by_zone);
+    let by_node = &partitions.stopped_by_node;
+    let by_zone = &partitions.stopped_by_zone;
     let max_by_node = by_node.values().max().copied().unwrap_or(0);
     let max_by_zone = by_zone.values().max().copied().unwrap_or(0);
     let names = |nodes: &BTreeMap<NodeId, u32>| {

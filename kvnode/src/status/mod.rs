@@ -190,7 +190,8 @@ pub fn status(
     let nodes = nodes(view, reports, with_replicas);
     let survey =
         Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) };
-    let (partitions, cluster_group) = (survey.partitions(), survey.cluster_group());
+    let partitions = survey.partitions();
+    let cluster_group = survey.cluster_group();
     let mut availability = health_summary::availability(view, &nodes, &partitions, &cluster_group);
     if partitions.without_leader > partitions.electing {
         let stuck = survey.without_majority().into_iter();
@@ -200,8 +201,8 @@ pub fn status(
     let read_only_until_ms = read_only_partitions(reports).max();
     let timing = timing::timing(view, reports);
     if read_only_until_ms.is_some() {
-        let (count, all) =
-            (read_only_partitions(reports).count(), state.ring.partition_bits().count() as usize);
+        let count = read_only_partitions(reports).count();
+        let all = state.ring.partition_bits().count() as usize;
         let scope = if count + partitions.without_leader as usize >= all {
             "the cluster is".to_owned()
         } else {
@@ -433,7 +434,8 @@ fn redundancy_status(bits: PartitionBits, redundancy: &Redundancy) -> Redundancy
 }
 
 fn redundancy_sentence(redundancy: &Redundancy) -> String {
-    let (replicas, zones) = (redundancy.owners_per_partition, redundancy.zones_covered_min);
+    let replicas = redundancy.owners_per_partition;
+    let zones = redundancy.zones_covered_min;
     let survives = match (redundancy.survives_zone_loss, redundancy.survives_node_loss) {
         (true, _) => "tolerates the loss of any one zone",
         (false, true) => "tolerates the loss of any one node, but not of every zone",

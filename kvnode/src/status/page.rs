@@ -55,7 +55,8 @@ impl PageInput<'_> {
     #[must_use]
     pub fn cluster(self) -> Cluster {
         let status = self.status;
-        let (plan, usage) = (self.plan(), super::usage(self.view, self.reports));
+        let plan = self.plan();
+        let usage = super::usage(self.view, self.reports);
         let warnings = super::warnings::find(self.view, self.reports, self.at_ms);
         let alarm = |it: &kvapi::Alarm| Alarm { code: it.code.clone(), detail: it.detail.clone() };
         Cluster {
@@ -167,9 +168,11 @@ impl PageInput<'_> {
             }
         }
         let load = |node: &NodeStatus| {
-            let (name, now) = (name_of(self.view, node.id), node.replicas);
+            let name = name_of(self.view, node.id);
+            let now = node.replicas;
             let count = |counts: &BTreeMap<&str, u32>| counts.get(&*name).copied().unwrap_or(0);
-            let (gained, lost) = (count(&gained), count(&lost));
+            let gained = count(&gained);
+            let lost = count(&lost);
             let (before, after) = match plan.epoch {
                 Some(_) => ((now + lost).saturating_sub(gained), now),
                 None => (now, (now + gained).saturating_sub(lost)),

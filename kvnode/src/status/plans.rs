@@ -481,7 +481,8 @@ fn explain_unreachable(
     let unreachable_from: Vec<(String, String)> =
         reports.iter().filter_map(unreachable_by).collect();
     let (_, reason) = unreachable_from.first()?;
-    let (name, by) = (name_of(view, node), all_of(unreachable_from.iter().map(|(by, _)| by)));
+    let name = name_of(view, node);
+    let by = all_of(unreachable_from.iter().map(|(by, _)| by));
     Some(migration::Explanation {
         reason: format!("{name} is up, but {by} cannot reach it: {reason}"),
         command: Some(format!("check the network between {by} and {name}")),

@@ -57,7 +57,8 @@ pub fn can_replace(view: &View, node: NodeId) -> bool {
 /// Whether the ring would keep its replica count and zone coverage without `node`.
 pub fn can_drain(view: &View, node: NodeId) -> bool {
     let Some(leaving) = view.state.ring.topology().get(node) else { return false };
-    let (members, redundancy) = (view.state.ring.nodes(), view.ring.redundancy());
+    let members = view.state.ring.nodes();
+    let redundancy = view.ring.redundancy();
     let replicas = redundancy.replication_factor;
     let has_zone_peer = members.iter().any(|it| it.id != node && it.zone == leaving.zone);
     members.len() > usize::from(replicas)

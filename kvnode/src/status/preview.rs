@@ -36,7 +36,8 @@ pub fn draft(draft: &Draft) -> DraftAnswer {
 
 fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
     let Prepared { plan, sizes, .. } = prepared;
-    let (risks, durations) = (Risks::new(view, prepared), Durations::of(view, prepared));
+    let risks = Risks::new(view, prepared);
+    let durations = Durations::of(view, prepared);
     let mut nodes: Vec<NodeChange> =
         plan.nodes.iter().map(|node| node_change(view, sizes, node)).collect();
     nodes.sort_by(|left, right| (&left.zone, &left.node).cmp(&(&right.zone, &right.node)));

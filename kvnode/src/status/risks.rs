@@ -157,7 +157,8 @@ impl<'a> Risks<'a> {
 
         // The new ring is published only when every owner of each moved partition is up and
         // current.
-        let (mut down, mut set_aside) = (Vec::new(), Vec::new());
+        let mut down = Vec::new();
+        let mut set_aside = Vec::new();
         for mv in self
             .plan
             .diff

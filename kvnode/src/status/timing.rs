@@ -92,7 +92,8 @@ fn clock_steps(view: &View, reports: &Reports) -> Vec<String> {
 }
 
 fn add_offsets(status: &mut TimingStatus, reports: &Reports) {
-    let (mut partitions, mut is_recent) = (BTreeSet::new(), false);
+    let mut partitions = BTreeSet::new();
+    let mut is_recent = false;
     for report in reports.values() {
         for replica in report.replicas.iter().filter(|it| it.raft.clock_offset.ahead_ms > 0) {
             let offset = replica.raft.clock_offset;

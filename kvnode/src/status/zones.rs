@@ -14,9 +14,11 @@ const CONSEQUENCE: &str = "the loss of one real zone can make partitions unavail
 
 /// Returns a warning for each zone that a plan creates.
 pub fn created_by(view: &View, plan: &RingPlan) -> Vec<String> {
-    let (before, nodes) = (zones(view.state.ring.nodes()), plan.target.snapshot().nodes());
+    let before = zones(view.state.ring.nodes());
+    let nodes = plan.target.snapshot().nodes();
     let warning = |zone: &&Zone| {
-        let (names, existing) = (names_in(nodes, zone), all_of(&before));
+        let names = names_in(nodes, zone);
+        let existing = all_of(&before);
         let slip = if zone.as_str() == DEFAULT { "--zone was left out" } else { "that is a typo" };
         format!(
             "this plan creates zone {zone} for {names}, beside {existing}. If {slip}, do not apply it: {CONSEQUENCE}"
@@ -28,7 +30,8 @@ pub fn created_by(view: &View, plan: &RingPlan) -> Vec<String> {
 /// Returns warnings about the zones of members and spares.
 pub fn suspicious(view: &View) -> Vec<String> {
     let members = view.state.ring.nodes();
-    let (zones, mut warnings) = (zones(members), Vec::new());
+    let zones = zones(members);
+    let mut warnings = Vec::new();
     let fix = "Restart each affected node with the right --zone, and follow `kvctl status`";
     for (index, zone) in zones.iter().enumerate() {
         if zone.as_str() == DEFAULT && zones.len() > 1 {

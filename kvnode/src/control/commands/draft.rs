@@ -208,14 +208,15 @@ async fn reviewed(
     digest: &str,
     rule: DiskRule,
 ) -> Result<Prepared, CommandError> {
-    let evict = Instant::now() + VISIBLE_TIMEOUT;
+    let deadline = Instant::now() + VISIBLE_TIMEOUT;
     loop {
         let view = service.view().ok_or(RequestError::NotInitialised)?;
         // Epochs only increase, so waiting would not help.
         if view.epoch() > base_epoch {
-            let (epoch, base) = (view.epoch(), base_epoch);
-            return Err(CommandError::Stale(format!("the current epoch is {epoch}, not {base}")));
+            let reason = format!("the current epoch is {}, not {base_epoch}", view.epoch());
+            return Err(CommandError::Stale(reason));
         }
+
         let error = match view.state.draft.is_empty() {
             true => CommandError::Stale("no changes are staged".to_owned()),
             false => match prepared(service, &view, view.state.draft.clone(), rule).await? {
@@ -227,8 +228,9 @@ async fn reviewed(
                 Err(rejection) => rejection.into(),
             },
         };
+
         let newer = service.views().wait_until(|it| it.state.revision > view.state.revision);
-        if timeout_at(evict.into(), newer).await.is_err() {
+        if timeout_at(deadline.into(), newer).await.is_err() {
             return Err(error);
         }
     }
@@ -248,7 +250,8 @@ fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError
         ChangeRequest::Remove { node } => Change::Remove(resolve_dead_name(view, node)?),
         ChangeRequest::Replace { old, new } if old == new => replace_lost(view, old)?,
         ChangeRequest::Replace { old, new } => {
-            let (old, new) = (resolve_name(view, old)?, resolve_name(view, new)?);
+            let old = resolve_name(view, old)?;
+            let new = resolve_name(view, new)?;
             Change::Replace {
                 old,
                 new: spec(view, view.state.restarted_empty(new).unwrap_or(new))?,

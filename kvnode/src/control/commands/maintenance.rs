@@ -35,7 +35,8 @@ pub async fn set_maintenance(
     deadline: Instant,
 ) -> Result<u32, CommandError> {
     let view = current_view(service).await?;
-    let (node, on) = (resolve_name(&view, name)?, change != MaintenanceChange::Off);
+    let node = resolve_name(&view, name)?;
+    let on = change != MaintenanceChange::Off;
     if matches!(change, MaintenanceChange::On | MaintenanceChange::ExclusiveOn) {
         begin(service, &view, name, change == MaintenanceChange::ExclusiveOn, deadline).await?;
     } else {
@@ -64,19 +65,24 @@ async fn begin(
     let check = |view: &View| {
         if view.state.is_down(node) { Ok(()) } else { view.state.check_maintenance(node) }
     };
+
     wait_until_not_needed(service, name, node).await?;
     check(&*newest_view(service).await?)?;
+
     if view.state.level >= Level::CHECKED_MAINTENANCE {
-        return submit(service, ClusterCommand::BeginMaintenance { node, is_exclusive }, deadline)
-            .await
-            .map(drop);
+        submit(service, ClusterCommand::BeginMaintenance { node, is_exclusive }, deadline).await?;
+        return Ok(());
     }
+
     if is_exclusive && view.state.maintenance.contains(&node) {
         return Err(ClusterRejection::AlreadyInMaintenance { node }.into());
     }
-    // Group 0 checks nothing at this level. Of two concurrent commands, at least one sees the other and withdraws.
+
+    // Group 0 checks nothing at this level. Of two concurrent commands, at least one sees the
+    // other and withdraws.
     submit(service, ClusterCommand::SetMaintenance { node, on: true }, deadline).await?;
     wait_until_visible(service, |state| state.maintenance.contains(&node)).await;
+
     let checked = check(&*current_view(service).await?);
     if checked.is_err() && !view.state.maintenance.contains(&node) {
         submit(service, ClusterCommand::SetMaintenance { node, on: false }, deadline).await?;

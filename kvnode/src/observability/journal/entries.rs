@@ -57,8 +57,8 @@ impl Entries {
         if self.by_kind.len() >= KINDS_MAX && !self.by_kind.contains_key(&new.kind) {
             return false;
         }
-        let (entries, change) =
-            (self.by_kind.entry(new.kind.clone()).or_default(), self.end.change + 1);
+        let entries = self.by_kind.entry(new.kind.clone()).or_default();
+        let change = self.end.change + 1;
         let index = entries.partition_point(|(_, it)| it.order() <= new.order());
         if let Some((changed, earlier)) =
             entries[..index].iter_mut().rfind(|(_, it)| it.is_duplicate_of(&new))

@@ -82,8 +82,10 @@ impl Line {
     pub(super) fn write(&self) {
         let token = self.requester.as_ref().and_then(|it| it.token.as_ref()).map(display);
         let Self { severity, text, node, partition, epoch, plan, .. } = self;
-        let (node, partition) = (node.as_ref().map(display), partition.as_ref().map(display));
-        let (epoch, plan) = (epoch.map(Epoch::get), plan.map(PlanId::get));
+        let node = node.as_ref().map(display);
+        let partition = partition.as_ref().map(display);
+        let epoch = epoch.map(Epoch::get);
+        let plan = plan.map(PlanId::get);
         match severity {
             Severity::Info => {
                 tracing::info!(target: TARGET, node, partition, epoch, plan, token, "{text}");

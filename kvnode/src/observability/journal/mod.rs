@@ -121,7 +121,8 @@ impl Journal {
     /// Attributes the effects of a command to the client of the current request.
     pub(crate) fn attribute(&self, id: CommandId, command: &ClusterCommand) {
         let Some(requester) = Requester::current() else { return };
-        let (mut node, mut subject) = (None, None);
+        let mut node = None;
+        let mut subject = None;
         if let ClusterCommand::SetMaintenance { node: named, .. }
         | ClusterCommand::BeginMaintenance { node: named, .. }
         | ClusterCommand::Evict(named) = command

@@ -225,7 +225,8 @@ impl Metrics {
     /// Creates metrics without a recorder for the `metrics` crate.
     #[must_use]
     pub fn new() -> Self {
-        let (http, redis) = (HttpMetrics::new(), RedisMetrics::default());
+        let http = HttpMetrics::new();
+        let redis = RedisMetrics::default();
         Self { http, redis, recorder: None, started: SystemTime::now() }
     }
 

@@ -108,9 +108,11 @@ impl Latencies {
             return None;
         }
         let wanted = all as f64 * quantile;
-        let (mut below, mut from) = (0.0, 0.0);
+        let mut below = 0.0;
+        let mut from = 0.0;
         for (count, (bound, _)) in self.0.iter().zip(BUCKETS) {
-            let (count, bound) = (*count as f64, bound.as_secs_f64() * 1000.0);
+            let count = *count as f64;
+            let bound = bound.as_secs_f64() * 1000.0;
             if count > 0.0 && below + count >= wanted {
                 return Some(from + (bound - from) * (wanted - below) / count);
             }

@@ -83,12 +83,14 @@ fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
             }
             None => "node registered",
         };
+
         let text = format!(
             "{text}: zone {}, weight {}, clients at {}, peers at {}",
             now.zone, now.weight, now.client_address, now.peer_address
         );
         lines.push(Line::info(text).event(Kind::NodeRegistered).with_node(now.name.as_str()));
     }
+
     for (id, departure) in &new.departed {
         if old.departed.get(id) != Some(departure) {
             let text = match departure.is_evicted {
@@ -101,6 +103,7 @@ fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
                 true => "node was evicted: its identity and data will not be used again",
                 false => "node has left the cluster",
             };
+
             let kind = if departure.is_evicted { Kind::NodeEvicted } else { Kind::NodeLeft };
             let line = if departure.is_evicted { Line::warn(text) } else { Line::info(text) };
             lines.push(line.event(kind).with_node(departure.name.as_str()));
@@ -153,7 +156,9 @@ fn evictions(old: &View, new: &View, here: NodeId, lines: &mut Vec<Line>) {
 }
 
 fn draft(old: &View, new: &View, lines: &mut Vec<Line>) {
-    let (view, old, new) = (new, &old.state, &new.state);
+    let view = new;
+    let old = &old.state;
+    let new = &new.state;
     for staged in new.draft.iter().filter(|staged| !old.draft.contains(staged)) {
         let change = change(view, staged);
         lines.push(
@@ -194,6 +199,7 @@ fn epoch_of(plan: &Plan) -> Option<Epoch> {
 /// plan.
 fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>) {
     let mut emit = |line: Line| lines.push(line.with_plan(new.id));
+
     let was_paused = old.is_some_and(|plan| plan.paused);
     if new.paused != was_paused {
         emit(match new.paused {
@@ -201,20 +207,18 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
             false => Line::info("plan resumed").event(Kind::PlanResumed),
         });
     }
-    if new.grace_ended
-        && old.is_some_and(|plan| !plan.grace_ended && !plan.is_over())
-        && new.lost().next().is_none()
-        && !view
-            .state
-            .plans
-            .iter()
-            .any(|it| it.kind == PlanKind::Rollback(new.id) && epoch_of(it).is_some())
-    {
+
+    let grace_just_ended =
+        new.grace_ended && old.is_some_and(|plan| !plan.grace_ended && !plan.is_over());
+    let rolls_back =
+        |plan: &Plan| plan.kind == PlanKind::Rollback(new.id) && epoch_of(plan).is_some();
+    if grace_just_ended && new.lost().next().is_none() && !view.state.plans.iter().any(rolls_back) {
         emit(
             Line::info("grace period cut short: a rollback is no longer possible")
                 .event(Kind::PlanGraceEnded),
         );
     }
+
     let serves = |plan: &Plan| plan.is_serving() || matches!(plan.phase, Phase::Finished { .. });
     if serves(new) && !old.is_some_and(serves) {
         let stuck = new.moves.iter().filter(|mv| mv.stage.lacks_majority()).count();
@@ -225,6 +229,7 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
             )),
         });
     }
+
     let retires = |plan: &Plan| {
         let has_started = |mv: &Move| {
             let has_old_replica = mv.lose.is_some() && !mv.is_old_node_lost;
@@ -238,6 +243,7 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
             Some(_) => "deleting old replicas",
         }));
     }
+
     let ended = |plan: &Plan| match plan.phase {
         Phase::Finished { .. } | Phase::Aborted { .. } => true,
         Phase::Moving | Phase::Published { .. } => false,
@@ -270,6 +276,7 @@ fn blocked(old: &View, new: &View, before: Option<&Plan>, plan: &Plan, lines: &m
     let subject = |(node, cause): &(Option<NodeId>, &str)| {
         node.map_or((*cause).to_owned(), |it| format!("{cause} {it}"))
     };
+
     for (cause, blocker) in &now {
         if !known.contains_key(cause) {
             let Blocker { count, reason, advice } = blocker;
@@ -282,6 +289,7 @@ fn blocked(old: &View, new: &View, before: Option<&Plan>, plan: &Plan, lines: &m
             );
         }
     }
+
     for (cause, blocker) in &known {
         if !now.contains_key(cause) {
             let text = format!("moves no longer blocked; the cause was: {}", blocker.reason);

@@ -34,11 +34,12 @@ impl Reachability {
                 );
             }
         }
+
         self.logged.retain(|node| {
             let is_reachable = !unreachable.contains(node);
-            if let Some(name) = view
-                .name_of(*node)
-                .filter(|_| is_reachable && !view.state.is_departed_or_replaced(*node))
+            if is_reachable
+                && !view.state.is_departed_or_replaced(*node)
+                && let Some(name) = view.name_of(*node)
             {
                 lines.push(
                     Line::info("node is reachable again")
@@ -48,6 +49,7 @@ impl Reachability {
             }
             !is_reachable
         });
+
         self.unreachable = unreachable;
         lines
     }

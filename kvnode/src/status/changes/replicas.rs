@@ -201,9 +201,11 @@ fn changes_of(old: &ByGroup, new: &ByGroup, name: &impl Fn(NodeId) -> String) ->
             (true, true) if before.is_some_and(|it| it.term != now.term) => won.add(*group, None),
             (true, true) | (false, false) => {}
         }
+
         if has_installed_snapshot(now) && before.is_none_or(|it| it.generation != now.generation) {
             installed.add(*group, None);
         }
+
         let Some(before) = before.filter(|it| it.replica == now.replica) else { continue };
         let is_new = before.configuration.voters != now.configuration.voters;
         if is_new && leads(now) && !now.configuration.is_joint() {
@@ -213,14 +215,17 @@ fn changes_of(old: &ByGroup, new: &ByGroup, name: &impl Fn(NodeId) -> String) ->
             changed.nodes.extend(nodes);
         }
     }
+
     for (group, before) in old {
         if leads(before) && !new.contains_key(group) {
             lost.add(*group, None);
         }
     }
+
     if changed.groups.len() > 1 {
         changed.nodes.clear();
     }
+
     let leaderships = |verb: &'static str| {
         move |count| match count {
             1 => format!("{verb} the leadership"),
@@ -235,6 +240,7 @@ fn changes_of(old: &ByGroup, new: &ByGroup, name: &impl Fn(NodeId) -> String) ->
         1 => "configuration changed:".to_owned(),
         _ => format!("configuration changed in {count} partitions"),
     };
+
     let lines = [
         won.line(leaderships("won"), "from", name),
         lost.line(leaderships("lost"), "to", name),

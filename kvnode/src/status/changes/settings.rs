@@ -13,12 +13,14 @@ pub(super) fn changes(old: &ClusterState, new: &ClusterState) -> Vec<Line> {
     rate_limits(&old.rate_limits, &new.rate_limits, &mut lines);
     maintenance(old, new, &mut lines);
     tokens(old, new, &mut lines);
+
     if new.level > old.level {
         lines.push(
             Line::info(format!("upgrade finished: feature level {} -> {}", old.level, new.level))
                 .event(Kind::UpgradeFinished),
         );
     }
+
     if let Some(began_ms) = new.last_backup_ms.filter(|it| Some(*it) != old.last_backup_ms) {
         lines.push(
             Line::info(format!("backup completed, with the data of {}", utc(began_ms)))
@@ -26,9 +28,11 @@ pub(super) fn changes(old: &ClusterState, new: &ClusterState) -> Vec<Line> {
                 .with_subject(began_ms),
         );
     }
+
     if new.scrub_requested_ms != old.scrub_requested_ms {
         lines.push(Line::info("scrub requested").event(Kind::ScrubStarted));
     }
+
     for recovery in new.recoveries.iter().filter(|it| !old.recoveries.contains(it)) {
         let what = match recovery.group0 {
             Some(_) => "the membership service".to_owned(),
@@ -42,6 +46,7 @@ pub(super) fn changes(old: &ClusterState, new: &ClusterState) -> Vec<Line> {
             Line::warn(text).event(Kind::ClusterRecovered).with_subject(recovery.revision.get()),
         );
     }
+
     lines
 }
 
@@ -56,7 +61,8 @@ fn maintenance(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
 }
 
 fn tokens(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
-    let (old, new) = (&old.access_tokens.by_id, &new.access_tokens.by_id);
+    let old = &old.access_tokens.by_id;
+    let new = &new.access_tokens.by_id;
     for (id, token) in old.iter().filter(|(id, _)| !new.contains_key(id)) {
         lines.push(
             Line::info(format!("token {} revoked", token.name))
