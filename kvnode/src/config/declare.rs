@@ -342,6 +342,12 @@ impl Config {
         if self.worker_threads > WORKER_THREADS_MAX {
             return rule("worker_threads must be at most 1024");
         }
+
+        self.check_zeros()
+    }
+
+    /// Rejects 0 for every setting where it has no meaning.
+    fn check_zeros(&self) -> Result<(), ConfigError> {
         for (key, value) in self.values() {
             let may_be_zero = matches!(
                 key.name,
@@ -361,6 +367,7 @@ impl Config {
                 return Err(ConfigError::Rule { rule: format!("{} must not be 0", key.name) });
             }
         }
+
         Ok(())
     }
 

@@ -60,6 +60,7 @@ pub fn load(
         Ok(matches) => matches,
         Err(error) => return usage(&error),
     };
+
     let words: Vec<&str> =
         matches.get_many::<String>("words").into_iter().flatten().map(String::as_str).collect();
     match words[..] {
@@ -70,6 +71,7 @@ pub fn load(
             return Err(ConfigError::Usage { reason: help::unexpected_word(word) });
         }
     }
+
     let environment = |name: &str| environment(name).filter(|value| !value.is_empty());
     let file = matches.get_one::<String>("config").map(PathBuf::from);
     let file = file.or_else(|| environment("KVNODE_CONFIG").map(PathBuf::from));
@@ -80,9 +82,11 @@ pub fn load(
             Some((file, table))
         }
     };
+
     let sources = Sources { matches: &matches, environment, table: &table };
     let mut config = Config::gather(&sources, machine)?.check()?;
     expand_home(&mut config, (sources.environment)("HOME").map(PathBuf::from), &read_file)?;
+
     if matches.get_flag("print-config") {
         let warnings = config.raise_tiny_sizes();
         let comments: Vec<_> = warnings.iter().map(|it| format!("# warning: {it}\n\n")).collect();
@@ -129,6 +133,7 @@ pub(super) fn command(machine: &Machine) -> Command {
                 .action(ArgAction::SetTrue)
                 .help("Print the effective configuration as TOML and exit"),
         );
+
     let mut settings = Config::defaults(machine).values();
     settings.sort_by_key(|(key, _)| help::position(key.name));
     for (key, default) in settings {
@@ -137,6 +142,7 @@ pub(super) fn command(machine: &Machine) -> Command {
             Some(default) if !key.has_derived_default() => format!(" [default: {default}]"),
             Some(_) | None => String::new(),
         };
+
         let mut setting =
             argument(key.name, key.shape).long_help(format!("{}{default}", key.help.trim()));
         if let Some(heading) = help::heading(key.name) {
@@ -146,12 +152,14 @@ pub(super) fn command(machine: &Machine) -> Command {
             Some(summary) => setting.help(format!("{summary}{default}")),
             None => setting.hide_short_help(true),
         });
+
         // A separate argument rather than a clap alias, so that errors name the flag that was
         // given.
         if let Some(alias) = key.alias {
             command = command.arg(argument(alias, key.shape).hide(true));
         }
     }
+
     command
 }
 

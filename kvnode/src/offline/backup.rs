@@ -165,6 +165,7 @@ fn open(directories: &[PathBuf]) -> Result<Vec<StoppedStore>, Error> {
             }
             (true, true) => {}
         }
+
         match StoppedStore::open(directory) {
             Ok(store) if store.cluster.is_none() => {
                 warn(&format!("{} belongs to no cluster", directory.display()))
@@ -185,6 +186,7 @@ fn open(directories: &[PathBuf]) -> Result<Vec<StoppedStore>, Error> {
             Err(error) => return Err(Error::Open(error)),
         }
     }
+
     Ok(stores)
 }
 

@@ -89,6 +89,7 @@ impl<'a> History<'a> {
         let is_same = |it: &Member<'_>| {
             it.cluster.id == first.cluster.id && it.recoveries == first.recoveries
         };
+
         let chosen = match named {
             Some(named) => {
                 let path = fs::canonicalize(named).ok();
@@ -103,10 +104,13 @@ impl<'a> History<'a> {
             }
             None if members.iter().all(is_same) => first,
             None => {
-                members.iter().for_each(|member| warn(&member.describe()));
+                for member in &members {
+                    warn(&member.describe());
+                }
                 return Err(Error::DivergentHistories);
             }
         };
+
         members.retain(|member| {
             let is_related = member.cluster.id == chosen.cluster.id
                 && chosen.recoveries.starts_with(member.recoveries);
@@ -115,6 +119,7 @@ impl<'a> History<'a> {
             }
             is_related
         });
+
         let mut history = Self { cluster: chosen.cluster, recoveries: chosen.recoveries, members };
         if named.is_some() {
             let conflicts = history.conflicts();
@@ -123,9 +128,13 @@ impl<'a> History<'a> {
                     ptr::eq(it.one, chosen.store) && ptr::eq(it.other, member.store)
                 };
                 let conflict = conflicts.iter().find(is_between);
-                conflict.inspect(|it| warn(&format!("{it}, so the latter is left out"))).is_none()
+                if let Some(conflict) = conflict {
+                    warn(&format!("{conflict}, so the latter is left out"));
+                }
+                conflict.is_none()
             });
         }
+
         // The named directory may be behind both histories, or have no replica of the partition.
         match (history.conflicts().first(), named) {
             (None, _) => Ok(history),
@@ -167,12 +176,14 @@ impl<'a> History<'a> {
             replays.filter(|it| it.surviving_replica().rank().is_some()).collect();
         replays
             .sort_by_key(|replay| Reverse((replay.surviving_replica().rank(), replay.is_intact)));
+
         // A replica with a corrupt log may claim entries whose writes it has lost. Prefer intact
         // replicas if they form a majority.
-        if replays.iter().find(|it| it.is_intact).is_some_and(|it| has_majority(it, replays.iter()))
-        {
+        let best_intact = replays.iter().find(|replay| replay.is_intact);
+        if best_intact.is_some_and(|replay| has_majority(replay, replays.iter())) {
             replays.sort_by_key(|replay| !replay.is_intact);
         }
+
         let mut unreadable = Vec::new();
         while !replays.is_empty() {
             let replay = replays.remove(0);
@@ -192,6 +203,7 @@ impl<'a> History<'a> {
                 }
             }
         }
+
         let replay = unreadable.into_iter().next()?;
         Some(Choice { replay, may_be_old: true, is_readable: false })
     }

@@ -36,6 +36,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
     if id.0 == 0 {
         return Err(Error::Usage("--id must not be the nil UUID".to_owned()));
     }
+
     let mut clusters = BTreeSet::new();
     let mut to_change = Vec::new();
     for directory in &args.directories {
@@ -43,6 +44,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
         let cluster = StoppedStore::open(directory).map_err(Error::Open)?.cluster;
         let no_cluster = || Error::Usage(format!("{} belongs to no cluster", directory.display()));
         let cluster = cluster.ok_or_else(no_cluster)?.id;
+
         if cluster == id {
             print_line(&format!("{} has this ID already, and is not changed", directory.display()));
         } else {
@@ -50,11 +52,13 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
             to_change.push(directory);
         }
     }
+
     if let [one, other, ..] = Vec::from_iter(clusters)[..] {
         return Err(Error::Usage(format!(
             "the directories belong to different clusters, {one} and {other}. If they are copies of one cluster, run the command on one directory at a time, with the same --id"
         )));
     }
+
     print_line(&format!("cluster      {id}"));
     for directory in to_change {
         change(directory, id)?;

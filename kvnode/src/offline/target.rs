@@ -27,39 +27,38 @@ impl Target {
     ) -> Result<Self, Error> {
         let usage = |reason: &str| Error::Usage(format!("--to {} {reason}", directory.display()));
         let failed = |error| Error::Write(directory.to_owned(), error);
+
         let key = key_file
             .map(OperatorKey::read)
             .transpose()
             .map_err(|it| Error::Usage(it.to_string()))?;
+
         let absolute = std::path::absolute(directory).map_err(failed)?;
         let existing =
             absolute.ancestors().find_map(|it| fs::canonicalize(it).ok()).unwrap_or_default();
-        if sources
-            .iter()
-            .filter_map(|it| fs::canonicalize(it).ok())
-            .any(|it| existing.starts_with(it))
-        {
+        let mut sources = sources.iter().filter_map(|source| fs::canonicalize(source).ok());
+        if sources.any(|source| existing.starts_with(source)) {
             return Err(usage("is inside a data directory"));
         }
+
         let root = directory.join(ROOT);
         let (cipher, new_key) = if has_only(directory, "lost+found").map_err(failed)? {
             (key.as_ref().map(|_| Cipher::generate()), key)
         } else if root.is_dir() && has_only(&root, KEYS).map_err(failed)? {
             let key = key.ok_or_else(|| usage("is encrypted: pass --key-file"))?;
-            let slot =
-                fs::read(directory.join(slot_path(&key.id()))).map_err(|error| {
-                    match error.kind() {
-                        ErrorKind::NotFound => usage("does not accept --key-file: wrong key"),
-                        _ => failed(error),
-                    }
-                })?;
-            (
-                Some(key.open(slot).map_err(|it| usage(&format!("has a damaged key slot: {it}")))?),
-                None,
-            )
+            let slot_file = directory.join(slot_path(&key.id()));
+            let slot = fs::read(slot_file).map_err(|error| match error.kind() {
+                ErrorKind::NotFound => usage("does not accept --key-file: wrong key"),
+                _ => failed(error),
+            })?;
+            let cipher = key
+                .open(slot)
+                .map_err(|error| usage(&format!("has a damaged key slot: {error}")))?;
+            (Some(cipher), None)
         } else {
             return Err(usage("is not empty: name a new directory"));
         };
+
         Ok(Self { directory: directory.to_owned(), cipher, new_key })
     }
 

@@ -36,6 +36,7 @@ pub(super) fn run(Args { directory, discard, yes }: &Args) -> Result<(), Error> 
         print_line(&format!("{} is not fenced", directory.display()));
         return Ok(());
     };
+
     let mut starts: Starts = read_note(SidecarFile::Starts, directory).map_err(&change_failed)?;
     let usage = |advice: &str| Err(Error::Usage(format!("{reason}. {advice}")));
     if *discard && !starts.decisions.discard(&fence) {
@@ -46,6 +47,7 @@ pub(super) fn run(Args { directory, discard, yes }: &Args) -> Result<(), Error> 
             "That recovery cannot be overruled. Save the keys with `kvnode backup`, then pass --discard",
         );
     }
+
     let consequence = match fence {
         _ if *discard => "The node deletes those replicas after its next start.",
         Fence::Rejected { .. } => {
@@ -61,11 +63,13 @@ pub(super) fn run(Args { directory, discard, yes }: &Args) -> Result<(), Error> 
     if !yes {
         return Err(Error::Usage("nothing was changed: pass --yes to continue".to_owned()));
     }
+
     SidecarFile::Starts.write(directory, &starts).map_err(&change_failed)?;
     if matches!(fence, Fence::Rejected { reason: IdentityConflict::Outvoted, .. }) {
         SidecarFile::Peers.remove(directory).map_err(&change_failed)?;
     }
     SidecarFile::Fenced.remove(directory).map_err(&change_failed)?;
+
     print_line(&format!("{} is unfenced: start the node", directory.display()));
     Ok(())
 }

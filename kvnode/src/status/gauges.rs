@@ -253,6 +253,11 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
         gauge(text, "ringkv_node_info", "Name and zone of this node.", &[(labels, 1.0)]);
     }
 
+    node_states(text, view, survey.is_live);
+}
+
+/// Writes which nodes are up, and which are in maintenance.
+fn node_states(text: &mut String, view: &View, is_live: impl Fn(NodeId) -> bool) {
     // Skip evicted nodes. A node that lost its disk shares its name with its replacement, and
     // counts as down until the replacement has taken over.
     let mut up: BTreeMap<String, f64> = BTreeMap::new();
@@ -260,7 +265,7 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
     for (id, record) in view.state.nodes.iter().filter(|(id, _)| !view.state.is_evicted(**id)) {
         let node = &record.registration;
         let labels = format!("node=\"{}\",zone=\"{}\"", node.name, node.zone);
-        let is_up = f64::from(u8::from((survey.is_live)(*id)));
+        let is_up = f64::from(u8::from(is_live(*id)));
         if view.state.maintenance.contains(id) {
             in_maintenance.push((labels.clone(), 1.0));
         }

@@ -131,6 +131,7 @@ fn at_risk(
     let by_zone = &partitions.stopped_by_zone;
     let max_by_node = by_node.values().max().copied().unwrap_or(0);
     let max_by_zone = by_zone.values().max().copied().unwrap_or(0);
+
     let names = |nodes: &BTreeMap<NodeId, u32>| {
         any_of(sorted(nodes.keys().map(|node| name_of(view, *node))))
     };
@@ -143,6 +144,7 @@ fn at_risk(
         true => "another zone".to_owned(),
         false => format!("zone {}", any_of(by_zone.keys())),
     };
+
     let stopped = |most| format!("up to {} would be unavailable", count(most, "partition"));
     match (max_by_node, max_by_zone) {
         (0, 0) if partitions.with_leader() == 0 && partitions.electing > 0 => {

@@ -192,11 +192,13 @@ pub fn status(
         Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) };
     let partitions = survey.partitions();
     let cluster_group = survey.cluster_group();
+
     let mut availability = health_summary::availability(view, &nodes, &partitions, &cluster_group);
     if partitions.without_leader > partitions.electing {
         let stuck = survey.without_majority().into_iter();
         availability.without_majority = stuck.filter_map(|(group, _)| group.partition()).collect();
     }
+
     let plan = plans::unfinished(view);
     let read_only_until_ms = read_only_partitions(reports).max();
     let timing = timing::timing(view, reports);
@@ -210,6 +212,7 @@ pub fn status(
         };
         availability.now.push_str(&format!("; {scope} read-only"));
     }
+
     ClusterStatus {
         cluster_id: state.cluster.to_string(),
         epoch: view.epoch(),

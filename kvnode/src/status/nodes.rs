@@ -25,6 +25,7 @@ pub fn info(node: &ReportingNode<'_>, view: Option<&View>, with_replicas: bool) 
     let is_leaderless =
         |raft: &&RaftReport| raft.leader.is_none() && raft.voters.contains(&registration.id);
     let replicas = || report.replicas.iter().map(|it| replica(it, view)).collect();
+
     NodeInfo {
         cluster_id: cluster.map(|cluster| cluster.to_string()),
         id: registration.id,

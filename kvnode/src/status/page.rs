@@ -59,6 +59,7 @@ impl PageInput<'_> {
         let usage = super::usage(self.view, self.reports);
         let warnings = super::warnings::find(self.view, self.reports, self.at_ms);
         let alarm = |it: &kvapi::Alarm| Alarm { code: it.code.clone(), detail: it.detail.clone() };
+
         Cluster {
             seen_by: self.here.to_string(),
             seen_at: time_of_day(self.at_ms),

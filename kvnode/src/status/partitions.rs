@@ -59,6 +59,7 @@ pub fn series(report: &NodeReport) -> String {
     });
     busiest.truncate(SERIES_MAX);
     busiest.sort_by_key(|replica| replica.partition);
+
     type Measure = fn(&ReplicaReport) -> f64;
     let measures: [(&str, &str, Measure); 4] = [
         ("ringkv_partition_keys", "Estimated number of keys in the local replica.", |it| {
@@ -78,6 +79,7 @@ pub fn series(report: &NodeReport) -> String {
             |it| it.milliwrites as f64 / 1000.0,
         ),
     ];
+
     let mut text = String::new();
     for (name, help, measure) in measures {
         // Writing to a string does not fail.

@@ -69,6 +69,7 @@ pub fn with_names(text: &impl Display, view: &View) -> String {
 pub fn change(view: &View, change: &Change) -> String {
     let is_pending_eviction =
         view.state.draft.contains(change) && view.state.pending_evictions().contains(change);
+
     match change {
         Change::Join(spec) => format!("join {} in zone {}", spec.name, spec.zone),
         Change::Drain(node) => format!("drain {}", name_of(view, *node)),
@@ -136,6 +137,7 @@ pub fn plan(view: &View, plan: &Plan) -> PlanRecord {
         Phase::Moving | Phase::Published { .. } => None,
     };
     let progress = PlanProgress::of(view, plan);
+
     PlanRecord {
         id: plan.id.get(),
         kind: kind(plan),
@@ -291,6 +293,15 @@ fn move_record(view: &View, plan: &Plan, id: MoveId, mv: &Move) -> MoveRecord {
         Stage::Aborted(reason) => Some(with_names(reason, view)),
         Stage::Running(_) | Stage::Done => None,
     };
+
+    let progress = &mv.progress;
+    let eta_ms = match mv.stage {
+        Stage::Running(Step::Copying) if progress.bytes_total > 0 && !is_paused => {
+            eta_ms(progress.bytes_done, progress.bytes_total, progress.bytes_per_second)
+        }
+        Stage::Running(_) | Stage::Blocked { .. } | Stage::Done | Stage::Aborted(_) => None,
+    };
+
     MoveRecord {
         number: id.number,
         partition: mv.partition,
@@ -301,19 +312,13 @@ fn move_record(view: &View, plan: &Plan, id: MoveId, mv: &Move) -> MoveRecord {
         reason,
         lacks_majority: mv.stage.lacks_majority(),
         since: mv.since_ms,
-        bytes_done: mv.progress.bytes_done,
-        bytes_total: mv.progress.bytes_total,
-        bytes_per_second: if is_paused { 0 } else { mv.progress.bytes_per_second },
-        eta_ms: match mv.stage {
-            Stage::Running(Step::Copying) if mv.progress.bytes_total > 0 && !is_paused => {
-                let progress = &mv.progress;
-                eta_ms(progress.bytes_done, progress.bytes_total, progress.bytes_per_second)
-            }
-            Stage::Running(_) | Stage::Blocked { .. } | Stage::Done | Stage::Aborted(_) => None,
-        },
-        failures: mv.progress.failures,
-        last_error: mv.progress.last_error.clone(),
-        retry_at: mv.progress.retry_at_ms,
+        bytes_done: progress.bytes_done,
+        bytes_total: progress.bytes_total,
+        bytes_per_second: if is_paused { 0 } else { progress.bytes_per_second },
+        eta_ms,
+        failures: progress.failures,
+        last_error: progress.last_error.clone(),
+        retry_at: progress.retry_at_ms,
         watermark: mv.watermark.map(|index| index.get()),
         gate: mv.gate.map(gate),
         after_swap: mv.after_swap.map(gate),
@@ -355,6 +360,7 @@ pub fn why_plan(view: &View, plan: &Plan, reports: &Reports) -> WhyAnswer {
     for mv in plan.moves.iter().filter(|mv| !mv.stage.is_ended()) {
         let explanation = explain(view, plan, mv, reports);
         let stage = stage(&mv.stage);
+
         let known = causes
             .iter_mut()
             .find(|cause| cause.stage == stage && cause.reason == explanation.reason);
@@ -377,6 +383,7 @@ pub fn why_plan(view: &View, plan: &Plan, reports: &Reports) -> WhyAnswer {
         }
     }
     causes.sort_by_key(|cause| (cause.stage != MoveStage::Blocked, std::cmp::Reverse(cause.moves)));
+
     let lost = without_majority(view, reports).filter(|_| !plan.is_over());
     let (reason, command) = lost.unwrap_or_else(|| plan_waits_for(view, plan));
     let plan = PlanWhy { plan: plan.id.get(), phase: phase(plan), reason, command };
@@ -433,6 +440,7 @@ pub fn why_move(view: &View, plan: &Plan, mv: &Move) -> migration::Explanation {
             command: Some(format!("kvctl migrate cancel, then kvctl join {name} --now")),
         };
     }
+
     if let Stage::Blocked { reason: Obstacle::VoterDown(node), at: _ } = mv.stage
         && can_replace(view, node)
     {
@@ -442,6 +450,7 @@ pub fn why_move(view: &View, plan: &Plan, mv: &Move) -> migration::Explanation {
             command: Some(format!("kvctl replace {name} --now")),
         };
     }
+
     if let Stage::Blocked { reason: Obstacle::VoterDown(node) | Obstacle::TargetDown(node), at: _ } =
         mv.stage
         && can_undo_join(view, node)
@@ -452,12 +461,14 @@ pub fn why_move(view: &View, plan: &Plan, mv: &Move) -> migration::Explanation {
             command: Some(format!("start {name}, or kvctl migrate rollback")),
         };
     }
+
     let is_possible = |way| match way {
         Remedy::Cancel => can_cancel(plan),
         Remedy::Rollback => can_roll_back(view, plan),
         Remedy::Remove(node) => can_remove(view, node) && !view.state.maintenance.contains(&node),
     };
     let rate = view.state.settings.transfer_rate(&plan.changes);
+
     // A move is recorded as blocked only after it has started.
     let is_pending = mv.stage == Stage::Running(Step::Pending);
     let blocked = mv.gain.filter(|gain| is_pending && view.state.is_down(gain.node)).map(|gain| {
@@ -465,6 +476,7 @@ pub fn why_move(view: &View, plan: &Plan, mv: &Move) -> migration::Explanation {
         Move { stage, ..mv.clone() }
     });
     let mv = blocked.as_ref().unwrap_or(mv);
+
     migration::why(plan, mv, rate, |node| name_of(view, node), is_possible)
 }
 
@@ -516,6 +528,7 @@ fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<String>) {
             .any(|it| matches!(it.stage, Stage::Running(Step::Pending | Step::Copying)))
     };
     let owned = |text: &str| text.to_owned();
+
     match &plan.phase {
         Phase::Finished { .. } => (owned("the plan is finished"), None),
         Phase::Aborted { reason, .. } => match plan.is_over() {

@@ -89,13 +89,15 @@ fn unsafe_maintenance(view: &View) -> Option<String> {
 }
 
 fn settings(view: &View, reports: &Reports) -> Vec<String> {
-    // A node may have host names of its own. Only the names that several nodes have are a load balancer's.
+    // A node may have host names of its own. Only the names that several nodes have are a load
+    // balancer's.
     let mut seen = BTreeSet::new();
     let host_names = reports
         .values()
         .filter_map(|it| it.settings.get("host_names"))
         .flat_map(|it| it.split(','));
     let shared_names: BTreeSet<&str> = host_names.filter(|it| !seen.insert(*it)).collect();
+
     let mut nodes: BTreeMap<&str, BTreeMap<String, Vec<String>>> = BTreeMap::new();
     for (node, report) in reports {
         for (setting, value) in &report.settings {
@@ -103,14 +105,11 @@ fn settings(view: &View, reports: &Reports) -> Vec<String> {
                 .split(',')
                 .filter(|it| setting != "host_names" || shared_names.contains(it))
                 .collect();
-            nodes
-                .entry(setting)
-                .or_default()
-                .entry(items.join(","))
-                .or_default()
-                .push(name_of(view, *node));
+            let by_value = nodes.entry(setting).or_default();
+            by_value.entry(items.join(",")).or_default().push(name_of(view, *node));
         }
     }
+
     let describe = |(value, names): (String, Vec<String>)| {
         format!(
             "{} on {}",

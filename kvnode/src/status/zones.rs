@@ -33,19 +33,21 @@ pub fn suspicious(view: &View) -> Vec<String> {
     let zones = zones(members);
     let mut warnings = Vec::new();
     let fix = "Restart each affected node with the right --zone, and follow `kvctl status`";
+
     for (index, zone) in zones.iter().enumerate() {
         if zone.as_str() == DEFAULT && zones.len() > 1 {
             let names = names_in(members, zone);
             warnings.push(format!("zone default ({names}) is mixed with named zones. If --zone was left out, {CONSEQUENCE}. {fix}"));
         }
-        if let Some(other) =
-            zones.iter().take(index).find(|it| letters_and_digits(it) == letters_and_digits(zone))
-        {
+        let mut earlier = zones.iter().take(index);
+        let lookalike = earlier.find(|other| letters_and_digits(other) == letters_and_digits(zone));
+        if let Some(other) = lookalike {
             warnings.push(format!(
                 "{other} and {zone} count as two zones. If they are the same, {CONSEQUENCE}. {fix}"
             ));
         }
     }
+
     let has_enough = zones.len() >= view.state.ring.replication_factor().as_usize().min(3);
     for spare in view.state.nodes.values().map(|it| &it.registration) {
         let is_unexpected =
@@ -57,6 +59,7 @@ pub fn suspicious(view: &View) -> Vec<String> {
             ));
         }
     }
+
     warnings
 }
 

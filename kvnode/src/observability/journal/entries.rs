@@ -57,6 +57,7 @@ impl Entries {
         if self.by_kind.len() >= KINDS_MAX && !self.by_kind.contains_key(&new.kind) {
             return false;
         }
+
         let entries = self.by_kind.entry(new.kind.clone()).or_default();
         let change = self.end.change + 1;
         let index = entries.partition_point(|(_, it)| it.order() <= new.order());
@@ -67,23 +68,31 @@ impl Entries {
             if earlier.requester.is_some() || new.requester.is_none() {
                 return false;
             }
-            (*changed, earlier.requester) = (change, new.requester);
+            *changed = change;
+            earlier.requester = new.requester;
         } else {
             // A node that was away sees several changes as one, and its clock may be behind.
             let mut later = entries.iter().map(|(_, it)| it).filter(|it| it.is_duplicate_of(&new));
             if new.origin != Origin::Witnessed && later.nth(1).is_some() {
                 return false;
             }
+
             while let Some(later) = entries.iter().position(|(_, it)| it.is_duplicate_of(&new)) {
-                new.requester = new.requester.or(entries.remove(later).1.requester);
+                let (_, duplicate) = entries.remove(later);
+                new.requester = new.requester.or(duplicate.requester);
             }
+
             let excess = oldest_in_excess(entries, &new);
             if excess.is_some_and(|oldest| oldest >= index) {
                 return false;
             }
+
             entries.insert(index, (change, new));
-            excess.map(|oldest| entries.remove(oldest));
+            if let Some(oldest) = excess {
+                entries.remove(oldest);
+            }
         }
+
         self.end.change = change;
         true
     }

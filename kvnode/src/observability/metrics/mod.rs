@@ -373,6 +373,7 @@ impl HttpMetrics {
                 }
             }
         }
+
         let name = "ringkv_http_request_duration_seconds";
         let help = "HTTP request latency, excluding the time to send a value, by operation.";
         head(text, name, "histogram", help);
@@ -380,16 +381,20 @@ impl HttpMetrics {
             // Not split by status, which would multiply the number of series.
             Series::sum(series).render(text, name, operation.label());
         }
+
         let name = "ringkv_http_outdated_rings_total";
         let help = "Key requests from clients with an outdated ring epoch.";
         head(text, name, "counter", help);
         line(text, format_args!("{name} {}", self.outdated_rings.load(Ordering::Relaxed)));
+
         let name = "ringkv_http_connections";
         head(text, name, "gauge", "Open client connections.");
         line(text, format_args!("{name} {}", self.connections_open.load(Ordering::Relaxed)));
+
         let name = "ringkv_http_connections_accepted_total";
         head(text, name, "counter", "Client connections accepted.");
         line(text, format_args!("{name} {}", self.connections_accepted.load(Ordering::Relaxed)));
+
         let name = "ringkv_http_connections_closed_total";
         head(text, name, "counter", "Client connections that the node closed, by reason.");
         for reason in Closed::ALL {

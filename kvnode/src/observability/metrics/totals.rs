@@ -24,6 +24,7 @@ impl Metrics {
     #[must_use]
     pub fn totals(&self) -> Totals {
         let Totals { mut reads, mut writes, mut failed } = Totals::default();
+
         for (series, operation) in self.http.series.chunks(STATUSES.len()).zip(Operation::ALL) {
             let latencies = match operation {
                 Operation::Get | Operation::Scan => &mut reads,
@@ -45,6 +46,7 @@ impl Metrics {
                 }
             }
         }
+
         for (series, operation) in self.redis.series.iter().zip(RedisOperation::ALL) {
             match operation {
                 RedisOperation::Read | RedisOperation::Scan => reads.add(series),
@@ -52,6 +54,7 @@ impl Metrics {
                 RedisOperation::Other => {}
             }
         }
+
         Totals { reads, writes, failed }
     }
 }

@@ -93,11 +93,10 @@ fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
 
     for (id, departure) in &new.departed {
         if old.departed.get(id) != Some(departure) {
+            let namesake = new.node_named(&departure.name);
+            let is_name_reused = namesake.is_some_and(|node| node.registration.id != *id);
             let text = match departure.is_evicted {
-                true if new
-                    .node_named(&departure.name)
-                    .is_some_and(|it| it.registration.id != *id) =>
-                {
+                true if is_name_reused => {
                     "the old node of this name was evicted: its identity and data will not be used again"
                 }
                 true => "node was evicted: its identity and data will not be used again",
