@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// The last logged error of each subject that is still failing. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ impl<K: Eq + Hash> LogOnce<K> {
     /// Records a failure. Returns whether to log it: it is the first failure, or differs from the
     /// previous one.
     pub fn failed(&self, subject: K, error: &str) -> bool {
-        let mut logged = self.lock();
+        let mut logged = self.logged.lock();
         let is_new = logged.get(&subject).is_none_or(|last| last != error);
         if is_new {
             logged.insert(subject, error.to_owned());
@@ -32,11 +32,7 @@ impl<K: Eq + Hash> LogOnce<K> {
 
     /// Records a success. Returns whether the subject was failing.
     pub fn succeeded(&self, subject: &K) -> bool {
-        self.lock().remove(subject).is_some()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<K, String>> {
-        self.logged.lock()
+        self.logged.lock().remove(subject).is_some()
     }
 }
 

@@ -16,7 +16,7 @@ use kvcore::report::{
     AlarmReport, Downtime, NodeReport, NodeStats, RaftReport, ReplicaReads, ReplicaReport,
 };
 use kvcore::{GroupId, Level};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use placement::{NodeId, PartitionId};
 use storage::{CountedReplica, Database, DiskGuard, DiskSpace, ReplicaSize};
 use tokio::time::timeout;
@@ -108,7 +108,7 @@ impl Reporter {
             .local()
             .filter_map(|(group, _, replica)| Some((group.partition()?, replica.request_counts())))
             .collect();
-        self.samples().add(Instant::now(), counts);
+        self.samples.lock().add(Instant::now(), counts);
     }
 
     /// Returns the last stored replica summaries.
@@ -280,7 +280,7 @@ impl Reporter {
             return report;
         }
 
-        let samples = self.samples();
+        let samples = self.samples.lock();
         let is_qualified = level >= Level::QUALIFIED_MEASUREMENTS;
         report.has_partial_rates = is_qualified && !samples.covers(MINUTE);
 
@@ -384,7 +384,7 @@ impl Reporter {
         summaries: &[GroupSummary],
         level: Level,
     ) -> (Vec<ReplicaReport>, Vec<ReplicaSize>) {
-        let rates = self.samples().rates(RECENT);
+        let rates = self.samples.lock().rates(RECENT);
         let mut local: Vec<_> = summaries
             .iter()
             .filter_map(|summary| Some((summary.group.partition()?, summary)))
@@ -406,10 +406,6 @@ impl Reporter {
         });
         let replicas = replicas.collect();
         (replicas, sizes)
-    }
-
-    fn samples(&self) -> MutexGuard<'_, RequestSamples> {
-        self.samples.lock()
     }
 }
 

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use kvcore::ClusterClock;
 use kvcore::cluster::{ClusterCommand, ClusterState, CommandId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use placement::{NodeId, NodeName};
 use tokio::sync::watch;
 
@@ -112,7 +112,7 @@ impl Journal {
                     && it.subject.as_ref().is_none_or(|it| *it == line.subject)
             };
             line.requester =
-                self.lock().commands.iter().rfind(is_cause).map(|it| it.requester.clone());
+                self.state.lock().commands.iter().rfind(is_cause).map(|it| it.requester.clone());
             line.write();
             self.add(line, Origin::View { after: after.get(), through: new.revision.get() });
         }
@@ -134,7 +134,7 @@ impl Journal {
         {
             subject = Some(id.0.to_string());
         }
-        let commands = &mut self.lock().commands;
+        let commands = &mut self.state.lock().commands;
         if commands.len() == COMMANDS_MAX {
             commands.pop_front();
         }
@@ -150,7 +150,7 @@ impl Journal {
     fn add(&self, line: Line, origin: Origin) {
         let Some(kind) = line.kind else { return };
         let id = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.next_id += 1;
             state.next_id
         };
@@ -174,7 +174,7 @@ impl Journal {
     pub(crate) fn merge(&self, entries: impl IntoIterator<Item = Entry>) {
         if entries
             .into_iter()
-            .map(|it| self.lock().entries.insert(it))
+            .map(|it| self.state.lock().entries.insert(it))
             .filter(|is_new| *is_new)
             .count()
             > 0
@@ -185,7 +185,7 @@ impl Journal {
 
     /// Returns up to `limit` entries that were added or changed after `cursor`.
     pub(crate) fn page_after(&self, cursor: Cursor, limit: usize) -> JournalPage {
-        self.lock().entries.page_after(cursor, limit)
+        self.state.lock().entries.page_after(cursor, limit)
     }
 
     /// Returns the newest `limit` matching entries, oldest first, and the number of older matches.
@@ -194,7 +194,7 @@ impl Journal {
         limit: usize,
         matches: impl Fn(&Entry) -> bool,
     ) -> (Vec<Entry>, usize) {
-        let state = self.lock();
+        let state = self.state.lock();
         let mut found: Vec<&Entry> = state.entries.iter().filter(|it| matches(it)).collect();
         found.sort_by_key(|it| it.order());
         let omitted = found.len().saturating_sub(limit);
@@ -211,9 +211,5 @@ impl Journal {
 
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
