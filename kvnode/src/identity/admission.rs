@@ -131,8 +131,8 @@ impl Admissions {
         core: Box<dyn CoreInbox>,
         alarms: Alarms,
     ) -> io::Result<Self> {
-        let (starts, admitted) =
-            (read_note(SidecarFile::Starts, directory)?, read_note(SidecarFile::Peers, directory)?);
+        let starts = read_note(SidecarFile::Starts, directory)?;
+        let admitted = read_note(SidecarFile::Peers, directory)?;
         Ok(Self::new(
             Some(Backing { directory: directory.to_owned(), core }),
             starts,
@@ -197,7 +197,8 @@ impl Admissions {
         view: &ViewHandle,
         peer: NodeId,
     ) -> (Introduction, Option<Admitted>) {
-        let (peers, view) = (self.peers(), view.load());
+        let peers = self.peers();
+        let view = view.load();
         let view = view.as_deref();
         let is_connected = |node| peers.connections.get(&node).is_some_and(|it| !it.is_closed());
         let admitted = peers.admitted.get(&peer).cloned();

@@ -95,6 +95,7 @@ impl Fenced {
             "To give up those replicas and rejoin, run `kvnode unfence --discard --yes {directory}`"
         );
         let rejoin = "To rejoin the cluster as a new node, keep this directory and start with a new, empty data directory";
+
         let advice = match &self.fence {
             Fence::Rejected {
                 reason: IdentityConflict::Duplicate | IdentityConflict::Outvoted,
@@ -120,6 +121,7 @@ impl Fenced {
                 format!("{save}. To choose this history, run {unfence} on each of its nodes")
             }
         };
+
         format!("this node is fenced, and keeps its data. {}. {advice}", self.reason)
     }
 }
@@ -149,7 +151,8 @@ pub(crate) fn peer_alarm(fence: &Fence, peer: &str, view: &ViewHandle) -> (Alarm
             duplicate("it belongs to a copy of this cluster")
         }
         Fence::LeftOut { recovery, partitions, .. } => {
-            let (replicas, recovery) = (replicas(partitions), describe_recovery(recovery, view));
+            let replicas = replicas(partitions);
+            let recovery = describe_recovery(recovery, view);
             let detail = format!(
                 "{peer} has stopped with {replicas} that {recovery} did not include; its log says how to save them"
             );

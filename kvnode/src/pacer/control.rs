@@ -134,12 +134,14 @@ impl Controller {
     pub fn adjust(&mut self, window: &Window, now: Instant) {
         let length = self.adjusted_at.replace(now).map_or(PERIOD, |at| now.duration_since(at));
         let was_paced = self.limit(now).is_some();
+
         if window.has_clients {
             self.clients_until = Some(now + LINGER);
         }
         if window.is_urgent {
             self.urgent_until = Some(now + LINGER);
         }
+
         let is_urgent = self.urgent_until.is_some_and(|until| now < until);
         let floor = if is_urgent { URGENT_FLOOR } else { FLOOR };
         if is_urgent {
@@ -147,6 +149,7 @@ impl Controller {
         } else if let Some(before) = self.saved_baseline.take() {
             self.baseline = before;
         }
+
         let used = std::mem::take(&mut self.bytes) as f64 / length.as_secs_f64().max(0.001);
         let has_worked = used > 0.0 || self.paid_at.is_some_and(|at| now < at);
         let signals = self.baseline.iter_mut().zip(&window.latencies);
@@ -159,11 +162,14 @@ impl Controller {
                 baseline.learn(latencies, length);
             }
         }
+
         if let Some(rate) = self.rate.as_mut().filter(|_| was_paced && has_worked) {
             let factor = (1.0 + GAIN * (1.0 - slow / SLOW_SHARE)).max(0.5);
             let is_unused = *rate > START.max(4.0 * used);
-            *rate = (*rate * if is_unused { factor.min(1.0) } else { factor }).max(floor);
+            let factor = if is_unused { factor.min(1.0) } else { factor };
+            *rate = (*rate * factor).max(floor);
         }
+
         if self.paid_at.is_none_or(|at| at + LINGER <= now) {
             self.rate = None;
         }

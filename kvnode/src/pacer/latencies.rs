@@ -54,12 +54,14 @@ impl Latencies {
 
     /// Returns the lower bound of the bucket that contains the 99th percentile.
     pub fn p99(&self) -> Option<Duration> {
-        let (slowest, mut seen) = (self.count() / 100, 0_u32);
+        let slowest = self.count() / 100;
+        let mut seen = 0_u32;
         let bucket = self.0.iter().rposition(|count| {
             seen = seen.saturating_add(*count);
             seen > slowest
         })?;
-        let (octave, step) = (bucket / PER_OCTAVE, bucket % PER_OCTAVE);
+        let octave = bucket / PER_OCTAVE;
+        let step = bucket % PER_OCTAVE;
         Some(Duration::from_micros((((PER_OCTAVE + step) << octave) / PER_OCTAVE) as u64))
     }
 }

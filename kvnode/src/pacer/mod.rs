@@ -166,7 +166,8 @@ fn block(mut pause: Duration, wanted: impl Fn() -> bool) {
 
 /// Counts the timers that fire late during one window.
 async fn probe() -> SlowCount {
-    let (began, mut timers) = (Instant::now(), SlowCount::default());
+    let began = Instant::now();
+    let mut timers = SlowCount::default();
     while began.elapsed() < WINDOW {
         let set = Instant::now();
         sleep(PROBE).await;

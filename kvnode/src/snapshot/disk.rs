@@ -125,6 +125,7 @@ impl Claim {
         let before = std::mem::replace(&mut self.bytes, bytes);
         let others = total.fetch_add(bytes, Ordering::Relaxed) - before;
         total.fetch_sub(before, Ordering::Relaxed);
+
         let margin = database.unflushed_bytes() + disk.reserve() / MARGIN_SHARE;
         let is_reclaiming = may_wait && database.is_reclaiming();
         // A running transfer whose estimate has risen a little does not wait for compactions again.
@@ -140,12 +141,14 @@ impl Claim {
         if disk.has_space_for(needed)? {
             return Ok(Fit::Now);
         }
+
         total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
         // The claim may fit once the other transfers have freed the old data of their partitions.
         let can_improve = is_reclaiming || (may_wait && others > 0 && disk.has_space_for(0)?);
         if can_improve {
             return Ok(Fit::Later);
         }
+
         // An idle node never flushes, so its WAL and its memtables would also block the next
         // attempt.
         database.free_log_files(disk.reserve() / 8, disk.space()?.available);

@@ -270,6 +270,7 @@ impl Fetcher {
         let budget = if restores { &self.voters } else { &self.moves };
         let (_slot, probe) = budget.stalled.admit(manifest.source, &budget.slots).await;
         let _running = Running::new();
+
         let bytes = manifest.bytes;
         let full_chunk = self.parts.database.settings().snapshot_chunk_bytes as u64;
         let (chunks, chunk_bytes) = match manifest.is_streamed {
@@ -286,14 +287,18 @@ impl Fetcher {
             budget: budget.clone(),
             is_probe: probe.is_some(),
         };
+
         let mut claim = self.claims.admit(partition, bytes, &self.parts.threads).await?;
         let database = self.parts.database.clone();
         let begin = move || SnapshotInstaller::begin(&database, manifest, partition, generation);
         let mut installer = self.parts.threads.run(begin).await??;
         let first = installer.resume_point();
-        let (partition, from) = (group.label(), self.parts.peers.name_of(transfer.source));
+
+        let partition = group.label();
+        let from = self.parts.peers.name_of(transfer.source);
         tracing::debug!(%partition, %from, bytes, first, "copying");
         self.report_progress(&transfer, &installer);
+
         let mut forecast =
             Forecast { chunk_bytes: chunk_bytes as usize, is_uncertain: bytes > full_chunk };
         while !installer.is_complete() && installer.resume_point() < chunks {
@@ -307,6 +312,7 @@ impl Fetcher {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
+
         drop(claim);
         let bytes = installer.bytes();
         self.parts.threads.run(move || installer.finish()).await??;
@@ -325,6 +331,7 @@ impl Fetcher {
         let Budget { memory, stalled, .. } = &transfer.budget;
         let expected = forecast.chunk_bytes.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
         let window = (memory.limit() / expected).clamp(1, WINDOW);
+
         let is_probing = transfer.is_probe && stalled.contains(transfer.source);
         let mut reserved = match is_probing {
             // Transfers from other sources must not wait for this one.
@@ -335,29 +342,37 @@ impl Fetcher {
             let last = "another transfer from this node timed out".to_owned();
             return Err(ReceiveError::Stalled { last });
         }
+
         let first = installer.resume_point();
         let end = if is_probing || forecast.is_uncertain { first + 1 } else { transfer.chunks };
-        let (until, mut next, mut largest) = (Instant::now() + ROUND, first, 0_usize);
+        let until = Instant::now() + ROUND;
+        let mut next = first;
+        let mut largest = 0_usize;
         let mut fetches = FuturesOrdered::new();
         forecast.is_uncertain = false;
+
         while !installer.is_complete() {
             let may_continue = next == first || (Instant::now() < until && largest <= 2 * expected);
             while may_continue && next < end && fetches.len() < window {
                 fetches.push_back(self.fetch(transfer, next));
                 next += 1;
             }
+
             let Some(fetched) = fetches.next().await else { break };
             let Some(chunk) = fetched? else {
                 forecast.is_uncertain = true;
                 break;
             };
-            let (number, received) = (installer.resume_point(), chunk.len());
+
+            let number = installer.resume_point();
+            let received = chunk.len();
             largest = largest.max(received);
             reserved.cover(received);
             installer = self.add(transfer, installer, number, chunk).await?;
             self.report_progress(transfer, &installer);
             self.parts.core.pacer().pace_transfer(received as u64).await;
         }
+
         if largest > 0 {
             forecast.chunk_bytes = largest.max(expected / 2);
         }
@@ -371,7 +386,8 @@ impl Fetcher {
             self.failures.succeeded(&source);
             return;
         };
-        let (partition, from) = (group.label(), self.parts.peers.name_of(source));
+        let partition = group.label();
+        let from = self.parts.peers.name_of(source);
         let error = chain(error);
         if self.failures.failed(source, &error) {
             tracing::warn!(%partition, %from, "snapshot transfer failed: {error}");
@@ -381,7 +397,8 @@ impl Fetcher {
     }
 
     fn report_progress(&self, transfer: &Transfer, installer: &SnapshotInstaller) {
-        let (generation, bytes) = (transfer.generation, installer.bytes());
+        let generation = transfer.generation;
+        let bytes = installer.bytes();
         self.parts.core.try_deliver(Event::SnapshotChunkReceived {
             group: transfer.group,
             generation,
@@ -400,26 +417,24 @@ impl Fetcher {
         let mut attempts = 0;
         loop {
             let disk = Arc::clone(&self.parts.disk);
+            let add_chunk = move || {
+                let added = reject_full_disk(&disk)
+                    .and_then(|()| installer.add_chunk(number, &chunk).map_err(ReceiveError::from));
+                (installer, added)
+            };
             let added;
-            (installer, added) = self
-                .parts
-                .threads
-                .run(move || {
-                    let added = reject_full_disk(&disk).and_then(|()| {
-                        installer.add_chunk(number, &chunk).map_err(ReceiveError::from)
-                    });
-                    (installer, added)
-                })
-                .await?;
+            (installer, added) = self.parts.threads.run(add_chunk).await?;
+
             match added {
                 Ok(()) => return Ok(installer),
                 Err(ReceiveError::Install(InstallError::Chunk { source, .. }))
                     if attempts < CORRUPT_RETRIES_MAX =>
                 {
-                    let (partition, from) =
-                        (transfer.group.label(), self.parts.peers.name_of(transfer.source));
+                    let partition = transfer.group.label();
+                    let from = self.parts.peers.name_of(transfer.source);
                     tracing::warn!(%partition, %from, chunk = number, "corrupt chunk: {source}");
                     counter!("ringkv_copy_damaged_chunks_total").increment(1);
+
                     attempts += 1;
                     chunk = loop {
                         match self.fetch(transfer, number).await? {
@@ -444,17 +459,16 @@ impl Fetcher {
             throttle.acquire(chunk_bytes).await;
             let request = PeerRequest::SnapshotChunk { group, id, number };
             let sent_at = Instant::now();
-            let call = self.parts.peers.call_in_bulk(
-                source,
-                request,
-                sent_at + (CHUNK_TIMEOUT - stalled_for),
-            );
+            let deadline = sent_at + (CHUNK_TIMEOUT - stalled_for);
+            let call = self.parts.peers.call_in_bulk(source, request, deadline);
+
             let is_down =
-                |view: &View| view.node(source).is_none_or(|it| it.health == Health::Down);
+                |view: &View| view.node(source).is_none_or(|node| node.health == Health::Down);
             let response = tokio::select! {
                 response = call => response,
                 _ = self.parts.views.wait_until(is_down) => return Err(ReceiveError::SourceDown),
             };
+
             let is_unreachable = matches!(response, Err(CallError::NotSent(NotSent::Unreachable)));
             let last = match response {
                 Ok(PeerResponse::Chunk(bytes)) => {
@@ -476,11 +490,13 @@ impl Fetcher {
                 Ok(_) => "the response belongs to another request".to_owned(),
                 Err(error) => error.to_string(),
             };
+
             throttle.refund(chunk_bytes);
             tokio::time::sleep(RETRY_PAUSE).await;
             stalled_for += sent_at.elapsed();
             unreachable_for =
                 if is_unreachable { unreachable_for + sent_at.elapsed() } else { Duration::ZERO };
+
             if unreachable_for >= UNREACHABLE_TIMEOUT {
                 return Err(ReceiveError::SourceDown);
             }

@@ -124,6 +124,7 @@ impl SnapshotSource {
             responder.reject(Rejection::TransferLimit);
             return;
         }
+
         let reservation = async {
             // Throttle first: a request that waits for its rate limit must not hold memory that
             // other reads need.
@@ -135,17 +136,21 @@ impl SnapshotSource {
             responder.reject(Rejection::TransferLimit);
             return;
         };
+
         let snapshots = self.snapshots.clone();
         let read = self.threads.run(move || snapshots.chunk(id, number)).await;
-        if !matches!(&read, Ok(Ok(chunk)) if !chunk.last) {
+        let has_more = matches!(&read, Ok(Ok(chunk)) if !chunk.last);
+        if !has_more {
             budget.with_receivers(|receivers| receivers.remove(&(to, group)));
             self.expire_idle();
         }
+
         match read {
             Ok(Ok(chunk)) => {
                 reserved.cover(chunk.bytes.len());
                 let recent = self.chunk_bytes.load(Ordering::Relaxed) / 8 * 7;
                 self.chunk_bytes.store(recent.max(chunk.bytes.len()), Ordering::Relaxed);
+
                 let sent = chunk.bytes.len() as u64;
                 budget.throttle.charge(sent);
                 counter!("ringkv_snapshot_sent_bytes_total").increment(sent);

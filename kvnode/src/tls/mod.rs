@@ -280,7 +280,8 @@ impl Loaded {
         let key = PrivateKeyDer::from_pem_slice(&contents.key)
             .map_err(|error| unusable(KEY, error.to_string()))?;
 
-        let (provider, roots) = (Arc::new(provider()), Arc::new(roots));
+        let provider = Arc::new(provider());
+        let roots = Arc::new(roots);
         let fails = |error: &dyn std::fmt::Display| unusable(CERTIFICATE, error.to_string());
         let with_key = |error: rustls::Error| match error {
             rustls::Error::InconsistentKeys(_) => {

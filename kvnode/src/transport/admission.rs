@@ -70,15 +70,18 @@ impl FramedConnection {
         local: &LocalNode,
         dialled: bool,
     ) -> Result<AdmissionPermit, AdmissionError> {
-        let (admissions, view) = (local.admissions(), local.view());
+        let admissions = local.admissions();
+        let view = local.view();
         if !self.has_admission() {
             return Ok(admissions.permit(self.node));
         }
+
         admissions.make_durable().await.map_err(AdmissionError::NotDurable)?;
         let (own, admitted) = admissions.introduction(local.id(), view, self.node);
         let sent = (own.clone(), local.registration().peer_address.clone());
         let (remote, address): (Introduction, String) = self.exchange(local, &sent).await?;
         let peer = format!("{} at {address}", self.name);
+
         if self.node == local.id() {
             // A seed may point to this process itself, or to a clone. Only a common peer can decide
             // which clone is the real node.
@@ -88,6 +91,7 @@ impl FramedConnection {
             admissions.report_duplicate(&peer);
             return Err(AdmissionError::Rejected);
         }
+
         let includes = remote.admitted.is_some_and(|known| admissions.includes(known));
         let includes = self.exchange(local, &includes).await?;
         let mut verdict = classify_peer(own.admitted, remote.incarnation, includes);
@@ -98,13 +102,12 @@ impl FramedConnection {
         {
             verdict = Verdict::Duplicate;
         }
-        let remote_party =
-            HandshakeSide { introduction: &remote, verdict: self.exchange(local, &verdict).await? };
-        match HandshakeOutcome::of(
-            HandshakeSide { introduction: &own, verdict },
-            remote_party,
-            dialled,
-        ) {
+
+        let remote_verdict = self.exchange(local, &verdict).await?;
+
+        let own_side = HandshakeSide { introduction: &own, verdict };
+        let remote_side = HandshakeSide { introduction: &remote, verdict: remote_verdict };
+        match HandshakeOutcome::of(own_side, remote_side, dialled) {
             HandshakeOutcome::Admit => {
                 let peer = Admitted { incarnation: remote.incarnation, address };
                 let pass = admissions.admit(self.node, admitted, peer, view).await;

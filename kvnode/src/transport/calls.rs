@@ -204,7 +204,9 @@ impl CallsTask {
             mut permit,
             relay,
         } = connection;
-        let (pending, superseded) = (Pending::default(), link.superseded(relay, Channel::Requests));
+        let pending = Pending::default();
+        let superseded = link.superseded(relay, Channel::Requests);
+
         let ended = tokio::select! {
             () = permit.revoked() => Err(FrameError::Truncated),
             ended = read_responses(&mut reader, &pending) => ended.map(|()| None),
@@ -214,6 +216,7 @@ impl CallsTask {
             fail_all(&pending);
             return ended;
         }
+
         tokio::spawn(async move {
             let _still_open = writer;
             tokio::select! {
@@ -237,6 +240,7 @@ impl CallsTask {
         let mut next_id = 1;
         let mut buffer = Vec::new();
         let mut queued = Vec::new();
+
         loop {
             tokio::select! {
                 biased;
@@ -245,12 +249,14 @@ impl CallsTask {
                     return Ok(None);
                 }
             }
+
             // tokio runs a woken task right after its waker. Other tasks that are ready go first,
             // to share the frame.
             tokio::task::yield_now().await;
             queued.extend(std::iter::from_fn(|| self.queue.try_recv().ok()).take(QUEUE_MAX));
             let bytes = queued.iter().map(|call: &QueuedCall| call.bytes).sum();
             self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+
             let mut calls = queued.drain(..).peekable();
             while calls.peek().is_some() {
                 let now = Instant::now();
@@ -266,6 +272,7 @@ impl CallsTask {
                     }
                     count
                 })?;
+
                 if count > 0 {
                     self.frames.increment(1);
                     self.requests_per_frame.record(count as f64);
@@ -274,6 +281,7 @@ impl CallsTask {
                 }
                 buffer.clear();
             }
+
             if self.queue.is_empty() {
                 release_buffer(&mut buffer);
             }

@@ -32,10 +32,12 @@ pub(super) fn append(out: &mut Vec<u8>, message: &Message) -> bool {
     {
         return false;
     }
+
     let Message { to, from, term, log_term, index, .. } = *message;
     for (field, value) in (1..).zip([message.msg_type as u64, to, from, term, log_term, index]) {
         put(out, number(field), value);
     }
+
     for entry in &message.entries {
         let data = entry.data.len() as u64;
         let length = field_bytes(entry.term) + field_bytes(entry.index) + field_bytes(data) + data;
@@ -46,6 +48,7 @@ pub(super) fn append(out: &mut Vec<u8>, message: &Message) -> bool {
         put(out, sized(4), data);
         out.extend_from_slice(&entry.data);
     }
+
     put(out, number(8), message.commit);
     put(out, number(11), message.reject_hint);
     true
@@ -63,11 +66,13 @@ pub(super) fn parse(mut bytes: &[u8], entries_max: usize) -> Option<Message> {
         index: take(bytes, number(6))?,
         ..Message::default()
     };
+
     let mut entries = Vec::new();
     while bytes.first() == Some(&sized(7)) && entries.len() < entries_max {
         let length = take(bytes, sized(7))?.try_into().ok()?;
         let mut entry = bytes.split_off(..length)?;
-        let (term, index) = (take(&mut entry, number(2))?, take(&mut entry, number(3))?);
+        let term = take(&mut entry, number(2))?;
+        let index = take(&mut entry, number(3))?;
         if take(&mut entry, sized(4))? != entry.len() as u64 {
             return None;
         }
@@ -80,6 +85,7 @@ pub(super) fn parse(mut bytes: &[u8], entries_max: usize) -> Option<Message> {
         });
     }
     message.entries = entries.into();
+
     message.commit = take(bytes, number(8))?;
     message.reject_hint = take(bytes, number(11))?;
     bytes.is_empty().then_some(message)

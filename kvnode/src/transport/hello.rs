@@ -270,7 +270,8 @@ async fn open<F: Future<Output = Result<TcpStream, ConnectError>>>(
             Ok((Stream::Plain(connect().await?), None))
         }
         Ok(Err(error)) => {
-            let (address, reason) = (address.to_owned(), error.to_string());
+            let address = address.to_owned();
+            let reason = error.to_string();
             Err(ConnectError::Untrusted { address, reason })
         }
         Err(_elapsed) => Err(ConnectError::TimedOut { address: address.to_owned() }),
@@ -325,6 +326,7 @@ pub(super) fn check_hello(
     {
         return Err(HelloRejection::OtherNode { expected, found: local.id() });
     }
+
     match (local.cluster(), frame.sender.cluster) {
         (Some(local_cluster), Some(peer_cluster)) if local_cluster != peer_cluster => {
             return Err(HelloRejection::OtherCluster { peer_cluster: local_cluster });
@@ -336,6 +338,7 @@ pub(super) fn check_hello(
     if hello.channel == Channel::Requests {
         return Ok(());
     }
+
     let sender = frame.sender.node;
     let known = local.view().with(|view| {
         let nodes = view.map(|view| &view.state.nodes)?;

@@ -87,6 +87,7 @@ impl Link {
     pub async fn connect(&mut self, channel: Channel) -> Result<AdmittedConnection, Duration> {
         let node = self.node;
         self.handshakes.mark_unchanged();
+
         if self.local.claimed_address(node).is_none()
             && self
                 .local
@@ -96,6 +97,7 @@ impl Link {
             self.reachability.clear(node);
             return Err(self.backoff.next_delay());
         }
+
         let connected = match self.waiting.take() {
             Some(relayed) => Ok(relayed),
             None => {
@@ -107,6 +109,7 @@ impl Link {
                 }
             }
         };
+
         match connected {
             Ok(connection) => {
                 self.relay_attempt = JoinSet::new();
@@ -156,7 +159,8 @@ impl Link {
         if !self.relay_attempt.is_empty() {
             return;
         }
-        let (local, target) = (self.local.clone(), self.node);
+        let local = self.local.clone();
+        let target = self.node;
         let reaches = |node| self.reachability.is_direct(node);
         let last = *self.relay.borrow();
         let Some(relays) = relay::choose(&local, target, reaches, last) else { return };

@@ -145,10 +145,12 @@ async fn accept(socket: TcpListener, local: LocalNode, service: Arc<dyn PeerServ
     let mut connections = JoinSet::new();
     let mut addresses = HashMap::new();
     let descriptors = getrlimit(Resource::Nofile).current;
-    let (mut slots, relays) = (Slots::new(descriptors), Relays::new(descriptors));
+    let mut slots = Slots::new(descriptors);
+    let relays = Relays::new(descriptors);
     let mut rejections = RejectionLog::default();
     let accepts = LogOnce::default();
     let (handshakes, mut completed) = mpsc::unbounded_channel();
+
     loop {
         tokio::select! {
             biased;
@@ -403,11 +405,13 @@ impl Connection {
             let Some(frame) = reader.next().await? else { return Ok(()) };
             self.check(&frame, FrameKind::Requests, remote)?;
             frames.increment(1);
+
             let now = Instant::now();
             for parsed in parse_requests(&frame.body)? {
                 // One frame can request thousands of large values.
                 queue.wait_for_capacity().await;
                 let responder = queue.admit(parsed.id);
+
                 let request = match parsed.request {
                     Ok(request) => request,
                     Err(_undecodable) => {
@@ -423,6 +427,7 @@ impl Connection {
                     responder.reject(Rejection::Overloaded(Overload::PeerQueue));
                     continue;
                 }
+
                 self.service.request(remote.node, request, now + parsed.remaining, responder);
             }
         }

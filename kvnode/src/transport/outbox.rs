@@ -84,7 +84,8 @@ pub(super) fn outbox(pool: Pool) -> (Outbox, OutboxTask) {
         messages_per_frame: histogram!("ringkv_peer_messages_per_frame"),
     };
     let bytes_max = pool.limit() + EXCESS_BYTES_MAX;
-    let (backlog, filled_to) = (Backlog::new(pool), AtomicUsize::new(0));
+    let backlog = Backlog::new(pool);
+    let filled_to = AtomicUsize::new(0);
     (Outbox { batches: sender, backlog, bytes_max, filled_to, dropped, segments }, task)
 }
 
@@ -155,6 +156,7 @@ impl OutboxTask {
         let has_admission = framed.has_admission();
         let FramedConnection { mut reader, mut writer, descriptor, .. } = framed;
         let mut loss = relay.is_none().then(|| LossMeter::new(descriptor));
+
         let mut buffer = Vec::new();
         let mut batches = Vec::new();
         loop {
@@ -169,6 +171,7 @@ impl OutboxTask {
                     return Ok(None);
                 }
             }
+
             let sender = Sender::of(link.local());
             let mut messages = batches.drain(..).flatten().peekable();
             while messages.peek().is_some() {
@@ -188,13 +191,16 @@ impl OutboxTask {
                     buffer.clear();
                 }
             }
+
             if self.batches.is_empty() {
                 release_buffer(&mut buffer);
             }
+
             if let Some(sample) = loss.as_mut().and_then(LossMeter::sample) {
                 let mut segments = self.segments.lock();
                 *segments = segments.plus(sample);
             }
+
             if !has_admission && sender.level >= Level::FENCING {
                 // The upgrade is finished: the next connection records both incarnations.
                 return Ok(None);

@@ -170,6 +170,7 @@ impl Peers {
     ) -> Result<(NodeId, Result<PeerResponse, DecodeError>), FrameError> {
         const ID: u64 = 1;
         let FramedConnection { node, mut reader, mut writer, .. } = connection.framed;
+
         let mut buffer = Vec::new();
         let sender = Sender::of(&self.shared.local);
         let remaining = deadline.saturating_duration_since(Instant::now());
@@ -178,6 +179,7 @@ impl Peers {
         })?;
         writer.write_all(&buffer).await?;
         writer.flush().await?;
+
         while let Some(frame) = reader.next().await? {
             if frame.kind != FrameKind::Responses {
                 return Err(FrameError::NotAFrame);
@@ -245,27 +247,32 @@ impl Peers {
         if node == shared.local.id() || view.node(node).is_none() {
             return None;
         }
+
         let _changing = shared.changing.lock();
         let mut peers = HashMap::clone(&shared.peers.load());
         if let Some(peer) = peers.get(&node) {
             return Some(Arc::clone(peer));
         }
         peers.retain(|known, _| view.node(*known).is_some());
+
         let [for_messages, for_requests, for_bulk] =
             Link::all(&shared.local, node, &shared.reachability);
         let (outbox, outbox_task) = outbox(shared.local.memory().pool(Purpose::PeerOutput).clone());
-        let ((calls, calls_task), (bulk, bulk_task)) = (calls(), calls());
+        let (bulk, bulk_task) = calls();
+        let (calls, calls_task) = calls();
         let bulk_wanted = Arc::new(Notify::new());
         let wanted = Arc::clone(&bulk_wanted);
         let run_bulk = async move {
             wanted.notified().await;
             bulk_task.run(for_bulk).await;
         };
+
         let tasks = [
             shared.message_runtime.spawn(outbox_task.run(for_messages)).abort_handle(),
             shared.runtime.spawn(calls_task.run(for_requests)).abort_handle(),
             shared.runtime.spawn(run_bulk).abort_handle(),
         ];
+
         let peer = Arc::new(Peer { outbox, calls, bulk, bulk_wanted, tasks });
         peers.insert(node, Arc::clone(&peer));
         shared.peers.store(Arc::new(peers));

@@ -68,7 +68,8 @@ pub(super) async fn dial_through(
     target: NodeId,
     channel: Channel,
 ) -> Result<AdmittedConnection, ConnectError> {
-    let (address, used) = (address_of(local, target)?, Mutex::new(None));
+    let address = address_of(local, target)?;
+    let used = Mutex::new(None);
     let connect = || async {
         let tunnels = relays.iter().map(|relay| Box::pin(tunnel(local, *relay, target)));
         let ((relay, socket), _others) = select_ok(tunnels).await?;

@@ -125,6 +125,7 @@ pub(super) async fn write_responses(
     let frames = counter!("ringkv_peer_frames_sent_total", "kind" => "answers");
     let mut buffer = Vec::new();
     let mut batch = Vec::new();
+
     while receiver.recv_many(&mut batch, BATCH_MAX).await > 0 {
         let mut responses = batch.drain(..).peekable();
         while responses.peek().is_some() {
@@ -141,6 +142,7 @@ pub(super) async fn write_responses(
                 }
                 count
             })?;
+
             frames.increment(1);
             writer.write_all(&buffer).await?;
             writer.flush().await?;
@@ -148,6 +150,7 @@ pub(super) async fn write_responses(
             queue.queued.fetch_sub(count, Ordering::Relaxed);
             queue.written.notify_one();
         }
+
         if receiver.is_empty() {
             release_buffer(&mut buffer);
         }

@@ -35,7 +35,8 @@ impl Slots {
     pub fn new(descriptors: Option<u64>) -> Self {
         let share = descriptors.and_then(|limit| usize::try_from(limit / 16).ok());
         let pending_max = share.map_or(PENDING_MAX, |share| share.min(PENDING_MAX));
-        let (pending, by_node) = (VecDeque::new(), HashMap::new());
+        let pending = VecDeque::new();
+        let by_node = HashMap::new();
         Self { pending_max, pending, by_node, established: 0, closing: 0 }
     }
 

@@ -91,8 +91,10 @@ impl State {
         if queue.is_over {
             return;
         }
+
         let requested_after = |partition| {
-            let index = requested.binary_search_by_key(&partition, |it| it.partition).ok()?;
+            let index =
+                requested.binary_search_by_key(&partition, |cursor| cursor.partition).ok()?;
             Some(requested[index].after)
         };
         for partition in found.truncated {
@@ -104,7 +106,9 @@ impl State {
                 queue.is_over = true;
             }
         }
-        let (mut items, mut has_advanced) = (Vec::new(), false);
+
+        let mut items = Vec::new();
+        let mut has_advanced = false;
         for update in found.updates {
             let partition = update.partition;
             let Some(start) = requested_after(partition) else { continue };
@@ -114,6 +118,7 @@ impl State {
             else {
                 continue;
             };
+
             has_advanced = true;
             let anchor = found.anchors.get(&partition).copied();
             let events = update.events.into_iter();
@@ -121,6 +126,7 @@ impl State {
             items.extend(events.map(|event| Item { partition, event, anchor, source }));
         }
         queue.push_own(items);
+
         // A full page may omit partitions, so only an empty page indicates a failure.
         if !has_advanced {
             for EventCursor { partition, .. } in requested {

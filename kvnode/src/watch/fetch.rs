@@ -34,7 +34,8 @@ impl Shared {
 
     async fn read_value_at(&self, item: &Item, node: NodeId) -> Result<Option<Bytes>, Unavailable> {
         let _slot = self.value_reads.acquire(node).await;
-        let (key, version) = (&item.event.key, item.event.version);
+        let key = &item.event.key;
+        let version = item.event.version;
         let deadline = Instant::now() + READ_TIMEOUT;
         // A node other than the event's source may not have applied the event yet.
         match self.router.read_replica(node, item.partition, key, deadline).await {

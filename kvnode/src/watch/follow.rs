@@ -122,7 +122,9 @@ pub(super) async fn follow(shared: Arc<Shared>) {
         wait_until: now,
         next_leader_search: now,
     };
-    let (mut earliest_round, mut is_round_due) = (now, true);
+    let mut earliest_round = now;
+    let mut is_round_due = true;
+
     loop {
         tokio::select! {
             Some(response) = requests.running.next() => {
@@ -141,7 +143,8 @@ pub(super) async fn follow(shared: Arc<Shared>) {
                 let has_more = requests.round(&shared);
                 shared.progressed.notify_waiters();
                 let Some(has_more) = has_more else { break };
-                (earliest_round, is_round_due) = (Instant::now() + ROUND_SPACING, has_more);
+                earliest_round = Instant::now() + ROUND_SPACING;
+                is_round_due = has_more;
             }
         }
     }
@@ -211,8 +214,8 @@ impl Requests {
         if partitions.is_empty() {
             return;
         }
-        let (router, deadline) =
-            (Arc::clone(&shared.router), now + shared.scaled(LEADER_SEARCH_TIME));
+        let router = Arc::clone(&shared.router);
+        let deadline = now + shared.scaled(LEADER_SEARCH_TIME);
         self.next_leader_search = deadline;
         let search = async move {
             Response::LeadersFound(router.find_leaders_via_peers(partitions, deadline).await)
@@ -225,19 +228,23 @@ impl Requests {
         let running = state.feeds.values().filter_map(|feed| feed.renewal.running_since);
         let mut slots_used = running.filter(|began| *began + RENEWAL_SLOT_TIME > now).count();
         let mut has_more = false;
-        for (&partition, feed) in state.feeds.iter_mut().filter(|(_, it)| it.is_renewal_due(now)) {
+        let due = state.feeds.iter_mut().filter(|(_, feed)| feed.is_renewal_due(now));
+        for (&partition, feed) in due {
             if slots_used >= RENEWALS_MAX && !feed.renewal.is_urgent {
                 has_more = true;
                 continue;
             }
             slots_used += 1;
             feed.renewal.running_since = Some(now);
+
             let timeout = match feed.renewal.backoff.failures() < QUICK_RENEWALS {
                 true => shared.scaled(QUICK_RENEWAL_TIMEOUT),
                 false => RENEWAL_TIMEOUT,
             };
-            let (router, began) = (Arc::clone(&shared.router), now);
-            let (is_started, grace) = (feed.is_started, shared.scaled(GRACE));
+            let router = Arc::clone(&shared.router);
+            let began = now;
+            let is_started = feed.is_started;
+            let grace = shared.scaled(GRACE);
             let renewal = async move {
                 let requested_at = clock::now();
                 match router.keep_events(partition, began + timeout).await {
@@ -290,7 +297,9 @@ impl Attempt {
 impl Shared {
     /// Applies a response. Returns the number of new events.
     fn apply_response(&self, response: Response) -> usize {
-        let (mut state, now) = (self.state(), Instant::now());
+        let mut state = self.state();
+        let now = Instant::now();
+
         match response {
             Response::Polled(mut polled) => {
                 if polled.found.confirmations.is_none() {
@@ -310,7 +319,7 @@ impl Shared {
             Response::LeadersFound(partitions) => {
                 for partition in partitions {
                     if let Some(feed) =
-                        state.feeds.get_mut(&partition).filter(|it| it.is_unavailable())
+                        state.feeds.get_mut(&partition).filter(|feed| feed.is_unavailable())
                     {
                         feed.evidence.report_leader(clock::now(), self.limits());
                     }
@@ -357,16 +366,21 @@ impl State {
     /// Advances the feeds of a poll, and returns their new events.
     fn polled(&mut self, polled: Polled) -> (Vec<Item>, Advances) {
         let Polled { request, requested_at, node, partitions, found } = polled;
-        let (mut items, mut advances) = (Vec::new(), Advances::new());
+
+        let mut items = Vec::new();
+        let mut advances = Advances::new();
         for update in found.updates {
             let partition = update.partition;
             let Some(feed) = self.polling(partition, request) else { continue };
             feed.seen = feed.seen.max(update.seen);
-            let (after, anchor) = (feed.through, found.anchors.get(&partition).copied());
+            let after = feed.through;
+            let anchor = found.anchors.get(&partition).copied();
             if update.through <= after {
                 continue;
             }
-            (feed.through, feed.origin) = (update.through, node);
+
+            feed.through = update.through;
+            feed.origin = node;
             if let Some(anchor) = anchor {
                 feed.anchors.advance(anchor);
             }
@@ -374,18 +388,22 @@ impl State {
             let events = update.events.into_iter().filter(|event| event.version > after);
             items.extend(events.map(|event| Item { partition, event, anchor, source: node }));
         }
+
         for partition in found.truncated {
             if self.polling(partition, request).is_some() {
                 self.drop_truncated_feed(partition);
             }
         }
+
         let received_at = clock::now();
         for confirmation in found.confirmations.into_iter().flatten() {
             if let Some(feed) = self.polling(confirmation.partition, request) {
                 feed.evidence.confirm(confirmation.time(requested_at).min(received_at));
             }
         }
-        let (unserved, now) = (BTreeSet::from_iter(found.unserved), Instant::now());
+
+        let unserved = BTreeSet::from_iter(found.unserved);
+        let now = Instant::now();
         for partition in partitions {
             let Some(feed) = self.polling(partition, request) else { continue };
             feed.poll.request = None;

@@ -105,7 +105,8 @@ impl WatchHandle {
     /// Prepares to send the value of a `put` event.
     #[must_use]
     pub fn value(&self, item: &Item) -> ValueField {
-        let (key, version) = (item.event.key.clone(), item.event.version);
+        let key = item.event.key.clone();
+        let version = item.event.version;
         let id = ValueId { history: self.history, key, version };
         ValueField { item: item.clone(), id, offset: Offset::default() }
     }
@@ -117,7 +118,8 @@ impl WatchHandle {
     /// If the first chunk fails, [`WatchHandle::postpone`] the event. If a later chunk fails, end
     /// the stream.
     pub async fn next_chunk(&self, value: &mut ValueField) -> Result<Bytes, Unavailable> {
-        let (shared, item) = (&*self.guard.shared, &value.item);
+        let shared = &*self.guard.shared;
+        let item = &value.item;
         let read = move || shared.read_value(item);
         shared.values.next_chunk(&value.id, &mut value.offset, read).await
     }
@@ -140,7 +142,8 @@ impl WatchHandle {
         let sources = self.guard.shared.state().sources(&self.watcher);
         for source in sources {
             if self.sources.insert(source) {
-                let (shared, watcher) = (Arc::clone(&self.guard.shared), Arc::clone(&self.watcher));
+                let shared = Arc::clone(&self.guard.shared);
+                let watcher = Arc::clone(&self.watcher);
                 self.reads.spawn(read_page(shared, watcher, source));
             }
         }

@@ -67,9 +67,11 @@ impl Watches {
         from: Option<Position>,
         deadline: Instant,
     ) -> Result<WatchHandle, WatchError> {
-        let (shared, from) = (&self.shared, from.as_ref());
+        let shared = &self.shared;
+        let from = from.as_ref();
         let view = shared.router.view().ok_or(RequestError::NotInitialised)?;
-        let (scope, history) = (Scope::of(&view, &subscription.prefix), History::of(&view));
+        let scope = Scope::of(&view, &subscription.prefix);
+        let history = History::of(&view);
         // A token from another history is too old whatever its scope, because a restored cluster
         // may have different partitions.
         let known = from.filter(|from| from.history == history);
@@ -139,12 +141,15 @@ impl Shared {
         if state.is_stopped {
             return Step::Reject(RequestError::ShuttingDown.into());
         }
-        let (scope, here) = (opening.scope, self.router.store().node);
+
+        let scope = opening.scope;
+        let here = self.router.store().node;
         if self.router.view().is_some_and(|view| History::of(&view) != opening.history) {
             // The cluster was recovered while the request waited. The client retries.
             let partition = PartitionId::new(scope.first);
             return Step::Reject(RequestError::NoLeader { partition }.into());
         }
+
         state.set_history(opening.history);
         state.add_prefix(&opening.subscription.prefix);
         for partition in scope.partitions() {
@@ -153,38 +158,45 @@ impl Shared {
             feed.unwatched_since = None;
             feed.renewal.is_urgent |= scope.count == 1;
         }
-        if !std::mem::replace(&mut state.is_following, true) {
+
+        if !state.is_following {
+            state.is_following = true;
             tokio::spawn(follow::follow(Arc::clone(self)));
         }
+
         if let Some(step) = state.obstacle(opening, self.limits()) {
             return step;
         }
+
         let watcher =
             Watcher::new(scope, opening.subscription.clone(), opening.since, &self.budget);
         let watcher = Arc::new(watcher);
         let mut first_token = None;
         watcher.update(|queue| match opening.from {
             None => {
-                let (token, freshness) = (state.position(scope).encode(), state.freshness(scope));
+                let token = state.position(scope).encode();
+                let freshness = state.freshness(scope);
                 first_token = Some(Arc::new(Progress { token, freshness }));
-                (queue.has_begun, queue.needs_token) = (true, false);
+                queue.has_begun = true;
+                queue.needs_token = false;
             }
             Some(from) => {
                 for (partition, after) in from.iter() {
                     let target = state.feeds[&partition].through;
                     if after != target {
-                        queue
-                            .cursors
-                            .insert(partition, Cursor { after, target, has_failed: false });
+                        let cursor = Cursor { after, target, has_failed: false };
+                        queue.cursors.insert(partition, cursor);
                     }
                 }
                 queue.unchecked.clone_from(&opening.anchors);
             }
         });
+
         if self.budget.cursors.is_full() {
             state.trim_cursors(&self.budget);
         }
         state.offer_first_token(&watcher, &self.budget);
+
         state.last_watcher_id += 1;
         let id = state.last_watcher_id;
         state.watchers.insert(id, Arc::clone(&watcher));
@@ -219,6 +231,7 @@ impl Shared {
                 }
                 feed.renewal.error.clone()
             };
+
             if timeout_at(deadline.into(), progressed).await.is_err() {
                 return Err(error.unwrap_or(RequestError::NoLeader { partition }));
             }
@@ -235,6 +248,7 @@ impl State {
         if let Some(partition) = scope.partitions().rfind(|it| !self.feeds[it].is_started) {
             return Some(Step::Wait(partition, Awaited::Start));
         }
+
         // Check this before the token, because a node that is cut off cannot know whether the token
         // has expired.
         let now = clock::now();
@@ -244,6 +258,7 @@ impl State {
         if !self.has_contact(scope, opening.since, now, limits) {
             return Some(Step::WaitForContact);
         }
+
         if scope.partitions().all(|it| self.feeds[&it].renewal.succeeded_at.is_none()) {
             return Some(Step::Wait(PartitionId::new(scope.first), Awaited::Retention));
         }
@@ -253,11 +268,13 @@ impl State {
         if self.check_anchors(&mut opening.anchors, opening.since) {
             return Some(Step::Reject(self.too_old(scope, true)));
         }
+
         if opening.subscription.needs_full_resume
             && let Some(partition) = scope.partitions().find(|it| !self.feeds[it].is_available())
         {
             return Some(Step::Wait(partition, Awaited::Available));
         }
+
         let mut anchors = opening.anchors.iter();
         match anchors.find(|(partition, _)| !self.feeds[partition].is_unavailable()) {
             Some(&(partition, anchor)) => Some(Step::Wait(partition, Awaited::Anchor(anchor))),

@@ -151,6 +151,7 @@ impl Values {
             if let Some(chunk) = offset.next_cached() {
                 return Ok(chunk);
             }
+
             let entry = self.entry(id);
             let known = offset.bytes.filter(|_| offset.chunks_taken > 0);
             let load = || async {
@@ -162,10 +163,12 @@ impl Values {
                 loaded
             };
             let bytes = (*entry.loaded.get_or_init(load).await)?;
+
             if known.is_some_and(|known| known != bytes) {
                 return Err(Unavailable);
             }
-            (offset.entry, offset.bytes) = (Some(entry), Some(bytes));
+            offset.entry = Some(entry);
+            offset.bytes = Some(bytes);
         }
     }
 
@@ -222,7 +225,8 @@ impl Values {
     }
 
     fn store(&self, entry: &Arc<Entry>, field: &Field<'_>, lane: usize, capacity: Permit) -> usize {
-        let (chunks, overhead) = (field.encode(&self.pool), self.pool.charge(entry.overhead()));
+        let chunks = field.encode(&self.pool);
+        let overhead = self.pool.charge(entry.overhead());
         let now = Instant::now();
         *entry.stored() = Some(Stored {
             chunks,
@@ -247,7 +251,8 @@ impl Values {
 
     /// Reserves capacity for a value. Returns `None` if the value must wait.
     fn admit_now(&self, entry: &Entry, bytes: usize) -> Option<(usize, Permit)> {
-        let (lane, bytes) = (self.lane_of(bytes), bytes + entry.overhead());
+        let lane = self.lane_of(bytes);
+        let bytes = bytes + entry.overhead();
         let capacity = match lane {
             // A small value may exceed the limit, because a watcher uses it only briefly.
             SMALL => self
@@ -261,7 +266,8 @@ impl Values {
 
     /// Waits for capacity, in FIFO order.
     async fn admit(&self, entry: &Entry, bytes: usize) -> (usize, Permit) {
-        let (lane, bytes) = (self.lane_of(bytes), bytes + entry.overhead());
+        let lane = self.lane_of(bytes);
+        let bytes = bytes + entry.overhead();
         let _waiting = Arc::clone(&self.lanes[lane].waiters);
         let _guard = self.lanes[lane].admission.lock().await;
         loop {

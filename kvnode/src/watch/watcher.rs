@@ -244,6 +244,7 @@ impl Queue {
         if self.cursors.is_empty() {
             return self.push(batch, range);
         }
+
         let is_next = |item: &Item| {
             self.cursors.get(&item.partition).is_none_or(|cursor| {
                 let is_behind = cursor.after < *advances[&item.partition].start();
@@ -256,11 +257,13 @@ impl Queue {
             true => None,
             false => Some(wanted.filter(|item| is_next(item)).cloned().collect()),
         };
+
         for (partition, advance) in advances {
             if self.cursors.get(partition).is_some_and(|cursor| advance.contains(&cursor.after)) {
                 self.cursors.remove(partition);
             }
         }
+
         match own {
             None => self.push(batch, range),
             Some(items) => {
@@ -295,7 +298,8 @@ impl Queue {
         head: Version,
     ) -> Option<(Version, Version)> {
         let cursor = self.cursors.get_mut(&partition)?;
-        let (after, through) = (cursor.after, head.min(*read.end()));
+        let after = cursor.after;
+        let through = head.min(*read.end());
         if after < *read.start() || through <= after {
             return None;
         }
@@ -347,13 +351,16 @@ impl Queue {
             }
             freshness.behind.sort_unstable();
             freshness.behind.dedup();
+
             let unchecked = self.unchecked.iter().take(ANCHORS_MAX / 2);
             position.anchors = unchecked.chain(&heads.anchors).take(ANCHORS_MAX).copied().collect();
             Token::new(&position, freshness, &self.queues_share)
         };
+
         let is_sent = std::mem::take(&mut self.needs_token);
-        (self.needs_freshness, self.has_token_queued, self.freshness_at) =
-            (false, true, Instant::now());
+        self.needs_freshness = false;
+        self.has_token_queued = true;
+        self.freshness_at = Instant::now();
         if is_sent {
             self.token_at = self.freshness_at;
         }

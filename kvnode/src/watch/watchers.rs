@@ -30,7 +30,8 @@ impl State {
         self.trim_cursors(budget);
         let now = clock::now();
         let changed = self.update_behind(now, limits);
-        let (mut heads, mut cut_off) = (Heads::new(), HashMap::new());
+        let mut heads = Heads::new();
+        let mut cut_off = HashMap::new();
         let watchers: Vec<_> = self.watchers.values().cloned().collect();
         for watcher in watchers {
             let scope = watcher.scope;

@@ -80,7 +80,8 @@ impl Window {
     /// Tracks a frame whose bytes are already charged to the pool.
     fn send_shared(&self, bytes: Bytes) -> Bytes {
         self.unwritten.bytes.fetch_add(bytes.len(), Ordering::AcqRel);
-        let (permit, unwritten) = (self.frames.charge(bytes.len()), Arc::clone(&self.unwritten));
+        let permit = self.frames.charge(bytes.len());
+        let unwritten = Arc::clone(&self.unwritten);
         Bytes::from_owner(Frame { bytes, unwritten, _permit: permit })
     }
 

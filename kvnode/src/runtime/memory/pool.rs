@@ -223,7 +223,8 @@ impl Shared {
     }
 
     fn try_add(&self, bytes: usize, rule: Rule) -> bool {
-        let (limit, slack) = (self.limit, self.limit / 16);
+        let limit = self.limit;
+        let slack = self.limit / 16;
         let read_ahead = self.read_ahead.load(SeqCst);
         let fits = |used: usize| {
             let sum = used.checked_add(bytes)?;
