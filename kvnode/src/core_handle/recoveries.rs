@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use kvcore::partition::transaction::{Holder, Lock};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use placement::PartitionId;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -44,7 +44,7 @@ impl Recoveries {
     }
 
     pub fn request(&self, partition: PartitionId, recovery: Recovery) {
-        let mut pending = self.lock();
+        let mut pending = self.pending.lock();
         if pending.len() < RECOVERIES_MAX && pending.insert((partition, recovery.holder())) {
             // The receiver is gone only while the node stops.
             let _ = self.queue.send((partition, recovery));
@@ -53,10 +53,6 @@ impl Recoveries {
 
     /// Allows the next request for these locks.
     pub fn finish(&self, partition: PartitionId, recovery: Recovery) {
-        self.lock().remove(&(partition, recovery.holder()));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashSet<(PartitionId, Holder)>> {
-        self.pending.lock()
+        self.pending.lock().remove(&(partition, recovery.holder()));
     }
 }

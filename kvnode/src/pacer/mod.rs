@@ -76,7 +76,7 @@ impl Pacer {
     /// progresses.
     #[must_use]
     pub fn share(&self) -> Option<u64> {
-        self.control().limit(Instant::now()).map(|rate| (rate / 2.0) as u64)
+        self.0.control.lock().limit(Instant::now()).map(|rate| (rate / 2.0) as u64)
     }
 
     /// Charges bytes, and waits asynchronously.
@@ -121,7 +121,7 @@ impl Pacer {
         let rate = gauge!("ringkv_background_bytes_per_second_limit");
         loop {
             let (is_working, limit) = {
-                let control = self.control();
+                let control = self.0.control.lock();
                 (control.is_working(), control.limit(Instant::now()))
             };
             rate.set(limit.unwrap_or(f64::INFINITY));
@@ -139,21 +139,17 @@ impl Pacer {
             let is_urgent = self.0.has_transfers.swap(false, Ordering::Relaxed)
                 || self.0.is_moving.load(Ordering::Relaxed);
             let window = Window { latencies, timers, has_clients, is_urgent };
-            self.control().adjust(&window, Instant::now());
+            self.0.control.lock().adjust(&window, Instant::now());
         }
     }
 
     /// Locks the controller, and wakes [`Pacer::run`] if background work was idle.
     fn control_for_work(&self) -> MutexGuard<'_, Controller> {
-        let control = self.control();
+        let control = self.0.control.lock();
         if !control.is_working() {
             self.0.work_began.notify_one();
         }
         control
-    }
-
-    fn control(&self) -> MutexGuard<'_, Controller> {
-        self.0.control.lock()
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use placement::NodeId;
 use tokio::sync::Semaphore;
 
@@ -43,7 +43,7 @@ impl Reachability {
             PeerStatus::Unreachable { reason, .. } => Some((*node, reason.clone())),
             PeerStatus::Relayed { .. } => None,
         };
-        self.lock().iter().filter_map(unreachable).collect()
+        self.by_node.lock().iter().filter_map(unreachable).collect()
     }
 
     /// Returns the peers that are reached through another node, each with that relay.
@@ -52,17 +52,17 @@ impl Reachability {
             PeerStatus::Unreachable { .. } => None,
             PeerStatus::Relayed { by } => Some((*node, *by)),
         };
-        self.lock().iter().filter_map(relayed).collect()
+        self.by_node.lock().iter().filter_map(relayed).collect()
     }
 
     /// Returns whether no failure or relay is recorded for a peer.
     pub fn is_direct(&self, node: NodeId) -> bool {
-        !self.lock().contains_key(&node)
+        !self.by_node.lock().contains_key(&node)
     }
 
     /// Returns how long all attempts have been failing.
     pub fn failing_for(&self, node: NodeId) -> Duration {
-        match self.lock().get(&node) {
+        match self.by_node.lock().get(&node) {
             Some(PeerStatus::Unreachable { since, .. }) => since.elapsed(),
             Some(PeerStatus::Relayed { .. }) | None => Duration::ZERO,
         }
@@ -70,21 +70,17 @@ impl Reachability {
 
     /// Records that a peer is reached directly, or is not expected to be reachable.
     pub fn clear(&self, node: NodeId) {
-        self.lock().remove(&node);
+        self.by_node.lock().remove(&node);
     }
 
     /// Records a failed attempt.
     pub fn note_failure(&self, node: NodeId, reason: String) {
         let since = Instant::now().checked_sub(self.failing_for(node)).unwrap_or_else(Instant::now);
-        self.lock().insert(node, PeerStatus::Unreachable { reason, since });
+        self.by_node.lock().insert(node, PeerStatus::Unreachable { reason, since });
     }
 
     /// Records that a peer is reached through another node.
     pub fn note_relay(&self, node: NodeId, by: NodeId) {
-        self.lock().insert(node, PeerStatus::Relayed { by });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerStatus>> {
-        self.by_node.lock()
+        self.by_node.lock().insert(node, PeerStatus::Relayed { by });
     }
 }

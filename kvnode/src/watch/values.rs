@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::Version;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
@@ -158,7 +158,7 @@ impl Values {
                 let loaded = self.load(&entry, known, &read).await;
                 if loaded.is_err() {
                     // The next watcher tries again.
-                    self.cache().by_id.remove(id);
+                    self.cache.lock().by_id.remove(id);
                 }
                 loaded
             };
@@ -174,7 +174,7 @@ impl Values {
 
     /// Removes the values that no watcher is sending and that have been unused for `idle`.
     pub fn remove_idle(&self, idle: Duration) {
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         let Cache { by_id, by_lane } = &mut *cache;
         for entries in by_lane {
             entries.retain(|entry| {
@@ -228,14 +228,14 @@ impl Values {
         let chunks = field.encode(&self.pool);
         let overhead = self.pool.charge(entry.overhead());
         let now = Instant::now();
-        *entry.stored() = Some(Stored {
+        *entry.stored.lock() = Some(Stored {
             chunks,
             loaded_at: now,
             used_at: now,
             _capacity: capacity,
             _overhead: overhead,
         });
-        self.cache().by_lane[lane].push_back(Arc::clone(entry));
+        self.cache.lock().by_lane[lane].push_back(Arc::clone(entry));
         field.bytes
     }
 
@@ -283,7 +283,7 @@ impl Values {
     fn evict_and_reserve(&self, lane: usize, bytes: usize) -> Option<Permit> {
         let waiting = u32::try_from(self.lanes[lane].waiting()).unwrap_or(u32::MAX);
         let idle = (IDLE_MAX / waiting.max(1)).max(IDLE_MIN);
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         loop {
             if let Some(capacity) = self.lanes[lane].capacity.try_reserve(bytes) {
                 return Some(capacity);
@@ -294,7 +294,7 @@ impl Values {
             })?;
             let entry = entries.remove(index)?;
             cache.by_id.remove(&entry.id);
-            *entry.stored() = None;
+            *entry.stored.lock() = None;
         }
     }
 
@@ -302,11 +302,7 @@ impl Values {
         let new = || {
             Arc::new(Entry { id: id.clone(), loaded: OnceCell::new(), stored: Mutex::default() })
         };
-        Arc::clone(self.cache().by_id.entry(id.clone()).or_insert_with(new))
-    }
-
-    fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock()
+        Arc::clone(self.cache.lock().by_id.entry(id.clone()).or_insert_with(new))
     }
 }
 
@@ -317,17 +313,13 @@ impl Lane {
 }
 
 impl Entry {
-    fn stored(&self) -> MutexGuard<'_, Option<Stored>> {
-        self.stored.lock()
-    }
-
     fn overhead(&self) -> usize {
         ENTRY_BYTES + self.id.key.len()
     }
 
     /// Returns a chunk, or `None` if the value was evicted.
     fn chunk(&self, index: usize) -> Option<Bytes> {
-        let mut stored = self.stored();
+        let mut stored = self.stored.lock();
         let stored = stored.as_mut()?;
         stored.used_at = Instant::now();
         Some(stored.chunks[index].clone())
@@ -337,7 +329,7 @@ impl Entry {
     fn is_older_than(&self, idle: Duration, resident: Duration) -> bool {
         let is_older =
             |it: &Stored| it.used_at.elapsed() >= idle || it.loaded_at.elapsed() >= resident;
-        self.stored().as_ref().is_none_or(is_older)
+        self.stored.lock().as_ref().is_none_or(is_older)
     }
 }
 
