@@ -116,6 +116,7 @@ impl Clocks {
         let by_ms = unix_ms.checked_signed_diff(self.own_ms(now)).unwrap_or(i64::MAX);
         let is_step = by_ms.unsigned_abs() > STEP_MS;
         let near = |other_ms: i64| other_ms.abs_diff(by_ms) <= STEP_MS;
+
         let (outcome, since) = match self.step {
             Some((step, since)) if step.outcome == StepOutcome::Pending && !is_step => {
                 self.step = Some((ClockStep { outcome: StepOutcome::Ignored, ..step }, since));
@@ -134,6 +135,7 @@ impl Clocks {
             }
             _ => (StepOutcome::Pending, now),
         };
+
         if is_step {
             self.step = Some((ClockStep { by_ms, outcome }, since));
         }
@@ -264,6 +266,7 @@ impl Clocks {
             true => Some(own),
             false => self.others.get(&node).and_then(ahead),
         };
+
         let mut all = 0;
         let nodes = nodes.into_iter().inspect(|_| all += 1);
         let mut known: Vec<i128> = nodes.filter_map(clock).collect();
@@ -272,6 +275,7 @@ impl Clocks {
             if self.sampling_since.is_some_and(|sampling_since| now.since(sampling_since) < ROUND) {
                 return None;
             }
+
             let members = self.others.values().filter(|it| !it.has_departed);
             let is_fresh =
                 |it: &PeerClock| it.last.is_some_and(|(_, at)| now.since(at) < STALE_AFTER);
@@ -281,9 +285,11 @@ impl Clocks {
             let clocks = self.others.values().filter_map(ahead).chain([own]);
             known = clocks.map(|it| it.clamp(min, max)).collect();
         }
+
         if known.len() <= all / 2 {
             return None;
         }
+
         known.sort_unstable();
         let (earlier, later) = (known[(known.len() - 1) / 2], known[known.len() / 2]);
         let is_behind = earlier + BEHIND_MS < i128::from(before_ms);

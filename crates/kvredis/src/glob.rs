@@ -9,7 +9,8 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     if text.is_empty() {
         return pattern.is_empty() || pattern == b"*";
     }
-    let (mut at, mut read) = (0, 0);
+    let mut at = 0;
+    let mut read = 0;
     // The backtracking point: after a mismatch, the last `*` consumes one more byte.
     let mut star: Option<(usize, usize)> = None;
     while read < text.len() {

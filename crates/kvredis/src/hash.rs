@@ -197,7 +197,8 @@ impl Hash {
     }
 
     fn random(&self, count: Option<i32>, with_values: bool) -> Reply {
-        let (mut rng, length) = (rand::rng(), self.fields.len());
+        let mut rng = rand::rng();
+        let length = self.fields.len();
         let wanted = count.map_or(1, |count| count.unsigned_abs() as usize);
         let indexes = match count {
             Some(..0) if length > 0 => (0..wanted).map(|_| rng.random_range(0..length)).collect(),

@@ -130,6 +130,7 @@ impl ServerInfo {
             ("Replication", vec!["role:master".to_owned(), "connected_slaves:0".to_owned()]),
             ("Cluster", vec!["cluster_enabled:0".to_owned()]),
         ];
+
         let is_wanted = |name: &str| {
             let all = ["all", "default", "everything"];
             let names = |word: &Bytes, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
@@ -138,6 +139,7 @@ impl ServerInfo {
                     .iter()
                     .any(|word| names(word, name) || all.iter().any(|it| names(word, it)))
         };
+
         let sections = sections.into_iter().filter(|(name, _)| is_wanted(name));
         let sections = sections.chain(counts.map(|counts| ("Keyspace", counts.lines())));
         let text = |(name, lines): (&str, Vec<String>)| {
@@ -150,12 +152,14 @@ impl ServerInfo {
     /// the owner of all slots.
     #[must_use]
     pub fn cluster(&self, query: ClusterQuery) -> Reply {
-        let (id, host, port) =
-            (self.id(), Reply::text(&self.host), Reply::Number(self.port.into()));
+        let id = self.id();
+        let host = Reply::text(&self.host);
+        let port = Reply::Number(self.port.into());
         let slots = vec![Reply::Number(0), Reply::Number(SLOTS - 1)];
         let map = |pairs: Vec<(&str, Reply)>| {
             Reply::Map(pairs.into_iter().map(|(name, value)| (Reply::text(name), value)).collect())
         };
+
         match query {
             ClusterQuery::Id => Reply::text(id),
             ClusterQuery::Slots => {

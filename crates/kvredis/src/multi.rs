@@ -111,11 +111,13 @@ impl Plan {
         if cross_tag.is_atomic(level) && !has_one_tag(&queued, &watched) {
             plan.scope = Scope::AnyKeys;
         }
+
         let mut is_indivisible = !watched.is_empty();
         for (key, condition) in watched {
             let part = plan.part_of(&key);
             plan.parts[part].watched.push((key, condition));
         }
+
         // A script without declared keys can use any key, so it must run in order with all other
         // commands.
         let any_key = queued
@@ -133,6 +135,7 @@ impl Plan {
             };
             plan.slots.push(slot);
         }
+
         match plan.parts.len() {
             0 | 1 => Ok(plan),
             _ if is_indivisible => Err(CrossTag::cross_slot_error()),

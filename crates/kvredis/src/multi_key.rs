@@ -88,7 +88,8 @@ fn split_by(operations: &[Operation], keys_max: usize, group_of: fn(&[u8]) -> &[
         request: PartRequest::One(operations[positions[0]].clone()),
         positions: vec![positions],
     };
-    let (mut parts, mut sorted) = (Vec::new(), Vec::with_capacity(operations.len()));
+    let mut parts = Vec::new();
+    let mut sorted = Vec::with_capacity(operations.len());
     for (position, operation) in operations.iter().enumerate() {
         let key = &operation.key[..];
         match Kind::of(operation) {
@@ -140,7 +141,8 @@ impl Kind {
     }
 
     fn request(self, keys: impl Iterator<Item = Bytes>) -> PartRequest {
-        let (action, condition) = (Action::DeleteIfPresent, Condition::Always);
+        let action = Action::DeleteIfPresent;
+        let condition = Condition::Always;
         let delete = |key| Write { key, action: action.clone(), condition, idempotency_key: None };
         match self {
             Self::Delete => PartRequest::Delete(keys.map(delete).collect()),

@@ -285,10 +285,12 @@ impl Operation {
     fn begin(&self, context: &Context) -> Effect {
         let lifetime = |expiry: Expiry| expiry.lifetime(context);
         let put = |value: &Bytes, expiry: Expiry, condition: Condition| {
-            let (value, lifetime) = (value.clone(), lifetime(expiry));
+            let value = value.clone();
+            let lifetime = lifetime(expiry);
             self.write(Action::Put { value, content_type: None, lifetime }, condition)
         };
         let read = self.write(Action::Read, Condition::Always);
+
         Effect::Write(match &self.kind {
             OperationKind::Lookup(_)
             | OperationKind::Overwrite { .. }
@@ -335,11 +337,13 @@ impl Operation {
         if needs_string && record.is_some_and(is_hash) {
             return Err(wrong_type());
         }
+
         let replace = |value: Bytes, content_type, reply| {
             let action = Action::Put { value, content_type, lifetime: Lifetime::Kept };
             Effect::Replace(self.write(action, unchanged), reply)
         };
         let content_type = || record.and_then(|record| record.content_type.clone());
+
         Ok(match &self.kind {
             OperationKind::Lookup(lookup) => Effect::Reply(lookup.reply(record, context.now_ms)),
             OperationKind::Overwrite { offset, part } => {
@@ -404,6 +408,7 @@ impl Operation {
             Some(WriteResult::Read(None)) => Some(None),
             _ => None,
         };
+
         match &self.kind {
             OperationKind::Put { reply_format: ReplyFormat::Status, .. } => Reply::OK,
             OperationKind::Put { reply_format: ReplyFormat::Flag, .. }

@@ -179,6 +179,7 @@ impl Parser {
                     self.partial.take().expect("the partial request was just read");
                 return Ok(Some(dropped.unwrap_or(Request::Command(arguments))));
             }
+
             match input.first() {
                 None => return Ok(None),
                 Some(b'*') => {
@@ -190,6 +191,7 @@ impl Parser {
                     if self.is_unauthenticated && count > UNAUTHENTICATED_ARGUMENTS_MAX {
                         return Err(ProtocolError::UnauthenticatedCount);
                     }
+
                     if count > 0 {
                         self.partial = Some(Partial {
                             arguments_left: count,
@@ -234,6 +236,7 @@ impl Partial {
                     length + 2
                 }
             };
+
             let arrived = length.min(input.len());
             if self.dropped.is_some() {
                 input.advance(arrived);
@@ -247,6 +250,7 @@ impl Partial {
                 self.next = Some(length - arrived);
                 return Ok(false);
             }
+
             self.next = None;
             self.arguments_left -= 1;
         }
@@ -311,7 +315,8 @@ fn take_inline(input: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError
 /// Splits a line into words, which may be quoted. Returns `None` if the quotes are unbalanced.
 fn words(line: &[u8]) -> Option<Vec<Bytes>> {
     let is_blank = |byte: u8| byte == 0 || byte.is_ascii_whitespace() || byte == 0x0b;
-    let (mut words, mut rest) = (Vec::new(), line);
+    let mut words = Vec::new();
+    let mut rest = line;
     loop {
         while let [first, after @ ..] = rest
             && is_blank(*first)
@@ -321,6 +326,7 @@ fn words(line: &[u8]) -> Option<Vec<Bytes>> {
         if rest.is_empty() {
             return Some(words);
         }
+
         let mut word = Vec::new();
         let mut quote = None;
         loop {

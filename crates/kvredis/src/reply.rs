@@ -218,7 +218,8 @@ fn text_line(output: &mut BytesMut, kind: u8, text: &str) {
 fn number_line(output: &mut BytesMut, kind: u8, number: i64) {
     const DIGITS_MAX: usize = 20;
     let mut digits = [0; DIGITS_MAX];
-    let (mut at, mut rest) = (DIGITS_MAX, number.unsigned_abs());
+    let mut at = DIGITS_MAX;
+    let mut rest = number.unsigned_abs();
     while rest > 0 || at == DIGITS_MAX {
         at -= 1;
         digits[at] = b'0' + (rest % 10) as u8;

@@ -55,7 +55,8 @@ impl Script {
             let text = format!("the script is too long: the limit is {SCRIPT_BYTES_MAX} bytes");
             return Err(Reply::error(text));
         }
-        let (mut code_offset, mut is_read_only) = (0, false);
+        let mut code_offset = 0;
+        let mut is_read_only = false;
         if text.starts_with(b"#!") {
             let end = text.iter().position(|byte| *byte == b'\n');
             code_offset = end.ok_or_else(|| Reply::error("Invalid script shebang"))?;

@@ -327,7 +327,8 @@ impl Row {
     fn describe(&self) -> Reply {
         let flags = self.flags.split(' ').map(Reply::status).collect();
         let [first, last, step] = self.keys.map(Reply::Number);
-        let (name, arity) = (Reply::text(self.name), Reply::Number(self.arity));
+        let name = Reply::text(self.name);
+        let arity = Reply::Number(self.arity);
         let nothing = || Reply::Array(Vec::new());
         let categories = Reply::Set(Vec::new());
         let flags = Reply::Set(flags);

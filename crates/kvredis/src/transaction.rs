@@ -254,7 +254,8 @@ impl<'a> Round<'a> {
         let steps = transaction.steps.iter();
         let calls: Vec<_> =
             steps.map(|it| (parse(&it.words, origin(it.database)), it.database)).collect();
-        let (workspace, rejected) = (&mut self.workspace, &mut self.rejected);
+        let workspace = &mut self.workspace;
+        let rejected = &mut self.rejected;
         let mut executor = Executor { workspace, transaction, rejected, guard, scope: self.scope };
         for (key, condition) in &transaction.watched {
             executor.require_tag(key)?;
@@ -262,7 +263,8 @@ impl<'a> Round<'a> {
                 return Ok(Verdict::Aborted);
             }
         }
-        let (mut replies, mut bytes) = (Vec::with_capacity(calls.len()), 0);
+        let mut replies = Vec::with_capacity(calls.len());
+        let mut bytes = 0;
         let bytes_max = if transaction.is_pipeline {
             calls.len() * MEAN_REPLY_BYTES_MAX
         } else {

@@ -78,9 +78,11 @@ impl<'a> Commands<'a> {
     /// Executes a command. The futures are boxed so that frequent commands do not pay for the size
     /// of the largest.
     pub async fn execute(&mut self, call: Call, words: Vec<Bytes>) -> Result<Reply, Reply> {
-        let (server, database) = (self.server, self.session.database);
-        let (step, keyspace) =
-            (Step { database, words }, || Keyspace { server, keys: self.keys(), database });
+        let server = self.server;
+        let database = self.session.database;
+        let step = Step { database, words };
+        let keyspace = || Keyspace { server, keys: self.keys(), database };
+
         match call {
             Call::Immediate(reply) => Ok(reply),
             Call::Key(it) if !it.writes() => {

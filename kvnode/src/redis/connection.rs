@@ -112,7 +112,7 @@ impl Connection {
             argument_bytes_max: value_bytes_max.max(REQUEST_OVERHEAD_BYTES),
             request_bytes_max: value_bytes_max.max(BATCH_BYTES_MAX) + REQUEST_OVERHEAD_BYTES,
         };
-        let (input, peeked, quotas, request_memory) = Default::default();
+
         Self {
             server,
             slot,
@@ -125,12 +125,12 @@ impl Connection {
             replies_since_idle: 0,
             replies_in_turn: 0,
             split_at: None,
-            input,
+            input: BytesMut::new(),
             read_capacity: READ_BYTES_MIN,
-            peeked,
+            peeked: None,
             running: 0,
-            quotas,
-            request_memory,
+            quotas: ConnectionQuotas::default(),
+            request_memory: None,
         }
     }
 
@@ -266,19 +266,21 @@ impl Connection {
     }
 
     async fn execute(&mut self, words: Vec<Bytes>) -> Result<(), End> {
-        let (frontend, caller, quotas) = (Arc::clone(&self.server), self.caller(), self.quotas());
-        let (server, database, started) = (&*frontend, self.session.database, Instant::now());
-        let mut call = match server.parse(&words, database) {
-            Ok(call)
-                if matches!(caller, Caller::Anonymous) && !call.is_allowed_unauthenticated() =>
-            {
+        let shared_server = Arc::clone(&self.server);
+        let server = &*shared_server;
+        let caller = self.caller();
+        let is_anonymous = matches!(caller, Caller::Anonymous);
+        let quotas = self.quotas();
+        let database = self.session.database;
+        let started = Instant::now();
+
+        let mut call = server.parse(&words, database);
+        if let Ok(call) = &call {
+            if is_anonymous && !call.is_allowed_unauthenticated() {
                 self.session.multi.fail();
                 self.push(Reply::Error(NOAUTH.to_owned()), None);
                 return self.flush_if_full().await;
             }
-            call => call,
-        };
-        if let Ok(call) = &call {
             finished::trace_key(call);
         }
 
@@ -294,8 +296,8 @@ impl Connection {
         }
 
         let name = words.first().cloned().unwrap_or_default();
-        let (is_quit, mut operation) =
-            (call == Ok(Call::Session(call::Session::Quit)), operation_of(&call));
+        let is_quit = call == Ok(Call::Session(call::Session::Quit));
+        let mut operation = operation_of(&call);
         let is_session = matches!(call, Ok(Call::Session(_) | Call::Control(_)));
         let follows_reply = self.socket.has_output();
 
@@ -308,7 +310,8 @@ impl Connection {
             (call, _) => (call, self.is_pipelined().then_some(Ticket::UNMETERED)),
         };
 
-        let (session, mut reserved) = (&mut self.session, None);
+        let session = &mut self.session;
+        let mut reserved = None;
         let reply_memory = &mut reserved;
         let mut commands =
             Commands { server, caller: &caller, quotas: &quotas, session, reply_memory };
@@ -325,8 +328,10 @@ impl Connection {
                 let writes = run.iter().filter(|(operation, _)| operation.writes()).count();
                 let reads = run.len() - writes;
                 self.pipelines_writes |= writes > 0;
+
                 let client = Transactions { server, caller: &caller };
                 let result = Box::pin(self.execute_run(run, client, &quotas)).await;
+
                 let counts = [(RedisOperation::Write, writes), (RedisOperation::Read, reads)];
                 self.note_finished(&caller, &name, &counts, started);
                 return result;
@@ -339,19 +344,20 @@ impl Connection {
                 reply.unwrap_or_else(|error| error)
             }
         };
+
         self.note_finished(&caller, &name, &[(operation, 1)], started);
-        if let Some(reason) =
-            rejection::reason(&reply).filter(|_| !matches!(caller, Caller::Anonymous))
-        {
+        if !is_anonymous && let Some(reason) = rejection::reason(&reply) {
             rejections::note(rejection::name(&[name]), reason);
         }
         if is_session && self.caller_differs_from(&caller) {
             self.apply_caller_limits();
         }
+
         let is_write = matches!(operation, RedisOperation::Write);
         if is_write && !self.pipelines_writes {
             self.pipelines_writes = follows_reply || self.has_input();
         }
+
         let (reply, memory) = pipeline::reserve_reply_memory(reply, is_write, &quotas, reserved);
         self.push(reply, memory);
         if is_quit {
@@ -396,8 +402,11 @@ impl Connection {
 
     /// Collects `first` and the following commands that can be executed together with it.
     fn collect_run(&mut self, first: PipelinedCommand) -> Vec<PipelinedCommand> {
-        let (mut run, before, database) = (vec![first], self.input.len(), self.session.database);
-        while run.len() < RUN_COMMANDS_MAX && before - self.input.len() < RUN_BYTES_MAX {
+        let database = self.session.database;
+        let unparsed_bytes = self.input.len();
+
+        let mut run = vec![first];
+        while run.len() < RUN_COMMANDS_MAX && unparsed_bytes - self.input.len() < RUN_BYTES_MAX {
             let next = self.next();
             if let Ok(Some(Request::Command(words))) = &next
                 && let Ok(Call::Key(operation)) = self.server.parse(words, database)

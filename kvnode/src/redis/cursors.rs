@@ -58,7 +58,8 @@ impl Cursors {
     pub fn find(&self, cursor: u64) -> Option<Bytes> {
         let mut table = self.0.lock();
         let Position { after, previous } = table.positions.get(&cursor)?;
-        let (after, previous) = (after.clone(), *previous);
+        let after = after.clone();
+        let previous = *previous;
         table.positions.remove(&previous);
         Some(after)
     }

@@ -61,7 +61,8 @@ pub fn merge_parts<T>(results: Vec<Result<T, Reply>>) -> Result<Vec<T>, Reply> {
     let is_unknown =
         |error: &&Reply| matches!(error, Reply::Error(text) if text.starts_with(UNKNOWN));
     let errors = || results.iter().filter_map(|result| result.as_ref().err());
-    let (count, failed) = (results.len(), errors().count());
+    let count = results.len();
+    let failed = errors().count();
     match errors().find(is_unknown).or(errors().next()) {
         None => results.into_iter().collect(),
         Some(Reply::Error(cause)) if failed < count => {

@@ -178,10 +178,12 @@ impl<'a> Keys<'a> {
                 self.execute_one(operations.remove(0)).await.unwrap_or_else(|error| error),
             ];
         }
+
         let failed = |error: Reply| vec![error; operations.len()];
         if let Err(rejected) = self.require_operation(&operations[0]) {
             return failed(rejected);
         }
+
         let context = self.context();
         let mut writes = Vec::with_capacity(operations.len());
         for operation in &operations {
@@ -192,11 +194,13 @@ impl<'a> Keys<'a> {
                 }
             }
         }
+
         let outcomes = match self.write(Command::Series(writes)).await {
             Ok(WriteOutcome::Series(outcomes)) if outcomes.len() == operations.len() => outcomes,
             Ok(_) => return failed(unexpected_result()),
             Err(error) => return failed(error),
         };
+
         let mut replies = Vec::with_capacity(operations.len());
         for (operation, outcome) in operations.iter().zip(outcomes) {
             replies.push(match Event::of(outcome) {

@@ -64,8 +64,10 @@ impl Keyspace<'_> {
 
     /// Executes `KEYS`. Fails if too many keys match.
     pub async fn list_keys(&self, pattern: Bytes) -> Result<Reply, Reply> {
-        let (scan, mut after) = (full_scan(Some(pattern)), None);
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let scan = full_scan(Some(pattern));
+        let mut after = None;
+        let mut found = Vec::new();
+        let mut bytes = 0;
         loop {
             let Page { names, last } = self.page(&scan, after).await?;
             bytes += names.iter().map(Bytes::len).sum::<usize>();
@@ -83,7 +85,8 @@ impl Keyspace<'_> {
 
     /// Executes `DBSIZE`.
     pub async fn db_size(&self) -> Result<Reply, Reply> {
-        let (mut count, mut after) = (0, None);
+        let mut count = 0;
+        let mut after = None;
         loop {
             let Page { names, last } = self.page(&full_scan(None), after).await?;
             count += names.len();
@@ -117,7 +120,8 @@ impl Keyspace<'_> {
             // Each page gets a new request timeout.
             self.keys = Keys::new(self.keys.frontend, self.keys.caller);
             let Page { names, last } = self.page(&full_scan(None), after).await?;
-            let (keys, database) = (&self.keys, self.database);
+            let keys = &self.keys;
+            let database = self.database;
             let stored = names.into_iter().map(|name| database.stored(&name));
             let delete =
                 |key| keys.execute_unchecked(Operation { key, kind: OperationKind::Delete });
@@ -129,14 +133,16 @@ impl Keyspace<'_> {
     }
 
     async fn page(&self, scan: &Scan, after: Option<Bytes>) -> Result<Page, Reply> {
-        let (frontend, root) = (self.keys.frontend, self.database.prefix());
+        let frontend = self.keys.frontend;
+        let root = self.database.prefix();
         let pattern = scan.pattern.as_deref().unwrap_or(b"*");
         let prefix = Bytes::from([&root[..], glob::prefix(pattern)].concat());
         self.keys.require([Permission::Read(&prefix)])?;
         trace::update(|trace| trace.key = Some(prefix.clone()));
 
         // A `TYPE` filter needs whole records.
-        let (keys_max, keys_only) = (scan.count.min(PAGE_KEYS_MAX), scan.kind.is_none());
+        let keys_max = scan.count.min(PAGE_KEYS_MAX);
+        let keys_only = scan.kind.is_none();
         let range = KeyRange {
             prefix,
             after,
@@ -146,11 +152,13 @@ impl Keyspace<'_> {
             ignores_versions: self.keys.context().level >= Level::SCANS_WITHOUT_VERSIONS,
             ..KeyRange::default()
         };
-        let (order, deadline) = (ScanOrder::Partition, self.keys.options.deadline);
+        let order = ScanOrder::Partition;
+        let deadline = self.keys.options.deadline;
         let listed = frontend.service().list(range, order, Default::default(), deadline).await;
         let page = listed.map_err(|error| request_error_reply(frontend, error))?;
         let last = page.records.last().filter(|_| page.more).map(|(key, _)| key.clone());
-        let (mut names, has_databases) = (Vec::new(), self.server.has_databases());
+        let mut names = Vec::new();
+        let has_databases = self.server.has_databases();
         for (index, (key, record)) in page.records.into_iter().enumerate() {
             let is_in_database = !has_databases || Database::of(&key) == self.database;
             let has_kind = scan.kind.as_ref().is_none_or(|kind| kind == hash::type_of(&record));
@@ -167,7 +175,8 @@ impl Keyspace<'_> {
 
 /// Counts the keys of each database that the caller may read in full.
 pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCounts, Reply> {
-    let (frontend, has_databases) = (&*server.frontend, server.has_databases());
+    let frontend = &*server.frontend;
+    let has_databases = server.has_databases();
     let is_readable = |prefix: &Bytes| caller.require(Permission::Read(prefix)).is_ok();
     let prefixes: Vec<Bytes> = if is_readable(&Bytes::new()) {
         vec![Bytes::new()]
@@ -175,8 +184,8 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
         let databases = Database::with_prefixes().filter(|_| has_databases);
         databases.map(Database::prefix).filter(is_readable).collect()
     };
-    let (deadline, now_ms) =
-        (Keys::new(frontend, caller).options.deadline, frontend.service().clock_ms());
+    let deadline = Keys::new(frontend, caller).options.deadline;
+    let now_ms = frontend.service().clock_ms();
 
     let admitted = frontend.admit(Cost::of_listing(PAGE_KEYS_MAX, 1), Instant::now(), deadline);
     let ticket = admitted.await.map_err(api_error_reply)?;
@@ -185,7 +194,8 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
         Keys::new(frontend, caller).context().level >= Level::SCANS_WITHOUT_VERSIONS;
     let mut counts = KeyCounts::default();
     for prefix in prefixes {
-        let (keys_max, bytes_max) = (PAGE_KEYS_MAX, PAGE_BYTES_MAX);
+        let keys_max = PAGE_KEYS_MAX;
+        let bytes_max = PAGE_BYTES_MAX;
         let mut range = KeyRange {
             prefix,
             keys_max,

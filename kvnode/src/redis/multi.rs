@@ -175,7 +175,8 @@ impl Commands<'_> {
 
     /// Executes a command that controls a transaction.
     pub async fn control(&mut self, control: Control) -> Result<Reply, Reply> {
-        let (multi, database) = (&mut self.session.multi, self.session.database);
+        let multi = &mut self.session.multi;
+        let database = self.session.database;
         match (control, multi.is_open()) {
             (Control::Multi, true) => return Err(Reply::error("MULTI calls can not be nested")),
             (Control::Watch(_), true) => {
@@ -248,7 +249,8 @@ impl Commands<'_> {
             }
         }
         transactions.admit(commands.iter().filter_map(|queued| queued.call.as_ref().ok()))?;
-        let (cross_tag, level) = (self.server.options.cross_tag, self.keys().context().level);
+        let cross_tag = self.server.options.cross_tag;
+        let level = self.keys().context().level;
         let Plan { parts, scope, slots, .. } =
             Plan::new(commands, watched.into_iter().collect(), cross_tag, level)?;
         let Some(mut replies) = transactions.run_all(parts, scope).await? else {

@@ -58,15 +58,20 @@ impl MultiKey<'_> {
     ) -> Result<Reply, Reply> {
         let is_write = operations.iter().any(Operation::writes);
         let mut items = vec![Reply::Number(0); operations.len()];
-        let (limits, deadline) = (self.keys.frontend.limits(), self.keys.options.deadline);
+        let limits = self.keys.frontend.limits();
+        let deadline = self.keys.options.deadline;
         let memory = ResponseMemory::new(&quotas.responses, limits, parts.len(), deadline);
+
         let results = parts.into_iter().map(|part| self.part(part, is_write, &memory));
-        let (mut results, mut error) = (stream::iter(results).buffered(PARTS_IN_FLIGHT_MAX), None);
+        let mut results = stream::iter(results).buffered(PARTS_IN_FLIGHT_MAX);
+        let mut error = None;
         while let Some(result) = results.next().await {
             match result {
                 Ok((part, replies)) => {
                     for (positions, reply) in part.positions.into_iter().zip(replies) {
-                        positions.into_iter().for_each(|position| items[position] = reply.clone());
+                        for position in positions {
+                            items[position] = reply.clone();
+                        }
                     }
                 }
                 Err(failed) if !is_write => return Err(failed),
@@ -77,6 +82,7 @@ impl MultiKey<'_> {
         }
         drop(results);
         *reserved = memory.into_share();
+
         let reply = match combine {
             Combine::List => Reply::Array(items),
             Combine::Sum => combine.replies(items),

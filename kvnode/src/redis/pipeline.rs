@@ -99,14 +99,22 @@ impl Run {
     pub async fn round(&mut self, client: Transactions<'_>, quotas: &Quotas) {
         let held = self.replies.values().filter_map(|(_, memory)| memory.as_ref());
         let held: usize = held.map(Permit::bytes).sum();
-        let (next, holds_memory, early_bytes) = (self.next, held > 0, AtomicUsize::new(held));
-        let ends_at = Instant::now() + ROUND_TIME;
-        let round = Round { client, quotas, next, holds_memory, ends_at, early_bytes };
+        let next = self.next;
+        let round = Round {
+            client,
+            quotas,
+            next,
+            holds_memory: held > 0,
+            ends_at: Instant::now() + ROUND_TIME,
+            early_bytes: AtomicUsize::new(held),
+        };
+
         // Each postponed read needs its own round. Skip the other tags, so that a slow tag cannot
         // prolong it.
         let resumes = |tag: &Tag| tag.is_postponed && tag.commands[0].0 == next;
         let is_resuming = self.tags.iter().any(resumes);
         let tags = self.tags.iter_mut().filter(|tag| !is_resuming || resumes(tag));
+
         let replies = join_all(tags.map(|tag| round.advance(tag))).await;
         self.replies.extend(replies.into_iter().flatten());
         self.tags.retain(|tag| !tag.commands.is_empty());
@@ -120,7 +128,9 @@ impl Run {
 
     /// Takes the next reply in command order, if it is ready.
     pub fn take_reply(&mut self) -> Option<CountedReply> {
-        self.replies.remove(&self.next).inspect(|_| self.next += 1)
+        let reply = self.replies.remove(&self.next)?;
+        self.next += 1;
+        Some(reply)
     }
 }
 
@@ -128,21 +138,26 @@ impl Round<'_> {
     async fn advance(&self, tag: &mut Tag) -> Vec<(usize, CountedReply)> {
         let mut replies = Vec::new();
         while replies.is_empty() || Instant::now() < self.ends_at {
-            let may_start =
-                |it: &mut (usize, PipelinedCommand)| !tag.is_postponed || it.0 == self.next;
+            let may_start = |(position, _): &mut (usize, PipelinedCommand)| {
+                !tag.is_postponed || *position == self.next
+            };
             let Some((position, (first, step))) = tag.commands.pop_front_if(may_start) else {
                 break;
             };
+
             if first.is_one_write() {
-                let (mut positions, mut writes) = (vec![position], vec![first]);
+                let mut positions = vec![position];
+                let mut writes = vec![first];
                 while let Some((position, (next, _))) =
-                    tag.commands.pop_front_if(|(_, (it, _))| share_entry(&writes[0], it))
+                    tag.commands.pop_front_if(|(_, (next, _))| share_entry(&writes[0], next))
                 {
                     positions.push(position);
                     writes.push(next);
                 }
+
                 let written = self.keys().write_series(writes).await;
-                replies.extend(positions.into_iter().zip(written.into_iter().map(|it| (it, None))));
+                let counted = written.into_iter().map(|reply| (reply, None));
+                replies.extend(positions.into_iter().zip(counted));
             } else if first.writes() {
                 let reply = self.client.execute_on_key(first, step, self.quotas).await;
                 let reply = reply.unwrap_or_else(|error| error);
@@ -165,20 +180,21 @@ impl Round<'_> {
         if position == self.next && !self.holds_memory {
             let mut reserved = None;
             let reply = Box::pin(self.keys().read_one(read, self.quotas, &mut reserved)).await;
-            return Some(reserve_reply_memory(
-                reply.unwrap_or_else(|error| error),
-                false,
-                self.quotas,
-                reserved,
-            ));
+            let reply = reply.unwrap_or_else(|error| error);
+            return Some(reserve_reply_memory(reply, false, self.quotas, reserved));
         }
+
         let reply = self.keys().execute_one(read).await.unwrap_or_else(|error| error);
         let bytes = reply.value_bytes();
         if position == self.next || bytes <= LARGE_RESPONSE_BYTES {
             return Some(reserve_reply_memory(reply, false, self.quotas, None));
         }
-        let fits = self.early_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= EARLY_BYTES_MAX;
-        let memory = fits.then(|| self.quotas.responses.try_admit(bytes))??;
+
+        let buffered_bytes = self.early_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if buffered_bytes + bytes > EARLY_BYTES_MAX {
+            return None;
+        }
+        let memory = self.quotas.responses.try_admit(bytes)?;
         Some((reply, Some(memory)))
     }
 
@@ -199,6 +215,7 @@ pub fn reserve_reply_memory(
     if bytes <= LARGE_RESPONSE_BYTES {
         return (reply, None);
     }
+
     let mut share = reserved.unwrap_or_else(|| quotas.responses.empty_permit());
     match share.overdraw_to(bytes) {
         true => (reply, Some(share)),

@@ -158,6 +158,7 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
     let mut tasks = JoinSet::new();
     let mut shutdown = pin!(shutdown_grace(stop));
     let (close, closing) = watch::channel(false);
+
     loop {
         let accepted = tokio::select! {
             () = &mut shutdown => break,
@@ -174,7 +175,9 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
                     reject_connection(Stream::Plain(stream), ConnectionSecurity::Open).await;
                     continue;
                 };
-                let (server, closing) = (Arc::clone(&server), closing.clone());
+
+                let server = Arc::clone(&server);
+                let closing = closing.clone();
                 tasks.spawn(async move {
                     connection(stream, server, slot, closing).await;
                     drop(permit);
@@ -183,9 +186,11 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
             Err(error) => pause_after(&error, &accepts).await,
         }
     }
+
     drop(listener);
     server.closed.get_or_init(Instant::now);
     close.send_replace(true);
+
     let all_ended = async { while tasks.join_next().await.is_some() {} };
     let drain_timeout = server.frontend.limits().drain_timeout;
     if timeout(REPLIES_TIMEOUT.max(drain_timeout + LAST_REPLIES_TIMEOUT), all_ended).await.is_err()
@@ -205,7 +210,8 @@ async fn connection(
     let _ = stream.set_nodelay(true);
     let _ =
         SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
-    let (address, local) = (stream.peer_addr().ok(), stream.local_addr().ok());
+    let address = stream.peer_addr().ok();
+    let local = stream.local_addr().ok();
     let entered = tokio::select! {
         biased;
         entered = handshake(stream, &server.frontend) => entered,

@@ -88,6 +88,7 @@ impl Session {
                 if matches!(self.caller(frontend), Caller::Anonymous) {
                     return Err(Reply::Error(NOAUTH_HELLO.to_owned()));
                 }
+
                 self.protocol = protocol.unwrap_or(self.protocol);
                 Ok(self.hello())
             }
@@ -149,7 +150,8 @@ impl Session {
 
     fn client_info(&self) -> Reply {
         let address = self.address.map(|address| address.to_string()).unwrap_or_default();
-        let (id, protocol) = (self.id, self.protocol.number());
+        let id = self.id;
+        let protocol = self.protocol.number();
         let name = String::from_utf8_lossy(&self.name);
         let database = self.database.number();
         Reply::Text(format!("id={id} addr={address} name={name} db={database} resp={protocol}\n"))
@@ -169,16 +171,19 @@ impl Session {
                 _ => Ok(()),
             };
         }
+
         let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).ok();
         let user = user.map_or_else(|| Some(DEFAULT_USER.to_owned()), text);
         let wrong = || Reply::Error(WRONGPASS.to_owned());
         let (user, password) = user.zip(text(password)).ok_or_else(wrong)?;
+
         let token = match token_of(&user, &password) {
             Some(token) => Some(token),
             None if user == DEFAULT_USER => token_by_secret(frontend, &password).await?,
             None => None,
         };
         let token = token.ok_or_else(wrong)?;
+
         Caller::of_token(frontend, &token).await.map_err(|error| {
             if error.code == ProblemCode::Unauthenticated {
                 wrong()
@@ -186,6 +191,7 @@ impl Session {
                 api_error_reply(error)
             }
         })?;
+
         self.token = Some(token);
         Ok(())
     }

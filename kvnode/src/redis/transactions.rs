@@ -119,11 +119,14 @@ impl Transactions<'_> {
         mut transaction: Transaction,
         scope: Scope,
     ) -> Result<Option<Vec<Reply>>, Reply> {
-        let (frontend, service) = (&self.server.frontend, &self.server.transactions);
+        let frontend = &self.server.frontend;
+        let service = &self.server.transactions;
+
         // Reject a revoked token here: it has no scopes, and a transaction without scopes is
         // unrestricted.
         self.caller.require(Permission::AnyToken).map_err(api_error_reply)?;
         transaction.scopes = self.caller.token().map(|(_, token)| token.scopes.clone());
+
         let options = Keys::new(frontend, self.caller).options;
         let failed = |error| request_error_reply(frontend, error);
         let mut verdict = match scope {
@@ -132,6 +135,7 @@ impl Transactions<'_> {
                 service.transact_here(transaction.clone(), scope, options.deadline).await
             }
         };
+
         loop {
             let may_span_tags = || self.server.is_atomic_across_tags();
             let scope = match verdict.map_err(failed)? {

@@ -79,9 +79,13 @@ impl Unexecuted {
         socket: &mut Socket,
         server: &RedisServer,
     ) {
-        let (reply, limits) = (cause.reply(), server.frontend.limits());
-        let (timeout, started) = (limits.idle_timeout, Instant::now());
-        let (mut caught_up_at, mut received) = (None::<Instant>, 0);
+        let reply = cause.reply();
+        let limits = server.frontend.limits();
+        let timeout = limits.idle_timeout;
+        let started = Instant::now();
+        let mut caught_up_at = None::<Instant>;
+        let mut received = 0;
+
         while !socket.is_broken() {
             while socket.has_backlog() {
                 self.input.reserve(INPUT_BYTES.saturating_sub(self.input.len()));
@@ -89,16 +93,19 @@ impl Unexecuted {
                 self.parse();
                 yield_now().await;
             }
+
             // Hold back the last reply until the connection closes. A client that received it would
             // send its next command.
             while self.count > 1 && !socket.is_output_full() {
                 self.reply(&reply, socket, server);
             }
             socket.transfer().await;
+
             let is_overdue = started.elapsed() >= limits.body_timeout + timeout;
             if is_overdue || socket.stalled_for() >= timeout || socket.is_blocking_others() {
                 return;
             }
+
             let is_within_request = self.is_within_request();
             let is_uploading = (received >= UPLOAD_BYTES_MIN
                 || (received > 0 && is_within_request))
@@ -117,6 +124,7 @@ impl Unexecuted {
                 }
             }
         }
+
         if self.count > 0 {
             self.reply(&reply, socket, server);
         }

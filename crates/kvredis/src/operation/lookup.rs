@@ -43,6 +43,7 @@ impl Lookup {
                 Self::Expiry { .. } => Reply::Number(-2),
             };
         };
+
         match self {
             Self::Value | Self::Range(_, _) | Self::Length if is_hash(record) => wrong_type(),
             Self::ValueIfString if is_hash(record) => Reply::Null,
@@ -73,7 +74,8 @@ pub(crate) fn range(value: &[u8], first: i64, last: i64) -> Bytes {
         return Bytes::new();
     }
     let index = |at: i64| if at < 0 { at.saturating_add(length).max(0) } else { at };
-    let (first, last) = (index(first), index(last).min(length - 1));
+    let first = index(first);
+    let last = index(last).min(length - 1);
     if length == 0 || first > last {
         return Bytes::new();
     }

@@ -113,7 +113,9 @@ pub(super) fn psetex(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn getset(arguments: &Arguments<'_>) -> Parsed {
-    let (value, expiry, condition) = (arguments.word(2), Expiry::Never, Condition::Always);
+    let value = arguments.word(2);
+    let expiry = Expiry::Never;
+    let condition = Condition::Always;
     on_key(arguments, OperationKind::GetAndSet { value, expiry, condition })
 }
 
@@ -123,6 +125,7 @@ pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
     let mut expiry: Option<(Vec<u8>, Option<usize>)> = None;
     let mut returns_value = false;
     let mut position = 3;
+
     while let Some(word) = arguments.words.get(position) {
         let word = word.to_ascii_lowercase();
         let new = match &word[..] {
@@ -144,12 +147,14 @@ pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
             }
             _ => return syntax(),
         };
+
         if condition != Condition::Always && condition != new {
             return syntax();
         }
         condition = new;
         position += 1;
     }
+
     let expiry = match expiry {
         None => Expiry::Never,
         Some((_, None)) => Expiry::Kept,
@@ -157,6 +162,7 @@ pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
             parse_expiry_option(arguments, &word, &arguments.words[position])?
         }
     };
+
     if returns_value {
         return on_key(
             arguments,

@@ -72,7 +72,8 @@ pub(super) fn flush_mode(words: &[Bytes]) -> Result<(), Reply> {
 }
 
 fn copy_or_rename(arguments: &Arguments<'_>, is_rename: bool, replaces: bool) -> Parsed {
-    let (from, to) = (arguments.key(), arguments.stored(&arguments.words[2]));
+    let from = arguments.key();
+    let to = arguments.stored(&arguments.words[2]);
     Ok(Call::CopyOrRename(CopyOrRename { from, to, is_rename, replaces }))
 }
 
@@ -86,7 +87,8 @@ pub(super) fn renamenx(arguments: &Arguments<'_>) -> Parsed {
 
 /// `COPY source destination [DB database] [REPLACE]`
 pub(super) fn copy(arguments: &Arguments<'_>) -> Parsed {
-    let (mut options, mut replaces) = (arguments.words[3..].iter(), false);
+    let mut options = arguments.words[3..].iter();
+    let mut replaces = false;
     while let Some(option) = options.next() {
         match &option.to_ascii_lowercase()[..] {
             b"replace" => replaces = true,

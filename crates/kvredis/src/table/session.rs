@@ -88,7 +88,9 @@ pub(super) fn hello(arguments: &Arguments<'_>) -> Parsed {
             }
         }),
     };
-    let (mut credentials, mut name) = (None, None);
+
+    let mut credentials = None;
+    let mut name = None;
     let mut options = arguments.words.get(2..).unwrap_or_default();
     while let [option, after @ ..] = options {
         options = match after {
@@ -106,6 +108,7 @@ pub(super) fn hello(arguments: &Arguments<'_>) -> Parsed {
             }
         };
     }
+
     session_call(Session::Hello { protocol, credentials, name })
 }
 

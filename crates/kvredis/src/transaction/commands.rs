@@ -119,6 +119,7 @@ impl Executor<'_, '_> {
             }
             self.require_tag(used.key)?;
         }
+
         match call {
             Call::Immediate(reply) => Ok(reply),
             Call::Key(operation) => self.operation(&operation),
@@ -155,7 +156,8 @@ impl Executor<'_, '_> {
         if let Some(reply) = edit(self.workspace, operation)? {
             return Ok(reply);
         }
-        let (context, mut event) = (self.workspace.context(), Event::Start);
+        let context = self.workspace.context();
+        let mut event = Event::Start;
         loop {
             event = match operation.next(event, &context) {
                 Effect::Reply(reply) => return Ok(reply),
@@ -175,6 +177,7 @@ impl Executor<'_, '_> {
     fn copy_or_rename(&mut self, copy_or_rename: CopyOrRename) -> Result<Reply, Stop> {
         let CopyOrRename { from, to, is_rename, replaces } = copy_or_rename;
         let reply = |is_done| if is_rename && replaces { Reply::OK } else { Reply::flag(is_done) };
+
         let Some(record) = self.workspace.read(&from)? else {
             return Ok(if is_rename { Reply::error("no such key") } else { Reply::flag(false) });
         };
@@ -185,11 +188,13 @@ impl Executor<'_, '_> {
         if !replaces && self.workspace.read(&to)?.is_some() {
             return Ok(reply(false));
         }
+
         let mut draft = self.workspace.drafts.take(&from);
         let value = match &mut draft {
             Some(draft) if draft.is_changed && !is_rename => draft.copy_value(),
             _ => record.value,
         };
+
         let write = |key: &Bytes, action| Write {
             key: key.clone(),
             action,
@@ -200,6 +205,7 @@ impl Executor<'_, '_> {
         let mut writes = vec![write(&to, put)];
         writes.extend(is_rename.then(|| write(&from, Action::Delete)));
         let written = self.write(writes)?;
+
         if let Some(draft) = draft {
             // A draft moves with its key.
             self.workspace.open(if is_rename && written.is_ok() { &to } else { &from }, draft)?;

@@ -25,6 +25,7 @@ pub(super) fn edit(
         Some(Value::String(string)) => Some(string),
         Some(Value::Hash(_)) | None => None,
     };
+
     Ok(match kind {
         OperationKind::ReadHash(_) | OperationKind::WriteHash(_) if string.is_some() => {
             Some(wrong_type())
@@ -92,7 +93,8 @@ fn on_hash(
         let is_changed = was_changed || has_changed;
         workspace.open(key, Draft { value: Value::Hash(hash), is_changed })?;
     } else if has_changed {
-        let (action, condition) = (Action::Delete, Condition::Always);
+        let action = Action::Delete;
+        let condition = Condition::Always;
         workspace.write(vec![Write {
             key: key.clone(),
             action,
@@ -119,7 +121,8 @@ fn on_string(
     };
     let offset = offset.unwrap_or(string.len());
     let written = overwrite(&mut string, offset, part, &workspace.context());
-    let (length, is_changed) = (string.len(), was_changed || written.is_ok());
+    let length = string.len();
+    let is_changed = was_changed || written.is_ok();
     if written.is_ok() {
         workspace.note_change(key);
     }

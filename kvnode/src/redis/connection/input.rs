@@ -30,20 +30,25 @@ impl Connection {
         {
             self.split_at = Some(Instant::now());
         }
+
         self.shrink_input();
         if !self.parser.is_within_request() {
             self.request_memory = None;
         }
+
         if !self.socket.has_backlog() {
             self.flush().await?;
         }
         self.session.multi.abort_if_contended();
-        let (frontend, slot) = (Arc::clone(&self.server.frontend), Arc::clone(&self.slot));
+
+        let frontend = Arc::clone(&self.server.frontend);
+        let slot = Arc::clone(&self.slot);
         self.parser.set_unauthenticated(matches!(self.caller(), Caller::Anonymous));
         if self.socket.has_backlog() {
             self.take_backlog().await;
             return Ok(());
         }
+
         let limits = frontend.limits();
         if self.input.is_empty() && !self.parser.is_within_request() {
             slot.mark_idle();
@@ -56,6 +61,7 @@ impl Connection {
                 false if holds_memory => Progress::CHECK_INTERVAL,
                 false => Duration::MAX,
             };
+
             // Replace the buffer to release the memory of large requests.
             self.input = BytesMut::with_capacity(self.read_capacity);
             let read = tokio::select! {
@@ -68,6 +74,7 @@ impl Connection {
                 }
             };
             slot.mark_busy();
+
             return match read {
                 Ok(Ok(bytes @ 1..)) => {
                     self.replies_since_idle = 0;
@@ -87,6 +94,7 @@ impl Connection {
                 Ok(Ok(0) | Err(_)) | Err(_) => Err(End::Immediate),
             };
         }
+
         // The rest of a partial request must arrive at a minimum rate.
         let mut pieces = ChunkTimer::new(limits);
         loop {
@@ -96,12 +104,14 @@ impl Connection {
                 // The wait for memory does not count against the client.
                 pieces = ChunkTimer::new(limits);
             }
+
             let read = self.socket.read(&mut self.input);
             let memory = self.request_memory.as_ref().or(self.session.multi.large_memory());
             match pieces.next_chunk(read, memory).await {
                 Some(Ok(bytes @ 1..)) => pieces.record_chunk(bytes),
                 Some(Ok(0) | Err(_)) | None => return Err(End::Immediate),
             }
+
             self.peeked = match self.next() {
                 Ok(None) => None,
                 next => Some(next),
@@ -140,6 +150,7 @@ impl Connection {
         // Trust the declared length only after a substantial part of the argument has arrived.
         let expected = if arrived >= UNCOUNTED_BYTES / 4 { missing } else { missing.min(arrived) };
         let bytes = self.parser.held_bytes() + arrived + expected + READ_BYTES_MIN;
+
         let fits = if bytes <= UNCOUNTED_BYTES {
             self.shrink_input();
             self.request_memory = None;
@@ -159,6 +170,7 @@ impl Connection {
             };
             self.request_memory.is_some()
         };
+
         if !fits {
             self.parser.drop_request();
         }
