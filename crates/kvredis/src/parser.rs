@@ -314,7 +314,6 @@ fn take_inline(input: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError
 
 /// Splits a line into words, which may be quoted. Returns `None` if the quotes are unbalanced.
 fn words(line: &[u8]) -> Option<Vec<Bytes>> {
-    let is_blank = |byte: u8| byte == 0 || byte.is_ascii_whitespace() || byte == 0x0b;
     let mut words = Vec::new();
     let mut rest = line;
     loop {
@@ -327,53 +326,65 @@ fn words(line: &[u8]) -> Option<Vec<Bytes>> {
             return Some(words);
         }
 
-        let mut word = Vec::new();
-        let mut quote = None;
-        loop {
-            rest = match (quote, rest) {
-                (None, []) => break,
-                (Some(_), []) => return None,
-                (None, [first, ..]) if is_blank(*first) => break,
-                (None, [first @ (b'"' | b'\''), after @ ..]) => {
-                    quote = Some(*first);
-                    after
-                }
-                (Some(open), [first, after @ ..]) if open == *first => match after {
-                    [next, ..] if !is_blank(*next) => return None,
-                    _ => {
-                        rest = after;
-                        break;
-                    }
-                },
-                (Some(b'"'), [b'\\', b'x', high, low, after @ ..])
-                    if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
-                {
-                    word.push(hexadecimal(*high) << 4 | hexadecimal(*low));
-                    after
-                }
-                (Some(b'"'), [b'\\', escaped, after @ ..]) => {
-                    word.push(match escaped {
-                        b'n' => b'\n',
-                        b'r' => b'\r',
-                        b't' => b'\t',
-                        b'b' => 0x08,
-                        b'a' => 0x07,
-                        other => *other,
-                    });
-                    after
-                }
-                (Some(b'\''), [b'\\', b'\'', after @ ..]) => {
-                    word.push(b'\'');
-                    after
-                }
-                (_, [first, after @ ..]) => {
-                    word.push(*first);
-                    after
-                }
-            };
-        }
-        words.push(Bytes::from(word));
+        let (word, after) = first_word(rest)?;
+        words.push(word);
+        rest = after;
     }
+}
+
+/// Splits off the first word and unquotes it. Returns `None` if its quotes are malformed.
+fn first_word(mut rest: &[u8]) -> Option<(Bytes, &[u8])> {
+    let mut word = Vec::new();
+    let mut quote = None;
+    loop {
+        rest = match (quote, rest) {
+            (None, []) => break,
+            (Some(_), []) => return None,
+            (None, [first, ..]) if is_blank(*first) => break,
+            (None, [first @ (b'"' | b'\''), after @ ..]) => {
+                quote = Some(*first);
+                after
+            }
+            (Some(open), [first, after @ ..]) if open == *first => match after {
+                [next, ..] if !is_blank(*next) => return None,
+                _ => {
+                    rest = after;
+                    break;
+                }
+            },
+            (Some(b'"'), [b'\\', b'x', high, low, after @ ..])
+                if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
+            {
+                word.push(hexadecimal(*high) << 4 | hexadecimal(*low));
+                after
+            }
+            (Some(b'"'), [b'\\', escaped, after @ ..]) => {
+                word.push(match escaped {
+                    b'n' => b'\n',
+                    b'r' => b'\r',
+                    b't' => b'\t',
+                    b'b' => 0x08,
+                    b'a' => 0x07,
+                    other => *other,
+                });
+                after
+            }
+            (Some(b'\''), [b'\\', b'\'', after @ ..]) => {
+                word.push(b'\'');
+                after
+            }
+            (_, [first, after @ ..]) => {
+                word.push(*first);
+                after
+            }
+        };
+    }
+
+    Some((Bytes::from(word), rest))
+}
+
+fn is_blank(byte: u8) -> bool {
+    byte == 0 || byte.is_ascii_whitespace() || byte == 0x0b
 }
 
 fn hexadecimal(digit: u8) -> u8 {

@@ -134,6 +134,23 @@ impl Run {
     }
 }
 
+impl Tag {
+    /// Takes the writes that can share a log entry with `first`. Returns the positions and the
+    /// operations of the whole series.
+    fn take_series(&mut self, position: usize, first: Operation) -> (Vec<usize>, Vec<Operation>) {
+        let mut positions = vec![position];
+        let mut writes = vec![first];
+        while let Some((position, (next, _))) =
+            self.commands.pop_front_if(|(_, (next, _))| share_entry(&writes[0], next))
+        {
+            positions.push(position);
+            writes.push(next);
+        }
+
+        (positions, writes)
+    }
+}
+
 impl Round<'_> {
     async fn advance(&self, tag: &mut Tag) -> Vec<(usize, CountedReply)> {
         let mut replies = Vec::new();
@@ -146,15 +163,7 @@ impl Round<'_> {
             };
 
             if first.is_one_write() {
-                let mut positions = vec![position];
-                let mut writes = vec![first];
-                while let Some((position, (next, _))) =
-                    tag.commands.pop_front_if(|(_, (next, _))| share_entry(&writes[0], next))
-                {
-                    positions.push(position);
-                    writes.push(next);
-                }
-
+                let (positions, writes) = tag.take_series(position, first);
                 let written = self.keys().write_series(writes).await;
                 let counted = written.into_iter().map(|reply| (reply, None));
                 replies.extend(positions.into_iter().zip(counted));

@@ -41,61 +41,74 @@ impl Connection {
         }
         self.session.multi.abort_if_contended();
 
-        let frontend = Arc::clone(&self.server.frontend);
-        let slot = Arc::clone(&self.slot);
         self.parser.set_unauthenticated(matches!(self.caller(), Caller::Anonymous));
         if self.socket.has_backlog() {
             self.take_backlog().await;
             return Ok(());
         }
 
-        let limits = frontend.limits();
         if self.input.is_empty() && !self.parser.is_within_request() {
-            slot.mark_idle();
-            self.plan.note_idle();
-            let is_unauthenticated = matches!(self.caller(), Caller::Anonymous);
-            let holds_memory =
-                self.read_capacity > READ_BYTES_MIN || self.session.multi.large_memory().is_some();
-            let idle_timeout = match is_unauthenticated {
-                true => limits.head_timeout,
-                false if holds_memory => Progress::CHECK_INTERVAL,
-                false => Duration::MAX,
-            };
-
-            // Replace the buffer to release the memory of large requests.
-            self.input = BytesMut::with_capacity(self.read_capacity);
-            let read = tokio::select! {
-                biased;
-                read = timeout(idle_timeout, self.socket.read(&mut self.input)) => read,
-                () = slot.close.notified() => return Err(End::Immediate),
-                () = signaled(closing.clone()) => {
-                    let is_early = self.may_be_mid_pipeline() && self.socket.silent_for() < SILENCE_TIMEOUT;
-                    return Err(if is_early { End::Early(Cause::Shutdown) } else { End::Immediate });
-                }
-            };
-            slot.mark_busy();
-
-            return match read {
-                Ok(Ok(bytes @ 1..)) => {
-                    self.replies_since_idle = 0;
-                    self.replies_in_turn = 0;
-                    let capacity = if bytes < self.read_capacity {
-                        self.read_capacity / 2
-                    } else {
-                        self.read_capacity * 2
-                    };
-                    self.read_capacity = capacity.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-                    Ok(())
-                }
-                Err(_elapsed) if !is_unauthenticated => {
-                    self.read_capacity = READ_BYTES_MIN;
-                    Ok(())
-                }
-                Ok(Ok(0) | Err(_)) | Err(_) => Err(End::Immediate),
-            };
+            self.wait_while_idle(closing).await
+        } else {
+            self.read_rest_of_request().await
         }
+    }
 
-        // The rest of a partial request must arrive at a minimum rate.
+    /// Waits for the first bytes of the next request.
+    async fn wait_while_idle(&mut self, closing: &watch::Receiver<bool>) -> Result<(), End> {
+        let frontend = Arc::clone(&self.server.frontend);
+        let slot = Arc::clone(&self.slot);
+        let limits = frontend.limits();
+
+        slot.mark_idle();
+        self.plan.note_idle();
+        let is_unauthenticated = matches!(self.caller(), Caller::Anonymous);
+        let holds_memory =
+            self.read_capacity > READ_BYTES_MIN || self.session.multi.large_memory().is_some();
+        let idle_timeout = match is_unauthenticated {
+            true => limits.head_timeout,
+            false if holds_memory => Progress::CHECK_INTERVAL,
+            false => Duration::MAX,
+        };
+
+        // Replace the buffer to release the memory of large requests.
+        self.input = BytesMut::with_capacity(self.read_capacity);
+        let read = tokio::select! {
+            biased;
+            read = timeout(idle_timeout, self.socket.read(&mut self.input)) => read,
+            () = slot.close.notified() => return Err(End::Immediate),
+            () = signaled(closing.clone()) => {
+                let is_early = self.may_be_mid_pipeline() && self.socket.silent_for() < SILENCE_TIMEOUT;
+                return Err(if is_early { End::Early(Cause::Shutdown) } else { End::Immediate });
+            }
+        };
+        slot.mark_busy();
+
+        match read {
+            Ok(Ok(bytes @ 1..)) => {
+                self.replies_since_idle = 0;
+                self.replies_in_turn = 0;
+                let capacity = if bytes < self.read_capacity {
+                    self.read_capacity / 2
+                } else {
+                    self.read_capacity * 2
+                };
+                self.read_capacity = capacity.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+                Ok(())
+            }
+            Err(_elapsed) if !is_unauthenticated => {
+                self.read_capacity = READ_BYTES_MIN;
+                Ok(())
+            }
+            Ok(Ok(0) | Err(_)) | Err(_) => Err(End::Immediate),
+        }
+    }
+
+    /// Reads until the partial request is complete. It must arrive at a minimum rate.
+    async fn read_rest_of_request(&mut self) -> Result<(), End> {
+        let frontend = Arc::clone(&self.server.frontend);
+        let limits = frontend.limits();
+
         let mut pieces = ChunkTimer::new(limits);
         loop {
             let had_memory = self.request_memory.is_some();
