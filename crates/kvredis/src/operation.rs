@@ -228,6 +228,16 @@ impl Operation {
         !matches!(self.kind, OperationKind::Lookup(_) | OperationKind::ReadHash(_))
     }
 
+    /// Returns how many of a batch's writes the operation may take in a [group](crate::pipeline).
+    #[must_use]
+    pub fn batch_writes_max(&self) -> usize {
+        let may_touch = matches!(
+            self.kind,
+            OperationKind::Expire(..) | OperationKind::Persist | OperationKind::GetAndExpire(_)
+        );
+        if may_touch { 2 } else { 1 }
+    }
+
     #[must_use]
     pub fn key_use(&self) -> KeyUse<'_> {
         KeyUse { key: &self.key, reads: self.reads(), writes: self.writes() }

@@ -52,20 +52,25 @@ pub async fn pipeline(redis: &mut Redis, lines: &[String]) -> anyhow::Result<Vec
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_command_has_its_own_reply_and_event() -> anyhow::Result<()> {
-    const STEPS: [(&str, &str); 9] = [
+    const STEPS: [(&str, &str); 11] = [
         ("SET KEY a", "+OK"),
         ("SET KEY b NX", "$-1"),
         ("INCR KEY", "-ERR value is not an integer or out of range"),
         ("APPEND KEY c", ":2"),
+        ("EXPIRE KEY 100", ":1"),
         ("GET KEY", "ac"),
         ("DEL KEY", ":1"),
         ("DEL KEY", ":0"),
         ("HSET KEY f 1", ":1"),
         ("HINCRBY KEY f 1", ":2"),
+        ("EXPIRE KEY 100", ":1"),
     ];
+    const EVENTS: [&str; 9] =
+        ["put", "put", "put", "touch", "delete", "put", "put", "put", "touch"];
+
     let Setup { cluster, mut redis, .. } = Setup::start(3).await?;
     let client = cluster.routing_client(READY_DEADLINE).await?;
-    let mut watch = pin!(client.watch(WatchOptions::default()));
+    let mut watch = pin!(client.watch(WatchOptions { all: true, ..WatchOptions::default() }));
     watch.next().await.context("no first token")??;
 
     for keys in ["k#", "{t}#"] {
@@ -74,18 +79,19 @@ async fn each_command_has_its_own_reply_and_event() -> anyhow::Result<()> {
         ensure!(replies == STEPS.map(|(_, reply)| [reply; 20]).concat(), "{replies:?}");
 
         let mut events = BTreeMap::<_, Vec<_>>::new();
-        while events.values().flatten().count() < 5 * 20 {
+        while events.values().flatten().count() < EVENTS.len() * 20 {
             match timeout(READY_DEADLINE, watch.next()).await?.context("the watch has ended")?? {
                 Watched::Put { key, .. } => events.entry(key).or_default().push("put"),
                 Watched::Removed { key, .. } => events.entry(key).or_default().push("delete"),
+                Watched::Touched { key } => events.entry(key).or_default().push("touch"),
                 Watched::Token(_) => {}
                 other => bail!("{other:?}"),
             }
         }
-        ensure!(
-            events.values().all(|events| *events == ["put", "put", "delete", "put", "put"]),
-            "{events:?}"
-        );
+        ensure!(events.values().all(|events| *events == EVENTS), "{events:?}");
+
+        let expiring = pipeline(&mut redis, &numbered(&format!("TTL {keys}"), 20)).await?;
+        ensure!(expiring.iter().all(|reply| !reply.starts_with(":-")), "{expiring:?}");
     }
     cluster.finish()
 }

@@ -25,16 +25,17 @@ impl Changes {
         self.all.truncate(self.kept);
     }
 
-    /// Returns all changes of each key but its last.
-    pub fn superseded(&self) -> BTreeMap<&Bytes, Vec<Change>> {
+    /// Returns the changes of each key, in order.
+    pub fn by_key(&self) -> BTreeMap<&Bytes, Vec<Change>> {
         let mut by_key = BTreeMap::<_, Vec<_>>::new();
         for (key, change) in &self.all {
             by_key.entry(key).or_default().push(*change);
         }
-
-        for changes in by_key.values_mut() {
-            changes.pop();
-        }
         by_key
+    }
+
+    /// Returns how many writes the changes need beyond one for each key.
+    pub fn extra_writes(&self) -> usize {
+        self.all.len() - self.by_key().len()
     }
 }

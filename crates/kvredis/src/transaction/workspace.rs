@@ -48,6 +48,12 @@ struct Layers {
     pending_bytes: usize,
 }
 
+struct ChangedKey {
+    key: Bytes,
+    /// Whether the command has set the expiry by a touch, which has an event of its own.
+    is_touched: bool,
+}
+
 pub(super) struct Workspace<'a> {
     context: Context,
     source: &'a mut Source<'a>,
@@ -59,7 +65,7 @@ pub(super) struct Workspace<'a> {
     /// Whether the source returned a record that has expired by the round's clock.
     has_expired: bool,
     /// The key that the running command has changed.
-    changed: Option<Bytes>,
+    changed: Option<ChangedKey>,
     changes: Changes,
 }
 
@@ -135,7 +141,9 @@ impl<'a> Workspace<'a> {
             let replaces = |it: &&Write| matches!(it.action, Action::Put { .. } | Action::Delete);
             writes.iter().filter(replaces).for_each(|write| drop(self.drafts.take(&write.key)));
             if let Some(write) = writes.iter().find(|write| write.action.changes_key()) {
-                self.note_change(&write.key);
+                let is_touched =
+                    writes.iter().any(|write| matches!(write.action, Action::Touch { .. }));
+                self.changed = Some(ChangedKey { key: write.key.clone(), is_touched });
             }
         }
         self.check_pending()?;
@@ -143,15 +151,22 @@ impl<'a> Workspace<'a> {
     }
 
     pub fn note_change(&mut self, key: &Bytes) {
-        self.changed = Some(key.clone());
+        self.changed = Some(ChangedKey { key: key.clone(), is_touched: false });
     }
 
     /// Gives the last command's change an event of its own. The command must have had one key.
     pub fn end_pipelined_command(&mut self) -> Result<(), Stop> {
-        let Some(key) = self.changed.take() else { return Ok(()) };
+        let Some(ChangedKey { key, is_touched }) = self.changed.take() else { return Ok(()) };
 
-        let change = if self.read(&key)?.is_some() { Change::Put } else { Change::Deleted };
-        self.changes.push(key, change);
+        if self.read(&key)?.is_none() {
+            self.changes.push(key, Change::Deleted);
+            return Ok(());
+        }
+
+        self.changes.push(key.clone(), Change::Put);
+        if is_touched {
+            self.changes.push(key, Change::Touched);
+        }
         Ok(())
     }
 
@@ -190,8 +205,8 @@ impl<'a> Workspace<'a> {
         let Layers { read, kept, pending, pending_bytes } = &self.layers;
         let unread = |key: &&Bytes| !read.contains_key(*key);
         let new = pending.keys().filter(|key| !kept.contains_key(*key));
-        let placeholders: usize = self.changes.superseded().values().map(Vec::len).sum();
-        if placeholders + read.len() + kept.keys().chain(new).filter(unread).count() > KEYS_MAX {
+        let extra_writes = self.changes.extra_writes();
+        if extra_writes + read.len() + kept.keys().chain(new).filter(unread).count() > KEYS_MAX {
             return Err(too_many_keys());
         }
         self.check_written(bytes_of(kept) + pending_bytes)
@@ -244,14 +259,14 @@ impl<'a> Workspace<'a> {
         let still =
             |record: &Option<Record>| Condition::unchanged_since(record.as_ref().map(Record::head));
         let mut batch = Vec::with_capacity(read.len() + kept.len());
-        let superseded = self.changes.superseded();
+        let changes = self.changes.by_key();
         for (key, after) in kept {
             let before = read.remove(&key);
             let mut condition = before.as_ref().map_or(Condition::Always, still);
             let after = after.filter(|record| record.head().is_live(self.context.now_ms));
-            let superseded = superseded.get(&key).map_or(&[][..], Vec::as_slice);
+            let changes = changes.get(&key).map_or(&[][..], Vec::as_slice);
 
-            for action in writes::actions(before.flatten(), superseded, after, self.context.level) {
+            for action in writes::actions(before.flatten(), changes, after, self.context.level) {
                 let condition = mem::replace(&mut condition, Condition::Always);
                 batch.push(Write { key: key.clone(), action, condition, idempotency_key: None });
             }

@@ -7,22 +7,44 @@ use kvcore::partition::{Action, Change, Lifetime, Patch, Record};
 /// For a shorter value, the read that a difference needs on every replica costs more than it saves.
 const DIFFERENCE_BYTES_MIN: usize = 1024;
 
-/// Returns the actions that turn one record into another.
-///
-/// Each of the `superseded` changes gets a placeholder, which only emits its event. The batch is
-/// atomic, so nobody reads a placeholder's value.
+/// Returns the actions that turn one record into another, with an event for each of the pipelined
+/// `changes`.
 pub(super) fn actions(
     before: Option<Record>,
-    superseded: &[Change],
+    changes: &[Change],
     after: Option<Record>,
     level: Level,
 ) -> Vec<Action> {
+    match (changes, after) {
+        ([earlier @ .., Change::Touched], Some(after)) => {
+            // Only the touch sets the expiry, because it would fail on a record that has already expired.
+            let touch = Action::Touch { lifetime: lifetime(&after) };
+            let untouched = Record { expires_at_ms: None, ..after };
+
+            let mut actions = value_actions(before, earlier, Some(untouched), level);
+            actions.push(touch);
+            actions
+        }
+        (_, after) => value_actions(before, changes, after, level),
+    }
+}
+
+/// Each change but the last gets a placeholder, which only emits its event. The batch is atomic, so
+/// nobody reads a placeholder's value.
+fn value_actions(
+    before: Option<Record>,
+    changes: &[Change],
+    after: Option<Record>,
+    level: Level,
+) -> Vec<Action> {
+    let superseded = &changes[..changes.len().saturating_sub(1)];
     let base = before.filter(|_| !superseded.contains(&Change::Deleted));
     let difference =
         base.zip(after.as_ref()).and_then(|(base, after)| difference(&base, after, level));
 
     let placeholder = |change: &Change| match change {
         Change::Deleted => Action::Delete,
+        Change::Touched => Action::Touch { lifetime: Lifetime::Kept },
         _ if difference.is_some() => append(Bytes::new()),
         _ => Action::Put { value: Bytes::new(), content_type: None, lifetime: Lifetime::Unlimited },
     };

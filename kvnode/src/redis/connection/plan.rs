@@ -160,7 +160,17 @@ impl Connection {
         let later = std::iter::once_with(|| self.peek_commands()).flatten();
         let operations =
             std::iter::once(current.clone()).chain(later.map(|(operation, _)| operation));
-        operations.take(self.plan.window).map_while(candidate).collect()
+
+        let mut candidates = Vec::new();
+        let mut batch_writes = 0;
+        for candidate in operations.map_while(candidate) {
+            batch_writes += candidate.operation.batch_writes_max();
+            if batch_writes > self.plan.window {
+                break;
+            }
+            candidates.push(candidate);
+        }
+        candidates
     }
 
     fn across_tags(&self) -> AcrossTags {

@@ -1,8 +1,10 @@
 //! A group of pipelined commands has the results and the events of its single commands.
 
+use kvcore::partition::Change;
+
 use super::*;
 
-const COMMANDS: [&str; 13] = [
+const COMMANDS: [&str; 15] = [
     "set KEY 1",
     "set KEY 2 nx",
     "set KEY LONG",
@@ -12,26 +14,40 @@ const COMMANDS: [&str; 13] = [
     "append KEY x",
     "setrange KEY 3 y",
     "expire KEY 100",
+    "persist KEY",
+    "getex KEY ex 50",
     "hset KEY a LONG",
     "hincrby KEY b 1",
     "hget KEY b",
     "hdel KEY a b",
 ];
 
-/// Runs commands. Returns their replies, and each write's key and whether it deletes.
-fn run(
-    partition: &mut Partition,
-    lines: &[&str],
-    is_pipeline: bool,
-) -> (Vec<Reply>, Vec<(Bytes, bool)>) {
+/// Runs commands. Returns their replies, and each write's key and event.
+fn run(partition: &mut Partition, lines: &[&str]) -> (Vec<Reply>, Vec<(Bytes, Change)>) {
     let (mut verdicts, batch) =
-        partition.prepare(&[Transaction { is_pipeline, ..transaction(lines) }]);
+        partition.prepare(&[Transaction { is_pipeline: true, ..transaction(lines) }]);
     let Ok(Verdict::Committed(replies)) = verdicts.remove(0) else { panic!("{lines:?}") };
 
     let writes = batch.iter().filter(|write| write.action.changes_key());
-    let events = writes.map(|write| (write.key.clone(), write.action == Action::Delete)).collect();
+    let events = writes.map(|write| (write.key.clone(), event_of(&write.action))).collect();
     assert!(partition.commit(batch));
     (replies, events)
+}
+
+fn event_of(action: &Action) -> Change {
+    match action {
+        Action::Delete => Change::Deleted,
+        Action::Touch { .. } => Change::Touched,
+        _ => Change::Put,
+    }
+}
+
+#[test]
+fn a_new_expiry_has_the_events_of_a_put_and_a_touch() {
+    let (_, events) = run(&mut Partition::new(), &["set {t} 1", "expire {t} 100", "persist {t}"]);
+
+    let events: Vec<_> = events.into_iter().map(|(_, event)| event).collect();
+    assert_eq!(events, [Change::Put, Change::Put, Change::Touched, Change::Put, Change::Touched]);
 }
 
 proptest! {
@@ -47,7 +63,7 @@ proptest! {
 
         let [single, grouped] = [1, size].map(|size| {
             let mut partition = Partition::new();
-            let (replies, events): (Vec<_>, Vec<_>) = lines.chunks(size).map(|lines| run(&mut partition, lines, size > 1)).unzip();
+            let (replies, events): (Vec<_>, Vec<_>) = lines.chunks(size).map(|lines| run(&mut partition, lines)).unzip();
 
             let mut events = events.concat();
             events.sort_by_key(|(key, _)| key.clone());
