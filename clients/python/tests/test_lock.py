@@ -135,10 +135,18 @@ def test_a_waiter_notices_that_a_lock_has_expired(client: Client) -> None:
         assert time.monotonic() - began < 30
 
 
-def test_without_a_queue_a_waiter_polls_with_reads() -> None:
-    held = value(b"other", 6)
+def test_in_a_cluster_without_queues_a_waiter_polls_with_writes() -> None:
     no_route = ABSENT
-    network = Network([TAKEN, held, no_route, held, no_route, ABSENT, stored(9)])
+    network = Network([TAKEN, value(b"other", 6), no_route, stored(9)])
+
+    network.run(lease(network).acquire(None))
+
+    assert [send.request.method for send in network.sent] == ["PUT", "GET", "GET", "PUT"]
+
+
+def test_while_its_queue_fails_a_waiter_polls_with_reads() -> None:
+    held = value(b"other", 6)
+    network = Network([TAKEN, held, REFUSED, held, REFUSED, ABSENT, stored(9)])
 
     network.run(lease(network).acquire(None))
 

@@ -20,6 +20,8 @@ pub(super) struct Pollers {
     by_value: HashMap<u64, Poller>,
     /// Whether the lock is free, so that the next attempt takes it.
     is_free: bool,
+    /// Whether the last release was left to the pollers.
+    had_last_turn: bool,
 }
 
 #[derive(Debug)]
@@ -46,12 +48,17 @@ impl Pollers {
         }
     }
 
-    /// Returns whether a poller has waited since before `waiter_since`.
+    /// Returns whether the lock is left to a poller that has waited since before `waiter_since`.
+    ///
+    /// That never happens twice in a row, because a holder that does not queue may take all such turns.
     pub fn note_release(&mut self, waiter_since: Instant, now: Instant) -> bool {
         self.is_free = true;
         self.by_value.retain(|_, poller| now < poller.last_attempt + POLL_INTERVAL_MAX);
 
         let mut pollers = self.by_value.values().filter(|poller| poller.attempts >= ATTEMPTS_MIN);
-        pollers.any(|poller| poller.first_attempt < waiter_since)
+        let is_due = pollers.any(|poller| poller.first_attempt < waiter_since);
+
+        self.had_last_turn = is_due && !self.had_last_turn;
+        self.had_last_turn
     }
 }

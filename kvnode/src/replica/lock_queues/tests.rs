@@ -7,6 +7,15 @@ fn delete(queues: &LockQueues, key: &'static str) {
     queues.wake_next(&queues.released_by(&command).unwrap());
 }
 
+fn attempt(queues: &LockQueues, owner: &'static str) {
+    queues.note_attempt(&Command::Put {
+        key: "lock".into(),
+        value: owner.into(),
+        content_type: None,
+        condition: Condition::Absent,
+    });
+}
+
 #[test]
 fn a_delete_wakes_only_the_longest_waiter_that_is_still_there() {
     let queues = LockQueues::default();
@@ -55,13 +64,7 @@ fn a_client_that_polls_with_writes_gets_its_turn() {
     let mut earlier = queues.join(b"lock", now - SECOND, now);
     let mut later = queues.join(b"lock", now + 60 * SECOND, now);
 
-    let attempt = Command::Put {
-        key: "lock".into(),
-        value: "poller".into(),
-        content_type: None,
-        condition: Condition::Absent,
-    };
-    (0..5).for_each(|_| queues.note_attempt(&attempt));
+    (0..5).for_each(|_| attempt(&queues, "poller"));
 
     delete(&queues, "lock");
     assert!(earlier.turn.try_recv().is_ok());
@@ -69,7 +72,21 @@ fn a_client_that_polls_with_writes_gets_its_turn() {
     delete(&queues, "lock");
     assert!(later.turn.try_recv().is_err());
 
-    queues.note_attempt(&attempt);
+    attempt(&queues, "poller");
     delete(&queues, "lock");
     assert!(later.leave());
+}
+
+#[test]
+fn a_holder_that_takes_the_pollers_turn_does_not_starve_the_queue() {
+    let queues = LockQueues::default();
+    let now = Instant::now();
+    let waiter = queues.join(b"lock", now + 60 * SECOND, now);
+    (0..5).for_each(|_| attempt(&queues, "poller"));
+
+    delete(&queues, "lock");
+    attempt(&queues, "last holder");
+    delete(&queues, "lock");
+
+    assert!(waiter.leave());
 }
