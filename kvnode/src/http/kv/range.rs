@@ -34,7 +34,7 @@ impl Selection {
         match bytes {
             ByteRange::Span { first, .. } if first >= length => Self::Unsatisfiable,
             ByteRange::Suffix(0) => Self::Unsatisfiable,
-            // A reversed span is invalid, and `Content-Range` cannot describe a suffix of an empty value.
+            // `Content-Range` cannot describe a suffix of an empty value.
             _ if part.is_empty() => Self::Whole,
             _ => Self::Part(part),
         }
@@ -48,8 +48,7 @@ pub fn wanted_by(head: &Parts) -> Option<Wanted> {
     }
 
     if let Some(wanted) = requested_range(head) {
-        let is_reversed = matches!(wanted.bytes, ByteRange::Span { first, last } if first > last);
-        return (!is_reversed).then_some(wanted);
+        return Some(wanted);
     }
 
     match head.headers.get(IF_NONE_MATCH)?.to_str().ok()? {
@@ -90,8 +89,9 @@ fn parse_range(text: &str) -> Option<ByteRange> {
         return Some(ByteRange::Suffix(parse_position(last)?));
     }
 
+    let first = parse_position(first)?;
     let last = if last.is_empty() { usize::MAX } else { parse_position(last)? };
-    Some(ByteRange::Span { first: parse_position(first)?, last })
+    (first <= last).then_some(ByteRange::Span { first, last })
 }
 
 /// A number that overflows is valid, and lies beyond every value.

@@ -29,6 +29,7 @@ async fn a_single_range_is_served_and_any_other_is_ignored() {
         ("digits", "lines=1-2", 200, "", DIGITS),
         ("digits", "", 200, "", DIGITS),
         ("empty", "bytes=0-", 416, "bytes */0", ""),
+        ("empty", "bytes=4-2", 200, "", ""),
         ("empty", "bytes=-1", 200, "", ""),
         ("absent", "bytes=0-1", 404, "", ""),
     ] {
