@@ -56,6 +56,8 @@ pub struct SlowRequest {
     pub key_b64: Option<String>,
     /// Whether there is a key that the token may not read.
     pub key_hidden: bool,
+    /// The slow requests right after this one that the node has left out, because it records at most ten a second.
+    pub omitted: u64,
 }
 
 /// The body of `POST /v1/admin/log-level`.

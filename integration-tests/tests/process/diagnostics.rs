@@ -1,6 +1,6 @@
 //! An operator finds slow clients, large prefixes and unused tokens, and changes the log level.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, ports};
@@ -127,6 +127,14 @@ async fn the_use_of_a_token_is_known_only_while_its_node_runs() -> anyhow::Resul
     let tokens = list().await?;
     ensure!(!is_in_use(&tokens, "used"), "{tokens:?}");
     ensure!(tokens.observed_ms.is_none() && tokens.silent == ["n2"], "{tokens:?}");
+
+    let before_removal = Instant::now();
+    wait_for("the removal", READY_DEADLINE, async || {
+        kvctl_ok(&cluster, &["remove", "n2", "--yes"]).await.map_err(|error| error.to_string())
+    })
+    .await?;
+    let observed = list().await?.observed_ms.map(Duration::from_millis);
+    ensure!(observed.is_some_and(|time| time <= before_removal.elapsed()), "{observed:?}");
     cluster.finish()
 }
 

@@ -25,6 +25,14 @@ pub async fn run(globals: &Globals, Args { limit }: Args) -> Result<(), Failure>
         ));
     }
 
+    let omitted: u64 = slow.requests.iter().map(|request| request.omitted).sum();
+    if omitted > 0 {
+        output::note(&format!(
+            "not listed: {} in the same period, because a node records at most ten a second",
+            output::count(omitted, "more slow request")
+        ));
+    }
+
     if globals.output == Format::Json {
         return output::json(&slow);
     }

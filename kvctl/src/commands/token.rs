@@ -135,7 +135,7 @@ fn list(globals: &Globals, list: &TokenList) -> Result<(), Failure> {
         note(&format!("no response from {}: tokens may be in use there", list.silent.join(", ")));
     } else if let Some(millis) = list.observed_ms {
         note(&format!(
-            "All uses in the last {} are known. A node forgets them when it restarts.",
+            "All uses in the last {} are known. A node forgets them when it restarts or leaves.",
             output::span(millis)
         ));
     } else {

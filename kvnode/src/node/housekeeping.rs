@@ -238,7 +238,9 @@ pub(super) async fn run_housekeeping(
 
         if let Some(view) = router.view() {
             let tokens = &view.state.access_tokens.by_id;
-            router.store().activity.tokens.tick(Instant::now(), |id| tokens.contains_key(&id));
+            let meters = &router.store().activity.tokens;
+            meters.tick(Instant::now(), |id| tokens.contains_key(&id));
+            meters.note_nodes(&view.state);
         }
         snapshots.expire_idle();
         router.store().scans.remove_expired_cursors();

@@ -90,6 +90,7 @@ fn describe(entry: SlowEntry, node: &str, caller: &Caller) -> SlowRequest {
     request.token = entry.token;
     request.client = entry.client;
     request.trace_id = entry.trace_id;
+    request.omitted = entry.omitted;
 
     match entry.key {
         Some(key) if caller.require(Permission::Read(&key)).is_ok() => {

@@ -38,6 +38,7 @@ pub async fn tokens(
     let mut list = TokenList::default();
     let mut nodes = Vec::new();
     if view.state.level >= Level::DIAGNOSTICS {
+        app.activity().tokens.note_nodes(&view.state);
         let responses = query_nodes(&app, &[], DiagnosticQuery::TokenUses).await?;
         list.silent = responses.silent;
         for (_, response) in responses.received {
@@ -47,10 +48,7 @@ pub async fn tokens(
         }
     }
 
-    // A node that has left the ring has taken its knowledge along.
-    let changed_ms = view.state.history.last().map_or(0, |ring| ring.activated_at_ms);
-    let unchanged_ms = app.admin().clock_ms().saturating_sub(changed_ms);
-    let observed = nodes.iter().map(|node| millis(node.observed).min(unchanged_ms));
+    let observed = nodes.iter().map(|node| millis(node.observed));
     list.observed_ms = observed.min().filter(|_| list.silent.is_empty());
 
     let tokens = view.state.access_tokens.by_id.iter();

@@ -39,6 +39,8 @@ pub struct SlowEntry {
     pub bytes: Option<u64>,
     pub partition: Option<u32>,
     pub served_by: Option<String>,
+    /// The slow requests after this one that the rate limit has left out.
+    pub omitted: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -82,7 +84,13 @@ impl SlowEntry {
 impl SlowLog {
     /// Logs and keeps a slow request, unless the rate limit is reached.
     pub fn record(&self, describe: impl FnOnce() -> SlowEntry) {
-        let Some(suppressed) = self.admit(Instant::now()) else { return };
+        let Some(suppressed) = self.admit(Instant::now()) else {
+            if let Some(newest) = self.recent.lock().front_mut() {
+                newest.omitted += 1;
+            }
+            return;
+        };
+
         let entry = describe();
         log(&entry, suppressed);
 
@@ -153,5 +161,16 @@ mod tests {
         assert_eq!(admitted(1000), Some(26));
         assert_eq!(admitted(1001), Some(0));
         assert_eq!(admitted(5000), Some(0));
+    }
+
+    #[test]
+    fn each_slow_request_is_either_kept_or_counted() {
+        let slow = SlowLog::default();
+        for _ in 0..25 {
+            slow.record(SlowEntry::default);
+        }
+
+        let requests: u64 = slow.recent(KEPT_MAX).iter().map(|entry| 1 + entry.omitted).sum();
+        assert_eq!(requests, 25);
     }
 }

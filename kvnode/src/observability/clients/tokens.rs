@@ -1,14 +1,15 @@
 //! When each token was last used on this node, and how often. Nothing is stored, so a restart forgets it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use kvcore::cluster::AccessTokenId;
+use kvcore::cluster::{AccessTokenId, ClusterState};
 use parking_lot::Mutex;
+use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// A rate is the mean of one to two such periods.
@@ -20,6 +21,13 @@ pub struct TokenMeters {
     meters: ArcSwap<BTreeMap<AccessTokenId, Arc<Meter>>>,
     /// When the previous period and the current period began.
     periods: Mutex<[Instant; 2]>,
+    nodes: Mutex<Nodes>,
+}
+
+#[derive(Debug, Default)]
+struct Nodes {
+    present: BTreeSet<NodeId>,
+    last_departure: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -33,6 +41,7 @@ struct Meter {
 /// One node's report. It has ages instead of times, so the node's clock does not matter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenUses {
+    /// The time since this node started, or since another node left and took its records along.
     pub observed: Duration,
     /// The time that [`TokenUse::requests`] covers.
     pub window: Duration,
@@ -48,7 +57,12 @@ pub struct TokenUse {
 impl Default for TokenMeters {
     fn default() -> Self {
         let now = Instant::now();
-        Self { started: now, meters: ArcSwap::default(), periods: Mutex::new([now; 2]) }
+        Self {
+            started: now,
+            meters: ArcSwap::default(),
+            periods: Mutex::new([now; 2]),
+            nodes: Mutex::default(),
+        }
     }
 }
 
@@ -71,6 +85,18 @@ impl TokenMeters {
         }
     }
 
+    /// Notices the nodes that have left the cluster since the last call.
+    pub fn note_nodes(&self, state: &ClusterState) {
+        let registered = state.nodes.keys().copied();
+        let present: BTreeSet<_> = registered.filter(|node| !state.is_evicted(*node)).collect();
+
+        let mut nodes = self.nodes.lock();
+        if !nodes.present.is_subset(&present) {
+            nodes.last_departure = Some(Instant::now());
+        }
+        nodes.present = present;
+    }
+
     /// Starts a new period if that is due, and forgets the revoked tokens.
     pub fn tick(&self, now: Instant, exists: impl Fn(AccessTokenId) -> bool) {
         let mut periods = self.periods.lock();
@@ -91,10 +117,11 @@ impl TokenMeters {
     #[must_use]
     pub fn report(&self) -> TokenUses {
         let [previous, _] = *self.periods.lock();
-        let observed = self.started.elapsed();
+        let uptime = self.started.elapsed();
+        let observed = self.nodes.lock().last_departure.map_or(uptime, |at| at.elapsed());
 
         let describe = |meter: &Meter| TokenUse {
-            idle: observed.saturating_sub(Duration::from_millis(meter.used_at.load(Relaxed))),
+            idle: uptime.saturating_sub(Duration::from_millis(meter.used_at.load(Relaxed))),
             requests: meter.requests.load(Relaxed) + meter.previous_requests.load(Relaxed),
         };
         let tokens = self.meters.load().iter().map(|(id, meter)| (*id, describe(meter))).collect();
