@@ -73,6 +73,10 @@ impl Inbox {
         }
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.lock().inputs.is_empty()
+    }
+
     /// Whether the shard's thread has exited.
     pub(super) fn is_closed(&self) -> bool {
         self.lock().is_closed

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use kvcore::event::Alarm;
 use kvcore::message::{InvalidMessage, PeerMessage};
-use kvcore::{Effect, Event, GroupId, Level, Rejection, Reply};
+use kvcore::{Effect, Event, GroupId, Level, Rejection, Reply, ShardId};
 use metrics::counter;
 use migration::Plan;
 use placement::NodeId;
@@ -31,8 +31,12 @@ use crate::snapshot::{SnapshotReceiver, TransferControl};
 use crate::transport::Peers;
 use crate::view::ViewHandle;
 
+/// The followers of one write, at the highest replication factor.
+const DIRECT_RECIPIENTS_MAX: usize = 6;
+
 /// Executes effects. Each core thread has its own executor.
 pub(super) struct Executor {
+    pub shard: ShardId,
     pub view: ViewHandle,
     pub groups: GroupWriter,
     pub recoveries: Recoveries,
@@ -58,8 +62,9 @@ pub(super) struct Executor {
 
 impl Executor {
     /// Creates an executor for another shard.
-    pub fn for_another_shard(&self) -> Self {
+    pub fn for_another_shard(&self, shard: ShardId) -> Self {
         Self {
+            shard,
             view: self.view.clone(),
             groups: self.groups.clone(),
             recoveries: self.recoveries.clone(),
@@ -87,13 +92,26 @@ impl Executor {
         }
         // Publish first, because the recipient of a reply may read the group table immediately.
         self.groups.publish();
-        for (to, messages) in &mut self.outgoing {
-            if !messages.is_empty() {
-                self.peers.send(*to, std::mem::take(messages));
-            }
-        }
+        self.send_messages();
         self.replies.end_turn();
         self.prefetcher.end_turn();
+    }
+
+    /// A thread that has nothing else to do writes to the sockets itself.
+    fn send_messages(&mut self) {
+        let recipients = self.outgoing.values().filter(|messages| !messages.is_empty()).count();
+        let has_time = (1..=DIRECT_RECIPIENTS_MAX).contains(&recipients)
+            && self.core.inbox(self.shard).is_empty();
+
+        for (to, messages) in self.outgoing.iter_mut().filter(|(_, messages)| !messages.is_empty())
+        {
+            let messages = std::mem::take(messages);
+            if has_time {
+                self.peers.send_directly(*to, messages);
+            } else {
+                self.peers.send(*to, messages);
+            }
+        }
     }
 
     fn level(&self) -> Level {

@@ -94,6 +94,7 @@ impl CoreThread {
         let syncs = sync.watch();
 
         let mut executor = Executor {
+            shard: 0,
             view: view.clone(),
             groups: GroupWriter::new(groups),
             recoveries: self.recoveries,
@@ -143,7 +144,8 @@ impl CoreThread {
 
         let (booted_sender, booted) = oneshot::channel();
         let mut booted_sender = Some(booted_sender);
-        let others: Vec<_> = cores.iter().skip(1).map(|_| executor.for_another_shard()).collect();
+        let others = handle.shards().all().skip(1);
+        let others: Vec<_> = others.map(|shard| executor.for_another_shard(shard)).collect();
         let shards = handle.shards().all().zip(cores).zip([executor].into_iter().chain(others));
         let spawn = |((shard, core), executor)| {
             Runner { shard, core, executor, booted: booted_sender.take() }.spawn()

@@ -17,11 +17,10 @@ use tokio::sync::{mpsc, oneshot};
 use super::admission::FramedConnection;
 use super::backlog::release_buffer;
 use super::body::{append_request, parse_responses};
-use super::frame::{FrameError, FrameKind, FrameReader, Sender, append_frame};
+use super::frame::{FRAME_BYTES_SOFT, FrameError, FrameKind, FrameReader, Sender, append_frame};
 use super::halves::ReadHalf;
 use super::hello::{AdmittedConnection, Channel};
 use super::link::Link;
-use super::outbox::FRAME_BYTES_SOFT;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 
 /// The most requests that are queued for one connection.

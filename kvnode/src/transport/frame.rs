@@ -31,6 +31,8 @@ pub const HEADER_BYTES: usize = 60;
 pub const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 /// The maximum body size of any other frame: twice the largest value, plus overhead.
 pub const BODY_BYTES_MAX: usize = 40 << 20;
+/// A frame is closed at this size, so that one write stays close to the size of a socket buffer.
+pub(super) const FRAME_BYTES_SOFT: usize = 1 << 20;
 
 const MAGIC: [u8; 4] = *b"rkvp";
 /// The first bytes of a TLS connection.

@@ -11,7 +11,8 @@
 //! - Queued messages and responses for all peers share one memory pool. When a peer has used its
 //!   share, appends to it are dropped and its requests are not read. A queued request counts as its
 //!   caller's memory, and is freed when the caller is dropped.
-//! - Connections for messages run on [threads of their own](MessageThreads).
+//! - Connections for messages run on [threads of their own](MessageThreads). An idle core thread
+//!   may also write to them, but never waits.
 //! - If a request is reported as not sent, no byte of it was written to the socket.
 
 mod admission;
@@ -25,6 +26,7 @@ mod hello;
 mod link;
 mod listener;
 mod loss;
+mod message_writer;
 mod outbox;
 mod peers;
 mod reachability;

@@ -2,7 +2,7 @@
 //!
 //! Messages may be lost, but the sender must never wait for a slow peer. Messages that do not fit
 //! are dropped and counted. Everything that is queued when the connection becomes free is sent in
-//! one write.
+//! one write. A few Raft messages can bypass an empty queue, which saves a context switch.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -11,18 +11,18 @@ use std::sync::atomic::Ordering::Relaxed;
 use kvcore::Level;
 use kvcore::health::Segments;
 use kvcore::message::{LARGE_APPEND_BYTES, PeerMessage, entries_memory};
-use metrics::{Counter, Histogram, counter, histogram};
+use metrics::Counter;
 use parking_lot::Mutex;
-use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
 use super::admission::FramedConnection;
-use super::backlog::{Backlog, release_buffer};
-use super::body::{ITEMS_PER_FRAME_MAX, append_message, message_items, message_size};
-use super::frame::{FrameError, FrameKind, Sender, append_frame};
+use super::backlog::Backlog;
+use super::body::message_size;
+use super::frame::{FrameError, Sender};
 use super::hello::{AdmittedConnection, Channel};
 use super::link::Link;
 use super::loss::LossMeter;
+use super::message_writer::{MessageMetrics, MessageWriter};
 use crate::runtime::memory::{Permit, Pool};
 
 /// The most batches that are queued for one peer. Each turn of the core produces one batch.
@@ -31,8 +31,9 @@ const BATCHES_MAX: usize = 1024;
 const EXCESS_BYTES_MAX: usize = 32 << 20;
 /// Bytes of small appends that may follow the batch that filled a peer's share.
 const SMALL_EXCESS_BYTES_MAX: usize = 256 << 10;
-/// A frame is closed at this size, so that one write stays close to the size of a socket buffer.
-pub(super) const FRAME_BYTES_SOFT: usize = 1 << 20;
+/// More is not sent directly. Under such a load, the batches of several turns should share a write.
+const DIRECT_MESSAGES_MAX: usize = 16;
+const DIRECT_BYTES_MAX: usize = 16 << 10;
 
 /// The sending end of a peer's outbox.
 #[derive(Debug)]
@@ -42,6 +43,8 @@ pub(super) struct Outbox {
     bytes_max: usize,
     /// The backlog after the last batch that was queued within the peer's share.
     filled_to: AtomicUsize,
+    /// The connection's writer, while the task is not sending.
+    idle_writer: Arc<Mutex<Option<MessageWriter>>>,
     dropped: Counter,
     segments: Arc<Mutex<Segments>>,
 }
@@ -50,10 +53,9 @@ pub(super) struct Outbox {
 #[derive(Debug)]
 pub(super) struct OutboxTask {
     batches: mpsc::Receiver<Batch>,
-    dropped: Counter,
+    metrics: MessageMetrics,
     segments: Arc<Mutex<Segments>>,
-    frames: Counter,
-    messages_per_frame: Histogram,
+    idle_writer: Arc<Mutex<Option<MessageWriter>>>,
 }
 
 /// The messages of one turn. Their memory is released when the last one has been taken.
@@ -74,25 +76,60 @@ impl Iterator for Batch {
 /// Creates an outbox and its task.
 pub(super) fn outbox(pool: Pool) -> (Outbox, OutboxTask) {
     let (sender, receiver) = mpsc::channel(BATCHES_MAX);
-    let dropped = counter!("ringkv_peer_messages_dropped_total");
+    let metrics = MessageMetrics::register();
+    let dropped = metrics.dropped.clone();
     let segments = Arc::default();
+    let idle_writer = Arc::default();
     let task = OutboxTask {
         segments: Arc::clone(&segments),
         batches: receiver,
-        dropped: dropped.clone(),
-        frames: counter!("ringkv_peer_frames_sent_total", "kind" => "messages"),
-        messages_per_frame: histogram!("ringkv_peer_messages_per_frame"),
+        metrics,
+        idle_writer: Arc::clone(&idle_writer),
     };
     let bytes_max = pool.limit() + EXCESS_BYTES_MAX;
     let backlog = Backlog::new(pool);
     let filled_to = AtomicUsize::new(0);
-    (Outbox { batches: sender, backlog, bytes_max, filled_to, dropped, segments }, task)
+    (
+        Outbox { batches: sender, backlog, bytes_max, filled_to, idle_writer, dropped, segments },
+        task,
+    )
 }
 
 impl Outbox {
     /// Returns the TCP segments that were sent directly to the peer since the last call.
     pub fn take_segments(&self) -> Segments {
         std::mem::take(&mut self.segments.lock())
+    }
+
+    /// Like [`Outbox::send`], but a few Raft messages are written to an idle connection on this thread.
+    pub fn send_directly(&self, messages: Vec<PeerMessage>) {
+        // Heartbeats pass through the task, which measures the packet loss after each write.
+        let is_small = messages.len() <= DIRECT_MESSAGES_MAX
+            && messages.iter().all(|message| matches!(message, PeerMessage::Raft { .. }))
+            && messages.iter().map(message_size).sum::<usize>() <= DIRECT_BYTES_MAX;
+        if !is_small {
+            return self.send(messages);
+        }
+
+        // The task takes the writer before it takes a batch out of the backlog, so nothing is overtaken.
+        let mut slot = self.idle_writer.try_lock();
+        let writer = slot.as_deref_mut().and_then(Option::as_mut);
+        let Some(writer) = writer.filter(|writer| writer.is_flushed() && self.backlog.bytes() == 0)
+        else {
+            drop(slot);
+            return self.send(messages);
+        };
+
+        writer.send_without_waiting(messages);
+        if !writer.is_flushed() {
+            self.wake_task();
+        }
+    }
+
+    fn wake_task(&self) {
+        let empty = Batch { messages: Vec::new().into_iter(), _queued: self.backlog.add(0) };
+        // If the queue is full, the task wakes anyway.
+        let _ = self.batches.try_send(empty);
     }
 
     /// Queues messages without blocking. A peer that has used its share of the memory gets only a
@@ -154,12 +191,13 @@ impl OutboxTask {
         let AdmittedConnection { framed, mut permit, relay } = connection;
         let mut superseded = Box::pin(link.superseded(relay, Channel::Messages));
         let has_admission = framed.has_admission();
-        let FramedConnection { mut reader, mut writer, descriptor, .. } = framed;
+        let FramedConnection { mut reader, writer, descriptor, .. } = framed;
         let mut loss = relay.is_none().then(|| LossMeter::new(descriptor));
-
-        let mut buffer = Vec::new();
+        let mut writer = MessageWriter::new(writer, link.local().clone(), self.metrics.clone());
         let mut batches = Vec::new();
+
         loop {
+            let parked = Parked::new(&self.idle_writer, writer);
             tokio::select! {
                 biased;
                 () = permit.revoked() => return Err(FrameError::Truncated),
@@ -171,37 +209,18 @@ impl OutboxTask {
                     return Ok(None);
                 }
             }
+            writer = parked.take_back();
 
-            let sender = Sender::of(link.local());
-            let mut messages = batches.drain(..).flatten().peekable();
-            while messages.peek().is_some() {
-                match append_messages(&mut buffer, &sender, &mut messages) {
-                    Ok(count) => {
-                        self.frames.increment(1);
-                        self.messages_per_frame.record(count as f64);
-                    }
-                    Err(error) => {
-                        tracing::error!(%error, "dropped a message that exceeds the frame size limit");
-                        self.dropped.increment(1);
-                    }
-                }
-                if buffer.len() >= FRAME_BYTES_SOFT || messages.peek().is_none() {
-                    writer.write_all(&buffer).await?;
-                    writer.flush().await?;
-                    buffer.clear();
-                }
-            }
-
+            writer.send(batches.drain(..).flatten()).await?;
             if self.batches.is_empty() {
-                release_buffer(&mut buffer);
+                writer.release_buffer();
             }
 
             if let Some(sample) = loss.as_mut().and_then(LossMeter::sample) {
                 let mut segments = self.segments.lock();
                 *segments = segments.plus(sample);
             }
-
-            if !has_admission && sender.level >= Level::FENCING {
+            if !has_admission && Sender::of(link.local()).level >= Level::FENCING {
                 // The upgrade is finished: the next connection records both incarnations.
                 return Ok(None);
             }
@@ -215,32 +234,28 @@ impl OutboxTask {
 
     fn drop_queued(&mut self) {
         while let Ok(batch) = self.batches.try_recv() {
-            self.dropped.increment(batch.messages.len() as u64);
+            self.metrics.dropped.increment(batch.messages.len() as u64);
         }
     }
 }
 
-/// Appends one frame with as many messages as fit, and at least one. Returns their number.
-fn append_messages(
-    buffer: &mut Vec<u8>,
-    sender: &Sender,
-    messages: &mut std::iter::Peekable<impl Iterator<Item = PeerMessage>>,
-) -> Result<usize, FrameError> {
-    append_frame(buffer, FrameKind::Messages, sender, |body| {
-        let start = body.len();
-        let mut items = 0;
-        let mut count = 0;
-        loop {
-            let space = FRAME_BYTES_SOFT.saturating_sub(body.len() - start);
-            let fits = |message: &PeerMessage| {
-                count == 0
-                    || (message_size(message) <= space
-                        && items + message_items(message) <= ITEMS_PER_FRAME_MAX)
-            };
-            let Some(message) = messages.next_if(fits) else { return count };
-            items += message_items(&message);
-            count += 1;
-            append_message(body, &message);
-        }
-    })
+/// Lends a writer to the outbox. Dropping it drops the writer, so the connection ends with its task.
+struct Parked<'a>(&'a Mutex<Option<MessageWriter>>);
+
+impl<'a> Parked<'a> {
+    fn new(slot: &'a Mutex<Option<MessageWriter>>, writer: MessageWriter) -> Self {
+        *slot.lock() = Some(writer);
+        Self(slot)
+    }
+
+    fn take_back(self) -> MessageWriter {
+        let writer = self.0.lock().take();
+        writer.expect("the outbox only borrows the writer")
+    }
+}
+
+impl Drop for Parked<'_> {
+    fn drop(&mut self) {
+        *self.0.lock() = None;
+    }
 }

@@ -108,6 +108,14 @@ impl Peers {
         }
     }
 
+    /// Like [`Peers::send`], but may spend a system call to save the hand-over to another thread.
+    pub fn send_directly(&self, to: NodeId, messages: Vec<PeerMessage>) {
+        match self.peer(to) {
+            Some(peer) => peer.outbox.send_directly(messages),
+            None => self.send(to, messages),
+        }
+    }
+
     /// Sends a request to a registered node, and waits for the response.
     ///
     /// # Errors

@@ -13,8 +13,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::backlog::{Backlog, release_buffer};
 use super::body::append_response;
-use super::frame::{FrameError, FrameKind, Sender, append_frame};
-use super::outbox::FRAME_BYTES_SOFT;
+use super::frame::{FRAME_BYTES_SOFT, FrameError, FrameKind, Sender, append_frame};
 use crate::identity::local::LocalNode;
 use crate::rpc::messages::PeerResponse;
 use crate::runtime::memory::{Permit, Pool};

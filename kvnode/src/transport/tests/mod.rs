@@ -2,6 +2,7 @@
 
 mod bodies;
 mod connections;
+mod direct;
 mod frames;
 mod queues;
 mod relays;
