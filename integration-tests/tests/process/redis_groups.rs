@@ -12,7 +12,7 @@ use integration_tests::redis::Redis;
 use integration_tests::wait::wait_for;
 use kvapi::{WatchOptions, Watched};
 use placement::PartitionId;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 /// A cluster, and a connection to a spare, which forwards every command.
 pub struct Setup {
@@ -79,8 +79,11 @@ async fn each_command_has_its_own_reply_and_event() -> anyhow::Result<()> {
         ensure!(replies == STEPS.map(|(_, reply)| [reply; 20]).concat(), "{replies:?}");
 
         let mut events = BTreeMap::<_, Vec<_>>::new();
+        let deadline = Instant::now() + READY_DEADLINE;
         while events.values().flatten().count() < EVENTS.len() * 20 {
-            match timeout(READY_DEADLINE, watch.next()).await?.context("the watch has ended")?? {
+            let next = timeout_at(deadline, watch.next()).await;
+            let next = next.with_context(|| format!("events are missing: {events:?}"))?;
+            match next.context("the watch has ended")?? {
                 Watched::Put { key, .. } => events.entry(key).or_default().push("put"),
                 Watched::Removed { key, .. } => events.entry(key).or_default().push("delete"),
                 Watched::Touched { key } => events.entry(key).or_default().push("touch"),
