@@ -270,6 +270,10 @@ impl<'a> Round<'a> {
         } else {
             REPLY_BYTES_MAX
         };
+
+        if transaction.is_pipeline {
+            executor.workspace.begin_pipeline();
+        }
         for (call, database) in calls {
             let reply = match call {
                 Ok(call) => executor.step(call, database, interpreter)?,
@@ -285,6 +289,10 @@ impl<'a> Round<'a> {
             }
             replies.push(reply);
         }
+        if !transaction.is_pipeline {
+            executor.workspace.end_atomic_transaction();
+        }
+
         executor.workspace.close_all();
         executor.workspace.check_size()?;
         Ok(Verdict::Committed(replies))

@@ -1,6 +1,6 @@
 //! The changes of pipelined commands. Each has its own event, even if a later command overwrites it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvcore::partition::Change;
@@ -23,6 +23,10 @@ impl Changes {
 
     pub fn roll_back(&mut self) {
         self.all.truncate(self.kept);
+    }
+
+    pub fn keys(&self) -> BTreeSet<Bytes> {
+        self.all.iter().map(|(key, _)| key.clone()).collect()
     }
 
     /// Returns the changes of each key, in order.

@@ -154,6 +154,27 @@ impl<'a> Workspace<'a> {
         self.changed = Some(ChangedKey { key: key.clone(), is_touched: false });
     }
 
+    /// Gives the writes of earlier transactions their own events, which a pipeline would otherwise
+    /// overwrite.
+    pub fn begin_pipeline(&mut self) {
+        let listed = self.changes.keys();
+        let unlisted = self.layers.kept.iter().filter(|(key, _)| !listed.contains(*key));
+
+        for (key, record) in unlisted {
+            self.changes.push(key.clone(), change_to(record.as_ref(), self.context.now_ms));
+        }
+    }
+
+    /// Keeps a `MULTI` or a script from overwriting the events of earlier pipelines.
+    pub fn end_atomic_transaction(&mut self) {
+        let listed = self.changes.keys();
+        let overwritten = self.layers.pending.iter().filter(|(key, _)| listed.contains(*key));
+
+        for (key, record) in overwritten {
+            self.changes.push(key.clone(), change_to(record.as_ref(), self.context.now_ms));
+        }
+    }
+
     /// Gives the last command's change an event of its own. The command must have had one key.
     pub fn end_pipelined_command(&mut self) -> Result<(), Stop> {
         let Some(ChangedKey { key, is_touched }) = self.changed.take() else { return Ok(()) };
@@ -280,6 +301,12 @@ impl<'a> Workspace<'a> {
         batch.extend(read.into_iter().map(check));
         batch
     }
+}
+
+/// Returns the event of a write that leaves this record.
+fn change_to(record: Option<&Record>, now_ms: u64) -> Change {
+    let exists = record.is_some_and(|record| record.head().is_live(now_ms));
+    if exists { Change::Put } else { Change::Deleted }
 }
 
 fn bytes_of(rows: &Rows) -> usize {

@@ -50,6 +50,27 @@ fn a_new_expiry_has_the_events_of_a_put_and_a_touch() {
     assert_eq!(events, [Change::Put, Change::Put, Change::Touched, Change::Put, Change::Touched]);
 }
 
+#[test]
+fn a_pipeline_and_a_multi_in_one_round_keep_their_events() {
+    let pipeline = |line| Transaction { is_pipeline: true, ..transaction(&[line]) };
+    let multi = |line| transaction(&[line]);
+    let rounds = [
+        [pipeline("set {t} 1"), multi("del {t}"), pipeline("set {t} 2")],
+        [multi("set {t} 1"), pipeline("del {t}"), multi("set {t} 2")],
+    ];
+
+    for round in rounds {
+        let mut partition = Partition::new();
+        let (_, batch) = partition.prepare(&round);
+
+        let events: Vec<_> = batch.iter().map(|write| event_of(&write.action)).collect();
+        assert_eq!(events, [Change::Put, Change::Deleted, Change::Put]);
+
+        assert!(partition.commit(batch));
+        assert_eq!(partition.read(b"{t}").unwrap().value, "2");
+    }
+}
+
 proptest! {
     #[test]
     fn a_group_equals_its_single_commands(
