@@ -133,7 +133,7 @@ impl World {
             let local = |group| local(group).unwrap_or(LocalGroup::Missing);
             let node_id = self.nodes[number].id;
             self.view_of(number).is_some_and(|view| {
-                readiness::check(&view, node_id, &BTreeMap::new(), local).is_ok()
+                readiness::check(&view, node_id, &BTreeMap::new(), |_| false, local).is_ok()
             })
         })
     }

@@ -313,6 +313,31 @@ async fn leaderships_leave_and_return_under_load_on_slow_disks() -> anyhow::Resu
     cluster.finish()
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn healthy_nodes_stay_ready_while_two_of_five_hang() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions { nodes: 5, ..ClusterOptions::default() }).await?;
+    let hung = [cluster.node(0), cluster.node(1)];
+
+    let hang = async {
+        hold(Duration::from_secs(2)).await;
+        hung.iter().try_for_each(|node| node.pause())?;
+        hold(Duration::from_secs(8)).await;
+        hung.iter().try_for_each(|node| node.resume())?;
+        hold(Duration::from_secs(3)).await;
+        anyhow::Ok(())
+    };
+    // The only node of its zone has a replica of every partition.
+    let unready = wait_for("n3 to be unready", PLAN_DEADLINE, async || {
+        cluster.http_get(2, "/readyz").await.err().ok_or_else(String::new)
+    });
+
+    tokio::select! {
+        ended = hang => ended?,
+        Ok(error) = unready => return Err(error),
+    }
+    cluster.finish()
+}
+
 mod from_ba342b4 {
     use integration_tests::cluster::released_binary;
 

@@ -46,6 +46,11 @@ impl SharedHealth {
         self.stall().map(Sickness::Stalled).or_else(|| self.verdicts.load().own)
     }
 
+    /// Returns whether a peer's heartbeats are overdue, or were a moment ago.
+    pub fn is_silent(&self, node: NodeId) -> bool {
+        self.verdicts.load().silent.contains(&node)
+    }
+
     pub fn is_fit(&self, node: NodeId) -> bool {
         self.verdicts.load().fitness(node) == Fitness::Fit
     }

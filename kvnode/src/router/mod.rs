@@ -302,7 +302,9 @@ impl Router {
             ))
         };
         let local = |group| local(group).unwrap_or(LocalGroup::Missing);
-        readiness::check(&view.state, self.node.id(), &self.peers.failing_for(), local)?;
+        let is_silent = |node| self.store.core.health().is_silent(node);
+        readiness::check(&view.state, self.node.id(), &self.peers.failing_for(), is_silent, local)?;
+
         self.was_ready.store(true, Ordering::Relaxed);
         Ok(())
     }

@@ -45,7 +45,8 @@ impl LocalGroup {
 /// reachable majority has a leader and has caught up. Groups without a majority are ignored,
 /// because no other node could serve them either.
 ///
-/// `failing` holds, for each peer that the node has dialed, how long dialing has been failing.
+/// `failing` holds, for each peer that the node has dialed, how long dialing has been failing. A hung
+/// peer keeps its connections, so `is_silent` reports it long before that.
 ///
 /// # Errors
 /// Returns the reasons why the node is not ready.
@@ -53,6 +54,7 @@ pub fn check(
     state: &ClusterState,
     this_node: NodeId,
     failing: &BTreeMap<NodeId, Duration>,
+    is_silent: impl Fn(NodeId) -> bool,
     local: impl Fn(GroupId) -> LocalGroup,
 ) -> Result<(), Vec<String>> {
     let fails = |node: NodeId| failing.get(&node).map(|time| *time >= UNREACHABLE_AFTER);
@@ -63,16 +65,18 @@ pub fn check(
 
     let is_reachable =
         |node| node == this_node || fails(node) != Some(true) && !state.is_down(node);
-    let has_majority = |group: GroupId| {
-        let members = state.members(group);
-        2 * members.iter().filter(|member| is_reachable(member.node)).count() > members.len()
-    };
-    if !state.groups().any(has_majority) {
+    if !state.groups().any(|group| has_majority(state, group, is_reachable)) {
         return Err(vec!["no partition has a reachable majority".to_owned()]);
     }
 
+    // If no group has a responsive majority, the silence may be this node's own fault.
+    let is_responsive = |node| is_reachable(node) && !is_silent(node);
+    let trusts_silence = state.groups().any(|group| has_majority(state, group, is_responsive));
+    let can_vote = |node| if trusts_silence { is_responsive(node) } else { is_reachable(node) };
+
     let should_serve = |group: &GroupId| {
-        state.members(*group).iter().any(|member| member.node == this_node) && has_majority(*group)
+        let is_local = state.members(*group).iter().any(|member| member.node == this_node);
+        is_local && has_majority(state, *group, can_vote)
     };
     let mut missing = state.groups().filter(should_serve).filter_map(|group| match local(group) {
         LocalGroup::Missing => {
@@ -88,4 +92,9 @@ pub fn check(
         reasons.push(format!("{more} more groups"));
     }
     if reasons.is_empty() { Ok(()) } else { Err(reasons) }
+}
+
+fn has_majority(state: &ClusterState, group: GroupId, counts: impl Fn(NodeId) -> bool) -> bool {
+    let members = state.members(group);
+    2 * members.iter().filter(|member| counts(member.node)).count() > members.len()
 }

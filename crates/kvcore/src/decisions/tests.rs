@@ -206,13 +206,34 @@ fn a_node_is_ready_if_it_reaches_a_majority_and_its_groups_have_leaders() {
     let state = three_nodes();
     let first_reason = |seconds: [u64; 2], local| {
         let failing = [2, 3].map(node).into_iter().zip(seconds.map(Duration::from_secs)).collect();
-        readiness::check(&state, node(1), &failing, |_| local).err().map(|it| it[0].clone())
+        readiness::check(&state, node(1), &failing, |_| false, |_| local)
+            .err()
+            .map(|it| it[0].clone())
     };
     assert_eq!(first_reason([0, 9], LocalGroup::Led), None);
     assert_eq!(first_reason([2, 2], LocalGroup::Led), None);
     assert_eq!(first_reason([3, 3], LocalGroup::Led).unwrap(), "no other member can be reached");
     let leaderless = first_reason([0, 9], LocalGroup::Leaderless);
     assert_eq!(leaderless.unwrap(), "the membership service has no known leader");
+}
+
+#[test]
+fn groups_with_a_silent_majority_make_only_an_isolated_node_unready() {
+    let state = bootstrapped(&["a", "b", "c", "a", "b"]);
+    let is_ready = |silent: &[u128]| {
+        let is_silent = |peer| silent.iter().any(|number| node(*number) == peer);
+        let local = |group| {
+            let members = state.members(group);
+            match members.iter().filter(|member| is_silent(member.node)).count() {
+                0 | 1 => LocalGroup::Led,
+                _ => LocalGroup::Leaderless,
+            }
+        };
+        readiness::check(&state, node(3), &BTreeMap::new(), is_silent, local).is_ok()
+    };
+
+    assert!(is_ready(&[1, 2]));
+    assert!(!is_ready(&[1, 2, 4, 5]));
 }
 
 #[test]

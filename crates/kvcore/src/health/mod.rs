@@ -14,7 +14,7 @@ mod probation;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -198,6 +198,8 @@ pub struct ClusterHealth {
     pub own: Option<Sickness>,
     /// The nodes that are not fit, which may include this node.
     unfit: BTreeMap<NodeId, Fitness>,
+    /// The peers whose heartbeats are overdue, or were a moment ago.
+    pub silent: BTreeSet<NodeId>,
 }
 
 impl ClusterHealth {

@@ -99,7 +99,9 @@ impl Monitor {
     pub fn verdicts(&self, local: NodeId, now: Time) -> ClusterHealth {
         let own = self.sickness(now);
         let all = self.peers.fitness(now).chain(own.map(|sickness| (local, sickness.fitness())));
-        ClusterHealth { own, unfit: all.filter(|(_, fitness)| *fitness != Fitness::Fit).collect() }
+        let unfit = all.filter(|(_, fitness)| *fitness != Fitness::Fit).collect();
+
+        ClusterHealth { own, unfit, silent: self.peers.recently_silent(now).collect() }
     }
 
     fn sickness(&self, now: Time) -> Option<Sickness> {

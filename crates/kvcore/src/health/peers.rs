@@ -16,6 +16,8 @@ use crate::time::Time;
 
 /// A peer that has been silent for this long is no witness.
 const WITNESS_AGE_MAX: Duration = Duration::from_secs(30);
+/// After a silence, the time that a peer's groups get to elect their leaders.
+const RETURN_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
@@ -38,6 +40,8 @@ pub(crate) struct Received {
 struct Peer {
     /// The last heartbeat of the peer's current process.
     last: Option<Received>,
+    /// When its heartbeats were last seen to be overdue.
+    silent_at: Option<Time>,
     faults: FaultHistory,
     loss: LossWindow,
     probation: Probation,
@@ -82,6 +86,7 @@ impl Peers {
         // Count all silences before comparing any, because they may have a common cause.
         let mut silences = Vec::new();
         for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_silent(now)) {
+            peer.silent_at = Some(now);
             silences.push((*node, peer.faults.note_fault(Fault::Silence, now)));
         }
 
@@ -177,6 +182,13 @@ impl Peers {
 
     pub fn fitness(&self, now: Time) -> impl Iterator<Item = (NodeId, Fitness)> {
         self.peers.iter().map(move |(node, peer)| (*node, peer.fitness(now)))
+    }
+
+    pub fn recently_silent(&self, now: Time) -> impl Iterator<Item = NodeId> {
+        let is_recent = move |at| now.since(at) < RETURN_TIME;
+        let silent =
+            self.peers.iter().filter(move |(_, peer)| peer.silent_at.is_some_and(is_recent));
+        silent.map(|(node, _)| *node)
     }
 
     /// Returns the part of a report that is about its receiver.
