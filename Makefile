@@ -19,7 +19,7 @@ MINUTES ?= 30
 # These targets run in one snapshot of the checkout, so that they test the code that they have built.
 IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients scenarios redis-libraries
 IN_SNAPSHOT += quick-tests smoke-tests all-tests optimized-clients optimized-redis-libraries released-client fuzz-check
-IN_SNAPSHOT += simulate http-programs quick-http-programs optimized-http-programs
+IN_SNAPSHOT += simulate fuzz http-programs quick-http-programs optimized-http-programs
 
 .PHONY: all help run setup packages programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
 .PHONY: generated-clients kubernetes schemathesis docs dist notices dist-programs audit
@@ -68,6 +68,10 @@ processes one-process: test-programs
 ## make simulate: run the simulator with random seeds for about MINUTES minutes (default: 30).
 simulate: build
 	@scripts/simulate '$(MINUTES)' $(TEST_BUILD) --lib
+
+## make fuzz: run the fuzz targets for MINUTES minutes in total (default: 30); FUZZ selects targets by name.
+fuzz:
+	@scripts/fuzz '$(MINUTES)' $(FUZZ)
 
 # scripts/test describes these tiers.
 quick-tests all-tests: %-tests: test-programs
