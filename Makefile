@@ -15,6 +15,8 @@ TEST_PROGRAMS := --bin kvnode --bin kvnode-faults --bin kvctl --example fake_nod
 LINTS := fmt-check mutants-check shellcheck deny alerts
 DIR ?= ringkv-dev
 MINUTES ?= 30
+# The parts of `make nightly`.
+PARTS := simulate scenarios fuzz sanitizers chaos
 
 # These targets run in one snapshot of the checkout, so that they test the code that they have built.
 IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients scenarios redis-libraries
@@ -23,7 +25,7 @@ IN_SNAPSHOT += simulate fuzz http-programs quick-http-programs optimized-http-pr
 
 .PHONY: all help run setup packages programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
 .PHONY: generated-clients kubernetes schemathesis docs dist notices dist-programs audit
-.PHONY: long-runs cuts soak model mutants sanitizers chaos bench capacity fleet clean
+.PHONY: long-runs cuts soak model mutants sanitizers chaos nightly bench capacity fleet clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
@@ -230,6 +232,11 @@ chaos: long-runs cuts
 	"$(CARGO_TARGET_DIR)/release/absence" --mebibytes 256
 	"$(CARGO_TARGET_DIR)/release/counter"
 	"$(CARGO_TARGET_DIR)/release/matrix"
+
+## make nightly: run simulate, scenarios, fuzz, sanitizers and chaos, even if one fails, and print a summary. It takes
+## hours; MINUTES applies to simulate and to fuzz, and PARTS selects parts by name.
+nightly:
+	@scripts/steps --keep-going $(PARTS)
 
 ## make bench: compare ringkv with etcd and Redis, and write charts to bench.html. It takes half an hour;
 ## BENCH=--quick takes minutes, and BENCH=--help lists the parts. BENCH=large uses more data than fits in memory.
