@@ -15,7 +15,7 @@ TEST_PROGRAMS := --bin kvnode --bin kvnode-faults --bin kvctl --example fake_nod
 LINTS := fmt-check mutants-check shellcheck deny alerts
 DIR ?= ringkv-dev
 MINUTES ?= 30
-# The parts of `make nightly`.
+# The parts of `make nightly`. The matrix in .github/workflows/ci.yml repeats them.
 PARTS := simulate scenarios fuzz sanitizers chaos
 
 # These targets run in one snapshot of the checkout, so that they test the code that they have built.

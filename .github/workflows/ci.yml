@@ -4,15 +4,19 @@ on:
   push:
     branches: [main]
   pull_request:
-  # Advisories are published without any commit.
+  # The conditions of the jobs repeat the nightly schedule.
   schedule:
+    # The audit: advisories are published without any commit.
     - cron: "17 5 * * 1"
+    # The nightly run.
+    - cron: "43 1 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.event.schedule }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -44,6 +48,7 @@ jobs:
       - run: rm -rf ~/.cache/ringkv-target/build/release/incremental
 
   audit:
+    if: github.event.schedule != '43 1 * * *'
     runs-on: ubuntu-latest
     timeout-minutes: 30
     container: rust:1.95-bookworm
@@ -52,3 +57,39 @@ jobs:
         with:
           persist-credentials: false
       - run: make audit
+
+  nightly:
+    if: github.event.schedule == '43 1 * * *' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    # GitHub ends a job after six hours, so each part has a job of its own.
+    timeout-minutes: 330
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [simulate, scenarios, fuzz, sanitizers, chaos]
+    # Fuzzing and chaos create network namespaces.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --shm-size 1g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      # Only restored: saving five more builds would evict the cache of the test job.
+      - uses: actions/cache/restore@v4
+        with:
+          path: |
+            ~/.cache/ringkv-target
+            /usr/local/cargo/registry
+          key: test-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.config/last-release') }}
+          restore-keys: test-
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make nightly PARTS=${{ matrix.part }} MINUTES=120
+        # Leaves time for the upload.
+        timeout-minutes: 300
+      - if: failure() && matrix.part == 'fuzz'
+        uses: actions/upload-artifact@v4
+        with:
+          name: fuzz-artifacts
+          path: crates/fuzz/artifacts
+          if-no-files-found: ignore
