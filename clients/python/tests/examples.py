@@ -19,6 +19,8 @@ ROOT = Path(__file__).parents[3]
 README = ROOT / "clients" / "python" / "README.md"
 API = ROOT / "docs" / "api.md"
 API_ADVANCED = ROOT / "docs" / "api-advanced.md"
+WATCHES = ROOT / "docs" / "watches.md"
+LOCKS = ROOT / "docs" / "locks.md"
 WRITES = ROOT / "docs" / "python-writes.md"
 RECIPES = ROOT / "docs" / "recipes"
 

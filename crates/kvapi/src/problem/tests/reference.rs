@@ -77,7 +77,7 @@ fn action(code: ProblemCode) -> &'static str {
         ProblemCode::ForeignSite => "Add the name to [`--host-names`](security.md#browsers-and-host-names), or the site to `--allow-origin`",
         ProblemCode::Barred => "Start the node with a new, empty data directory, and join it again",
         ProblemCode::NotFound => "Treat the key as absent: it was never written, was deleted or has expired",
-        ProblemCode::TokenTooOld => "Scan the keys, then [watch from the new `token`](api-advanced.md#outages-and-expiry)",
+        ProblemCode::TokenTooOld => "Scan the keys, then [watch from the new `token`](watches.md#outages-and-expiry)",
         ProblemCode::NoSuchToken => "Check the name with `kvctl token ls`",
         ProblemCode::NoSuchRoute => "Check the path against `GET /openapi.json`",
         ProblemCode::NoSuchNode => "Check the name with `kvctl node ls`",
