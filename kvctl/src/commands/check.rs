@@ -89,26 +89,18 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
     let client = globals.client();
     let (checked, endpoints) = tokio::join!(check_all(&client), mistakes::endpoints(globals));
     let (mut lines, overview) = checked?;
-    lines.extend(overview.balance.as_ref().map(balance).into_iter().chain(endpoints));
-    let failed = lines.iter().filter(|line| line.verdict == Verdict::Fail).count();
+    lines.extend(overview.balance.as_ref().map(balance));
+    lines.extend(endpoints);
+
     match globals.output {
         Format::Json => output::json(&lines)?,
         Format::Table => {
-            let row = |line: &Line| {
-                let verdict = match line.verdict {
-                    Verdict::Pass => Cell::new("PASS"),
-                    Verdict::Warn => output::alarming("WARN"),
-                    Verdict::Fail => output::alarming("FAIL"),
-                };
-                // The JSON names are stable; the table uses the manual's word.
-                let check =
-                    line.check.replace("copies", "replicas").replace("digests", "checksums");
-                vec![verdict, Cell::new(check), Cell::new(&line.detail)]
-            };
-            let rows = lines.iter().map(row).collect();
+            let rows = lines.iter().map(table_row).collect();
             output::text(&output::sentence_table(&["result", "check", "detail"], rows))?;
         }
     }
+
+    let failed = lines.iter().filter(|line| line.verdict == Verdict::Fail).count();
     let message = match failed {
         0 => return Ok(()),
         1 => "1 check failed".to_owned(),
@@ -116,6 +108,18 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
     };
     let hint = overview.cluster.hint.unwrap_or_else(|| "see the lines marked FAIL".to_owned());
     Err(Failure::new(Exit::CheckFailed, message).with_hint(hint))
+}
+
+fn table_row(line: &Line) -> Vec<Cell> {
+    let verdict = match line.verdict {
+        Verdict::Pass => Cell::new("PASS"),
+        Verdict::Warn => output::alarming("WARN"),
+        Verdict::Fail => output::alarming("FAIL"),
+    };
+
+    // The JSON names are stable; the table uses the manual's word.
+    let check = line.check.replace("copies", "replicas").replace("digests", "checksums");
+    vec![verdict, Cell::new(check), Cell::new(&line.detail)]
 }
 
 /// Polls the cluster status until no election or epoch change is in progress, at most `POLLS_MAX`
@@ -155,7 +159,8 @@ fn node_reports(status: &ClusterStatus) -> impl Iterator<Item = (&NodeStatus, &N
 }
 
 fn partitions(status: &ClusterStatus) -> Line {
-    let (all, lost) = (status.partitions, status.availability.partitions_without_leader);
+    let all = status.partitions;
+    let lost = status.availability.partitions_without_leader;
     let stuck = &status.availability.without_majority;
     let mut text = format!("{lost} of {all} have no leader and are unavailable");
     if !stuck.is_empty() {
@@ -172,8 +177,9 @@ fn partitions(status: &ClusterStatus) -> Line {
     let members = status.nodes.iter().filter(|node| node.replicas > 0).count();
     let stored = node_reports(status).fold(0, |sum, (_, info)| info.data_bytes.saturating_add(sum));
     let replicas = members.min(status.replication_factor.into()).max(1) as u64;
-    findings
-        .extend(capacity::outgrown(all, members, stored / replicas).map(|it| (Verdict::Warn, it)));
+    let outgrown = capacity::outgrown(all, members, stored / replicas);
+    findings.extend(outgrown.map(|detail| (Verdict::Warn, detail)));
+
     Line::new("partitions", &findings, format!("all {all} have a leader"))
 }
 
@@ -181,14 +187,16 @@ fn partitions(status: &ClusterStatus) -> Line {
 fn membership(status: &ClusterStatus) -> Line {
     let voters = &status.group0.voters;
     let is_up = |name: &&NodeName| node_reports(status).any(|(node, _)| node.name == **name);
-    let (up, all) = (voters.iter().filter(is_up).count(), voters.len());
+    let up = voters.iter().filter(is_up).count();
+    let all = voters.len();
     let stalled = voters
         .iter()
-        .filter(|it| super::status::has_alarm(status, it, AlarmKind::NodeStalled))
+        .filter(|voter| super::status::has_alarm(status, voter, AlarmKind::NodeStalled))
         .count();
     let state = if stalled > 0 { "down or stalled" } else { "down" };
     let finding =
         format!("changes are blocked: {} of {all} voters are {state}", all - up + stalled);
+
     let findings = match status.availability.can_change_membership {
         true => vec![],
         false => vec![(Verdict::Fail, finding)],
@@ -198,6 +206,7 @@ fn membership(status: &ClusterStatus) -> Line {
 
 fn nodes(status: &ClusterStatus) -> Line {
     let mut findings = Vec::new();
+
     // Ignore evicted nodes, which stay listed until their plan removes them.
     let nodes = status.nodes.iter().filter(|node| node.state != NodeState::Removed);
     for node in nodes.clone() {
@@ -227,11 +236,13 @@ fn nodes(status: &ClusterStatus) -> Line {
             }
             (Some(_), Health::Up | Health::Suspect | Health::Down) => {}
         }
+
         let maintenance_applies = node.stage != NodeStage::Replacement;
         if maintenance_applies && status.maintenance.contains(&node.name) {
             findings.push((Verdict::Warn, format!("{name} is in maintenance")));
         }
     }
+
     let pass_detail = match nodes.count() {
         1 => "the only node is up".to_owned(),
         count => format!("all {count} are up"),
@@ -286,21 +297,24 @@ fn replicas(status: &ClusterStatus, ring: &Ring, migrations: &Migrations) -> Lin
         let held = held(info, true);
         let missing: Vec<_> = owned(ring, node.id).difference(&held).copied().collect();
         if !missing.is_empty() {
-            let (name, count) = (&node.name, missing.len());
+            let name = &node.name;
+            let count = missing.len();
             let detail = format!("{name} is not a voter in {count} of its partitions");
             findings.push((verdict, format!("{detail} ({})", format_partitions(&missing))));
         }
     }
+
     let replica_count = ring.owners_per_partition();
     let under_replicated = status.availability.partitions_under_replicated;
     if replica_count < usize::from(status.replication_factor) {
         let wanted = status.replication_factor;
         findings
             .push((Verdict::Warn, format!("{replica_count} of {wanted} replicas: too few nodes")));
-    } else if findings.iter().all(|(it, _)| *it == Verdict::Pass) && under_replicated > 0 {
+    } else if findings.iter().all(|(found, _)| *found == Verdict::Pass) && under_replicated > 0 {
         let detail = format!("{under_replicated} partitions are under-replicated");
         findings.push((Verdict::Warn, format!("{detail}{}", catching_up(status))));
     }
+
     Line::new(
         "copies",
         &findings,
@@ -322,7 +336,8 @@ fn incoming(migrations: &Migrations, node: &NodeStatus) -> BTreeSet<PartitionId>
 fn old_replicas(status: &ClusterStatus, ring: &Ring, migrations: &Migrations) -> Line {
     let is_settled = !migrations.plans.iter().any(is_open);
     let mut findings = Vec::new();
-    let (mut old, mut new) = (0, 0);
+    let mut old = 0;
+    let mut new = 0;
     for (node, info) in node_reports(status) {
         let owned = owned(ring, node.id);
         let incoming = incoming(migrations, node);
@@ -331,12 +346,14 @@ fn old_replicas(status: &ClusterStatus, ring: &Ring, migrations: &Migrations) ->
         new += arriving;
         old += extra.len() - arriving;
         if !extra.is_empty() && is_settled {
-            let (name, count) = (&node.name, extra.len());
+            let name = &node.name;
+            let count = extra.len();
             let detail =
                 format!("{name} has {count} that no plan needs ({})", format_partitions(&extra));
             findings.push((Verdict::Fail, detail));
         }
     }
+
     let pass_detail = match (old, new) {
         (0, 0) => format!("none{}", responded_suffix(status)),
         (0, new) => format!("none; new replicas in progress: {new}"),
@@ -347,13 +364,15 @@ fn old_replicas(status: &ClusterStatus, ring: &Ring, migrations: &Migrations) ->
 
 fn zones(status: &ClusterStatus, ring: &Ring) -> Line {
     let redundancy = &status.redundancy;
-    let (achieved, replica_count) = (redundancy.zones_achieved_min, status.replication_factor);
+    let achieved = redundancy.zones_achieved_min;
+    let replica_count = status.replication_factor;
     let detail = match ring.owners_per_partition() {
         1 => "one replica per partition, in one zone".to_owned(),
         replica_count => {
             format!("{replica_count} replicas per partition, in {}", zones_achieved(redundancy))
         }
     };
+
     let finding = match achieved {
         _ if achieved < redundancy.zones_possible => Some(Verdict::Fail),
         _ if achieved < u32::from(replica_count)
@@ -363,7 +382,8 @@ fn zones(status: &ClusterStatus, ring: &Ring) -> Line {
         }
         _ => None,
     };
-    let findings: Vec<_> = finding.into_iter().map(|it| (it, detail.clone())).collect();
+
+    let findings: Vec<_> = finding.into_iter().map(|verdict| (verdict, detail.clone())).collect();
     Line::new("zones", &findings, detail)
 }
 
@@ -382,7 +402,8 @@ fn disks(status: &ClusterStatus) -> Line {
     let mut findings = Vec::new();
     let mut least = None;
     for (node, info) in node_reports(status) {
-        let (name, free) = (&node.name, info.disk_available);
+        let name = &node.name;
+        let free = info.disk_available;
         let percent = free.saturating_mul(100) / info.disk_total.max(1);
         if !info.disk_ok {
             findings.push((
@@ -397,6 +418,7 @@ fn disks(status: &ClusterStatus) -> Line {
             least = Some(least.unwrap_or(u64::MAX).min(free));
         }
     }
+
     let pass_detail = match least {
         Some(least) => format!("at least {} free{}", bytes(least), responded_suffix(status)),
         None => "unknown".to_owned(),

@@ -101,21 +101,16 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if !args.if_needed {
         check_first_token(globals)?;
     }
+
     let client = globals.client();
     let initial_nodes =
         if args.initial_nodes.is_empty() { peers_at(globals).await? } else { args.initial_nodes };
     confirm_despite_seeds(globals, args.yes).await?;
     if initial_nodes.len() < usize::from(args.replication_factor) && !is_initialised(globals).await
     {
-        let count = initial_nodes.len();
-        let wanted = args.replication_factor;
-        let warning = format!(
-            "A replication factor of {wanted} needs {wanted} nodes, but the cluster starts with \
-             {count}. List all initial nodes with --endpoints or --initial-nodes, or join more \
-             nodes later."
-        );
-        output::confirm_if_interactive(&warning, args.yes)?;
+        confirm_too_few_nodes(initial_nodes.len(), usize::from(args.replication_factor), args.yes)?;
     }
+
     let (partitions, explanation) = args.sizing.resolve(initial_nodes.len());
     let request = InitRequest {
         partitions,
@@ -132,9 +127,11 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         }
         response => response?,
     };
+
     // A node that has just started waits before its first election.
     let timeout = globals.timeout + 2 * args.election_timeout.unwrap_or_default();
-    if tokio::time::timeout(timeout, wait_until_available(&client)).await.is_err() {
+    let waited = tokio::time::timeout(timeout, wait_until_available(&client)).await;
+    if waited.is_err() {
         output::note(
             "The cluster was created, but some partitions have no leader yet. Check `kvctl \
              status`.",
@@ -142,6 +139,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     } else {
         output::note("The cluster was created.");
     }
+
     let replicas = usize::from(args.replication_factor).min(response.nodes.len());
     if let Some(warning) = zone_warning(&response.redundancy, replicas) {
         output::note(&warning);
@@ -153,14 +151,25 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         output::note(&explanation);
     }
     output::note(&capacity_note(partitions, response.nodes.len()));
+
     match globals.output {
         Format::Json => output::json(&response),
         Format::Table => {
             let names: Vec<&str> = response.nodes.iter().map(|name| name.as_str()).collect();
-            let (id, epoch) = (&response.cluster_id, response.epoch);
+            let id = &response.cluster_id;
+            let epoch = response.epoch;
             output::text(&format!("cluster {id}, epoch {epoch}, nodes {}\n", names.join(" ")))
         }
     }
+}
+
+fn confirm_too_few_nodes(count: usize, wanted: usize, is_confirmed: bool) -> Result<(), Failure> {
+    let warning = format!(
+        "A replication factor of {wanted} needs {wanted} nodes, but the cluster starts with \
+         {count}. List all initial nodes with --endpoints or --initial-nodes, or join more \
+         nodes later."
+    );
+    output::confirm_if_interactive(&warning, is_confirmed)
 }
 
 /// Warns if a node cannot use a seed, which may belong to the cluster that the node was meant to join.
@@ -212,7 +221,9 @@ async fn peers_at(globals: &Globals) -> Result<Vec<String>, Failure> {
         let client = Client::new(std::slice::from_ref(endpoint), globals.options());
         client.node_info(endpoint.authority()).await
     });
-    let (mut peers, mut unreachable) = (Vec::new(), Vec::new());
+
+    let mut peers = Vec::new();
+    let mut unreachable = Vec::new();
     for (endpoint, response) in globals.endpoints.iter().zip(join_all(requests).await) {
         match response {
             Ok(node) => peers.push(node.peer_address),
@@ -220,9 +231,11 @@ async fn peers_at(globals: &Globals) -> Result<Vec<String>, Failure> {
             Err(error) => return Err(error.into()),
         }
     }
+
     if unreachable.is_empty() {
         return Ok(peers);
     }
+
     let message = format!("no response from {}; no cluster was created", unreachable.join(", "));
     Err(Failure::new(Exit::Unreachable, message).with_hint(
         "start kvnode at each endpoint first, or run `kvctl dev up` for a local cluster",

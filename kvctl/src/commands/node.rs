@@ -117,6 +117,8 @@ async fn show(globals: &Globals, name: &str) -> Result<(), Failure> {
 fn describe(info: &NodeInfo) -> String {
     let cluster = info.cluster_id.as_deref().unwrap_or("none");
     let disk = if info.disk_ok { "ok" } else { "below its reserve" };
+    let used = info.disk_used_percent().map(|percent| format!(" ({percent}% used)"));
+
     let mut text = format!(
         "node         {name} ({id})\n\
          cluster      {cluster}\n\
@@ -143,9 +145,10 @@ fn describe(info: &NodeInfo) -> String {
         log = bytes(info.log_bytes),
         free = bytes(info.disk_available),
         total = bytes(info.disk_total),
-        used = info.disk_used_percent().map(|it| format!(" ({it}% used)")).unwrap_or_default(),
+        used = used.unwrap_or_default(),
         version = info.version,
     );
+
     for alarm in &info.alarms {
         text.push_str(&format!("alarm        {}: {}\n", alarm.code, alarm.detail));
     }

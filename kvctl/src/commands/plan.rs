@@ -107,34 +107,48 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
                 preview.digest = digest;
             }
             if let Some(preview) = &draft.preview {
-                for warning in &preview.warnings {
-                    note(&format!("warning: {} ({})", warning.detail, warning.code));
-                }
-                // Without `--yes`, the prompt includes these warnings.
-                for sentence in preview.ended_plans().iter().filter(|_| yes) {
-                    note(&format!("warning: {sentence}"));
-                }
+                warn_of(preview, yes);
             }
+
             let mut interrupts = Interrupts::listen()?;
             let started = start(globals, &draft, yes, overrides, &mut interrupts).await;
             let started = started.map_err(|failure| match failure.hint {
                 None => failure.with_hint(STILL_STAGED),
                 Some(_) => failure,
             })?;
+
             proceed(globals, &started, FollowMode { follow, wait }, &mut interrupts).await
         }
-        Command::Clear => {
-            let client = globals.client();
-            let staged = client.ask::<DraftAnswer>(PLAN_PATH).await?.changes;
-            let _: Done = client.order(PLAN_CLEAR_PATH, &json!({})).await?;
-            match globals.output {
-                Format::Json => output::json(&json!({ "discarded": staged })),
-                Format::Table if staged.is_empty() => output::text("no changes are staged\n"),
-                Format::Table => {
-                    let lines = staged.iter().map(|change| format!("discarded: {change}\n"));
-                    output::text(&lines.collect::<String>())
-                }
-            }
+        Command::Clear => clear(globals).await,
+    }
+}
+
+/// Prints the warnings about a plan that is about to be applied.
+fn warn_of(preview: &PlanPreview, is_confirmed: bool) {
+    for warning in &preview.warnings {
+        note(&format!("warning: {} ({})", warning.detail, warning.code));
+    }
+
+    // Without `--yes`, the prompt includes these warnings.
+    if is_confirmed {
+        for sentence in preview.ended_plans() {
+            note(&format!("warning: {sentence}"));
+        }
+    }
+}
+
+/// Discards the staged changes, and prints them.
+async fn clear(globals: &Globals) -> Result<(), Failure> {
+    let client = globals.client();
+    let staged = client.ask::<DraftAnswer>(PLAN_PATH).await?.changes;
+    let _: Done = client.order(PLAN_CLEAR_PATH, &json!({})).await?;
+
+    match globals.output {
+        Format::Json => output::json(&json!({ "discarded": staged })),
+        Format::Table if staged.is_empty() => output::text("no changes are staged\n"),
+        Format::Table => {
+            let lines = staged.iter().map(|change| format!("discarded: {change}\n"));
+            output::text(&lines.collect::<String>())
         }
     }
 }

@@ -12,7 +12,7 @@ use kvapi::balance::{BALANCE_PATH, BalanceReport};
 use kvapi::changes::Recording;
 use kvapi::last_backup::LastBackup;
 use kvapi::overview::Overview;
-use kvapi::plans::{MoveStage, PlanPhase};
+use kvapi::plans::{MoveStage, PlanPhase, PlanSummary};
 use kvapi::warnings::Warning;
 use kvapi::{Alarm, Client, ClusterStatus, NodeCondition, NodeInfo, NodeStage, NodeStatus};
 use placement::NodeName;
@@ -112,6 +112,7 @@ fn screen(
     let availability = &status.availability;
     let alarming =
         |label| unwrapped_entry(label, &availability.now).replacen(label, &output::red(label), 1);
+
     let mut text = match (availability.is_full, status.read_only_until_ms) {
         (true, None) => unwrapped_entry("available", &availability.now),
         (true, Some(_)) => alarming("READ-ONLY"),
@@ -119,24 +120,33 @@ fn screen(
     };
     text.push_str(&unwrapped_entry("at risk", &availability.at_risk));
     text.push_str(&unwrapped_entry("next step", status.hint.as_deref().unwrap_or("none")));
-    text.extend(warnings.iter().flatten().map(|it| entry("warning", &it.detail)));
+    text.extend(warnings.iter().flatten().map(|warning| entry("warning", &warning.detail)));
     text.push('\n');
+
     text.push_str(&nodes(globals, status));
     text.push('\n');
+
     text.extend(usage.map(data_line));
     text.extend(balance.as_ref().map(|it| entry("balance", &balance_with_key(it))));
     text.extend(last_backup.map(backup_line));
     text.extend(recording.and_then(recording_line));
     text.push_str(&cluster_lines(status));
     text.push_str(&plan_lines(status));
-    if !status.redis_rejected.is_empty() {
-        let counts = status.redis_rejected.iter().map(|(name, count)| format!("{name} ({count})"));
-        let counts = counts.collect::<Vec<_>>().join(", ");
-        text.push_str(&entry("redis", &format!("rejected commands: {counts}; the logs say why")));
-    }
+    text.extend(redis_line(status));
+
     let alarm = |alarm: &Alarm| entry("alarm", &format!("{}: {}", alarm.code, alarm.detail));
     text.extend(status.alarms.iter().map(alarm));
     text
+}
+
+fn redis_line(status: &ClusterStatus) -> Option<String> {
+    if status.redis_rejected.is_empty() {
+        return None;
+    }
+
+    let counts = status.redis_rejected.iter().map(|(name, count)| format!("{name} ({count})"));
+    let counts = counts.collect::<Vec<_>>().join(", ");
+    Some(entry("redis", &format!("rejected commands: {counts}; the logs say why")))
 }
 
 /// Nodes before version 0.4.0 do not report the balance.
@@ -195,7 +205,8 @@ fn nodes(globals: &Globals, status: &ClusterStatus) -> String {
 }
 
 fn data_line(usage: Usage) -> String {
-    let (keys, size) = (output::count(usage.keys, "key"), bytes(usage.bytes));
+    let keys = output::count(usage.keys, "key");
+    let size = bytes(usage.bytes);
     let missing = match usage.partitions_missing {
         0 => String::new(),
         missing => format!(", without {}", output::count(missing, "unreachable partition")),
@@ -206,27 +217,15 @@ fn data_line(usage: Usage) -> String {
 fn cluster_lines(status: &ClusterStatus) -> String {
     let group0 = &status.group0;
     let leader = group0.leader.as_ref().map_or("none", |name| name.as_str());
-    let zones = zones_achieved(&status.redundancy);
-    // With fewer nodes than the replication factor, each node holds one replica of every partition.
-    let members = status.nodes.iter().filter(|node| node.replicas > 0).count();
-    let wanted = usize::from(status.replication_factor);
-    let mut replicas = match members < wanted {
-        true => format!("{members} of {wanted} replicas per partition, in {zones}"),
-        false => format!("{wanted} replicas per partition, in {zones}"),
-    };
-    match status.availability.partitions_under_replicated {
-        0 => {}
-        under => {
-            replicas.push_str(&format!("; {} under-replicated", output::count(under, "partition")));
-            replicas.push_str(&catching_up(status));
-        }
-    }
+    let replicas = describe_replicas(status);
+
     let maintenance = match status.maintenance.as_slice() {
         [] => String::new(),
         nodes => entry("maintenance", &names(nodes)),
     };
     let read_only = read_only_period(status).map(|it| entry("read-only", &it)).unwrap_or_default();
     let upgrade = unfinished_upgrade(status).map(|it| entry("upgrade", &it)).unwrap_or_default();
+
     [
         entry("cluster", &status.cluster_id),
         entry("ring", &format!("epoch {}, {} partitions", status.epoch, status.partitions)),
@@ -237,6 +236,24 @@ fn cluster_lines(status: &ClusterStatus) -> String {
         upgrade,
     ]
     .concat()
+}
+
+fn describe_replicas(status: &ClusterStatus) -> String {
+    let zones = zones_achieved(&status.redundancy);
+    // With fewer nodes than the replication factor, each node holds one replica of every partition.
+    let members = status.nodes.iter().filter(|node| node.replicas > 0).count();
+    let wanted = usize::from(status.replication_factor);
+    let mut replicas = match members < wanted {
+        true => format!("{members} of {wanted} replicas per partition, in {zones}"),
+        false => format!("{wanted} replicas per partition, in {zones}"),
+    };
+
+    let under = status.availability.partitions_under_replicated;
+    if under > 0 {
+        replicas.push_str(&format!("; {} under-replicated", output::count(under, "partition")));
+        replicas.push_str(&catching_up(status));
+    }
+    replicas
 }
 
 fn names(names: &[NodeName]) -> String {
@@ -295,7 +312,8 @@ pub fn catching_up(status: &ClusterStatus) -> String {
 /// Formats the minimum number of zones per partition: `3 zones`, or `2 of 3 zones` if more are
 /// possible.
 pub fn zones_achieved(redundancy: &RedundancyStatus) -> String {
-    let (achieved, possible) = (redundancy.zones_achieved_min, redundancy.zones_possible);
+    let achieved = redundancy.zones_achieved_min;
+    let possible = redundancy.zones_possible;
     match achieved < possible {
         true => format!("{achieved} of {}", output::count(possible, "zone")),
         false => output::count(achieved, "zone"),
@@ -308,14 +326,34 @@ fn plan_lines(status: &ClusterStatus) -> String {
     for change in &status.staged {
         text.push_str(&entry("staged", change));
     }
+
     let Some(plan) = &status.plan else { return text };
+    text.push_str(&entry("plan", &describe_plan(plan)));
+
+    let left = plan.eta_ms.map(|left| format!(", {} left", output::span(left)));
+    let left = left.unwrap_or_default();
+    if plan.phase == PlanPhase::Moving {
+        let done = bytes(plan.bytes_done);
+        let all = bytes(plan.bytes_total);
+        text.push_str(&entry("copied", &format!("{done} of {all}{left}")));
+    }
+
+    let unverified = plan.signals.map_or(0, |signals| signals.unverified);
+    if plan.phase == PlanPhase::Published && unverified > 0 {
+        let moves = output::count(unverified, "move");
+        text.push_str(&entry("verifying", &format!("{moves} after the cut-over{left}")));
+    }
+
+    if let Some(at) = plan.grace_ends_at {
+        text.push_str(&entry("grace ends", &output::utc(at)));
+    }
+    text
+}
+
+/// Describes a plan's purpose, its phase, and how many moves are in each stage.
+fn describe_plan(plan: &PlanSummary) -> String {
     let what = if plan.changes.is_empty() { plan.kind.clone() } else { plan.changes.join(", ") };
     let paused = if plan.paused { ", paused" } else { "" };
-    let describe = |(stage, count): (&MoveStage, &u32)| match stage {
-        MoveStage::Blocked => format!("{count} blocked (see `kvctl migrate why`)"),
-        _ => format!("{count} {stage}"),
-    };
-    let stages: Vec<String> = plan.stages.iter().map(describe).collect();
     let phase = match plan.phase {
         PlanPhase::Published if plan.stages.contains_key(&MoveStage::Swapping) => {
             "taking effect".to_owned()
@@ -323,28 +361,15 @@ fn plan_lines(status: &ClusterStatus) -> String {
         PlanPhase::Published => "new ring published".to_owned(),
         phase => phase.to_string(),
     };
-    let (id, stages) =
-        (plan.id, if stages.is_empty() { "none".to_owned() } else { stages.join(", ") });
-    text.push_str(&entry("plan", &format!("{id} ({what}), {phase}{paused}; moves: {stages}")));
-    if plan.phase == PlanPhase::Moving {
-        let left = plan.eta_ms.map(|left| format!(", {} left", output::span(left)));
-        let (done, all) = (bytes(plan.bytes_done), bytes(plan.bytes_total));
-        let left = left.unwrap_or_default();
-        text.push_str(&entry("copied", &format!("{done} of {all}{left}")));
-    }
-    let unverified = plan.signals.map_or(0, |signals| signals.unverified);
-    if plan.phase == PlanPhase::Published && unverified > 0 {
-        let left = plan.eta_ms.map(|left| format!(", {} left", output::span(left)));
-        let moves = output::count(unverified, "move");
-        text.push_str(&entry(
-            "verifying",
-            &format!("{moves} after the cut-over{}", left.unwrap_or_default()),
-        ));
-    }
-    if let Some(at) = plan.grace_ends_at {
-        text.push_str(&entry("grace ends", &output::utc(at)));
-    }
-    text
+
+    let describe = |(stage, count): (&MoveStage, &u32)| match stage {
+        MoveStage::Blocked => format!("{count} blocked (see `kvctl migrate why`)"),
+        _ => format!("{count} {stage}"),
+    };
+    let stages: Vec<String> = plan.stages.iter().map(describe).collect();
+    let stages = if stages.is_empty() { "none".to_owned() } else { stages.join(", ") };
+
+    format!("{} ({what}), {phase}{paused}; moves: {stages}", plan.id)
 }
 
 /// Returns a node's health as a table cell, highlighted unless the node is up.
@@ -362,20 +387,16 @@ async fn show_uninitialised(globals: &Globals, client: &Client) -> Result<(), Fa
         client.endpoints().iter().map(|endpoint| endpoint.authority().to_string()).collect();
     let responses = survey::query_all(globals, &addresses).await;
     let problems = survey::seed_problems(globals).await;
-    let endpoints: Vec<String> = client.endpoints().iter().map(ToString::to_string).collect();
-    let unreachable = addresses.iter().zip(&responses).filter(|(_, response)| response.is_err());
-    let start: String =
-        unreachable.map(|(address, _)| format!("start the node at {address}, then ")).collect();
-    let credentials = globals.credentials.as_ref();
-    let credentials = credentials.map(|it| format!(" --credentials {}", it.display()));
-    let credentials = credentials.unwrap_or_default();
+
     let warnings: Vec<Warning> =
         problems.iter().map(|(problem, _)| Warning::new("seeds", problem.detail.clone())).collect();
-    let init = || format!("{start}kvctl{credentials} init --endpoints {}", endpoints.join(","));
-    let hint = problems.into_iter().find_map(|(problem, _)| problem.hint).unwrap_or_else(init);
+    let seed_hint = problems.into_iter().find_map(|(problem, _)| problem.hint);
+    let hint = seed_hint.unwrap_or_else(|| init_advice(globals, client, &addresses, &responses));
+
     if globals.output == Format::Json {
         let nodes = addresses.iter().zip(&responses).map(|(address, it)| surveyed(address, it));
-        let (nodes, hint) = (nodes.collect(), Some(hint.as_str()));
+        let nodes = nodes.collect();
+        let hint = Some(hint.as_str());
         return output::json(&Document {
             initialised: false,
             cluster: None,
@@ -389,7 +410,50 @@ async fn show_uninitialised(globals: &Globals, client: &Client) -> Result<(), Fa
             hint,
         });
     }
-    let rows = addresses.iter().zip(&responses).map(|(address, response)| match response {
+
+    let rows = addresses.iter().zip(&responses).map(|(address, info)| surveyed_row(address, info));
+    let nodes = globals.table(&["node", "zone", "stage", "client", "peer"], rows.collect());
+    let join = join_advice(&responses);
+    let mut state =
+        unwrapped_entry("cluster", "not initialised: no data can be read or written yet");
+    state.extend(warnings.iter().map(|warning| unwrapped_entry("seeds", &warning.detail)));
+    output::text(&format!("{state}\n{nodes}\nnext step    {hint}\n{join}"))
+}
+
+/// Returns the steps that bootstrap a cluster: start the unreachable nodes, then run `init`.
+fn init_advice(
+    globals: &Globals,
+    client: &Client,
+    addresses: &[String],
+    responses: &[Result<NodeInfo, String>],
+) -> String {
+    let unreachable = addresses.iter().zip(responses).filter(|(_, response)| response.is_err());
+    let start: String =
+        unreachable.map(|(address, _)| format!("start the node at {address}, then ")).collect();
+
+    let credentials = globals.credentials.as_ref();
+    let credentials = credentials.map(|path| format!(" --credentials {}", path.display()));
+    let credentials = credentials.unwrap_or_default();
+
+    let endpoints: Vec<String> = client.endpoints().iter().map(ToString::to_string).collect();
+    format!("{start}kvctl{credentials} init --endpoints {}", endpoints.join(","))
+}
+
+/// Suggests joining an existing cluster instead, for the nodes that have no seeds.
+fn join_advice(responses: &[Result<NodeInfo, String>]) -> String {
+    // A node with seeds is already trying to join a cluster.
+    let is_alone = |info: &&NodeInfo| info.stage == NodeStage::Uninitialised;
+    let alone: Vec<&str> =
+        responses.iter().flatten().filter(is_alone).map(|info| info.name.as_str()).collect();
+    if alone.is_empty() {
+        return String::new();
+    }
+
+    entry("or", &format!("restart {} with --seeds to join an existing cluster", alone.join(", ")))
+}
+
+fn surveyed_row(address: &str, response: &Result<NodeInfo, String>) -> Vec<Cell> {
+    match response {
         Ok(info) => vec![
             Cell::new(info.name.as_str()),
             Cell::new(info.zone.as_str()),
@@ -404,23 +468,7 @@ async fn show_uninitialised(globals: &Globals, client: &Client) -> Result<(), Fa
             Cell::new(address),
             Cell::new("?"),
         ],
-    });
-    let nodes = globals.table(&["node", "zone", "stage", "client", "peer"], rows.collect());
-    // A node with seeds is already trying to join a cluster.
-    let is_alone = |info: &&NodeInfo| info.stage == NodeStage::Uninitialised;
-    let alone: Vec<&str> =
-        responses.iter().flatten().filter(is_alone).map(|info| info.name.as_str()).collect();
-    let join = match alone.is_empty() {
-        true => String::new(),
-        false => entry(
-            "or",
-            &format!("restart {} with --seeds to join an existing cluster", alone.join(", ")),
-        ),
-    };
-    let mut state =
-        unwrapped_entry("cluster", "not initialised: no data can be read or written yet");
-    state.extend(warnings.iter().map(|it| unwrapped_entry("seeds", &it.detail)));
-    output::text(&format!("{state}\n{nodes}\nnext step    {hint}\n{join}"))
+    }
 }
 
 fn surveyed<'a>(address: &'a str, response: &'a Result<NodeInfo, String>) -> Surveyed<'a> {

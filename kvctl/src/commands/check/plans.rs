@@ -22,24 +22,20 @@ pub(super) fn plans(status: &ClusterStatus, migrations: &Migrations) -> Line {
         0 => Verdict::Warn,
         _ => Verdict::Fail,
     };
+
     let mut findings = Vec::new();
     let mut in_progress = Vec::new();
     for plan in migrations.plans.iter().filter(|plan| is_open(plan)) {
         let id = plan.id;
-        let blocked = plan.moves.iter().filter(|moved| moved.stage == MoveStage::Blocked);
-        let blocked: Vec<_> = blocked.map(|moved| moved.step).collect();
-        // Once the new owner serves, a blocked move only delays deleting the old replica. That is
-        // harmless during the grace period.
-        let in_step = |step| blocked.iter().filter(|it| **it == Some(step)).count();
-        let old_replicas = in_step(MoveStage::Retiring);
-        let kept = in_step(MoveStage::Serving);
-        let blocked = blocked.len() - old_replicas - kept;
+        let BlockedMoves { retiring: old_replicas, serving: kept, earlier: blocked } =
+            BlockedMoves::of(plan);
         if old_replicas > 0 {
             let detail = format!(
                 "plan {id} cannot delete its old replicas yet ({old_replicas}): `kvctl migrate why`"
             );
             findings.push((Verdict::Warn, detail));
         }
+
         if blocked > 0 {
             let detail = format!("{blocked} moves of plan {id} are blocked: `kvctl migrate why`");
             findings.push((Verdict::Fail, detail));
@@ -52,33 +48,65 @@ pub(super) fn plans(status: &ClusterStatus, migrations: &Migrations) -> Line {
             );
             findings.push((paused, detail));
         }
-        in_progress.push(match (plan.phase, plan.grace_ends_at) {
-            (PlanPhase::Moving, _) => format!("plan {id} is transferring data"),
-            (PlanPhase::Published, Some(_)) if kept > 0 => format!(
-                "plan {id} is in effect, but cannot delete its old replicas yet ({kept}): `kvctl migrate why`"
-            ),
-            (PlanPhase::Published, Some(at)) => {
-                format!("plan {id} is in effect, old replicas are kept until {}", output::utc(at))
-            }
-            (PlanPhase::Aborted, _) => {
-                format!("plan {id} was aborted and is deleting its new replicas")
-            }
-            (PlanPhase::Published | PlanPhase::Finished, _) => {
-                format!("plan {id} is finishing")
-            }
-        });
+
+        in_progress.push(describe_open(plan, kept));
     }
+
     if !status.staged.is_empty() {
         findings.push((
             Verdict::Warn,
             "changes are staged, but not applied: `kvctl plan show`".to_owned(),
         ));
     }
+
     let pass_detail = match in_progress.is_empty() {
         true => "none in progress".to_owned(),
         false => in_progress.join("; "),
     };
     Line::new("plans", &findings, pass_detail)
+}
+
+/// The numbers of a plan's blocked moves, by step.
+///
+/// Once the new owner serves, a blocked move only delays deleting the old replica. That is
+/// harmless during the grace period.
+struct BlockedMoves {
+    retiring: usize,
+    serving: usize,
+    /// Moves whose new owner does not serve yet.
+    earlier: usize,
+}
+
+impl BlockedMoves {
+    fn of(plan: &PlanRecord) -> Self {
+        let blocked = plan.moves.iter().filter(|moved| moved.stage == MoveStage::Blocked);
+        let steps: Vec<_> = blocked.map(|moved| moved.step).collect();
+        let in_step = |wanted| steps.iter().filter(|step| **step == Some(wanted)).count();
+
+        let retiring = in_step(MoveStage::Retiring);
+        let serving = in_step(MoveStage::Serving);
+        Self { retiring, serving, earlier: steps.len() - retiring - serving }
+    }
+}
+
+/// Describes what an open plan is doing. `kept` counts the moves that are blocked while serving.
+fn describe_open(plan: &PlanRecord, kept: usize) -> String {
+    let id = plan.id;
+    match (plan.phase, plan.grace_ends_at) {
+        (PlanPhase::Moving, _) => format!("plan {id} is transferring data"),
+        (PlanPhase::Published, Some(_)) if kept > 0 => format!(
+            "plan {id} is in effect, but cannot delete its old replicas yet ({kept}): `kvctl migrate why`"
+        ),
+        (PlanPhase::Published, Some(at)) => {
+            format!("plan {id} is in effect, old replicas are kept until {}", output::utc(at))
+        }
+        (PlanPhase::Aborted, _) => {
+            format!("plan {id} was aborted and is deleting its new replicas")
+        }
+        (PlanPhase::Published | PlanPhase::Finished, _) => {
+            format!("plan {id} is finishing")
+        }
+    }
 }
 
 /// Counts the moves whose replicas were compared after the voter swap, or were not, according to
@@ -89,7 +117,9 @@ fn compared_after(plan: &PlanRecord, is_compared: bool) -> u64 {
 
 pub(super) fn digests(migrations: &Migrations) -> Line {
     let mut findings = Vec::new();
-    let (mut compared, mut pending) = (0_u64, 0_u64);
+    let mut compared = 0_u64;
+    let mut pending = 0_u64;
+
     // Plans are listed newest first. If a later plan took a move's old replica back, the move ends
     // without a comparison, and the later plan covers the partition.
     let mut covered = BTreeSet::new();
@@ -99,6 +129,7 @@ pub(super) fn digests(migrations: &Migrations) -> Line {
             pending += compared_after(plan, false);
         }
         compared += compared_after(plan, true);
+
         for moved in plan.moves.iter().filter(|_| plan.phase == PlanPhase::Finished) {
             let swapped =
                 moved.stage == MoveStage::Done && moved.lose.is_some() && moved.gain.is_some();
@@ -110,8 +141,10 @@ pub(super) fn digests(migrations: &Migrations) -> Line {
                 findings.push((Verdict::Fail, detail));
             }
         }
-        covered.extend(plan.moves.iter().map(|it| it.partition));
+
+        covered.extend(plan.moves.iter().map(|moved| moved.partition));
     }
+
     let pass_detail = match (compared, pending) {
         (0, 0) => "no replicas have moved yet".to_owned(),
         (compared, 0) => format!("checksums match for {}", count(compared, "moved replica")),

@@ -25,6 +25,7 @@ pub(super) fn clocks(status: &ClusterStatus) -> Line {
     times.sort_unstable();
     // Assume that most clocks are right, and compare each with the median.
     let median = times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0);
+
     let findings = node_reports(status).filter_map(|(node, info)| {
         let offset = span(info.unix_ms.abs_diff(median));
         let direction = if info.unix_ms > median { "ahead" } else { "behind" };
@@ -34,14 +35,15 @@ pub(super) fn clocks(status: &ClusterStatus) -> Line {
     });
     let changes = status.timing.clock_changes.iter().map(|it| (Verdict::Warn, it.clone()));
     let findings: Vec<_> = findings.chain(changes).collect();
+
     let offset = times.last().unwrap_or(&0) - times.first().unwrap_or(&0);
     let mut pass_detail = match times.len() {
         1 if status.nodes.len() > 1 => "not compared: only one node responded".to_owned(),
         _ => format!("within {offset} ms{}", responded_suffix(status)),
     };
     if let partitions @ 1.. = status.timing.partitions_ahead {
-        let (partitions, ahead) =
-            (count(partitions, "partition"), span(status.timing.partitions_ahead_ms));
+        let partitions = count(partitions, "partition");
+        let ahead = span(status.timing.partitions_ahead_ms);
         pass_detail.push_str(&format!("; the time of {partitions} is up to {ahead} ahead"));
     }
     Line::new("clocks", &findings, pass_detail)

@@ -95,7 +95,9 @@ fn notable_moves(moves: &[MoveRecord]) -> (Vec<&MoveRecord>, u64) {
     let transfers =
         moves.iter().filter(|it| it.stage == MoveStage::Copying && !needs_attention(it));
     let mut counts = BTreeMap::new();
-    let (mut listed, mut omitted) = (Vec::new(), 0);
+    let mut listed = Vec::new();
+    let mut omitted = 0;
+
     for mv in problems.chain(transfers) {
         let problem = (&mv.reason, &mv.last_error, mv.lacks_majority, mv.residue);
         let count = counts.entry((mv.stage, &mv.gain, problem)).or_insert(0_usize);
@@ -132,6 +134,7 @@ fn all_columns(moves: &[MoveRecord]) -> String {
         "digest after",
         "note",
     ];
+
     let row = |mv: &MoveRecord| {
         let [partition, from, to, stage] = move_cells(mv);
         let rate = match mv.stage {
@@ -155,6 +158,7 @@ fn all_columns(moves: &[MoveRecord]) -> String {
             Cell::new(remark(mv)),
         ]
     };
+
     output::whole_table(&columns, moves.iter().map(row).collect())
 }
 
@@ -212,19 +216,15 @@ fn summary(plan: &PlanRecord) -> String {
         Some(epoch) => format!("{} -> {epoch}", plan.base_epoch),
         None => format!("{}, the new ring is not published", plan.base_epoch),
     };
-    let mut copied = format!("{} of {}", bytes(plan.bytes_done), bytes(plan.bytes_total));
-    if plan.bytes_per_second > 0 {
-        copied.push_str(&format!(", {}/s", bytes(plan.bytes_per_second)));
-    }
-    if let Some(left) = plan.eta_ms.filter(|_| plan.phase == PlanPhase::Moving) {
-        copied.push_str(&format!(", {} left", span(left)));
-    }
+    let copied = describe_transfer(plan);
+
     // A rollback moves replicas without transferring them.
     let fewest = match plan.copies_min {
         0 => String::new(),
         fewest => format!(" (fewest possible: {fewest})"),
     };
     let moves = format!("{}{fewest}: {}", plan.moves.len(), plan.stages());
+
     let mut text = [
         entry("plan", &format!("{}: {}", plan.id, purpose(plan))),
         entry("phase", &phase),
@@ -234,9 +234,11 @@ fn summary(plan: &PlanRecord) -> String {
         entry("applied", &utc(plan.applied_at)),
     ]
     .concat();
+
     if let Some(verified) = verification(plan) {
         text.push_str(&entry("verified", &format!("{verified}, after the cut-over")));
     }
+
     let timestamps = [
         ("published", plan.published_at),
         ("ended", plan.ended_at),
@@ -247,14 +249,28 @@ fn summary(plan: &PlanRecord) -> String {
             text.push_str(&entry(what, &utc(at)));
         }
     }
+
     if let Some(reason) = &plan.reason {
         text.push_str(&entry("reason", reason));
     }
     if let Some(signals) = &plan.signals {
         text.push_str(&entry("checks", &describe_signals(signals)));
     }
+
     text.push('\n');
     text
+}
+
+/// Describes the bytes that a plan has transferred, with the rate and the time left if known.
+fn describe_transfer(plan: &PlanRecord) -> String {
+    let mut copied = format!("{} of {}", bytes(plan.bytes_done), bytes(plan.bytes_total));
+    if plan.bytes_per_second > 0 {
+        copied.push_str(&format!(", {}/s", bytes(plan.bytes_per_second)));
+    }
+    if let Some(left) = plan.eta_ms.filter(|_| plan.phase == PlanPhase::Moving) {
+        copied.push_str(&format!(", {} left", span(left)));
+    }
+    copied
 }
 
 fn describe_signals(signals: &SignalsRecord) -> String {

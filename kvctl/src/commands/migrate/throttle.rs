@@ -95,13 +95,16 @@ pub async fn change(
 /// attempt, because a retry could otherwise undo another operator's concurrent change.
 async fn set(globals: &Globals, change: &SettingsRequest) -> Result<ClusterSettings, ClientError> {
     const POLL: Duration = Duration::from_millis(200);
-    let (client, deadline) = (globals.client(), Instant::now() + globals.timeout);
+    let client = globals.client();
+    let deadline = Instant::now() + globals.timeout;
     let current = || client.ask::<ClusterSettings>(SETTINGS_PATH);
+
     let before = current().await?;
     let unknown = match client.order(SETTINGS_PATH, change).await {
         Err(unknown @ ClientError::Unknown { .. }) => unknown,
         outcome => return outcome,
     };
+
     let resolve = async {
         loop {
             match current().await {
@@ -152,27 +155,36 @@ fn describe(settings: &ClusterSettings, shown: Shown) -> String {
         entry("grace period", &span(settings.grace_ms)),
     ]
     .concat();
+
     if shown == Shown::All {
-        let repair = match settings.repair_after_ms {
-            0 => "off".to_owned(),
-            after => format!("after a node has been down for {}", span(after)),
-        };
-        text.push_str(&entry("repair", &repair));
-        let voters =
-            format!("up to {} voters in the membership service", settings.membership_voters);
-        text.push_str(&entry("membership", &voters));
-        let scrub = match settings.scrub_every_ms {
-            0 => "off".to_owned(),
-            every => format!("all replicas are compared every {}", span(every)),
-        };
-        text.push_str(&entry("scrub", &scrub));
-        if let timeout @ 1.. = settings.election_timeout_ms {
-            text.push_str(&entry("election", &format!("after {timeout} ms without a leader")));
-        }
-        let databases =
-            if settings.redis_databases { "databases 0 to 15" } else { "only database 0" };
-        text.push_str(&entry("redis", databases));
+        text.push_str(&describe_others(settings));
     }
+    text
+}
+
+/// Formats the settings that do not concern migrations.
+fn describe_others(settings: &ClusterSettings) -> String {
+    let repair = match settings.repair_after_ms {
+        0 => "off".to_owned(),
+        after => format!("after a node has been down for {}", span(after)),
+    };
+    let mut text = entry("repair", &repair);
+
+    let voters = format!("up to {} voters in the membership service", settings.membership_voters);
+    text.push_str(&entry("membership", &voters));
+
+    let scrub = match settings.scrub_every_ms {
+        0 => "off".to_owned(),
+        every => format!("all replicas are compared every {}", span(every)),
+    };
+    text.push_str(&entry("scrub", &scrub));
+
+    if let timeout @ 1.. = settings.election_timeout_ms {
+        text.push_str(&entry("election", &format!("after {timeout} ms without a leader")));
+    }
+
+    let databases = if settings.redis_databases { "databases 0 to 15" } else { "only database 0" };
+    text.push_str(&entry("redis", databases));
     text
 }
 

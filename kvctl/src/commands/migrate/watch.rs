@@ -58,11 +58,13 @@ async fn watch(
     // Fetch the ring, so that the client can fall back to other nodes if the endpoints leave the
     // cluster.
     let _ = client.refresh().await;
+
     let is_drawn = terminal::has_status_line();
     let mut last_line = String::new();
     let mut printed_at = Instant::now();
     let mut failed_polls = 0;
     let mut stall = Stall { state: String::new(), since: Instant::now(), reported: None };
+
     loop {
         let plan = match find(&client, Some(id)).await {
             Ok(plan) => plan,
@@ -71,6 +73,7 @@ async fn watch(
                 if failed_polls >= FAILED_POLLS_MAX {
                     return Err(failure);
                 }
+
                 if is_drawn {
                     terminal::draw(&format!("plan {id}: {}", failure.message));
                 }
@@ -79,20 +82,23 @@ async fn watch(
             }
         };
         failed_polls = 0;
+
         let line = progress(&plan);
         let is_due = printed_at.elapsed() >= PRINT_INTERVAL
             || !last_line.starts_with(&plan.phase.to_string());
         if is_drawn {
-            let (done, all) = steps(plan.moves.iter().map(|it| it.step), until_finished);
+            let (done, all) = steps(plan.moves.iter().map(|mv| mv.step), until_finished);
             terminal::draw(&format!("{} {line}{}", bar(done, all), grace(&plan, now_ms())));
         } else if line != last_line && is_due {
             note(&format!("plan {id}: {line}"));
             last_line = line;
             printed_at = Instant::now();
         }
+
         if let Some(end) = end_of(&plan, until_finished) {
             return Ok((plan, end));
         }
+
         stall.check(&client, &plan).await;
         *last = Some(plan);
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -141,7 +147,8 @@ fn unverified(plan: &PlanRecord) -> usize {
 /// Describes the progress of the verification after the cut-over. Returns `None` if it is complete
 /// or has not begun.
 pub fn verification(plan: &PlanRecord) -> Option<String> {
-    let (left, all) = (unverified(plan), plan.moves.len());
+    let left = unverified(plan);
+    let all = plan.moves.len();
     let time = plan.eta_ms.map(|left| format!(", {} left", span(left))).unwrap_or_default();
     (plan.phase == PlanPhase::Published && left > 0)
         .then(|| format!("{} of {all} moves{time}", all - left))
@@ -254,10 +261,12 @@ fn print_end(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure>
             return Err(Failure::new(Exit::CheckFailed, message).with_hint(hint));
         }
     };
+
     match format {
         Format::Json => output::json(plan)?,
         Format::Table => output::text(&format!("plan {} {outcome}\n", plan.id))?,
     }
+
     let stuck = plan.moves.iter().filter(|mv| mv.lacks_majority).count();
     if stuck > 0 {
         note(&format!(
@@ -265,30 +274,38 @@ fn print_end(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure>
              status` to see which nodes are down."
         ));
     }
+
     if let Some(verified) = verification(plan) {
         note(&format!("The new owners are being verified in the background: {verified}."));
     }
+
     if let (End::Serving, Some(at)) = (end, plan.grace_ends_at) {
-        let at = output::utc(at);
-        let rollback = format!(
-            "Run `kvctl migrate rollback{}` to return to the previous ring.",
-            rollback_flag(plan)
-        );
-        if plan.can_roll_back && plan.moves.iter().any(|it| it.lose.is_some()) {
-            note(&format!("Old replicas are kept until {at}."));
-            note(&rollback);
-            note("Run `kvctl migrate end-grace` to delete the old replicas now.");
-        } else {
-            note(&format!("The grace period ends at {at}."));
-            note("Run `kvctl migrate end-grace` to end it now.");
-            note(if plan.can_roll_back {
-                &rollback
-            } else {
-                "A rollback is not possible now. If a node is down, `kvctl status` shows what to do about it."
-            });
-        }
+        note_grace_period(plan, at);
     }
     Ok(())
+}
+
+/// Explains what an operator can do until the grace period ends.
+fn note_grace_period(plan: &PlanRecord, ends_at_ms: u64) {
+    let at = output::utc(ends_at_ms);
+    let rollback = format!(
+        "Run `kvctl migrate rollback{}` to return to the previous ring.",
+        rollback_flag(plan)
+    );
+
+    if plan.can_roll_back && plan.moves.iter().any(|mv| mv.lose.is_some()) {
+        note(&format!("Old replicas are kept until {at}."));
+        note(&rollback);
+        note("Run `kvctl migrate end-grace` to delete the old replicas now.");
+    } else {
+        note(&format!("The grace period ends at {at}."));
+        note("Run `kvctl migrate end-grace` to end it now.");
+        note(if plan.can_roll_back {
+            &rollback
+        } else {
+            "A rollback is not possible now. If a node is down, `kvctl status` shows what to do about it."
+        });
+    }
 }
 
 #[cfg(test)]

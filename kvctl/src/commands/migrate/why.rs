@@ -34,11 +34,13 @@ fn describe(why: &WhyAnswer) -> String {
         Some(command) if suggested.insert(command.clone()) => entry("", &format!("try: {command}")),
         Some(_) | None => String::new(),
     };
+
     if let Some(plan) = &why.plan {
         let label = format!("plan {}", plan.plan);
         text.push_str(&entry(&label, &plan.reason));
         text.push_str(&suggest(&plan.command));
     }
+
     for cause in &why.causes {
         let named: Vec<String> = cause.partitions.iter().map(ToString::to_string).collect();
         let more = if cause.moves as usize > named.len() { ", ..." } else { "" };
@@ -48,11 +50,13 @@ fn describe(why: &WhyAnswer) -> String {
         text.push_str(&entry(&cause.stage.to_string(), &waiting));
         text.push_str(&suggest(&cause.command));
     }
-    for it in &why.moves {
-        let (partition, stage) = (it.record.partition, it.record.stage);
-        let waiting = format!("partition {partition} ({stage}): {}", it.reason);
-        text.push_str(&entry(&format!("plan {}", it.plan), &waiting));
-        text.push_str(&suggest(&it.command));
+
+    for waiting in &why.moves {
+        let partition = waiting.record.partition;
+        let stage = waiting.record.stage;
+        let reason = format!("partition {partition} ({stage}): {}", waiting.reason);
+        text.push_str(&entry(&format!("plan {}", waiting.plan), &reason));
+        text.push_str(&suggest(&waiting.command));
     }
     text
 }

@@ -48,8 +48,11 @@ pub(super) async fn wait(
     name: &NodeName,
     limit: Option<Duration>,
 ) -> Result<(), Failure> {
-    let (client, began, mut reported) = (globals.client(), Instant::now(), String::new());
+    let client = globals.client();
+    let began = Instant::now();
+    let mut reported = String::new();
     let mut watermark = Watermark::default();
+
     loop {
         let check = async {
             let status = client.status().await?;
@@ -70,10 +73,12 @@ pub(super) async fn wait(
             }
             Err(failure) => return Err(failure),
         };
+
         if limit.is_some_and(|limit| began.elapsed() >= limit) {
             let message = format!("gave up waiting for {name}: {obstacle}");
             return Err(Failure::new(Exit::CheckFailed, message).with_hint("kvctl status"));
         }
+
         if obstacle != reported {
             output::note(&format!("waiting: {obstacle}"));
             reported = obstacle;
@@ -84,7 +89,8 @@ pub(super) async fn wait(
 
 /// Returns the reason that a node does not provide redundancy yet, if any.
 fn obstacle(status: &ClusterStatus, node: &NodeStatus) -> Option<String> {
-    let (name, availability) = (&node.name, &status.availability);
+    let name = &node.name;
+    let availability = &status.availability;
     let leaderless = availability.partitions_without_leader;
     Some(match (status.condition_of(node), availability.nodes_behind.get(name)) {
         (NodeCondition::Down, _) => format!("{name} is down"),

@@ -29,49 +29,9 @@ pub fn print(globals: &Globals, draft: &DraftAnswer) -> Result<(), Failure> {
 }
 
 fn describe(globals: &Globals, preview: &PlanPreview) -> String {
-    let time = match preview.seconds_at_throttle {
-        Some(seconds) => format!("about {}", output::span(seconds * 1000)),
-        None => "unknown: transfers are paused (`kvctl migrate throttle --bytes-per-second 1GiB`)"
-            .to_owned(),
-    };
-    let PlanPreview { before, after, .. } = preview;
-    let mut text = [
-        entry(
-            "applies to",
-            &format!("ring epoch {}, plan digest {}", preview.base_epoch, preview.digest),
-        ),
-        entry(
-            "transfers",
-            &format!(
-                "{} replicas to move (fewest possible: {}), with about {} of user data",
-                preview.copies_moved,
-                preview.copies_moved_min,
-                bytes(preview.bytes_moved)
-            ),
-        ),
-        entry(
-            "primaries",
-            &format!(
-                "{} partitions get a new primary (fewest possible: {})",
-                preview.primaries_moved, preview.primaries_moved_min
-            ),
-        ),
-        entry("duration", &time),
-        entry(
-            "imbalance",
-            &format!(
-                "max-to-mean ratio: replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2}",
-                before.copies_max_over_mean,
-                after.copies_max_over_mean,
-                before.primaries_max_over_mean,
-                after.primaries_max_over_mean,
-            ),
-        ),
-        preview.skew().map(|it| entry("", it)).unwrap_or_default(),
-        redundancy(before, after),
-    ]
-    .concat();
+    let mut text = summary(preview);
     text.push('\n');
+
     if !preview.nodes.is_empty() {
         text.push_str(&node_table(globals, preview));
         text.push('\n');
@@ -80,17 +40,58 @@ fn describe(globals: &Globals, preview: &PlanPreview) -> String {
         text.push_str(&flow_table(globals, preview));
         text.push('\n');
     }
+
     for caution in preview.cautions() {
         text.push_str(&entry("warning", &caution));
     }
-    for risk in preview.risks.iter().filter(|it| Some(*it) != preview.skew()) {
+    for risk in preview.risks.iter().filter(|risk| Some(*risk) != preview.skew()) {
         text.push_str(&entry("note", risk));
     }
     text
 }
 
+/// Formats what the plan moves, how long that takes, and the balance and redundancy it achieves.
+fn summary(preview: &PlanPreview) -> String {
+    let PlanPreview { before, after, .. } = preview;
+    let base = format!("ring epoch {}, plan digest {}", preview.base_epoch, preview.digest);
+    let transfers = format!(
+        "{} replicas to move (fewest possible: {}), with about {} of user data",
+        preview.copies_moved,
+        preview.copies_moved_min,
+        bytes(preview.bytes_moved)
+    );
+    let primaries = format!(
+        "{} partitions get a new primary (fewest possible: {})",
+        preview.primaries_moved, preview.primaries_moved_min
+    );
+    let time = match preview.seconds_at_throttle {
+        Some(seconds) => format!("about {}", output::span(seconds * 1000)),
+        None => "unknown: transfers are paused (`kvctl migrate throttle --bytes-per-second 1GiB`)"
+            .to_owned(),
+    };
+    let imbalance = format!(
+        "max-to-mean ratio: replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2}",
+        before.copies_max_over_mean,
+        after.copies_max_over_mean,
+        before.primaries_max_over_mean,
+        after.primaries_max_over_mean,
+    );
+
+    [
+        entry("applies to", &base),
+        entry("transfers", &transfers),
+        entry("primaries", &primaries),
+        entry("duration", &time),
+        entry("imbalance", &imbalance),
+        preview.skew().map(|skew| entry("", skew)).unwrap_or_default(),
+        redundancy(before, after),
+    ]
+    .concat()
+}
+
 fn redundancy(before: &Achieved, after: &Achieved) -> String {
-    let (now, then) = (before.protection(), after.protection());
+    let now = before.protection();
+    let then = after.protection();
     match now == then {
         true => entry("redundancy", &now),
         false => {

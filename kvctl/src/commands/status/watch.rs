@@ -42,7 +42,8 @@ impl Observation {
             return None;
         }
         let reason = self.failure.as_ref().map(|reason| format!(" ({reason})"));
-        let (label, since) = ("NO RESPONSE", span(millis(age)));
+        let label = "NO RESPONSE";
+        let since = span(millis(age));
         let text =
             format!("for {since}{}: this status may be outdated", reason.unwrap_or_default());
         Some(entry(label, &text).replacen(label, &output::red(label), 1))
