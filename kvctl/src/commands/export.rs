@@ -66,7 +66,8 @@ pub struct Line {
 
 impl Line {
     pub fn new(key: &[u8], Content { value, content_type, expires_at_ms }: Content<'_>) -> Self {
-        let ((key, key_b64), (value, value_b64)) = (text_or_base64(key), text_or_base64(value));
+        let (key, key_b64) = text_or_base64(key);
+        let (value, value_b64) = text_or_base64(value);
         Self {
             key,
             key_b64,
@@ -113,13 +114,9 @@ fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let prefix: Bytes = args.prefix.into_vec().into();
     if args.file.as_os_str() == "-" {
-        let mut stdout = BufWriter::new(io::stdout().lock());
-        let write = |line: &str, _| writeln!(stdout, "{line}");
-        each_line(list(globals, prefix, None, args.partial).await?, write, None)
-            .await?
-            .map_err(|error| Failure::of_stdout(&error))?;
-        return stdout.flush().map_err(|error| Failure::of_stdout(&error));
+        return to_stdout(globals, prefix, args.partial).await;
     }
+
     let path = &args.file;
     if path.exists() {
         let message = format!("{} already exists", path.display());
@@ -127,6 +124,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             Failure::usage(message).with_hint("specify another file, or delete the existing file")
         );
     }
+
     let ring = globals.client().ring().await?.snapshot;
     // An export that has skipped partitions must not be continued as a complete one.
     let kind = format!("{}{}", ring.checksum(), if args.partial { " partial" } else { "" });
@@ -135,20 +133,24 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Failure::new(Exit::CheckFailed, format!("cannot write {}: {error}", partial.display()))
             .with_hint("run the same command again to resume")
     };
+
     let file =
         OpenOptions::new().create(true).append(true).mode(0o600).open(&partial).map_err(failed)?;
     if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
         let message = format!("another export is writing to {}", path.display());
         return Err(Failure::new(Exit::Conflict, message));
     }
+
     if args.partial {
         // Start over, because it is unknown which partitions the last attempt skipped.
         file.set_len(0).map_err(failed)?;
     }
+
     let after = last_key(&partial).map_err(failed)?;
     if after.is_some() {
         output::note("resuming after the last exported key");
     }
+
     let mut file = BufWriter::with_capacity(1 << 20, file);
     let write = |line: &str, number: u64| -> io::Result<()> {
         writeln!(file, "{line}")?;
@@ -158,22 +160,33 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         }
         Ok(())
     };
-    let lines = each_line(
-        list(globals, prefix, after, args.partial).await?,
-        write,
-        Some(ring.partition_bits()),
-    );
+    let listing = list(globals, prefix, after, args.partial).await?;
+    let lines = each_line(listing, write, Some(ring.partition_bits()));
     let on_interrupt = || {
         Failure::interrupted("the export is incomplete")
             .with_hint("run the same command again to resume")
     };
     let count = unless_interrupted(lines, on_interrupt).await?.map_err(failed)?;
-    file.into_inner()
-        .map_err(io::IntoInnerError::into_error)
-        .and_then(|file| file.sync_all().and_then(|()| fs::rename(&partial, path)))
-        .map_err(failed)?;
+
+    // The file stays open, and so locked, until it has its final name.
+    let file = file.into_inner().map_err(io::IntoInnerError::into_error).map_err(failed)?;
+    file.sync_all().map_err(failed)?;
+    fs::rename(&partial, path).map_err(failed)?;
+    drop(file);
+
     output::note(&format!("{} exported to {}", output::count(count, "key"), path.display()));
     Ok(())
+}
+
+async fn to_stdout(globals: &Globals, prefix: Bytes, is_partial: bool) -> Result<(), Failure> {
+    let mut stdout = BufWriter::new(io::stdout().lock());
+    let write = |line: &str, _| writeln!(stdout, "{line}");
+
+    let listing = list(globals, prefix, None, is_partial).await?;
+    let written = each_line(listing, write, None).await?;
+    written.map_err(|error| Failure::of_stdout(&error))?;
+
+    stdout.flush().map_err(|error| Failure::of_stdout(&error))
 }
 
 async fn list(
@@ -228,7 +241,9 @@ fn last_key(path: &Path) -> io::Result<Option<Bytes>> {
         file => file?,
     };
     let mut lines = BufReader::with_capacity(1 << 20, file);
-    let (mut whole, mut last, mut line) = (0, None, Vec::new());
+    let mut whole = 0;
+    let mut last = None;
+    let mut line = Vec::new();
     while lines.read_until(b'\n', &mut line)? > 0 {
         let parsed = serde_json::from_slice::<Line>(&line).ok().and_then(|it| it.key_bytes());
         let Some(key) = parsed.filter(|_| line.ends_with(b"\n")) else { break };
@@ -236,6 +251,7 @@ fn last_key(path: &Path) -> io::Result<Option<Bytes>> {
         last = Some(key);
         line.clear();
     }
+
     OpenOptions::new().write(true).open(path)?.set_len(whole)?;
     Ok(last)
 }

@@ -18,7 +18,7 @@ use kvapi::{Client, ClientError, Outcome, bulk};
 use kvinput::quoted;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use self::sink::{Chunk, Sink};
+use self::sink::{Chunk, ReadProgress, Sink};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::input::{parse_duration, positive, trimmed};
@@ -102,18 +102,25 @@ impl Args {
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
-    let url = args.file.to_str().filter(|it| redis::is_url(it)).map(str::to_owned);
+    let url = args.file.to_str().filter(|source| redis::is_url(source)).map(str::to_owned);
     args.check(url.is_some())?;
-    let (is_dry, from_line, requires_keys) = (args.dry_run, args.from_line, args.require_keys);
+    let is_dry = args.dry_run;
+    let from_line = args.from_line;
+    let requires_keys = args.require_keys;
+
     let progress = match url {
         Some(_) => Progress::without_total("keys read"),
         None => Progress::of_bytes(None, "read"),
     };
-    let ((sender, mut chunks), (end, ended)) = (mpsc::channel(1), oneshot::channel());
-    let (runtime, client) = (tokio::runtime::Handle::current(), globals.client());
+
+    let (sender, mut chunks) = mpsc::channel(1);
+    let (end, ended) = oneshot::channel();
+    let runtime = tokio::runtime::Handle::current();
+    let client = globals.client();
     let read_clock = Box::new(move || Ok(runtime.block_on(client.clock())?));
     std::thread::spawn(move || {
-        let mut sink = Sink::new(sender, (!is_dry).then(|| sink::LazyClock::new(read_clock)));
+        let clock = (!is_dry).then(|| sink::LazyClock::new(read_clock));
+        let mut sink = Sink::new(sender, clock);
         let read = match url {
             Some(url) => redis::read(&url, args.pattern.as_deref(), &mut sink),
             None => file::read(&args, &mut sink),
@@ -121,12 +128,14 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         // The receiver is dropped after a failed write.
         let _ = end.send((sink.finish(), read));
     });
+
     let client = globals.client();
     let done =
         Written { keys: Cell::new(0), over_limits: Cell::new(0), line: Cell::new(from_line) };
+
     let work = async {
         while let Some(chunk) = chunks.recv().await {
-            let (position, total) = chunk.progress;
+            let ReadProgress { position, total } = chunk.progress;
             match is_dry {
                 true => done.record(&chunk.lines),
                 false => write(&client, chunk, &done).await?,
@@ -134,16 +143,22 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             progress.set_total(total);
             progress.set(position);
         }
+
         let (mut tally, read) = ended.await.expect("the reader does not panic");
         tally.over_limits += done.over_limits.get();
         done.line.set(tally.invalid_line.unwrap_or(done.line.get()));
         read.map(|()| tally)
     };
+
     let on_interrupt = || Failure::interrupted("the import is incomplete");
     let tally = unless_interrupted(work, on_interrupt).await;
     progress.end();
     let tally = tally.map_err(|failure| if is_dry { failure } else { done.explain(failure) })?;
-    tally.warnings().iter().for_each(|warning| output::note(&format!("warning: {warning}")));
+
+    for warning in tally.warnings() {
+        output::note(&format!("warning: {warning}"));
+    }
+
     let keys = done.keys.get();
     match globals.output {
         Format::Table if is_dry => {
@@ -152,6 +167,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Format::Table => output::note(&format!("{} imported{tally}", count(keys, "key"))),
         Format::Json => output::json(&tally.document(keys, is_dry))?,
     }
+
     match tally.over_limits {
         0 if keys == 0 && requires_keys => Err(Failure::new(
             Exit::CheckFailed,
@@ -199,7 +215,8 @@ impl Written {
 
     /// Adds the number of written keys and the resume flag to a failure's hint.
     fn explain(&self, failure: Failure) -> Failure {
-        let (keys, line) = (self.keys.get(), self.line.get());
+        let keys = self.keys.get();
+        let line = self.line.get();
         let written = match (keys, failure.exit) {
             (0, Exit::Usage) => "0 keys were written".to_owned(),
             (0, _) => return failure,
@@ -216,8 +233,13 @@ async fn write(client: &Client, chunk: Chunk, done: &Written) -> Result<(), Fail
     let Chunk { ops, lines, .. } = chunk;
     match bulk::execute_with_retries(client, ops.clone()).await {
         Err(error) if is_key_error(&error) => {}
-        written => return Ok(written.map(|()| done.record(&lines))?),
+        Err(error) => return Err(error.into()),
+        Ok(()) => {
+            done.record(&lines);
+            return Ok(());
+        }
     }
+
     // The error does not identify the key, so retry the keys one at a time.
     for (op, line) in ops.into_iter().zip(lines) {
         let key = quoted(&op.key_bytes().unwrap_or_default());
@@ -225,6 +247,7 @@ async fn write(client: &Client, chunk: Chunk, done: &Written) -> Result<(), Fail
             done.record(&[line]);
             continue;
         };
+
         let is_too_large = error.problem().is_some_and(|problem| problem.status == 413);
         let failure = Failure::from(error);
         // Keys from Redis have no line to correct or resume from, so skip the key.
@@ -233,6 +256,7 @@ async fn write(client: &Client, chunk: Chunk, done: &Written) -> Result<(), Fail
             done.over_limits.set(done.over_limits.get() + 1);
             continue;
         }
+
         done.line.set(line);
         let location = if line > 0 { format!(" on line {line}") } else { String::new() };
         let advice =

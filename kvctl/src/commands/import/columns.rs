@@ -47,19 +47,19 @@ impl Table {
                           instead of --columns";
             return Err(io::Error::other(reason).into());
         }
+
         let columns = layout.columns.iter().map(|name| Ok((role(name, args, sink)?, name.clone())));
         let columns: Vec<_> = columns.collect::<Result<_, String>>().map_err(io::Error::other)?;
-        if let Some(name) =
-            args.ttl_column.as_ref().filter(|_| columns.iter().all(|it| it.0 != Role::Ttl))
+
+        if let Some(name) = &args.ttl_column
+            && columns.iter().all(|(role, _)| *role != Role::Ttl)
         {
-            return Err(io::Error::other(format!(
-                "there is no column {}",
-                quoted(name.as_bytes())
-            ))
-            .into());
+            let reason = format!("there is no column {}", quoted(name.as_bytes()));
+            return Err(io::Error::other(reason).into());
         }
-        layout.required_columns =
-            columns.iter().rposition(|it| it.0.is_essential()).map_or(0, |it| it + 1);
+
+        let last_essential = columns.iter().rposition(|(role, _)| role.is_essential());
+        layout.required_columns = last_essential.map_or(0, |index| index + 1);
         layout.skips_comments = true;
         let separator = layout.separator;
         Ok(Self { rows: Rows::new(text, layout), columns, separator, is_first_row: true })
@@ -79,21 +79,26 @@ impl Table {
                     return Err(Error::at(line, reason));
                 }
             }
+
             if line < args.from_line {
                 continue;
             }
+
             if is_total(&fields[0]) {
                 sink.warn("the row `Total` is taken as a key: is it a spreadsheet's row of sums?");
             } else if fields[0].starts_with(b"#") {
                 sink.warn("rows that start with # are taken as keys: are they comments?");
             }
+
             let mut record = Record::default();
             for ((role, name), field) in self.columns.iter().zip(fields) {
-                check_cell(*role, &field, self.separator).map_err(|it| Error::at(line, it))?;
-                record.set(*role, name, Some(field)).map_err(|it| Error::at(line, it))?;
+                check_cell(*role, &field, self.separator)
+                    .map_err(|reason| Error::at(line, reason))?;
+                record.set(*role, name, Some(field)).map_err(|reason| Error::at(line, reason))?;
             }
             return Ok(Some((line, record)));
         }
+
         if let Some(line) = self.rows.dated_title() {
             sink.warn(format!("skipped line {line} as a title with a date: if it is data, move it below the header"));
         }

@@ -12,7 +12,7 @@ use super::Args;
 use super::columns::Table;
 use super::json::Json;
 use super::record::{Record, Role};
-use super::sink::{Entry, Sink};
+use super::sink::{Entry, ReadProgress, Sink};
 use crate::exit::Failure;
 use crate::input::unreadable;
 use crate::output;
@@ -80,40 +80,47 @@ fn read_records(
     args: &Args,
     sink: &mut Sink,
 ) -> Result<u64, Stop> {
-    let lease_ttl =
-        args.lease_ttl.map(|it| Ttl::of(it).ok_or("--lease-ttl must be between 1ms and ten years"));
+    let lease_ttl = args
+        .lease_ttl
+        .map(|ttl| Ttl::of(ttl).ok_or("--lease-ttl must be between 1ms and ten years"));
     let lease_ttl = lease_ttl.transpose().map_err(|reason| Stop::Other(Failure::usage(reason)))?;
+
     let read = ReadBytes::default();
     let mut records = Records::new(Text::new(Counted(source, read.clone()))?, args, sink)?;
-    let (mut count, mut looks_encoded, mut is_foreign) = (0, true, None);
+    let mut count = 0;
+    let mut looks_encoded = true;
+    let mut is_foreign = None;
     let mut held = (!args.allow_empty_values).then(Held::default);
     while let Some((line, record)) = records.read(args, sink)? {
         count += 1;
         looks_encoded &= record.looks_encoded();
-        if *is_foreign.get_or_insert(record.is_foreign()) != record.is_foreign()
-            && args.values.is_none()
-        {
+
+        let is_first_foreign = *is_foreign.get_or_insert(record.is_foreign());
+        if is_first_foreign != record.is_foreign() && args.values.is_none() {
             let reason = "only some records have the fields of an etcd or Consul export, whose values \
                           are base64: pass --value-encoding text or --value-encoding base64";
             return Err(Error::at(line, reason).into());
         }
+
         let is_leased = record.is_set(Role::Lease) || record.is_set(Role::Session);
         sink.tally.leased += u64::from(is_leased && lease_ttl.is_none());
         sink.tally.flagged += u64::from(record.is_set(Role::Flags));
+
         let is_key_only = record.is_etcd_key_only();
         let mut entry = record.into_entry(args.values).map_err(|reason| Error::at(line, reason))?;
         entry.ttl = entry.ttl.or(lease_ttl.filter(|_| is_leased));
-        sink.progress = (read.get(), length);
+        sink.progress = ReadProgress { position: read.get(), total: length };
+
         if let Some(held) = held.as_mut().filter(|_| is_key_only) {
             held.push(entry, line)?;
             continue;
         }
-        for (entry, line) in
-            held.take().into_iter().flat_map(|held| held.entries).chain([(entry, line)])
-        {
+        let released = held.take().into_iter().flat_map(|held| held.entries);
+        for (entry, line) in released.chain([(entry, line)]) {
             sink.put(entry, line).map_err(Stop::Other)?;
         }
     }
+
     if held.is_some_and(|held| !held.entries.is_empty()) {
         return Err(io::Error::other(KEYS_ONLY).into());
     }
@@ -161,6 +168,7 @@ impl Records {
                  the output of `etcdctl get --prefix '' -w json`",
             );
         }
+
         // A title above a header may start with a bracket too.
         let has_bracket = matches!(head.first(), None | Some(b'{' | b'[' | b'\x1e'));
         let inside =
@@ -169,9 +177,11 @@ impl Records {
         if is_json && !head.is_empty() && !args.columns.is_empty() {
             return other("--columns applies only to CSV, but this is JSON");
         }
+
         if let Some(layout) = Table::layout(&text, args).filter(|_| !is_json) {
             return Ok(Self::Table(Box::new(Table::new(text, layout, args, sink)?)));
         }
+
         if !has_bracket && args.from_line == 1 {
             let first = head.split(|byte| b"\r\n".contains(byte)).next().unwrap_or_default();
             let key = args.key_column.as_deref().unwrap_or("key");
@@ -183,6 +193,7 @@ impl Records {
                 kvinput::quoted(first)
             ));
         }
+
         Ok(Self::Json(Box::new(Json::new(text, args)?)))
     }
 

@@ -24,8 +24,10 @@ pub struct Json {
     has_tabs: bool,
     /// Number of records read so far.
     count: u64,
-    /// The line number and the remaining entries of a key-value object.
-    entries: (u64, std::vec::IntoIter<(String, String)>),
+    /// The line number of a key-value object.
+    entries_line: u64,
+    /// The remaining entries of that object.
+    entries: std::vec::IntoIter<(String, String)>,
 }
 
 impl Json {
@@ -35,15 +37,23 @@ impl Json {
         let has_tabs = CONSUL_STARTS.iter().any(|start| head.starts_with(start));
         let mut items = Items::new(text, ETCD);
         items.skip_to(args.from_line)?;
-        Ok(Self { items, is_array, has_tabs, count: 0, entries: Default::default() })
+        Ok(Self {
+            items,
+            is_array,
+            has_tabs,
+            count: 0,
+            entries_line: 0,
+            entries: Default::default(),
+        })
     }
 
     /// Returns the next record at or after `--from-line`, with its line number.
     pub fn read(&mut self, args: &Args, sink: &mut Sink) -> Result<Option<(u64, Record)>, Error> {
         loop {
-            if let (line, Some((key, value))) = (self.entries.0, self.entries.1.next()) {
-                return Ok(Some((line, Record::of(key, value))));
+            if let Some((key, value)) = self.entries.next() {
+                return Ok(Some((self.entries_line, Record::of(key, value))));
             }
+
             let Some(item) = self.items.read()? else { return Ok(None) };
             match item.field {
                 Some("more") if item.text == "true" => {
@@ -55,11 +65,8 @@ impl Json {
                 Some(_) => {}
                 None => {
                     self.count += 1;
-                    if self.count == 1
-                        && !self.is_array
-                        && args.from_line == 1
-                        && self.take_map(&item, args, sink)?
-                    {
+                    let may_be_map = self.count == 1 && !self.is_array && args.from_line == 1;
+                    if may_be_map && self.take_map(&item, args, sink)? {
                         continue;
                     }
                     if item.line >= args.from_line {
@@ -97,13 +104,16 @@ impl Json {
             let text = text.ok_or_else(null)?;
             pairs.push((key, text));
         }
-        self.entries = (item.line, pairs.into_iter());
+        self.entries_line = item.line;
+        self.entries = pairs.into_iter();
         Ok(true)
     }
 
     fn record(&self, item: &Item, args: &Args, sink: &mut Sink) -> Result<Record, Error> {
         let invalid = |reason| Error::at(item.line, reason);
-        let (fields, mut record) = (item.fields()?, Record::default());
+        let fields = item.fields()?;
+        let mut record = Record::default();
+
         for (name, value) in &fields {
             let role = Role::of(name, args).ok_or_else(|| invalid(unknown(name)))?;
             if role == Role::Key && value.get().starts_with(['{', '[']) {
@@ -112,9 +122,11 @@ impl Json {
             let text = text_of(value).map_err(invalid)?;
             record.set(role, name, text.map(String::into_bytes)).map_err(invalid)?;
         }
+
         if !record.has(Role::Flags) || record.is_foreign() {
             return Ok(record);
         }
+
         let is_consul = match args.values {
             Some(encoding) => encoding == Encoding::Base64,
             None => self.is_consul(fields, &record, args).map_err(invalid)?,

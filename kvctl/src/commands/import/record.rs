@@ -165,8 +165,10 @@ impl Record {
     }
 
     pub fn into_entry(mut self, values: Option<Encoding>) -> Result<Entry, String> {
-        let (is_etcd, is_consul) = (self.has(Role::Etcd), self.has(Role::Consul));
-        let is_encoded = values.map_or(is_etcd || is_consul, |it| it == Encoding::Base64);
+        let is_etcd = self.has(Role::Etcd);
+        let is_consul = self.has(Role::Consul);
+        let is_encoded =
+            values.map_or(is_etcd || is_consul, |encoding| encoding == Encoding::Base64);
         for (role, name, is_known) in
             [(Role::Lease, "lease", is_etcd), (Role::Session, "session", is_consul)]
         {
@@ -174,10 +176,12 @@ impl Record {
                 return Err(unknown(name));
             }
         }
+
         let key = self.bytes([Role::Key, Role::KeyBase64], "key", is_etcd)?;
         let value = self.bytes([Role::Value, Role::ValueBase64], "value", is_encoded)?;
         // etcd and Consul omit empty values.
         let value = value.or_else(|| (is_etcd || is_consul).then(Vec::new));
+
         let ttl = match (self.text(Role::Ttl)?, self.text(Role::ExpiresAt)?) {
             (Some(_), Some(_)) => {
                 return Err("set either `ttl` or `expires_at_ms`, not both".into());
@@ -186,13 +190,15 @@ impl Record {
             (None, Some(time)) => Some(expiry_of(&time)?),
             (None, None) => None,
         };
+
         let entry = Entry {
             key: key.ok_or("missing `key` or `key_b64`")?,
             value: value.ok_or("missing `value` or `value_b64`")?,
             content_type: self.text(Role::ContentType)?,
             ttl,
         };
-        entry.check().map(|()| entry)
+        entry.check()?;
+        Ok(entry)
     }
 
     pub fn has(&self, role: Role) -> bool {

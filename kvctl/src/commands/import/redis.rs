@@ -6,7 +6,7 @@ mod source;
 use std::time::Duration;
 
 use kvredis::Database;
-use redis::{Client, ErrorKind, IntoConnectionInfo, RedisError, cmd};
+use redis::{Client, Connection, ConnectionInfo, ErrorKind, IntoConnectionInfo, RedisError, cmd};
 
 use self::server::Server;
 use self::source::{Source, Stop};
@@ -30,6 +30,7 @@ pub fn read(url: &str, pattern: Option<&str>, sink: &mut Sink) -> Result<(), Fai
             "invalid Redis URL: put the database in the path, as in redis://host/3",
         ));
     }
+
     let mut info = url.into_connection_info().map_err(invalid)?;
     let settings = info.redis_settings().clone();
     let database = Database::new(settings.db())
@@ -37,26 +38,25 @@ pub fn read(url: &str, pattern: Option<&str>, sink: &mut Sink) -> Result<(), Fai
     if let (None, Ok(password)) = (settings.password(), std::env::var("REDISCLI_AUTH")) {
         info = info.set_redis_settings(settings.set_password(password));
     }
+
     let address = info.addr().to_string();
     let failed = |error| failure(&address, &error);
-    let connect = || {
-        let connection = Client::open(info)?.get_connection_with_timeout(TIMEOUT)?;
-        connection.set_read_timeout(Some(TIMEOUT))?;
-        connection.set_write_timeout(Some(TIMEOUT)).map(|()| connection)
-    };
-    let mut redis = connect().map_err(failed)?;
+    let mut redis = connect(info).map_err(failed)?;
     // Requires Redis 7.2. Without it, reading marks every key as recently used.
     let _ = cmd("CLIENT").arg("NO-TOUCH").arg("ON").exec(&mut redis);
+
     let server = Server::inspect(&mut redis);
     let keys = server.keys(database).or_else(|| cmd("DBSIZE").query(&mut redis).ok());
-    sink.progress.1 = keys.filter(|_| pattern.is_none()).unwrap_or(0);
+    sink.progress.total = keys.filter(|_| pattern.is_none()).unwrap_or(0);
     server.require_synced(&address, keys)?;
     sink.tally.notes.extend(server.warnings(database));
+
     let mut source = Source::new(redis, database);
     let read = source.copy_all(pattern, sink).map_err(|stop| match stop {
         Stop::Redis(error) => failed(error),
         Stop::Other(failure) => failure,
     });
+
     match (server.evicted_since(source.connection()), read) {
         (Some(warning), Ok(())) => sink.warn(warning),
         // The command prints its warnings only after a complete read.
@@ -67,6 +67,13 @@ pub fn read(url: &str, pattern: Option<&str>, sink: &mut Sink) -> Result<(), Fai
         (None, read) => read?,
     }
     Ok(())
+}
+
+fn connect(info: ConnectionInfo) -> Result<Connection, RedisError> {
+    let connection = Client::open(info)?.get_connection_with_timeout(TIMEOUT)?;
+    connection.set_read_timeout(Some(TIMEOUT))?;
+    connection.set_write_timeout(Some(TIMEOUT))?;
+    Ok(connection)
 }
 
 fn failure(address: &str, error: &RedisError) -> Failure {

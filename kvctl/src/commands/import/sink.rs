@@ -53,8 +53,15 @@ pub struct Chunk {
     pub ops: Vec<BatchOp>,
     /// The line of each operation; 0 if the source has no lines.
     pub lines: Vec<u64>,
-    /// How much of the source has been read, and its total size (0 if unknown).
-    pub progress: (u64, u64),
+    pub progress: ReadProgress,
+}
+
+/// How much of the source has been read: bytes of a file, or keys of a Redis server.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReadProgress {
+    pub position: u64,
+    /// The size of the source, or 0 if it is unknown.
+    pub total: u64,
 }
 
 /// Counts of keys that were skipped or imported with a loss.
@@ -125,7 +132,7 @@ pub type LazyClock =
 pub struct Sink {
     pub tally: Tally,
     /// The progress that the next chunk reports.
-    pub progress: (u64, u64),
+    pub progress: ReadProgress,
     chunk: Chunk,
     bytes: usize,
     /// `None` while the input is only being validated.

@@ -105,14 +105,17 @@ impl Source {
     }
 
     pub fn copy_all(&mut self, pattern: Option<&str>, sink: &mut Sink) -> Result<(), Stop> {
-        let (mut cursor, mut reports_memory) = (0_u64, true);
+        let mut cursor = 0_u64;
+        let mut reports_memory = true;
         let mut longest_key = None;
         loop {
             let spare = reports_memory.then(|| spare_memory(&mut self.redis)).flatten();
             reports_memory = spare.is_some();
             // Buffers are rounded up, and other clients need memory too.
-            self.reply_bytes = spare
-                .map_or(REPLY_BYTES_DEFAULT, |it| (it / 8).clamp(REPLY_BYTES_MIN, REPLY_BYTES_MAX));
+            self.reply_bytes = spare.map_or(REPLY_BYTES_DEFAULT, |bytes| {
+                (bytes / 8).clamp(REPLY_BYTES_MIN, REPLY_BYTES_MAX)
+            });
+
             let mut scan = cmd("SCAN");
             let fit =
                 |length: usize| (self.reply_bytes / (KEY_BYTES + length)).clamp(1, PAGE_KEYS_MAX);
@@ -121,11 +124,15 @@ impl Source {
             if let Some(pattern) = pattern {
                 scan.arg("MATCH").arg(pattern);
             }
+
             let (next, keys): (u64, Vec<Vec<u8>>) = scan.query(&mut self.redis)?;
-            longest_key = longest_key
-                .max(keys.iter().map(Vec::len).max().map(|it| it.min(kvapi::KEY_BYTES_MAX)));
-            sink.progress.0 += keys.len() as u64;
+            let longest_in_page = keys.iter().map(Vec::len).max();
+            longest_key =
+                longest_key.max(longest_in_page.map(|length| length.min(kvapi::KEY_BYTES_MAX)));
+
+            sink.progress.position += keys.len() as u64;
             self.copy(keys, sink)?;
+
             if next == 0 {
                 return Ok(());
             }
@@ -136,7 +143,8 @@ impl Source {
     fn copy(&mut self, mut keys: Vec<Vec<u8>>, sink: &mut Sink) -> Result<(), Stop> {
         for _ in 0..ATTEMPTS {
             let found = self.classify(std::mem::take(&mut keys), sink)?;
-            let (mut request, mut request_bytes) = (Vec::new(), 0);
+            let mut request = Vec::new();
+            let mut request_bytes = 0;
             for found in self.measure(found)? {
                 let bytes = found.bytes.map_or(usize::MAX, |bytes| {
                     bytes.saturating_add(KEY_BYTES + 2 * found.key.len())
@@ -214,13 +222,17 @@ impl Source {
         sink: &mut Sink,
     ) -> Result<Vec<Vec<u8>>, Stop> {
         let (expiry, since_ms) = self.expiry_command(sink)?;
-        let commands = found.iter().flat_map(|it| {
-            let read = match it.is_hash {
-                true => command("HGETALL", &it.key),
-                false => command("GETRANGE", &it.key).arg(0).arg(it.length + GROWTH_BYTES).clone(),
+        let commands = found.iter().flat_map(|scanned| {
+            let read = match scanned.is_hash {
+                true => command("HGETALL", &scanned.key),
+                false => command("GETRANGE", &scanned.key)
+                    .arg(0)
+                    .arg(scanned.length + GROWTH_BYTES)
+                    .clone(),
             };
-            [read, command(expiry, &it.key)]
+            [read, command(expiry, &scanned.key)]
         });
+
         let mut replies = self.query(commands)?.into_iter();
         let mut changed = Vec::new();
         for found in found {
@@ -240,12 +252,9 @@ impl Source {
                     value => Read::Value(value),
                 },
             };
-            changed.extend(self.store(
-                found,
-                read,
-                Some((since_ms, from_redis_value(expiry)?)),
-                sink,
-            )?);
+
+            let expiry = Some((since_ms, from_redis_value(expiry)?));
+            changed.extend(self.store(found, read, expiry, sink)?);
         }
         Ok(changed)
     }
@@ -294,8 +303,12 @@ impl Source {
     }
 
     fn scan_hash(&mut self, found: &ScannedKey) -> Result<(Read, bool), RedisError> {
-        let (mut fields, mut names, mut bytes) = (Vec::new(), HashSet::new(), 0);
-        let (mut cursor, mut count, mut largest) = (0_u64, 1, 1);
+        let mut fields = Vec::new();
+        let mut names = HashSet::new();
+        let mut bytes = 0;
+        let mut cursor = 0_u64;
+        let mut count = 1;
+        let mut largest = 1;
         loop {
             let scan = command("HSCAN", &found.key)
                 .arg(cursor)
@@ -303,12 +316,15 @@ impl Source {
                 .arg(count)
                 .query(&mut self.redis);
             let (next, page): (u64, Vec<Field>) = scan?;
+
             // A scan may return a field twice.
             for (name, value) in page.into_iter().filter(|(name, _)| names.insert(name.clone())) {
                 let field_bytes = name.len() + value.len() + FIELD_OVERHEAD_MIN;
-                (bytes, largest) = (bytes + field_bytes, largest.max(field_bytes + 16));
+                bytes += field_bytes;
+                largest = largest.max(field_bytes + 16);
                 fields.push((name, value));
             }
+
             if bytes > VALUE_BYTES_MAX_CAP {
                 return Ok((Read::TooLarge, false));
             }
@@ -319,8 +335,10 @@ impl Source {
                 }
                 return Ok((hash_of(fields), cursor == 0));
             }
+
             let mean = found.bytes.unwrap_or(0) / found.length.max(1);
-            (cursor, count) = (next, (self.reply_bytes / largest.max(mean)).clamp(1, 2 * count));
+            cursor = next;
+            count = (self.reply_bytes / largest.max(mean)).clamp(1, 2 * count);
         }
     }
 
@@ -343,6 +361,7 @@ impl Source {
         sink: &mut Sink,
     ) -> Result<Option<Vec<u8>>, Stop> {
         let (since_ms, expiry) = expiry.unwrap_or((0, -1));
+
         match read {
             Read::Changed => return Ok(Some(found.key)),
             Read::TooLarge => record_over_limits(
