@@ -133,48 +133,66 @@ impl Globals {
                 None => vec![ENDPOINT_DEFAULT.parse().expect("it is an address")],
             };
         }
+
         let ca_certificates = match (&self.authority_file, &directory) {
             (Some(file), _) => Some(read(file, read_pem)?),
             (None, Some(directory)) => Some(directory.ca_certificates()?),
             (None, None) => None,
         };
         let Some(ca_certificates) = ca_certificates else {
-            let secure = self.endpoints.iter().find(|it| it.scheme() == Some(Scheme::Https));
-            return match (secure, &self.token_file) {
-                (Some(endpoint), _) => Err(Failure::usage(format!(
-                    "{endpoint}: https requires --credentials, or --ca with the CA certificate"
-                ))),
-                (None, Some(_)) => Err(Failure::usage(
-                    "--token-file requires https: pass the CA certificate with --ca",
-                )),
-                (None, None) => Ok(()),
-            };
+            return self.check_plain_http();
         };
-        if let Some(open) = self.endpoints.iter().find(|it| it.scheme() == Some(Scheme::Http)) {
+
+        if let Some(open) = self.endpoint_with(Scheme::Http) {
             let message = format!("{open}: plain http cannot be used with --credentials or --ca");
             return Err(Failure::usage(message).with_hint("use https:// in --endpoints or KVCTL_ENDPOINTS, or omit both to use the nodes in --credentials"));
         }
+
         let endpoints = std::mem::take(&mut self.endpoints).into_iter();
         self.endpoints = endpoints.map(|endpoint| endpoint.with_scheme(Scheme::Https)).collect();
-        let variable = std::env::var("KVCTL_TOKEN").ok().filter(|token| !token.is_empty());
-        let token = match (&self.token_file, variable, &directory) {
-            (Some(file), _, _) => Some(read(file, read_small)?),
-            (None, Some(token), _) => Some(token),
-            (None, None, Some(directory)) => directory.admin_token()?,
-            (None, None, None) => None,
-        };
-        let is_token =
-            |text: &str| text.trim().starts_with("rk_") && text.split_whitespace().count() == 1;
-        if let Some(file) =
-            self.token_file.as_ref().filter(|_| !token.as_deref().is_some_and(is_token))
-        {
-            return Err(Failure::usage(format!(
-                "invalid token in {}: expected only `rk_<id>_<secret>`, without quotes or other text",
-                file.display()
-            )));
-        }
+
+        let token = self.resolve_token(directory.as_ref())?;
         self.security = Some(security(&ca_certificates, token.as_deref(), None)?);
         Ok(())
+    }
+
+    fn endpoint_with(&self, scheme: Scheme) -> Option<&Endpoint> {
+        self.endpoints.iter().find(|endpoint| endpoint.scheme() == Some(scheme))
+    }
+
+    /// Rejects the flags that need TLS, when no CA is configured.
+    fn check_plain_http(&self) -> Result<(), Failure> {
+        match (self.endpoint_with(Scheme::Https), &self.token_file) {
+            (Some(endpoint), _) => Err(Failure::usage(format!(
+                "{endpoint}: https requires --credentials, or --ca with the CA certificate"
+            ))),
+            (None, Some(_)) => Err(Failure::usage(
+                "--token-file requires https: pass the CA certificate with --ca",
+            )),
+            (None, None) => Ok(()),
+        }
+    }
+
+    /// Reads the token from `--token-file`, `KVCTL_TOKEN` or the credentials, in that order.
+    fn resolve_token(&self, directory: Option<&Credentials>) -> Result<Option<String>, Failure> {
+        if let Some(file) = &self.token_file {
+            let token = read(file, read_small)?;
+            let is_token = token.trim().starts_with("rk_") && token.split_whitespace().count() == 1;
+            if !is_token {
+                return Err(Failure::usage(format!(
+                    "invalid token in {}: expected only `rk_<id>_<secret>`, without quotes or other text",
+                    file.display()
+                )));
+            }
+            return Ok(Some(token));
+        }
+
+        let variable = std::env::var("KVCTL_TOKEN").ok().filter(|token| !token.is_empty());
+        match (variable, directory) {
+            (Some(token), _) => Ok(Some(token)),
+            (None, Some(directory)) => directory.admin_token(),
+            (None, None) => Ok(None),
+        }
     }
 
     /// Returns these options for another cluster, given as node addresses or as a credentials

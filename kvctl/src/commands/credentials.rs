@@ -87,6 +87,7 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
         Command::Init { place, nodes } => {
             let dir = place.path(globals);
             let credentials = Credentials::create(&dir, &nodes)?;
+
             let dir = dir.display();
             note(&format!(
                 "Copy each node's subdirectory of {dir} to that node's server, and start the node with \
@@ -98,6 +99,7 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
         Command::Add { place, node } => {
             let (credentials, _lock) = Credentials::lock(&place.path(globals));
             credentials.add(node)?;
+
             note(
                 "Copy the new node's subdirectory to its server, and start the node with \
                  `--credentials PATH_OF_COPY`.\nThe cluster's endpoints are now:",
@@ -108,31 +110,49 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
         Command::RemoveHost(args) => change_hosts(globals, args, false),
         Command::Renew { place, names, new_authority: new_ca, retire_authority: retire_ca } => {
             let (credentials, _lock) = Credentials::lock(&place.path(globals));
-            let copy = "copy each directory to its node, which reloads it within ten seconds";
             if new_ca {
-                credentials.add_ca()?;
-                note(&format!(
-                    "Created a new CA, trusted alongside the old CA. Now {copy}, and give \
-                     clients the new ca.crt. Then run: kvctl credentials renew"
-                ));
+                add_ca(&credentials)
             } else if retire_ca {
-                credentials.retire_old_cas()?;
-                note(&format!("Retired the old CAs. To reject their certificates, {copy}."));
+                retire_old_cas(&credentials)
             } else {
-                let renewed = credentials.renew(&names)?;
-                let names: Vec<&str> = renewed.iter().map(|name| name.as_str()).collect();
-                output::text(&format!("{}\n", names.join(" ")))?;
-                note(&format!("Renewed the certificates. Now {copy}."));
-                if let Some(days) = credentials.ca_days_left() {
-                    note(&format!(
-                        "warning: the CA expires in {}: rotate it before then",
-                        output::count(days, "day")
-                    ));
-                }
+                renew(&credentials, &names)
             }
-            Ok(())
         }
     }
+}
+
+/// What an operator must do for changed certificates to take effect.
+const COPY_ADVICE: &str = "copy each directory to its node, which reloads it within ten seconds";
+
+fn add_ca(credentials: &Credentials) -> Result<(), Failure> {
+    credentials.add_ca()?;
+    note(&format!(
+        "Created a new CA, trusted alongside the old CA. Now {COPY_ADVICE}, and give \
+         clients the new ca.crt. Then run: kvctl credentials renew"
+    ));
+    Ok(())
+}
+
+fn retire_old_cas(credentials: &Credentials) -> Result<(), Failure> {
+    credentials.retire_old_cas()?;
+    note(&format!("Retired the old CAs. To reject their certificates, {COPY_ADVICE}."));
+    Ok(())
+}
+
+fn renew(credentials: &Credentials, names: &[NodeName]) -> Result<(), Failure> {
+    let renewed = credentials.renew(names)?;
+
+    let names: Vec<&str> = renewed.iter().map(|name| name.as_str()).collect();
+    output::text(&format!("{}\n", names.join(" ")))?;
+    note(&format!("Renewed the certificates. Now {COPY_ADVICE}."));
+
+    if let Some(days) = credentials.ca_days_left() {
+        note(&format!(
+            "warning: the CA expires in {}: rotate it before then",
+            output::count(days, "day")
+        ));
+    }
+    Ok(())
 }
 
 fn change_hosts(globals: &Globals, args: HostArgs, is_added: bool) -> Result<(), Failure> {

@@ -1,6 +1,6 @@
 //! `kvctl dev`: a cluster of local processes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Child;
 
 use serde_json::json;
@@ -97,105 +97,126 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match args.command {
         Command::Up(args) => run_up(globals, args).await,
         Command::Start { name, place, kvnode } => {
-            let binary = process::find_binary(kvnode.as_deref())?;
-            let layout = Layout::open(&place.dir)?;
-            let manifest = layout.existing_manifest()?;
-            let node = manifest.node(&name)?;
-            let _change = layout.lock_for_change()?;
-            if let Some(running) = process::find(&layout, &name) {
-                let pid = running.pid.as_raw_nonzero().get();
-                let soon = Instant::now() + wait::PROBE_TIMEOUT;
-                if wait::until_ok(&layout, node, "/livez", soon).await.is_err() {
-                    let message = format!("{name} is running (pid {pid}) but not responding");
-                    let hint =
-                        format!("run `kvctl dev stop {name}`, then `kvctl dev start {name}`");
-                    return Err(Failure::new(Exit::Unreachable, message).with_hint(hint));
-                }
-                note(&format!("{name} is already running, pid {pid}"));
-                return print_node(globals.output, &layout, node, u32::try_from(pid).unwrap_or(0));
-            }
-            let child = process::start(&layout, &manifest, node, &binary).await?;
-            let pid = until_alive(&layout, node, child).await?;
-            if !wait::until_up(&layout, node).await && process::find(&layout, &name).is_none() {
-                return Err(process::exited_early(&layout, &name, "shortly after startup"));
-            }
-            print_node(globals.output, &layout, node, pid)
+            start_node(globals, &name, &place.dir, kvnode.as_deref()).await
         }
-        Command::Stop { name, place } => {
-            let layout = Layout::open(&place.dir)?;
-            layout.existing_manifest()?.node(&name)?;
-            let _change = layout.lock_for_change()?;
-            if process::find(&layout, &name).is_none() {
-                note(&format!("{name} is not running"));
-                return Ok(());
-            }
-            wait::stop(&layout, std::slice::from_ref(&name), std::future::pending()).await;
-            match process::find(&layout, &name) {
-                None => Ok(()),
-                Some(_) => Err(Failure::new(Exit::CheckFailed, format!("{name} did not stop"))),
-            }
-        }
+        Command::Stop { name, place } => stop_node(name, &place.dir).await,
         Command::Add { zone, place, kvnode } => {
-            let binary = process::find_binary(kvnode.as_deref())?;
-            let layout = Layout::open(&place.dir)?;
-            let _change = layout.lock_for_change()?;
-            let before = layout.existing_manifest()?;
-            let mut manifest = before.clone();
-            let node = manifest.add(zone, false)?;
-            layout.save(&manifest)?;
-            if let Some(credentials) = layout.credentials() {
-                credentials.set(node.spec()?)?;
-            }
-            let started = match process::start(&layout, &manifest, &node, &binary).await {
-                Ok(child) => until_alive(&layout, &node, child).await,
-                Err(failure) => Err(failure),
-            };
-            let pid = match started {
-                Ok(pid) => pid,
-                Err(failure) => {
-                    let name = std::slice::from_ref(&node.name);
-                    wait::stop(&layout, name, std::future::pending()).await;
-                    layout.save(&before)?;
-                    return Err(failure);
-                }
-            };
-            let name = &node.name;
-            note(&match wait::until_up(&layout, &node).await {
-                true => {
-                    format!(
-                        "{name} is a spare node; run `kvctl join {name} --now` to add it to the ring"
-                    )
-                }
-                false => {
-                    format!("{name} has not registered with the cluster yet; check `kvctl node ls`")
-                }
-            });
-            print_node(globals.output, &layout, &node, pid)
+            add_node(globals, zone, &place.dir, kvnode.as_deref()).await
         }
     }
+}
+
+async fn start_node(
+    globals: &Globals,
+    name: &str,
+    dir: &Path,
+    kvnode: Option<&Path>,
+) -> Result<(), Failure> {
+    let binary = process::find_binary(kvnode)?;
+    let layout = Layout::open(dir)?;
+    let manifest = layout.existing_manifest()?;
+    let node = manifest.node(name)?;
+    let _change = layout.lock_for_change()?;
+
+    if let Some(running) = process::find(&layout, name) {
+        let pid = running.pid.as_raw_nonzero().get();
+        let soon = Instant::now() + wait::PROBE_TIMEOUT;
+        if wait::until_ok(&layout, node, "/livez", soon).await.is_err() {
+            let message = format!("{name} is running (pid {pid}) but not responding");
+            let hint = format!("run `kvctl dev stop {name}`, then `kvctl dev start {name}`");
+            return Err(Failure::new(Exit::Unreachable, message).with_hint(hint));
+        }
+        note(&format!("{name} is already running, pid {pid}"));
+        return print_node(globals.output, &layout, node, u32::try_from(pid).unwrap_or(0));
+    }
+
+    let child = process::start(&layout, &manifest, node, &binary).await?;
+    let pid = until_alive(&layout, node, child).await?;
+    if !wait::until_up(&layout, node).await && process::find(&layout, name).is_none() {
+        return Err(process::exited_early(&layout, name, "shortly after startup"));
+    }
+
+    print_node(globals.output, &layout, node, pid)
+}
+
+async fn stop_node(name: String, dir: &Path) -> Result<(), Failure> {
+    let layout = Layout::open(dir)?;
+    layout.existing_manifest()?.node(&name)?;
+    let _change = layout.lock_for_change()?;
+
+    if process::find(&layout, &name).is_none() {
+        note(&format!("{name} is not running"));
+        return Ok(());
+    }
+
+    wait::stop(&layout, std::slice::from_ref(&name), std::future::pending()).await;
+    match process::find(&layout, &name) {
+        None => Ok(()),
+        Some(_) => Err(Failure::new(Exit::CheckFailed, format!("{name} did not stop"))),
+    }
+}
+
+/// Starts a spare node. If it does not come up, the manifest is restored.
+async fn add_node(
+    globals: &Globals,
+    zone: Option<String>,
+    dir: &Path,
+    kvnode: Option<&Path>,
+) -> Result<(), Failure> {
+    let binary = process::find_binary(kvnode)?;
+    let layout = Layout::open(dir)?;
+    let _change = layout.lock_for_change()?;
+
+    let before = layout.existing_manifest()?;
+    let mut manifest = before.clone();
+    let node = manifest.add(zone, false)?;
+    layout.save(&manifest)?;
+    if let Some(credentials) = layout.credentials() {
+        credentials.set(node.spec()?)?;
+    }
+
+    let started = match process::start(&layout, &manifest, &node, &binary).await {
+        Ok(child) => until_alive(&layout, &node, child).await,
+        Err(failure) => Err(failure),
+    };
+    let pid = match started {
+        Ok(pid) => pid,
+        Err(failure) => {
+            let name = std::slice::from_ref(&node.name);
+            wait::stop(&layout, name, std::future::pending()).await;
+            layout.save(&before)?;
+            return Err(failure);
+        }
+    };
+
+    let name = &node.name;
+    let outcome = match wait::until_up(&layout, &node).await {
+        true => {
+            format!("{name} is a spare node; run `kvctl join {name} --now` to add it to the ring")
+        }
+        false => {
+            format!("{name} has not registered with the cluster yet; check `kvctl node ls`")
+        }
+    };
+    note(&outcome);
+    print_node(globals.output, &layout, &node, pid)
 }
 
 async fn run_up(globals: &Globals, args: Up) -> Result<(), Failure> {
     let binary = process::find_binary(args.kvnode.as_deref())?;
     let mut layout = Layout::create(&args.place.dir)?;
     let _up_lock = layout.lock_for_up()?;
+
     let manifest = match layout.manifest()? {
         Some(mut manifest) => {
             reject_other_shape(&manifest, &args)?;
             if args.secure && layout.security().is_none() {
-                let message = format!(
-                    "the cluster in {} was created without --secure",
-                    layout.root().display()
-                );
-                return Err(Failure::usage(message).with_hint("use another --dir"));
+                return Err(created_without(&layout, "--secure"));
             }
             if args.redis && !manifest.redis {
-                let message = format!(
-                    "the cluster in {} was created without --redis",
-                    layout.root().display()
-                );
-                return Err(Failure::usage(message).with_hint("use another --dir"));
+                return Err(created_without(&layout, "--redis"));
             }
+
             if !args.node_arguments.is_empty() {
                 manifest.node_arguments = args.node_arguments;
                 layout.save(&manifest)?;
@@ -217,7 +238,13 @@ async fn run_up(globals: &Globals, args: Up) -> Result<(), Failure> {
             manifest
         }
     };
+
     up::run(&layout, &manifest, &binary, globals.output).await
+}
+
+fn created_without(layout: &Layout, flag: &str) -> Failure {
+    let message = format!("the cluster in {} was created without {flag}", layout.root().display());
+    Failure::usage(message).with_hint("use another --dir")
 }
 
 /// Rejects flags that differ from those the cluster was created with. They cannot be changed, and
@@ -272,7 +299,9 @@ async fn until_alive(layout: &Layout, node: &DevNode, mut child: Child) -> Resul
 }
 
 fn print_node(format: Format, layout: &Layout, node: &DevNode, pid: u32) -> Result<(), Failure> {
-    let (name, zone, address) = (&node.name, &node.zone, node.client_address());
+    let name = &node.name;
+    let zone = &node.zone;
+    let address = node.client_address();
     match format {
         Format::Json => {
             let mut document = json!({

@@ -317,7 +317,8 @@ impl Credentials {
 
     /// Returns the TLS settings and the token for an administrator's client.
     pub fn security(&self) -> Result<Security, Failure> {
-        let (ca_certificates, token) = (self.ca_certificates()?, self.admin_token()?);
+        let ca_certificates = self.ca_certificates()?;
+        let token = self.admin_token()?;
         let ca_certificates = ca_certificates.as_bytes();
         let credentials = ClientCredentials {
             authorities: ca_certificates,
@@ -380,12 +381,14 @@ impl Credentials {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+
         let names = ["localhost", "127.0.0.1", "::1", "node.ringkv"].into_iter();
         let shared = self.shared_hosts()?;
         let names = node.hosts.iter().chain(&shared).map(String::as_str).chain(names).map(host);
         params.subject_alt_names = names.collect::<Result<_, _>>()?;
         params.subject_alt_names.push(uri(&format!("ringkv://node/{}", node.name))?);
         params.subject_alt_names.dedup();
+
         let (mut certificate, key) = self.sign(params)?;
         let ca = first_certificate(&self.read(CA_CERTIFICATES)?);
         let (subject, issuer) = subject_and_issuer(&ca)?;
@@ -393,6 +396,7 @@ impl Credentials {
             // Clients that trust only the root need the intermediate CA.
             certificate.push_str(&ca);
         }
+
         let dir = Self::at(&self.node_dir(node.name.as_str()));
         make_directory(&dir.root)?;
         dir.write(CA_CERTIFICATES, self.read(CA_CERTIFICATES)?.as_bytes(), false)?;
@@ -405,6 +409,7 @@ impl Credentials {
             })?;
             dir.write(ADMIN_FINGERPRINT, format!("{}\n", token.fingerprint()).as_bytes(), false)?;
         }
+
         dir.write(KEY, key.as_bytes(), true)?;
         dir.write(CERTIFICATE, certificate.as_bytes(), false)
     }
@@ -454,7 +459,8 @@ impl Credentials {
     }
 
     fn write(&self, name: &str, bytes: &[u8], is_secret: bool) -> Result<(), Failure> {
-        let (path, temporary) = (self.root.join(name), self.root.join(format!(".{name}.new")));
+        let path = self.root.join(name);
+        let temporary = self.root.join(format!(".{name}.new"));
         let mode = if is_secret { 0o600 } else { 0o644 };
         let _ = fs::remove_file(&temporary);
         let written = File::options().create_new(true).write(true).mode(mode).open(&temporary);

@@ -64,12 +64,14 @@ pub async fn start(
     binary: &Path,
 ) -> Result<Child, Failure> {
     check_ports(layout, node).await?;
+
     let data_dir = layout.data_dir(&node.name);
     fs::create_dir_all(&data_dir).map_err(|error| file_failure("create", &data_dir, &error))?;
     let log_path = layout.log_file(&node.name);
     let log = File::options().create(true).append(true).open(&log_path);
     let log = log.map_err(|error| file_failure("open", &log_path, &error))?;
     let log_again = log.try_clone().map_err(|error| file_failure("open", &log_path, &error))?;
+
     let mut command = Command::new(binary);
     command
         .args(["--name", &node.name, "--zone", &node.zone])
@@ -89,6 +91,7 @@ pub async fn start(
     if std::env::var_os(NODES_PER_MACHINE).is_none_or(|nodes| nodes.is_empty()) {
         command.env(NODES_PER_MACHINE, manifest.nodes.len().to_string());
     }
+
     command
         .args(&manifest.node_arguments)
         .current_dir(layout.node_dir(&node.name))
@@ -96,6 +99,7 @@ pub async fn start(
         .stdout(log)
         .stderr(log_again)
         .process_group(0);
+
     let mut child = command.spawn().map_err(|error| file_failure("start", binary, &error))?;
     let written = replace(&layout.pid_file(&node.name), format!("{}\n", child.id()).as_bytes());
     if let Err(failure) = written {

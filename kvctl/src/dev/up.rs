@@ -72,37 +72,52 @@ async fn bring_up(
     left: &DepartedNodes,
 ) -> Result<(), Failure> {
     let started = Instant::now();
-    {
-        let _change = layout.lock_for_change()?;
-        for node in &manifest.nodes {
-            if let Some(running) = process::find(layout, &node.name) {
-                note(&format!(
-                    "{} is already running, pid {}",
-                    node.name,
-                    running.pid.as_raw_nonzero()
-                ));
-                continue;
-            }
-            let child = process::start(layout, manifest, node, binary).await?;
-            tokio::spawn(reap(node.name.clone(), child, report.clone()));
-        }
-    }
+    start_nodes(layout, manifest, binary, report).await?;
+
     let deadline = started + wait::ready_timeout(manifest.nodes.len());
     let has_left = |node: &DevNode| has_left(left, node);
     wait::until_all_ok(layout, &manifest.nodes, "/livez", deadline, has_left).await?;
     check_processes(layout, manifest, left).await?;
+
     // Save the manifest only once the nodes are alive, so that a failed first start does not fix
     // the directory's ports and sizes.
     if layout.manifest()?.is_none() {
         layout.save(manifest)?;
     }
+
     bootstrap_if_needed(layout, manifest, deadline, left).await?;
     wait::until_all_ok(layout, &manifest.nodes, "/readyz", deadline, has_left).await?;
     check_processes(layout, manifest, left).await?;
+
     note(&format!(
         "ready after {:.1} s; press Ctrl-C to stop all nodes",
         started.elapsed().as_secs_f64()
     ));
+    Ok(())
+}
+
+/// Starts the nodes that are not running yet. `report` receives their exits.
+async fn start_nodes(
+    layout: &Layout,
+    manifest: &Manifest,
+    binary: &Path,
+    report: &mpsc::Sender<Exited>,
+) -> Result<(), Failure> {
+    let _change = layout.lock_for_change()?;
+
+    for node in &manifest.nodes {
+        if let Some(running) = process::find(layout, &node.name) {
+            note(&format!(
+                "{} is already running, pid {}",
+                node.name,
+                running.pid.as_raw_nonzero()
+            ));
+            continue;
+        }
+
+        let child = process::start(layout, manifest, node, binary).await?;
+        tokio::spawn(reap(node.name.clone(), child, report.clone()));
+    }
     Ok(())
 }
 
@@ -139,30 +154,35 @@ async fn bootstrap_if_needed(
     if initial_nodes.iter().any(|node| has_left(left, node)) {
         return Ok(());
     }
+
     let endpoints: Vec<Endpoint> = initial_nodes
         .iter()
         .map(|node| node.client_address().parse())
         .collect::<Result<_, _>>()
         .map_err(|error| Failure::usage(format!("{error}")))?;
-    let left = deadline.saturating_duration_since(Instant::now());
+    let time_left = deadline.saturating_duration_since(Instant::now());
     let security = layout.security().cloned();
-    let options = ClientOptions { deadline: left, security, ..ClientOptions::default() };
+    let options = ClientOptions { deadline: time_left, security, ..ClientOptions::default() };
     let client = Client::new(&endpoints, options);
+
     for node in &initial_nodes {
         if client.node_info(&node.client_address()).await?.cluster_id.is_some() {
             return Ok(());
         }
     }
+
     let mut request = InitRequest::new(manifest.initial_peer_addresses());
     request.partitions = manifest.partitions;
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     request.election_timeout_ms = manifest.election_timeout_ms(cpus);
     if let Some(timeout_ms) = request.election_timeout_ms {
-        let (nodes, seconds) = (initial_nodes.len(), timeout_ms as f64 / 1000.0);
+        let nodes = initial_nodes.len();
+        let seconds = timeout_ms as f64 / 1000.0;
         note(&format!(
             "using an election timeout of {seconds} s, because {nodes} nodes share {cpus} CPUs"
         ));
     }
+
     match client.init(&request).await {
         Ok(response) => {
             note(&format!("initialised cluster {}, epoch {}", response.cluster_id, response.epoch));
@@ -231,6 +251,7 @@ fn announce(layout: &Layout, manifest: &Manifest, format: Format) -> Result<(), 
     let pid_of = |node: &DevNode| {
         process::find(layout, &node.name).map(|running| running.pid.as_raw_nonzero().get())
     };
+
     if format == Format::Json {
         let nodes = manifest.nodes.iter().map(|node| {
             let mut document = json!({
@@ -247,6 +268,7 @@ fn announce(layout: &Layout, manifest: &Manifest, format: Format) -> Result<(), 
         });
         return output::json(&json!({ "dir": layout.root(), "nodes": nodes.collect::<Vec<_>>() }));
     }
+
     let rows = manifest.nodes.iter().map(|node| {
         let mut row = vec![
             Cell::new(&node.name),
@@ -261,6 +283,7 @@ fn announce(layout: &Layout, manifest: &Manifest, format: Format) -> Result<(), 
     let mut columns = vec!["node", "zone", "client", "peer", "pid"];
     columns.extend(manifest.redis.then_some("redis"));
     output::text(&output::whole_table(&columns, rows.collect()))?;
+
     let initial_nodes = manifest.nodes.iter().filter(|node| node.is_initial);
     let endpoints: Vec<String> = initial_nodes.map(|node| layout.url(node)).collect();
     let variable = match layout.credentials() {
@@ -268,6 +291,7 @@ fn announce(layout: &Layout, manifest: &Manifest, format: Format) -> Result<(), 
         None => format!("KVCTL_ENDPOINTS={}", endpoints.join(",")),
     };
     output::text(&format!("\nFor kvctl in another terminal:\n  export {variable}\n"))?;
+
     let Some(credentials) = layout.credentials() else { return Ok(()) };
     output::text(&format!(
         "\nFor curl:\n  curl --cacert {root}/ca.crt -H \"Authorization: Bearer $(cat {root}/admin.token)\" \\\n    {}/v1/ring\n",

@@ -90,6 +90,7 @@ pub async fn until_all_ok(
             tokio::time::sleep(pause).await;
         }
     };
+
     let waits = nodes.iter().map(async |node| {
         tokio::select! {
             result = poll_until_ok(layout, node, path, (pause, deadline)) => result,
@@ -97,10 +98,12 @@ pub async fn until_all_ok(
         }
     });
     let results = futures_util::future::join_all(waits).await;
+
     let last_error: Vec<String> = results.into_iter().filter_map(Result::err).collect();
     if last_error.is_empty() {
         return Ok(());
     }
+
     let seconds = ready_timeout(nodes.len()).as_secs();
     let message = format!("not ready within {seconds} s; last errors: {}", last_error.join("; "));
     let logs = layout.log_file("NAME");
