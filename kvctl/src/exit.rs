@@ -126,17 +126,10 @@ impl From<ClientError> for Failure {
             ClientError::Unknown { .. } => {
                 Some("check whether the request was applied before you retry".to_owned())
             }
-            // The released error type has the TLS library's reason only as text.
-            ClientError::Unreachable { .. }
-                if ["CertificateExpired", "certificate expired", "not valid yet"]
-                    .iter()
-                    .any(|reason| error.to_string().contains(reason)) =>
-            {
-                Some(
-                    "check the clocks of this machine and the nodes, and the certificates' expiry"
-                        .to_owned(),
-                )
-            }
+            ClientError::Unreachable { .. } if is_certificate_out_of_date(&error) => Some(
+                "check the clocks of this machine and the nodes, and the certificates' expiry"
+                    .to_owned(),
+            ),
             ClientError::Unreachable { .. } => {
                 Some("check --endpoints, or start a node with `kvctl dev up`".to_owned())
             }
@@ -147,10 +140,19 @@ impl From<ClientError> for Failure {
                 None
             }
         };
+
         let needs_init = error.is_not_initialised() && hint.is_none();
         let hint = if needs_init { Some("kvctl init".to_owned()) } else { hint };
+
         Self { exit: error.kind().into(), message: error.to_string(), hint }
     }
+}
+
+/// The released error type has the TLS library's reason only as text.
+fn is_certificate_out_of_date(error: &ClientError) -> bool {
+    let message = error.to_string();
+    let reasons = ["CertificateExpired", "certificate expired", "not valid yet"];
+    reasons.iter().any(|reason| message.contains(reason))
 }
 
 fn hint_for(problem: &Problem) -> Option<String> {

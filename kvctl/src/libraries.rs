@@ -38,7 +38,8 @@ impl studies::Observer for Stderr {
 
 impl From<backup::Error> for Failure {
     fn from(error: backup::Error) -> Self {
-        let (exit, message) = (error.kind().into(), error.to_string());
+        let exit = error.kind().into();
+        let message = error.to_string();
         Self { exit, message, hint: error.into_hint(|cause| Self::from(cause).hint) }
     }
 }

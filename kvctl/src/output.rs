@@ -137,7 +137,8 @@ pub fn amount(done: u64, total: u64) -> String {
 
 /// Formats two byte counts. A shared unit is printed once.
 pub fn two_amounts(first: u64, between: &str, second: u64) -> String {
-    let (first, second) = (bytes(first), bytes(second));
+    let first = bytes(first);
+    let second = bytes(second);
     let unit = second.find(' ').map_or("", |at| &second[at..]);
     format!("{}{between}{second}", first.strip_suffix(unit).unwrap_or(&first))
 }

@@ -136,7 +136,9 @@ impl Drop for Progress {
 fn follow(mut task: Task, counts: &Counts, has_ended: &mpsc::Receiver<()>) {
     let is_drawn = terminal::has_status_line();
     let started = Instant::now();
-    let (mut speed, mut printed_at) = (Speed::default(), started);
+    let mut speed = Speed::default();
+    let mut printed_at = started;
+
     while has_ended.recv_timeout(DRAW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let now = Instant::now();
         let done = match task.unit {
@@ -146,6 +148,7 @@ fn follow(mut task: Task, counts: &Counts, has_ended: &mpsc::Receiver<()>) {
         if let total @ 1.. = counts.total.load(Ordering::Relaxed) {
             task.total = Some(total);
         }
+
         let line = task.describe(done, speed.update(now, done));
         if is_drawn {
             let bar = task.total.map(|total| format!("{} ", bar(done, total)));

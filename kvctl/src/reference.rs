@@ -44,16 +44,20 @@ fn describe(page: &mut String, parent: &Command, command: &Command, level: usize
     if command.is_hide_set() || command.get_name() == "help" {
         return;
     }
+
     let name = command.get_bin_name().expect("set by build");
     let summary = command.get_about().unwrap_or_else(|| panic!("{name} has no help"));
     let usage = command.clone().render_usage().to_string();
     let usage = usage.trim_start_matches("Usage:").split_whitespace().collect::<Vec<_>>().join(" ");
-    let (heading, summary) = ("#".repeat(level), markdown(&summary.to_string()));
+    let heading = "#".repeat(level);
+    let summary = markdown(&summary.to_string());
     page.push_str(&format!("\n{heading} {name}\n\n{summary}.\n\nUsage: `{usage}`\n"));
+
     let is_inherited = |arg: &Arg| {
         parent.get_arguments().any(|it| it.is_global_set() && it.get_id() == arg.get_id())
     };
     page.push_str(&table(command.get_arguments().filter(|arg| !is_inherited(arg))));
+
     for subcommand in command.get_subcommands() {
         describe(page, command, subcommand, level + 1);
     }

@@ -34,7 +34,8 @@ pub struct Size {
 /// report a size.
 pub fn size(stream: impl AsFd) -> Option<Size> {
     let size = tcgetwinsize(stream).ok()?;
-    let (columns, rows) = (usize::from(size.ws_col), usize::from(size.ws_row));
+    let columns = usize::from(size.ws_col);
+    let rows = usize::from(size.ws_row);
     (columns > 0 && rows > 0).then_some(Size { columns, rows })
 }
 

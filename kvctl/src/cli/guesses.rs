@@ -173,6 +173,7 @@ pub enum Correction {
 pub fn correct(root: &Command, arguments: &[OsString], error: &clap::Error) -> Option<Correction> {
     let words = command_words(root, arguments);
     let command = words.first().copied();
+
     match (error.kind(), command, error.get(ContextKind::InvalidArg)) {
         // etcdctl's `del PREFIX --prefix`. It is destructive, so it is not rewritten.
         (
@@ -194,6 +195,7 @@ pub fn correct(root: &Command, arguments: &[OsString], error: &clap::Error) -> O
         (ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument, ..) => {}
         _ => return None,
     }
+
     // Two words first, so that `member list` takes precedence over `member`.
     let found =
         [2_usize, 1].into_iter().find_map(|count| correct_command(arguments, words.get(..count)?));
@@ -268,16 +270,18 @@ fn correct_flag(
 ) -> Option<Correction> {
     let name = command.map_or("", |word| word.text);
     let mut rewritten = arguments.to_vec();
+
     match (name, flag) {
         (_, "--json") => {
-            *rewritten.iter_mut().find(|it| **it == "--json")? = "--output=json".into()
+            let argument = rewritten.iter_mut().find(|argument| **argument == "--json")?;
+            *argument = "--output=json".into();
         }
         ("scan" | "watch", "--prefix") => make_prefix_positional(&mut rewritten)?,
         // The next attempt handles `--prefix` as a flag of `scan`.
         ("get", "--prefix" | "--keys-only") if prefix_flag(arguments).is_some() => {
             let index = command?.index;
             rewritten[index] = "scan".into();
-            rewritten.retain(|it| *it != "--keys-only");
+            rewritten.retain(|argument| *argument != "--keys-only");
             if rewritten.len() == arguments.len() {
                 rewritten.insert(index + 1, "--values".into());
             }
@@ -294,6 +298,7 @@ fn correct_flag(
             return Some(Correction::Reject(failure.with_hint(*hint)));
         }
     }
+
     Some(Correction::Rewrite(rewritten))
 }
 

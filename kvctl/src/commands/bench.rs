@@ -104,31 +104,28 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if args.key_prefix.len() > 1024 {
         return Err(Failure::usage("--prefix is too long: the maximum is 1024 bytes"));
     }
+
     let is_ended = stop_on_interrupt()?;
     let routing = match args.route {
         RouteArg::Ring => Routing::by_ring(globals.client(), note)?,
         RouteArg::Any => Routing::by_endpoint(&globals.client()),
     };
+
     let target = Arc::new(target_of(globals, &args, routing.route.clone()));
     let plan = Arc::new(plan_of(&args));
     let client = |number| RingkvClient::new(Arc::clone(&target), Arc::clone(&plan), number);
     let options = run_options(&args, Arc::clone(&is_ended));
+
     let preloaded = match args.preload {
         false => None,
         true => {
             note(&format!("writing {} keys", args.keys));
             let report = loadgen::run_ringkv(&plan, Schedule::Preload, &options, &client)?;
-            if is_ended.load(Ordering::Relaxed) {
-                return Err(Failure::interrupted("the preload is incomplete"));
-            }
-            if report.operations < args.keys {
-                let missing = args.keys - report.operations;
-                let message = format!("{missing} of {} keys could not be written", args.keys);
-                return Err(Failure::new(Exit::Unreachable, message).with_hint("kvctl status"));
-            }
+            check_preload(&report, args.keys, &is_ended)?;
             Some(report)
         }
     };
+
     let schedule = match args.rate {
         None => Schedule::Closed(args.duration),
         Some(rate) => Schedule::Open(rate, args.duration),
@@ -144,10 +141,25 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     progress.end();
     let report = report?;
     drop(routing);
+
     print(globals, &args, preloaded.as_ref(), &report)?;
     if report.operations == 0 {
         let failure = Failure::new(Exit::Unreachable, "no operation succeeded");
         return Err(failure.with_hint("kvctl status"));
+    }
+    Ok(())
+}
+
+/// Fails unless the preload has written all keys.
+fn check_preload(report: &Report, keys: u64, is_ended: &AtomicBool) -> Result<(), Failure> {
+    if is_ended.load(Ordering::Relaxed) {
+        return Err(Failure::interrupted("the preload is incomplete"));
+    }
+
+    if report.operations < keys {
+        let missing = keys - report.operations;
+        let message = format!("{missing} of {keys} keys could not be written");
+        return Err(Failure::new(Exit::Unreachable, message).with_hint("kvctl status"));
     }
     Ok(())
 }
@@ -251,10 +263,12 @@ fn print(
             "result": report,
         }));
     }
+
     if let Some(preloaded) = preloaded {
         output::text(&format!("preload\n{}\n", describe(preloaded)))?;
     }
     output::text(&describe(report))?;
+
     let gets = report.gets.as_ref().map_or(0, |gets| gets.count);
     if report.misses * 10 > gets {
         note("note: more than 10% of reads found no key; pass --preload to write all keys first");
@@ -276,12 +290,14 @@ fn describe(report: &Report) -> String {
         row.extend(values.map(|micros| Cell::new(format!("{micros:.0}"))));
         rows.push(row);
     }
+
     let mut text = match rows.is_empty() {
         true => String::new(),
         false => {
             format!("{}latency in microseconds\n\n", output::whole_table(&columns, rows))
         }
     };
+
     text.push_str(&format!(
         "{} operations in {:.2} s ({:.0}/s), {} misses, {} redirects, {} retryable errors\n",
         report.operations,

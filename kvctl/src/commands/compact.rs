@@ -55,9 +55,12 @@ async fn follow(
     started: CompactionStatus,
     silence_max: Duration,
 ) -> Result<CompactionStatus, Failure> {
-    let mut nodes: Vec<_> = started.nodes.into_iter().map(|it| (it, Instant::now())).collect();
+    let mut nodes: Vec<_> = started.nodes.into_iter().map(|node| (node, Instant::now())).collect();
     let is_running = |node: &NodeCompaction| node.state == CompactionState::Running;
-    nodes.iter().filter(|(node, _)| !is_running(node)).for_each(|(node, _)| report_end(node));
+    for (node, _) in nodes.iter().filter(|(node, _)| !is_running(node)) {
+        report_end(node);
+    }
+
     let progress = Progress::of_bytes(None, "compacted");
     // Every poll is written to the audit log.
     let mut backoff = Backoff::JOB;
@@ -70,6 +73,7 @@ async fn follow(
             _ => node.bytes_done,
         }));
         progress.set(sum(|node| node.bytes_done));
+
         tokio::time::sleep(backoff.next_delay()).await;
         let status = client.compaction_status().await?;
         for (node, responded_at) in nodes.iter_mut().filter(|(node, _)| is_running(node)) {
@@ -78,12 +82,15 @@ async fn follow(
             {
                 continue;
             }
-            (*node, *responded_at) = (latest, Instant::now());
+
+            *node = latest;
+            *responded_at = Instant::now();
             if !is_running(node) {
                 report_end(node);
             }
         }
     }
+
     Ok(CompactionStatus { nodes: nodes.into_iter().map(|(node, _)| node).collect() })
 }
 
@@ -109,11 +116,13 @@ fn print(globals: &Globals, status: &CompactionStatus) -> Result<(), Failure> {
     if globals.output == Format::Json {
         return output::json(status);
     }
+
     let size = |size: Option<u64>| {
         Cell::new(size.map_or_else(|| "-".to_owned(), bytes)).set_alignment(CellAlignment::Right)
     };
     let row = |node: &NodeCompaction| {
-        let (before, after) = (node.disk_bytes_before, node.disk_bytes_after);
+        let before = node.disk_bytes_before;
+        let after = node.disk_bytes_after;
         // Clients may have written more than was freed.
         let freed = before.zip(after).map(|(before, after)| before.saturating_sub(after));
         let state = match (node.state, &node.error) {
@@ -125,6 +134,7 @@ fn print(globals: &Globals, status: &CompactionStatus) -> Result<(), Failure> {
         };
         vec![Cell::new(&node.node), size(before), size(after), size(freed), Cell::new(state)]
     };
+
     let columns = ["node", "before", "after", "freed", "state"];
     output::text(&output::sentence_table(&columns, status.nodes.iter().map(row).collect()))
 }

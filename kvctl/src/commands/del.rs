@@ -83,16 +83,19 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
 /// listed version.
 async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Result<(), Failure> {
     let client = globals.client();
+
     // In key order every page would seek in every partition, and over the tombstones at its start.
     // In partition order a page resumes after the last key, ahead of all deletions.
     let order = ScanOrder::Partition;
     let options = ScanOptions { prefix, keys_only: true, order, ..ScanOptions::default() };
+
     let tally = Tally::default();
     if confirm(globals, &client, &options, is_confirmed).await? {
         let work = async {
             let progress = Progress::without_total("keys deleted");
             let keys = client.scan(options).try_filter(|found| ready(!is_kept_marker(&found.key)));
             let batches = keys.try_chunks(BATCH_KEYS).map_err(|error| error.1.into());
+
             let timeout = globals.timeout.max(RETRY_TIMEOUT_MIN);
             let delete = async |keys| {
                 delete_batch(&client, keys, timeout, &tally).await?;
@@ -101,11 +104,14 @@ async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Re
             };
             batches.try_for_each_concurrent(BATCHES_IN_FLIGHT, &delete).await
         };
+
         let on_interrupt = || Failure::interrupted("run the same command again to delete the rest");
         let ended = unless_interrupted(work, on_interrupt).await;
         ended.map_err(|failure| with_progress(tally.deleted.get(), failure))?;
     }
-    let (deleted, kept) = (tally.deleted.get(), tally.kept.get());
+
+    let deleted = tally.deleted.get();
+    let kept = tally.kept.get();
     match globals.output {
         Format::Table => {
             let kept = match kept {
@@ -177,10 +183,13 @@ async fn delete_batch(
     timeout: Duration,
     tally: &Tally,
 ) -> Result<(), Failure> {
-    let (mut progressed_at, mut backoff) = (Instant::now(), Backoff::JOB);
+    let mut progressed_at = Instant::now();
+    let mut backoff = Backoff::JOB;
     loop {
         let results = client.delete_listed(&keys).await?;
-        let (sent, mut failure) = (keys.len(), None);
+
+        let sent = keys.len();
+        let mut failure = None;
         for (key, result) in std::mem::take(&mut keys).into_iter().zip(results) {
             let counter = match result.problem {
                 None => &tally.deleted,
@@ -190,16 +199,19 @@ async fn delete_batch(
                 Some(problem) => {
                     keys.push(key);
                     // Prefer reporting a permanent failure.
-                    failure = failure.filter(|it| !is_temporary(it)).or(Some(problem));
+                    failure = failure.filter(|earlier| !is_temporary(earlier)).or(Some(problem));
                     continue;
                 }
             };
             counter.update(|count| count + 1);
         }
+
         let Some(problem) = failure else { return Ok(()) };
         if keys.len() < sent {
-            (progressed_at, backoff) = (Instant::now(), Backoff::JOB);
+            progressed_at = Instant::now();
+            backoff = Backoff::JOB;
         }
+
         if !is_temporary(&problem) || progressed_at.elapsed() >= timeout {
             return Err(ClientError::Problem(Box::new(problem)).into());
         }

@@ -43,20 +43,18 @@ pub struct Args {
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let client = globals.client();
     let now_ms = fetch(globals, &client, "limit=0").await?.now_ms;
-    let since_ms = args.since.map_or(0, |it| it.resolve(now_ms));
+    let since_ms = args.since.map_or(0, |since| since.resolve(now_ms));
     // Times are printed in whole seconds.
-    let until_ms = args.until.map_or(u64::MAX, |it| it.resolve(now_ms).saturating_add(999));
+    let until_ms = args.until.map_or(u64::MAX, |until| until.resolve(now_ms).saturating_add(999));
     if since_ms > until_ms {
         return Err(Failure::usage("--since must be earlier than --until"));
     }
+
     let limit = args.limit.unwrap_or(if args.since.is_some() { u32::MAX } else { LIMIT_DEFAULT });
-    let node = args.node.as_ref().map(|it| format!("&node={it}")).unwrap_or_default();
-    let found = fetch(
-        globals,
-        &client,
-        &format!("since_ms={since_ms}&until_ms={until_ms}&limit={limit}{node}"),
-    )
-    .await?;
+    let node = args.node.as_ref().map(|name| format!("&node={name}")).unwrap_or_default();
+    let query = format!("since_ms={since_ms}&until_ms={until_ms}&limit={limit}{node}");
+    let found = fetch(globals, &client, &query).await?;
+
     if found.omitted > 0 {
         output::note(&format!(
             "not shown: {}; use --since or --limit",
@@ -66,16 +64,13 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if let Some(reason) = &found.incomplete {
         output::note(&format!("warning: {reason}"));
     }
+
     if args.follow {
-        let first_shown_ms = found.events.first().map_or(found.now_ms, |it| it.at_ms);
-        return follow(
-            globals,
-            &client,
-            if found.omitted > 0 { first_shown_ms } else { since_ms },
-            &node,
-        )
-        .await;
+        let first_shown_ms = found.events.first().map_or(found.now_ms, |event| event.at_ms);
+        let follow_from_ms = if found.omitted > 0 { first_shown_ms } else { since_ms };
+        return follow(globals, &client, follow_from_ms, &node).await;
     }
+
     if found.events.is_empty() && found.omitted == 0 {
         let name = args.node.map(|it| format!(" name the node {it}")).unwrap_or_default();
         output::note(&format!(
@@ -83,6 +78,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             output::utc(now_ms)
         ));
     }
+
     match globals.output {
         Format::Json => output::json(&found),
         Format::Table => output::text(&found.events.iter().map(line).collect::<String>()),
@@ -117,29 +113,42 @@ async fn follow(
     mut since_ms: u64,
     node: &str,
 ) -> Result<(), Failure> {
-    let (mut printed, mut is_connected) = (BTreeSet::new(), true);
+    let mut printed = BTreeSet::new();
+    let mut is_connected = true;
     loop {
         match fetch(globals, client, &format!("since_ms={since_ms}{node}")).await {
             Ok(ClusterEvents { events, now_ms, .. }) => {
-                let settled = events.iter().filter(|it| it.at_ms.abs_diff(now_ms) >= SETTLE_MS);
-                for event in settled.filter(|it| printed.insert((it.at_ms, it.id.clone()))) {
-                    output::text(&match globals.output {
-                        Format::Json => format!("{}\n", serde_json::json!(event)),
-                        Format::Table => line(event),
-                    })?;
+                for event in events.iter().filter(|event| event.at_ms.abs_diff(now_ms) >= SETTLE_MS)
+                {
+                    let is_new = printed.insert((event.at_ms, event.id.clone()));
+                    if is_new {
+                        print_followed(globals.output, event)?;
+                    }
                 }
+
                 since_ms = since_ms.max(now_ms.saturating_sub(OVERLAP_MS));
                 printed.retain(|(at_ms, _)| *at_ms >= since_ms);
                 is_connected = true;
             }
             Err(failure) if failure.exit != Exit::Unreachable => return Err(failure),
-            Err(failure) if std::mem::take(&mut is_connected) => {
-                output::note(&format!("retrying: {}", failure.message))
+            Err(failure) => {
+                if is_connected {
+                    output::note(&format!("retrying: {}", failure.message));
+                }
+                is_connected = false;
             }
-            Err(_) => {}
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+fn print_followed(format: Format, event: &ClusterEvent) -> Result<(), Failure> {
+    let text = match format {
+        Format::Json => format!("{}\n", serde_json::json!(event)),
+        Format::Table => line(event),
+    };
+    output::text(&text)
 }
 
 pub fn line(event: &ClusterEvent) -> String {

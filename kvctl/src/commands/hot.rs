@@ -24,31 +24,35 @@ pub async fn run(globals: &Globals, Args { limit }: Args) -> Result<(), Failure>
             found.silent.join(", ")
         ));
     }
+
     if globals.output == Format::Json {
         return output::json(&found);
     }
     if found.reads.is_empty() && found.writes.is_empty() && found.bytes.is_empty() {
         return output::text("no key was hot in the last minute\n");
     }
+
     let table = |title, keys: &[HotKey], amount: fn(f64) -> String| {
-        let row = |it: &HotKey| {
-            let key = match output::key_of(it.key.as_deref(), it.key_b64.as_deref()) {
+        let row = |hot: &HotKey| {
+            let key = match output::key_of(hot.key.as_deref(), hot.key_b64.as_deref()) {
                 Some(key) => output::key_cell(&key, globals.is_wide()),
                 None => output::hidden_key_cell(),
             };
-            let amount = Cell::new(amount(it.per_second)).set_alignment(CellAlignment::Right);
-            vec![key, amount, Cell::new(it.partition)]
+            let amount = Cell::new(amount(hot.per_second)).set_alignment(CellAlignment::Right);
+            vec![key, amount, Cell::new(hot.partition)]
         };
         globals.table(&[title, "per second", "partition"], keys.iter().map(row).collect())
     };
+
     let tables = [
         table("most read", &found.reads, output::rate),
         table("most written", &found.writes, output::rate),
         table("most bytes", &found.bytes, |bytes| output::bytes(bytes.ceil() as u64)),
     ];
     output::text(&tables.join("\n"))?;
+
     let mut keys = found.reads.iter().chain(&found.writes).chain(&found.bytes);
-    if keys.any(|it| it.key.is_none() && it.key_b64.is_none()) {
+    if keys.any(|hot| hot.key.is_none() && hot.key_b64.is_none()) {
         output::note("Keys are hidden if your token may not read them.");
     }
     Ok(())

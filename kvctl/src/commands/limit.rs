@@ -55,16 +55,15 @@ pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failur
         let limit = RateLimit { reads, writes, ..unlimited(prefix) };
         client.order(RATE_LIMITS_PATH, &limit).await
     };
+
     let limits: RateLimits = match command {
         Command::Ls => client.ask(RATE_LIMITS_PATH).await?,
         Command::Set { prefix, limit } => set(prefix, limit.reads, limit.writes).await?,
         Command::Rm { prefix } => {
             let known: RateLimits = client.ask(RATE_LIMITS_PATH).await?;
-            if !known
-                .limits
-                .iter()
-                .any(|limit| prefix_of(limit).as_deref() == Some(prefix.as_bytes()))
-            {
+            let has_prefix =
+                |limit: &RateLimit| prefix_of(limit).as_deref() == Some(prefix.as_bytes());
+            if !known.limits.iter().any(has_prefix) {
                 let message = format!(
                     "no rate limit is set for prefix `{}`",
                     output::printable(prefix.as_bytes())
@@ -74,12 +73,14 @@ pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failur
             set(prefix, None, None).await?
         }
     };
+
     if globals.output == Format::Json {
         return output::json(&limits);
     }
     if limits.limits.is_empty() {
         return output::text("no limits\n");
     }
+
     let rows = limits.limits.iter().map(|limit| row(limit, globals.is_wide()));
     output::text(&globals.table(&["prefix", "reads/s", "writes/s"], rows.collect()))
 }

@@ -56,16 +56,20 @@ struct CutOverSummary<'a> {
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let Args { from, to, cut_over, after_recovery, reading } = args;
     let globals = Globals { timeout: globals.timeout.max(TIMEOUT_MIN), ..globals.clone() };
+
     let side = async |name: &str| {
         let source = reading.source(&globals.of_cluster(name)?, false);
         Ok::<_, Failure>(Side::connect(name, source).await?)
     };
-    let mirror =
-        Mirror::new(side(&from).await?, side(&to).await?, after_recovery, Arc::new(Stderr));
+    let from_side = side(&from).await?;
+    let to_side = side(&to).await?;
+    let mirror = Mirror::new(from_side, to_side, after_recovery, Arc::new(Stderr));
+
     if !cut_over {
         output::note(SPLIT_WARNING);
         return Ok(mirror.follow().await?);
     }
+
     let CutOver { paused, paused_before, compared, last } = mirror.cut_over().await?;
     let summary = CutOverSummary {
         from: &from,
@@ -75,6 +79,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         records: compared.records,
         digest: compared.sum.to_string(),
     };
+
     // Print before the final comparison, so that applications can switch without waiting for it.
     match globals.output {
         Format::Json => output::json(&summary)?,
@@ -87,6 +92,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             .concat(),
         )?,
     }
+
     let same = last.compare().await.map_err(|error| {
         Failure::from(error).with_hint(format!(
             "{from} has all data up to the cutover; to return to it, run `kvctl read-only off` \

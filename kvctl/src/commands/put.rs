@@ -46,10 +46,12 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         true => Precondition::Absent,
         false => args.if_version.unwrap_or_default(),
     };
+
     // Use an idempotency key, so that retries are safe and the operator gets a definite outcome.
-    let (content_type, ttl) = (args.content_type, args.ttl);
-    let options = PutOptions { precondition, content_type, ttl, once: true };
+    let options =
+        PutOptions { precondition, content_type: args.content_type, ttl: args.ttl, once: true };
     let response = globals.client().put(&key, value, &options).await.map_err(explain)?;
+
     let version = response.version.unwrap_or_default();
     match globals.output {
         Format::Table => output::text(&format!("{version}\n")),

@@ -38,26 +38,28 @@ pub enum By {
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let mut request = RebalanceRequest::default();
     request.max_data_bytes = args.max_data;
-    request.by = args.by.map(|it| match it {
+    request.by = args.by.map(|by| match by {
         By::Bytes => Measure::Bytes,
         By::Requests => Measure::Requests,
     });
+
     args.when.check()?;
     let keeps_grace = args.when.now && !args.end_grace;
     let in_grace = if keeps_grace { plan_in_grace(globals).await? } else { None };
+
     let draft = match request_at(globals, PLAN_REBALANCE_PATH, &request, args.when).await? {
         Err(error)
-            if error.problem().is_some_and(|it| it.rule.as_deref() == Some("nothing-to-do")) =>
+            if error
+                .problem()
+                .is_some_and(|problem| problem.rule.as_deref() == Some("nothing-to-do")) =>
         {
             return nothing_to_do(globals, &args).await;
         }
         draft => draft?,
     };
-    let in_grace = in_grace.or(draft
-        .preview
-        .as_ref()
-        .and_then(|it| it.ends_rollback_of)
-        .filter(|_| keeps_grace));
+
+    let ended_plan = draft.preview.as_ref().and_then(|preview| preview.ends_rollback_of);
+    let in_grace = in_grace.or(ended_plan.filter(|_| keeps_grace));
     // If somebody else has staged a change meanwhile, `proceed` stops without discarding it.
     if let Some(plan) = in_grace.filter(|_| draft.changes.len() == 1) {
         let message = format!(
@@ -67,6 +69,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             .with_hint("wait until it has finished, or pass --end-grace");
         return Err(unstage(&globals.client(), &draft, failure).await);
     }
+
     proceed(globals, &draft, 1, args.when).await
 }
 

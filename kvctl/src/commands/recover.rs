@@ -73,6 +73,7 @@ fn consequence(preview: &RecoveryPreview, restart_empty: bool) -> String {
         preview.partitions.iter().filter_map(|stuck| stuck.from.as_deref()).collect();
     let recoverable = preview.partitions.iter().filter(|stuck| stuck.from.is_some()).count();
     let unrecoverable = preview.partitions.len() - recoverable;
+
     let mut text = String::new();
     if let Some(node) = &preview.membership {
         text.push_str(&format!(
@@ -92,6 +93,7 @@ fn consequence(preview: &RecoveryPreview, restart_empty: bool) -> String {
             "{unrecoverable} partitions have replicas only on {lost_nodes}: THEIR DATA IS LOST, and they {then}. "
         ));
     }
+
     if recoverable > 0 || (unrecoverable > 0 && restart_empty) {
         text.push_str(&format!("{SPLIT_WARNING} "));
     }
@@ -112,10 +114,12 @@ fn describe_result(
         Some(_) => format!("recovered the membership service and {partitions} partitions"),
         None => format!("recovered {partitions} partitions"),
     };
+
     if *without_copy > 0 {
         let lost = preview.partitions.iter().filter(|stuck| stuck.from.is_none());
         let lost: Vec<String> = lost.map(|stuck| stuck.partition.to_string()).collect();
-        let (count, lost) = (output::count(u64::from(*without_copy), "partition"), lost.join(", "));
+        let count = output::count(u64::from(*without_copy), "partition");
+        let lost = lost.join(", ");
         text.push_str(&match restart_empty {
             true => format!("\nRestarted {count} with no keys: {lost}."),
             false => format!(
@@ -124,6 +128,7 @@ fn describe_result(
             ),
         });
     }
+
     if *partitions > 0 || *without_copy == 0 || restart_empty {
         text.push_str("\nMissing replicas are rebuilt if enough nodes remain; otherwise add nodes. See `kvctl status`.");
     }

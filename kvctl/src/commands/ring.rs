@@ -73,10 +73,9 @@ async fn show(globals: &Globals, with_partitions: bool) -> Result<(), Failure> {
     if globals.output == Format::Json {
         return output::json(&document);
     }
+
     let snapshot = Arc::new(document.snapshot);
     let ring = Ring::new(Arc::clone(&snapshot));
-    let mut tokens: HashMap<_, usize> = HashMap::new();
-    snapshot.tokens().for_each(|token| *tokens.entry(token.node).or_default() += 1);
     output::text(&format!(
         "epoch        {}\nchecksum     {}\npartitions   {} x {} replicas\n\n",
         snapshot.epoch(),
@@ -84,6 +83,12 @@ async fn show(globals: &Globals, with_partitions: bool) -> Result<(), Failure> {
         snapshot.partition_bits().count(),
         snapshot.replication_factor(),
     ))?;
+
+    let mut tokens: HashMap<_, usize> = HashMap::new();
+    for token in snapshot.tokens() {
+        *tokens.entry(token.node).or_default() += 1;
+    }
+
     let columns = ["node", "zone", "state", "weight", "tokens", "replicas", "primaries", "client"];
     let mut nodes: Vec<_> = ring.nodes().iter().collect();
     nodes.sort_by(|left, right| (&left.zone, &left.name).cmp(&(&right.zone, &right.name)));
@@ -103,6 +108,7 @@ async fn show(globals: &Globals, with_partitions: bool) -> Result<(), Failure> {
         ]
     });
     output::text(&globals.table(&columns, rows.collect()))?;
+
     if with_partitions { print_partitions(&ring) } else { Ok(()) }
 }
 
@@ -151,6 +157,7 @@ async fn verify(globals: &Globals) -> Result<(), Failure> {
     addresses.extend(document.directory.nodes.into_iter().map(|node| node.client_address));
     addresses.sort();
     addresses.dedup();
+
     let reported = join_all(addresses.into_iter().map(|address| ring_of(globals, address))).await;
     let newest = reported.iter().filter_map(|reported| reported.epoch).max().unwrap_or_default();
     let agrees = |reported: &NodeRing| {
@@ -158,6 +165,7 @@ async fn verify(globals: &Globals) -> Result<(), Failure> {
             && reported.checksum == Some(document.snapshot.checksum().to_string())
     };
     let is_agreed = reported.iter().all(agrees);
+
     match globals.output {
         Format::Json => output::json(&json!({ "agreed": is_agreed, "nodes": reported }))?,
         Format::Table => {
@@ -180,6 +188,7 @@ async fn verify(globals: &Globals) -> Result<(), Failure> {
             }
         }
     }
+
     if is_agreed {
         return Ok(());
     }

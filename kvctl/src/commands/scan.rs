@@ -72,6 +72,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             format!("an unordered scan cannot start at a key: omit {flag} or --unordered");
         return Err(Failure::usage(message));
     }
+
     let mut scan = Scan::prefix(args.prefix.into_vec())
         .keys_only(!args.values)
         .reverse(args.reverse)
@@ -83,6 +84,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if let Some(key) = args.before {
         scan = scan.before(key.into_vec());
     }
+
     let mut keys = Listing::begin(globals.client(), scan, args.partial).await;
     let mut stdout = BufWriter::new(io::stdout().lock());
     while let Some(found) = keys.next().await? {
@@ -93,6 +95,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         writeln!(stdout, "{line}").map_err(|error| Failure::of_stdout(&error))?;
     }
     stdout.flush().map_err(|error| Failure::of_stdout(&error))?;
+
     keys.warn_of_missing();
     Ok(())
 }

@@ -58,6 +58,7 @@ pub async fn run(globals: &Globals, Args { status, repair, yes }: Args) -> Resul
 async fn compare(globals: &Globals) -> Result<(), Failure> {
     let client = globals.client();
     let mut found: ScrubStatus = client.order(SCRUB_PATH, &ScrubRequest {}).await?;
+
     let progress = Progress::new(found.partitions, "partitions compared");
     let mut pending_at = Instant::now();
     while found.compared < found.partitions {
@@ -66,11 +67,13 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         } else if pending_at.elapsed() >= UNAVAILABLE_MAX {
             break;
         }
+
         progress.set(found.compared);
         tokio::time::sleep(POLL_INTERVAL).await;
         found = client.ask(SCRUB_PATH).await?;
     }
     progress.end();
+
     let missed = found.partitions - found.compared;
     match globals.output {
         Format::Json => output::json(&found)?,
@@ -80,6 +83,7 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         }
         Format::Table => output::text(&differences(globals, &found.differences))?,
     }
+
     if !found.differences.is_empty() {
         let message = format!("replicas of {} differ", count(differing(&found), "partition"));
         return Err(Failure::new(Exit::CheckFailed, message).with_hint(
@@ -87,6 +91,7 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
              --repair NODE`",
         ));
     }
+
     if missed > 0 {
         let partitions = count(missed, "partition");
         let message = format!("{partitions} not compared: some replicas are unavailable");

@@ -27,6 +27,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let client = globals.client().with_idempotency_key(IdempotencyKey::new(key.as_str())?);
     let ops = Operations::check(&args.file, true)?.next_batch()?;
     let is_read_only = ops.iter().all(|op| !op.op.is_write());
+
     let results = match client.txn(ops).await {
         Ok(response) => response.results,
         Err(error) if error.outcome() == Outcome::Unknown => {
@@ -35,9 +36,11 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         }
         Err(error) => return Err(error.into()),
     };
+
     let mut printer = Printer::new(globals.output);
     printer.print(&results);
     printer.finish()?;
+
     match results.iter().position(|result| is_for_now(result.status)) {
         None => Ok(()),
         Some(index) if is_read_only => {

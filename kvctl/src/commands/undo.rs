@@ -216,6 +216,7 @@ async fn confirm(
         output::note(print::why_nothing_to_do(preview, args));
         return Ok(false);
     }
+
     if plan.in_doubt() > 0 {
         output::note(&format!(
             "The interrupted run may already have changed {} of these keys.",
@@ -230,15 +231,13 @@ async fn confirm(
             "A transaction is only partly undone if one of its keys is not selected, or is left alone, as after a conflict.",
         );
     }
+
     if args.dry_run {
         output::note(&format!("dry run: {NOTHING_CHANGED}"));
         return Ok(false);
     }
-    output::confirm_or_interrupt(
-        &format!("This changes {}.", count(plan.pending(), "key")),
-        args.yes,
-        interrupts,
-    )
-    .await
-    .map(|()| true)
+
+    let consequence = format!("This changes {}.", count(plan.pending(), "key"));
+    output::confirm_or_interrupt(&consequence, args.yes, interrupts).await?;
+    Ok(true)
 }

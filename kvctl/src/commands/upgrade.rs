@@ -39,10 +39,12 @@ pub async fn run(
     let consequence = "This enables features that older versions do not support. If it raises \
         the feature level, you cannot downgrade any node afterwards.";
     output::confirm(consequence, yes)?;
+
     let request = FinishUpgradeRequest {};
     let response: FinishUpgradeAnswer =
         globals.client().order(FINISH_UPGRADE_PATH, &request).await?;
     let FinishUpgradeAnswer { before, feature_level } = response;
+
     if before == feature_level {
         // An older node does not know of higher levels, so it responds that there is nothing to
         // finish.
@@ -57,6 +59,7 @@ pub async fn run(
     } else {
         refresh_nodes(globals).await;
     }
+
     match globals.output {
         Format::Json => output::json(&response),
         Format::Table if before == feature_level => {

@@ -41,9 +41,11 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let prefix = args.prefix.into_vec().into();
     let options = WatchOptions { prefix, from: args.from, values: args.values, all: false };
     let mut watch = globals.client().watch_with_status(options);
+
     let mut warnings = Warnings { status: watch.status(), last: None, has_begun: false };
     let mut checks = interval(CHECK_INTERVAL);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let mut stdout = io::stdout().lock();
     loop {
         let watched = tokio::select! {
@@ -56,10 +58,12 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
                 continue;
             }
         };
+
         warnings.has_begun = true;
         if matches!(watched, Watched::Token(_)) && !args.tokens {
             continue;
         }
+
         let line = match globals.output {
             Format::Table => line(&watched),
             Format::Json => document(&watched).to_string(),
@@ -137,6 +141,7 @@ fn document(watched: &Watched) -> Value {
         }
         document
     };
+
     match watched {
         Watched::Put { key, version, value } => about("put", key, *version, value.as_deref()),
         Watched::Removed { key, version, has_expired } => {

@@ -60,6 +60,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let target = args.encryption.open_or_create(&args.target).await?;
     let is_stale = args.stale || args.partial;
     let source = args.reading.source(globals, is_stale);
+
     let consistency = match (args.instant, args.per_partition || is_stale) {
         (true, _) => Consistency::Instant,
         (false, true) => Consistency::PerPartition,
@@ -77,36 +78,38 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             page_ranges: args.page_ranges as usize,
         },
     };
+
     let cancelled = interruption(|| {
         Failure::interrupted("the backup was not created")
             .with_hint("run the same command again; it reuses the chunks already written")
     });
     let observer = Stderr::shared();
-    let Created { name, manifest, written } =
-        match backup::create(source, &target, options, &observer, cancelled).await? {
-            Finished::Backup(created) => created,
-            Finished::Part { remaining, written } => {
-                output::note("There is no backup until the remaining parts are complete.");
-                let part = args.workers.part.unwrap_or(Part::WHOLE);
-                return print_part(globals, part, &remaining, Some(written));
-            }
-        };
+    let finished = backup::create(source, &target, options, &observer, cancelled).await?;
+    let Created { name, manifest, written } = match finished {
+        Finished::Backup(created) => created,
+        Finished::Part { remaining, written } => {
+            output::note("There is no backup until the remaining parts are complete.");
+            let part = args.workers.part.unwrap_or(Part::WHOLE);
+            return print_part(globals, part, &remaining, Some(written));
+        }
+    };
+
     warn_of_gaps(&name, &manifest);
     match globals.output {
         Format::Json => output::json(&BackupSummary::new(name, &manifest, Some(written))),
-        Format::Table => output::text(
-            &[
+        Format::Table => {
+            let records =
+                format!("{}, {}", manifest.content.records, bytes(manifest.content.bytes));
+            let period = format!("{} to {}", utc(manifest.began_ms), utc(manifest.ended_ms));
+            let lines = [
                 entry("backup", &name),
-                entry(
-                    "records",
-                    &format!("{}, {}", manifest.content.records, bytes(manifest.content.bytes)),
-                ),
+                entry("records", &records),
                 entry("written", &bytes(written)),
-                entry("read", &format!("{} to {}", utc(manifest.began_ms), utc(manifest.ended_ms))),
+                entry("read", &period),
                 entry("cut", describe_cut(manifest.cut)),
-            ]
-            .concat(),
-        ),
+            ];
+            output::text(&lines.concat())
+        }
     }
 }
 

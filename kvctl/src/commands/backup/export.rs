@@ -31,7 +31,8 @@ pub struct Args {
 
 pub async fn run(args: Args) -> Result<(), Failure> {
     let keys = &args.selection.keys()?.unwrap_or(Keys::Prefix(Bytes::new()));
-    let (part, skip_damaged) = (args.part.unwrap_or(Part::WHOLE), args.selection.skip_damaged);
+    let part = args.part.unwrap_or(Part::WHOLE);
+    let skip_damaged = args.selection.skip_damaged;
     args.part.map_or(Ok(()), |_| args.point.require_absolute())?;
     let target = args.encryption.open(&args.target).await?;
     with_reader(&target, Failure::interrupted("the export is incomplete"), async |reader| {

@@ -45,6 +45,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if !INTERVALS.contains(&args.interval) {
         return Err(Failure::usage("--interval must be between 10ms and 1d"));
     }
+
     let target = args.encryption.open_or_create(&args.target).await?;
     let options = FollowOptions {
         interval: args.interval,
@@ -52,16 +53,20 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         is_instant: args.instant,
         is_once: args.once,
     };
-    let (source, mut interrupts) = (args.reading.source(globals, false), Interrupts::listen()?);
+
+    let source = args.reading.source(globals, false);
+    let mut interrupts = Interrupts::listen()?;
     let print = |saved: &Saved| {
         // A closed or full log must not stop the backup.
         if saved.point.base.is_some() && (!args.once || saved.point.is_complete()) {
             let _ = output::raw(line(saved, globals.output).as_bytes());
         }
     };
-    match backup::follow(source, (&target, options), &Stderr::shared(), print, interrupts.next())
-        .await?
-    {
+
+    let interrupted =
+        backup::follow(source, (&target, options), &Stderr::shared(), print, interrupts.next())
+            .await?;
+    match interrupted {
         Some(()) if args.once => Err(Failure::interrupted("no recovery point was saved")),
         Some(()) | None => Ok(()),
     }

@@ -66,15 +66,18 @@ pub async fn init(
     globals: &Globals,
     Encrypted { target, key_file }: Encrypted,
 ) -> Result<(), Failure> {
-    let (is_new, key) = (!key_file.exists(), read_or_create(&key_file, &target)?);
+    let is_new = !key_file.exists();
+    let key = read_or_create(&key_file, &target)?;
+
     // After any other error, the key may be in use.
-    let initialized = Target::init(&target, &key).await.inspect_err(|error| {
-        if is_new
-            && matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid | ErrorKind::Conflict)
-        {
-            output::note(&format!("The new key in {} is not in use.", key_file.display()));
-        }
-    });
+    let initialized = Target::init(&target, &key).await;
+    if let Err(error) = &initialized
+        && is_new
+        && matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid | ErrorKind::Conflict)
+    {
+        output::note(&format!("The new key in {} is not in use.", key_file.display()));
+    }
+
     output::note(match initialized? {
         true => "Keep a copy of the key elsewhere: without it, no backup can be restored.",
         false => "The location was already encrypted with this key.",
@@ -87,15 +90,15 @@ pub async fn run(globals: &Globals, action: Action) -> Result<(), Failure> {
         &action;
     let own = OperatorKey::read(&location.key_file)?;
     let target = Target::open(&location.target, Some(&own)).await?;
+
     match &action {
         Action::Ls(_) if globals.output == Format::Json => {
             output::json(&json!({"keys": target.keys().await?, "current": own.id()}))
         }
         Action::Ls(_) => {
-            let rows = target.keys().await?.into_iter().map(|it| {
-                [it.id.as_str(), &utc(it.added_ms), if it.id == own.id() { "yes" } else { "" }]
-                    .map(Cell::new)
-                    .to_vec()
+            let rows = target.keys().await?.into_iter().map(|key| {
+                let current = if key.id == own.id() { "yes" } else { "" };
+                [key.id.as_str(), &utc(key.added_ms), current].map(Cell::new).to_vec()
             });
             output::text(&globals.table(&["key", "added", "current"], rows.collect()))
         }

@@ -61,11 +61,12 @@ pub async fn run(
         backup::unfinished_jobs(&target)
     )?;
     let recovery_points = backup::periods(&target, &entries, quick).await?;
+
     if globals.output == Format::Json {
         let backups = entries.iter().filter_map(|entry| listed(entry, quick)).collect();
         let damaged = entries
             .iter()
-            .filter_map(|it| Some(Damaged { name: it.name.clone(), reason: damage(it)? }))
+            .filter_map(|entry| Some(Damaged { name: entry.name.clone(), reason: damage(entry)? }))
             .collect();
         return output::json(&Listed {
             backups,
@@ -75,6 +76,7 @@ pub async fn run(
             recovery_points,
         });
     }
+
     let columns: &[&str] = if quick {
         &["backup", "state", "checked"]
     } else {
@@ -82,10 +84,12 @@ pub async fn run(
     };
     match entries.is_empty() {
         true => output::note(&format!("no backups found in {target}")),
-        false => output::text(
-            &globals.table(columns, entries.iter().map(|it| row(it, quick)).collect()),
-        )?,
+        false => {
+            let rows = entries.iter().map(|entry| row(entry, quick)).collect();
+            output::text(&globals.table(columns, rows))?;
+        }
     }
+
     for periods in recovery_points.chunk_by(|one, next| one.cluster == next.cluster) {
         let table = output::whole_table(
             &["from", "to", "state", "points"],
@@ -93,7 +97,8 @@ pub async fn run(
         );
         output::text(&format!("\nRecovery points of cluster {}:\n{table}", periods[0].cluster))?;
     }
-    for Entry { name, .. } in entries.iter().filter(|it| it.is_kept) {
+
+    for Entry { name, .. } in entries.iter().filter(|entry| entry.is_kept) {
         output::note(&format!("kept: {name} is never pruned"));
     }
     unfinished.iter().for_each(report_unfinished);

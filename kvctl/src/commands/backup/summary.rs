@@ -66,6 +66,8 @@ pub fn report_unfinished_job(job: &UnfinishedJob) {
 
 /// Reports a lock whose holder is still running or was killed. Unfinished work cannot be restored.
 pub fn report_unfinished(lock: &LockInfo) {
-    let (what, began, seen) = (lock.work.describe(), utc(lock.began_ms), utc(lock.seen_ms));
+    let what = lock.work.describe();
+    let began = utc(lock.began_ms);
+    let seen = utc(lock.seen_ms);
     output::note(&format!("unfinished: {what} since {began}, last active at {seen}"));
 }

@@ -26,13 +26,16 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let target = args.encryption.open(&args.target).await?;
     backup::unfinished(&target).await?.iter().for_each(report_unfinished);
     backup::unfinished_jobs(&target).await?.iter().for_each(report_unfinished_job);
+
     let interrupted = Failure::interrupted("verification is incomplete");
-    let results = with_reader(&target, interrupted, async |it| {
-        Ok(backup::verify(it, args.name.as_deref(), warn_of_gaps).await?)
+    let results = with_reader(&target, interrupted, async |reader| {
+        Ok(backup::verify(reader, args.name.as_deref(), warn_of_gaps).await?)
     })
     .await?;
-    let is_denied = results.iter().any(|it| it.is_denied);
-    let (mut rows, mut damaged) = (Vec::new(), Vec::new());
+
+    let is_denied = results.iter().any(|verified| verified.is_denied);
+    let mut rows = Vec::new();
+    let mut damaged = Vec::new();
     for Verified { name, state, findings, .. } in results {
         let state = if state == State::Complete {
             Cell::new("ok")
@@ -42,18 +45,22 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         rows.push(vec![Cell::new(&name), state]);
         damaged.extend(findings.into_iter().map(|reason| Damaged { name: name.clone(), reason }));
     }
+
     match globals.output {
         Format::Json => output::json(&damaged)?,
         Format::Table => output::text(&output::whole_table(&["backup", "state"], rows))?,
     }
+
     let Some(first) = damaged.first() else { return Ok(()) };
-    damaged.iter().for_each(|it| output::note(&format!("{}: {}", it.name, it.reason)));
-    let message =
-        format!("at least one backup is damaged and cannot be fully restored: {}", first.name);
+    for Damaged { name, reason } in &damaged {
+        output::note(&format!("{name}: {reason}"));
+    }
+
     if is_denied {
         return Err(Failure::new(Exit::CheckFailed, "access to some chunks was denied")
             .with_hint("check this user's permissions"));
     }
+
     if first.name.starts_with(&format!("{CHANGES}/")) {
         return Err(Failure::new(
             Exit::CheckFailed,
@@ -64,6 +71,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
              until they are pruned",
         ));
     }
+
+    let message =
+        format!("at least one backup is damaged and cannot be fully restored: {}", first.name);
     Err(Failure::new(Exit::CheckFailed, message).with_hint(
         "create a new backup with `kvctl backup create --full`, or restore the intact part with \
          `kvctl restore --skip-damaged`",

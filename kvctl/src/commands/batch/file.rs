@@ -41,7 +41,9 @@ impl Operations {
         let failed = |error: Error| unreadable(path, error);
         let text = Text::new(open(path)?.0).map_err(|error| failed(error.into()))?;
         let mut items = Items::new(text, BODY);
-        let (mut batches, mut count) = (Batches::default(), 0);
+
+        let mut batches = Batches::default();
+        let mut count = 0;
         let mut nulls = Nulls::default();
         while let Some(item) = items.read().map_err(failed)? {
             if item.field.is_some() {
@@ -54,12 +56,14 @@ impl Operations {
             batches.push(op, item.text.len()).map_err(spool_failure)?;
             count += 1;
         }
+
         if is_atomic && count > BATCH_OPS_MAX {
             let message = format!(
                 "a transaction or an atomic batch has at most {BATCH_OPS_MAX} operations, not {count}"
             );
             return Err(Failure::usage(message));
         }
+
         let (first, rest) = batches.finish().map_err(spool_failure)?;
         for warning in nulls.warnings(&name_of(path)) {
             output::note(&warning);

@@ -230,6 +230,7 @@ impl Report {
             "{} change (fewest possible: {})",
             difference.primaries_moved, difference.primaries_moved_min
         );
+
         let mut text = [
             entry("rings", &size),
             entry("transfers", &replicas),
@@ -237,6 +238,7 @@ impl Report {
             entry("partitions", &format!("{} change", difference.partitions.len())),
         ]
         .concat();
+
         if let (Some(logical), Some(moved), Some(theory)) =
             (self.bytes_logical, self.bytes_moved, self.bytes_moved_in_theory)
         {
@@ -298,17 +300,16 @@ fn share_in_theory(old: &Ring, new: &Ring) -> f64 {
 fn nodes(old: &Ring, new: &Ring, difference: &RingDiff) -> Vec<NodeReport> {
     let mut nodes: BTreeMap<NodeId, NodeReport> = BTreeMap::new();
     for load in Balance::of(old).nodes {
-        nodes.insert(
-            load.id,
-            NodeReport {
-                name: load.name.to_string(),
-                zone: load.zone.to_string(),
-                copies_before: load.copies,
-                primaries_before: load.primaries,
-                ..NodeReport::default()
-            },
-        );
+        let node = NodeReport {
+            name: load.name.to_string(),
+            zone: load.zone.to_string(),
+            copies_before: load.copies,
+            primaries_before: load.primaries,
+            ..NodeReport::default()
+        };
+        nodes.insert(load.id, node);
     }
+
     for load in Balance::of(new).nodes {
         let node = nodes.entry(load.id).or_default();
         node.name = load.name.to_string();
@@ -316,6 +317,7 @@ fn nodes(old: &Ring, new: &Ring, difference: &RingDiff) -> Vec<NodeReport> {
         node.copies_after = load.copies;
         node.primaries_after = load.primaries;
     }
+
     for change in &difference.partitions {
         for gained in &change.gained {
             nodes.entry(*gained).or_default().copies_gained += 1;
@@ -324,6 +326,7 @@ fn nodes(old: &Ring, new: &Ring, difference: &RingDiff) -> Vec<NodeReport> {
             nodes.entry(*lost).or_default().copies_lost += 1;
         }
     }
+
     nodes.into_values().collect()
 }
 

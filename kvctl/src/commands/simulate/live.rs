@@ -30,6 +30,7 @@ async fn query(client: &Client) -> Result<LiveCluster, Failure> {
     let nodes = &document.directory.nodes;
     let responses = nodes.iter().map(|node| client.partition_stats(&node.client_address));
     let responses = join_all(responses).await;
+
     let mut notes = Vec::new();
     let mut last_error = None;
     let mut reported = BTreeMap::new();
@@ -42,13 +43,13 @@ async fn query(client: &Client) -> Result<LiveCluster, Failure> {
             }
         }
     }
-    match last_error {
-        Some(error) if notes.len() == nodes.len() => {
-            let hint = "omit --from-cluster to use generated keys";
-            return Err(Failure::from(error).with_hint(hint));
-        }
-        Some(_) | None => {}
+    if let Some(error) = last_error
+        && notes.len() == nodes.len()
+    {
+        let hint = "omit --from-cluster to use generated keys";
+        return Err(Failure::from(error).with_hint(hint));
     }
+
     let ring = Ring::new(Arc::new(document.snapshot));
     let mut loads = PartitionLoads::new(ring.partition_bits());
     for (partition, stats) in &reported {
@@ -57,19 +58,25 @@ async fn query(client: &Client) -> Result<LiveCluster, Failure> {
             return Err(Failure::new(Exit::CheckFailed, reason));
         }
     }
+
     let unreported = ring.partition_bits().count() as usize - reported.len();
     if unreported > 0 {
         notes.push(format!(
             "{unreported} partitions were not reported by any node and count as empty"
         ));
     }
-    let unreported =
-        ring.partition_bits().partitions().filter(|it| !reported.contains_key(it)).collect();
+    let unreported = ring
+        .partition_bits()
+        .partitions()
+        .filter(|partition| !reported.contains_key(partition))
+        .collect();
+
     let measures = fetch_balance(client).await.unwrap_or_default().balanced_by;
     let balanced_by = BalanceBy {
         bytes: measures.contains(&Measure::Bytes),
         requests: measures.contains(&Measure::Requests),
     };
+
     Ok(LiveCluster { ring, loads, unreported, balanced_by, notes })
 }
 

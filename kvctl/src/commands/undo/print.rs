@@ -30,6 +30,7 @@ pub fn preview(Document { preview, at, until, .. }: &Document, args: &Args) -> S
     let choose = |flag: bool, with, without| {
         if flag || until.is_some() || args.target.is_none() { with } else { without }
     };
+
     let (time, rewritten) = match (at, until) {
         (Some(at), Some(until)) => (
             entry("period", &format!("{} to {}", at.time, until.time))
@@ -44,7 +45,7 @@ pub fn preview(Document { preview, at, until, .. }: &Document, args: &Args) -> S
             ),
         ),
         _ => (
-            at.as_ref().map(|it| entry("time", &it.time)).unwrap_or_default(),
+            at.as_ref().map(|point| entry("time", &point.time)).unwrap_or_default(),
             lines(
                 "rewritten",
                 &preview.rewritten,
@@ -52,6 +53,7 @@ pub fn preview(Document { preview, at, until, .. }: &Document, args: &Args) -> S
             ),
         ),
     };
+
     [
         time,
         lines("missing", &preview.missing, "to recreate"),
