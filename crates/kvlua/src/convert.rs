@@ -18,6 +18,7 @@ const TABLE_BYTES: usize = 112;
 pub(crate) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Value> {
     let is_resp3 = protocol == Protocol::Resp3;
     let convert = |reply| to_lua(lua, reply, protocol);
+
     match reply {
         Reply::Status(text) => tagged(lua, "ok", &**text),
         Reply::Error(text) => tagged(lua, "err", text.as_str()),
@@ -38,14 +39,16 @@ pub(crate) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
         }
         Reply::Set(members) if is_resp3 => {
             let set = lua.create_table()?;
-            members.iter().try_for_each(|member| set.raw_set(convert(member)?, true))?;
+            for member in members {
+                set.raw_set(convert(member)?, true)?;
+            }
             tagged(lua, "set", set)
         }
         Reply::Map(pairs) if is_resp3 => {
             let map = lua.create_table()?;
-            pairs
-                .iter()
-                .try_for_each(|(key, value)| map.raw_set(convert(key)?, convert(value)?))?;
+            for (key, value) in pairs {
+                map.raw_set(convert(key)?, convert(value)?)?;
+            }
             tagged(lua, "map", map)
         }
         Reply::Array(items) | Reply::Set(items) => array(lua, items.iter().map(convert)),

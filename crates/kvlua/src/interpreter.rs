@@ -54,17 +54,21 @@ impl Lua {
         let state = mlua::Lua::new_with(libraries, LuaOptions::new())?;
         budget::reset(&state, MEMORY_BYTES_MAX);
         let host_slot = state.create_table_with_capacity(1, 0)?;
+
         // Grow mlua's reference stack up front, because mlua panics if that fails later, for
         // example at the memory limit. The stack never shrinks.
         let references = (0..REFERENCES_RESERVED).map(|_| state.create_string(""));
         drop(references.collect::<mlua::Result<Vec<_>>>()?);
+
         let sandbox = state.load(include_str!("sandbox.lua")).set_name(SANDBOX_NAME);
         let (globals, environment) = sandbox.call((library::functions(&state)?, &host_slot))?;
+
         // The handler must not fail, or Lua would call it again for its own error.
         let error_handler = state.create_function(|lua, error: Value| {
             lua.set_app_data(Uncaught::new(lua, &error));
             Ok(())
         })?;
+
         Ok(Self {
             globals,
             environment,

@@ -44,6 +44,7 @@ pub(super) fn register(json: &Library<'_>) -> Result<()> {
     json.constant("null", Value::NULL)?;
     json.constant("_NAME", "cjson")?;
     json.constant("_VERSION", "2.1.0")?;
+
     let next: Function = json.lua.globals().raw_get("next")?;
     json.function("encode", move |lua, value: Value| {
         let settings = *setting(lua);
@@ -53,6 +54,7 @@ pub(super) fn register(json: &Library<'_>) -> Result<()> {
         let settings = *setting(lua);
         decode::decode(lua, &Arguments(lua, "decode").string(1, text)?.as_bytes(), settings)
     })?;
+
     for (name, value_max, field) in NUMBERS {
         json.function(name, move |lua, value: Value| {
             let arguments = Arguments(lua, name);
@@ -64,13 +66,17 @@ pub(super) fn register(json: &Library<'_>) -> Result<()> {
             Ok(*field(&mut setting(lua)))
         })?;
     }
+
     for (name, field) in SWITCHES {
         json.function(name, move |lua, value: Value| switch(Arguments(lua, name), &value, field))?;
     }
+
     json.function("encode_sparse_array", |lua, (converts, ratio, safe): (Value, Value, Value)| {
         let arguments = Arguments(lua, "encode_sparse_array");
         let converts = switch(arguments, &converts, |settings| &mut settings.converts_sparse)?;
-        let (ratio, safe) = (arguments.integer(2, ratio)?, arguments.integer(3, safe)?);
+        let ratio = arguments.integer(2, ratio)?;
+        let safe = arguments.integer(3, safe)?;
+
         let mut settings = setting::<Settings>(lua);
         let or = |new: Option<i64>, old| new.map_or(old, |new| new.max(0) as usize);
         settings.sparse_ratio = or(ratio, settings.sparse_ratio);

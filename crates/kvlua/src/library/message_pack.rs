@@ -27,7 +27,8 @@ pub(super) fn register(library: &Library<'_>) -> Result<()> {
     })?;
     library.function("unpack_limit", |lua, (data, count, offset): (Value, Value, Value)| {
         let arguments = Arguments(lua, "unpack_limit");
-        let (data, count) = (arguments.string(1, data)?, arguments.number(2, count)?);
+        let data = arguments.string(1, data)?;
+        let count = arguments.number(2, count)?;
         unpack_some(lua, &data, count as i64, arguments.integer(3, offset)?)
     })
 }
@@ -36,7 +37,8 @@ fn pack(lua: &Lua, (values, count): (Table, usize)) -> Result<LuaString> {
     if count == 0 {
         return Err(Arguments(lua, "pack").invalid(0, "MessagePack pack needs input."));
     }
-    let (mut meter, mut output) = (Meter::new(lua), ByteBuf::new());
+    let mut meter = Meter::new(lua);
+    let mut output = ByteBuf::new();
     for index in 1..=count {
         pack_value(&mut meter, &mut output, &values.raw_get(index)?, 0)?;
     }
@@ -50,6 +52,7 @@ fn pack_value(
     depth: usize,
 ) -> Result<()> {
     meter.value()?;
+
     match value {
         Value::Table(table) if depth < PACK_DEPTH_MAX => {
             pack_table(meter, output, table, depth + 1)
@@ -70,6 +73,7 @@ fn pack_value(
         }
         _ => encode::write_nil(output).map_err(Error::external),
     }?;
+
     if output.as_slice().len() > REPLY_BYTES_MAX {
         return Err(Limit::ReplySize.exceeded(meter.lua));
     }
@@ -82,18 +86,22 @@ fn pack_table(
     table: &Table,
     depth: usize,
 ) -> Result<()> {
-    let (mut count, mut index_max) = (0, 0);
+    let mut count = 0;
+    let mut index_max = 0;
     for pair in table.pairs::<Value, Value>() {
         meter.value()?;
         let index = if let Value::Integer(index @ 1..) = pair?.0 { index } else { i64::MAX };
-        (count, index_max) = (count + 1, index_max.max(index));
+        count += 1;
+        index_max = index_max.max(index);
     }
+
     if i64::from(count) == index_max {
         encode::write_array_len(output, count).map_err(Error::external)?;
         return table
             .sequence_values()
             .try_for_each(|item| pack_value(meter, output, &item?, depth));
     }
+
     encode::write_map_len(output, count).map_err(Error::external)?;
     table.pairs().try_for_each(|pair| {
         let (key, value) = pair?;
@@ -127,7 +135,8 @@ fn unpack_into(
     mut data: &[u8],
     count_max: i64,
 ) -> Result<(i64, usize)> {
-    let (mut meter, mut count) = (Meter::new(lua), 0);
+    let mut meter = Meter::new(lua);
+    let mut count = 0;
     while count < count_max && !data.is_empty() {
         count += 1;
         values.raw_set(skipped + count, unpack_value(&mut meter, &mut data, 0)?)?;

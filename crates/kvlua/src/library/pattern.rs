@@ -64,6 +64,7 @@ impl<'a> Matcher<'a> {
         if depth > DEPTH_MAX {
             return Err(Error::runtime("pattern too complex"));
         }
+
         loop {
             self.meter.steps(2)?;
             let next = match self.pattern[item..] {
@@ -96,6 +97,7 @@ impl<'a> Matcher<'a> {
                     self.accepts(at, class)?.then_some((at + 1, after))
                 }
             };
+
             let Some(next) = next else { return Ok(None) };
             (at, item) = next;
         }

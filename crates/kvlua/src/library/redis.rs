@@ -24,10 +24,13 @@ const CONSTANTS: [(&str, u8); 9] = [
 ];
 
 pub(super) fn register(redis: &Library<'_>) -> Result<()> {
-    CONSTANTS.into_iter().try_for_each(|(name, value)| redis.constant(name, value))?;
+    for (name, value) in CONSTANTS {
+        redis.constant(name, value)?;
+    }
     let parts = REDIS_VERSION.split('.').filter_map(|part| part.parse::<u32>().ok());
     redis.constant("REDIS_VERSION_NUM", parts.fold(0, |number, part| number << 8 | part))?;
     redis.constant("REDIS_VERSION", REDIS_VERSION)?;
+
     redis.function("error_reply", |lua, text: Value| match text {
         Value::String(text) => lua.create_table_from([("err", with_code(lua, &text.as_bytes())?)]),
         _ => wrong_arguments(lua),
@@ -36,6 +39,7 @@ pub(super) fn register(redis: &Library<'_>) -> Result<()> {
         Value::String(text) => lua.create_table_from([("ok", text)]),
         _ => wrong_arguments(lua),
     })?;
+
     redis.function("sha1hex", |lua, (values, count): (Table, usize)| {
         if count != 1 {
             return Err(raise("wrong number of arguments"));
@@ -45,6 +49,7 @@ pub(super) fn register(redis: &Library<'_>) -> Result<()> {
         budget::charge(lua, text.len() as u64 / 16)?;
         Ok(ScriptId::of(text).to_string())
     })?;
+
     redis.function("log", |lua, (values, count): (Table, usize)| {
         match lua.coerce_number(values.raw_get(1)?)? {
             _ if count < 2 => Err(raise("redis.log() requires two arguments or more.")),
@@ -53,6 +58,7 @@ pub(super) fn register(redis: &Library<'_>) -> Result<()> {
             Some(_) => Err(raise("Invalid debug level.")),
         }
     })?;
+
     redis.function("setresp", |lua, version: Value| {
         *setting(lua) = match lua.coerce_number(version.clone())? {
             Some(2.0) => Protocol::Resp2,
@@ -62,6 +68,7 @@ pub(super) fn register(redis: &Library<'_>) -> Result<()> {
         };
         Ok(())
     })?;
+
     redis.function("set_repl", |lua, flags: Value| match lua.coerce_number(flags)? {
         Some(0.0..4.0) => Ok(()),
         Some(_) => Err(raise(
@@ -69,6 +76,7 @@ pub(super) fn register(redis: &Library<'_>) -> Result<()> {
         )),
         None => Err(raise("redis.set_repl() requires one argument.")),
     })?;
+
     redis.function("replicate_commands", |_, ()| Ok(true))?;
     redis.function("breakpoint", |_, ()| Ok(false))?;
     redis.function("debug", |_, ()| Ok(()))
@@ -107,7 +115,8 @@ pub(crate) fn call(
 /// Converts Lua values to the words of a command. Returns `None` unless all values are strings or
 /// numbers.
 fn words(lua: &Lua, values: &Table, count: usize) -> Result<Option<Vec<Bytes>>> {
-    let (mut words, mut bytes) = (Vec::with_capacity(count), 0);
+    let mut words = Vec::with_capacity(count);
+    let mut bytes = 0;
     let bytes_max = budget::memory_bytes_max(lua);
     for index in 1..=count {
         let value: Value = values.raw_get(index)?;

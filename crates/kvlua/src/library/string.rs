@@ -28,15 +28,18 @@ fn repeat(lua: &Lua, (text, count): (Value, Value)) -> Result<LuaString> {
 }
 
 fn find(lua: &Lua, values: (Value, Value, Value, bool)) -> Result<MultiValue> {
-    let (arguments, (subject, pattern, init, is_plain)) = (Arguments(lua, "find"), values);
+    let arguments = Arguments(lua, "find");
+    let (subject, pattern, init, is_plain) = values;
     let subject = arguments.string(1, subject)?.as_bytes();
     let pattern = arguments.string(2, pattern)?.as_bytes();
     let from = offset(arguments.integer(3, init)?, subject.len());
+
     let mut before_zero = pattern.iter().take_while(|byte| **byte != 0);
     if is_plain || !before_zero.any(|byte| b"^$*+?.([%-".contains(byte)) {
         let start = memchr::memmem::find(&subject[from..], &pattern).map(|start| from + start);
         return Ok(start.map_or_else(nil, |start| bounds(&(start..start + pattern.len()))));
     }
+
     let mut matcher = Matcher::new(lua, &subject, &pattern, true);
     let Some(found) = matcher.find(from)? else { return Ok(nil()) };
     with_captures(bounds(&found), &matcher, &found, 0)
@@ -55,7 +58,8 @@ fn first_match(lua: &Lua, (subject, pattern, init): (Value, Value, Value)) -> Re
 /// Performs one step of `gmatch`, or of `gsub` with a function or table.
 fn scan(lua: &Lua, values: (LuaString, LuaString, usize, bool)) -> Result<MultiValue> {
     let (subject, pattern, from, may_anchor) = values;
-    let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
+    let subject = subject.as_bytes();
+    let pattern = pattern.as_bytes();
     let mut matcher = Matcher::new(lua, &subject, &pattern, may_anchor);
     let Some(found) = matcher.find(from)? else { return Ok(nil()) };
     with_captures(bounds(&found), &matcher, &found, 1)
@@ -63,23 +67,33 @@ fn scan(lua: &Lua, values: (LuaString, LuaString, usize, bool)) -> Result<MultiV
 
 /// `gsub` with a replacement string.
 fn substitute(lua: &Lua, values: (Value, Value, Value, Value)) -> Result<(LuaString, i64)> {
-    let (arguments, (subject, pattern, template, count_max)) = (Arguments(lua, "gsub"), values);
+    let arguments = Arguments(lua, "gsub");
+    let (subject, pattern, template, count_max) = values;
     let subject = arguments.string(1, subject)?.as_bytes();
     let pattern = arguments.string(2, pattern)?.as_bytes();
     let template = lua.coerce_string(template)?.map(|template| template.as_bytes());
     let template =
         template.ok_or_else(|| arguments.invalid(3, "string/function/table expected"))?;
     let count_max = arguments.integer(4, count_max)?.unwrap_or(i64::MAX);
+
     let mut matcher = Matcher::new(lua, &subject, &pattern, true);
     let count_max = if matcher.is_anchored { count_max.min(1) } else { count_max };
-    let (mut output, mut count, mut copied, mut from) = (Vec::new(), 0, 0, 0);
+
+    let mut output = Vec::new();
+    let mut count = 0;
+    let mut copied = 0;
+    let mut from = 0;
     while count < count_max
         && let Some(found) = matcher.find(from)?
     {
         output.extend_from_slice(&subject[copied..found.start]);
         expand(&template, &mut matcher, &found, &mut output)?;
-        (count, copied, from) = (count + 1, found.end, found.end + usize::from(found.is_empty()));
+
+        count += 1;
+        copied = found.end;
+        from = found.end + usize::from(found.is_empty());
     }
+
     output.extend_from_slice(&subject[copied..]);
     Ok((lua.create_string(output)?, count))
 }
@@ -146,7 +160,8 @@ fn with_captures(
 
 /// Converts a 1-based position to an offset. A negative position counts from the end.
 fn offset(position: Option<i64>, length: usize) -> usize {
-    let (position, length) = (position.unwrap_or(1), length as i64);
+    let position = position.unwrap_or(1);
+    let length = length as i64;
     (if position < 0 { length + position } else { position - 1 }).clamp(0, length) as usize
 }
 

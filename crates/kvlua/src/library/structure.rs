@@ -15,7 +15,8 @@ pub(super) fn register(library: &Library<'_>) -> Result<()> {
     library.function("size", |lua, format: Value| {
         let arguments = Arguments(lua, "size");
         let format = arguments.string(1, format)?.as_bytes();
-        let (mut format, mut size) = (Format::new(lua, &format), 0);
+        let mut format = Format::new(lua, &format);
+        let mut size = 0;
         while let Some(field) = format.next(size)? {
             if matches!((field.kind, field.bytes), (Kind::Terminated | Kind::Fixed, 0)) {
                 return Err(arguments.invalid(1, "options 'c0' - 's' have undefined sizes"));
@@ -29,11 +30,15 @@ pub(super) fn register(library: &Library<'_>) -> Result<()> {
 fn pack(lua: &Lua, values: Table) -> Result<LuaString> {
     let arguments = Arguments(lua, "pack");
     let format = arguments.string(1, values.raw_get(1)?)?.as_bytes();
-    let (mut format, mut output, mut position) = (Format::new(lua, &format), Vec::new(), 1);
+
+    let mut format = Format::new(lua, &format);
+    let mut output = Vec::new();
+    let mut position = 1;
     while let Some(Field { kind, bytes, padding }) = format.next(output.len())? {
         output.resize(output.len() + padding, 0);
         position += usize::from(kind != Kind::Padding);
         let value: Value = values.raw_get(position)?;
+
         match kind {
             Kind::Padding => output.push(0),
             Kind::Fixed | Kind::Terminated => {
@@ -51,6 +56,7 @@ fn pack(lua: &Lua, values: Table) -> Result<LuaString> {
                     _ if number < 0.0 => number as i64 as u64,
                     _ => number as u64,
                 };
+
                 let start = output.len();
                 output.extend(bits.to_le_bytes());
                 output.resize(start + bytes, 0);
@@ -59,6 +65,7 @@ fn pack(lua: &Lua, values: Table) -> Result<LuaString> {
                 }
             }
         }
+
         if output.len() > memory_bytes_max(lua) {
             return Err(Limit::Memory.exceeded(lua));
         }
@@ -74,8 +81,11 @@ fn unpack(lua: &Lua, (format, data, start): (Value, Value, Value)) -> Result<(Ta
     let start @ 1.. = arguments.integer(3, start)?.unwrap_or(1) else {
         return Err(arguments.invalid(3, "offset must be 1 or greater"));
     };
-    let (mut format, mut at) = (Format::new(lua, &format), start as usize - 1);
-    let (values, mut count) = (lua.create_table()?, 0);
+
+    let mut format = Format::new(lua, &format);
+    let mut at = start as usize - 1;
+    let values = lua.create_table()?;
+    let mut count = 0;
     let too_short = || arguments.invalid(2, "data string too short");
     while let Some(Field { kind, mut bytes, padding }) = format.next(at)? {
         at += padding;
@@ -89,6 +99,7 @@ fn unpack(lua: &Lua, (format, data, start): (Value, Value, Value)) -> Result<(Ta
                 size.ok_or_else(|| Error::runtime("format 'c0' needs a previous size"))? as usize;
             count -= 1;
         }
+
         let field = rest.get(..bytes).ok_or_else(too_short)?;
         at += bytes + usize::from(kind == Kind::Terminated);
         let value = match kind {
@@ -101,6 +112,7 @@ fn unpack(lua: &Lua, (format, data, start): (Value, Value, Value)) -> Result<(Ta
         count += 1;
         values.raw_set(count, value)?;
     }
+
     values.raw_set(count + 1, at + 1)?;
     Ok((values, count + 1))
 }

@@ -40,7 +40,8 @@ struct Decoder<'a> {
 impl Decoder<'_> {
     /// Parses one value iteratively, so that deep nesting cannot overflow the thread's stack.
     fn document(&mut self) -> Result<Value> {
-        let (mut stack, first) = (Vec::new(), self.token()?);
+        let mut stack = Vec::new();
+        let first = self.token()?;
         let root = self.value(first, &mut stack)?;
         while let Some(open) = stack.last_mut() {
             let Some((key, token)) = self.entry(open.close, open.count)? else {
@@ -141,6 +142,7 @@ impl Decoder<'_> {
     fn string(&mut self) -> Result<Token> {
         let mut bytes = Vec::new();
         self.at += 1;
+
         let reason = loop {
             self.meter.steps(1)?;
             let (byte, length) = match self.text[self.at..] {
@@ -169,6 +171,7 @@ impl Decoder<'_> {
             bytes.push(byte);
             self.at += length;
         };
+
         self.token_start = self.at;
         Ok(Token::Invalid(reason))
     }

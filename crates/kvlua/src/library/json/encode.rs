@@ -14,8 +14,9 @@ pub(super) fn encode(
     settings: Settings,
     next: &Function,
 ) -> Result<LuaString> {
-    let (meter, output, stack) = (Meter::new(lua), Vec::new(), Vec::new());
-    let mut encoder = Encoder { meter, settings, output, stack };
+    let meter = Meter::new(lua);
+    let mut encoder = Encoder { meter, settings, output: Vec::new(), stack: Vec::new() };
+
     encoder.value(value)?;
     while let Some(open) = encoder.stack.pop() {
         encoder.advance(open, next)?;
@@ -103,12 +104,15 @@ impl Encoder<'_> {
 
     /// Returns the highest index, or 0 if the table is encoded as an object.
     fn array_length(&mut self, table: &Table) -> Result<usize> {
-        let (mut length, mut count) = (0, 0_usize);
+        let mut length = 0;
+        let mut count = 0_usize;
         for pair in table.pairs::<Value, Value>() {
             self.meter.value()?;
             let Value::Integer(index @ 1..) = pair?.0 else { return Ok(0) };
-            (length, count) = (length.max(index as usize), count + 1);
+            length = length.max(index as usize);
+            count += 1;
         }
+
         let Settings { sparse_ratio, sparse_length_safe, converts_sparse, .. } = self.settings;
         if sparse_ratio == 0 || length <= count.saturating_mul(sparse_ratio).max(sparse_length_safe)
         {
