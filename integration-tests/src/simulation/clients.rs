@@ -151,6 +151,7 @@ impl World {
         if self.is_healing || self.clients[client].current_request.is_some() {
             return;
         }
+
         let key = self.rng.index(self.keys.len());
         let known = self.clients[client].versions.get(&key).copied();
         let condition = match (self.rng.index(6), known) {
@@ -159,6 +160,7 @@ impl World {
             (2, _) => Condition::Present,
             _ => Condition::Always,
         };
+
         let reads_only = self.clients[client].kind == ClientKind::Reader;
         let is_journal = self.keys[key].is_journal;
         let lifetime = match self.rng.index(8) {
@@ -167,6 +169,7 @@ impl World {
             1..4 => Lifetime::Millis(self.rng.within(&LIFETIME_MS)),
             _ => Lifetime::Unlimited,
         };
+
         let operation = match self.rng.index(20) {
             0..9 => ClientOperation::Read,
             _ if reads_only => ClientOperation::Read,
@@ -180,6 +183,7 @@ impl World {
             ClientOperation::Append { .. } => true,
             ClientOperation::Delete(_) | ClientOperation::Touch | ClientOperation::Read => false,
         };
+
         let request = self.requests.len();
         self.requests.push(Request {
             client,
@@ -198,6 +202,7 @@ impl World {
             rejected: Vec::new(),
             response: None,
         });
+
         self.clients[client].current_request = Some(request);
         self.attempt(request);
         let timeout = self.clients[client].timeout();
@@ -241,16 +246,20 @@ impl World {
             self.respond(attempt, Response::NotApplied(None));
             return;
         }
+
         let key = self.keys[self.requests[attempt.request].key].clone();
         if self.requests[attempt.request].operation == ClientOperation::Read {
             self.read_arrives(node, attempt);
             return;
         }
+
         let Some(command) = self.command_of(node, attempt) else {
             self.respond(attempt, Response::NotApplied(None));
             return;
         };
-        let (partition, group) = (key.partition, GroupId::of_partition(key.partition));
+
+        let partition = key.partition;
+        let group = GroupId::of_partition(key.partition);
         self.submit(node, group, Requester::Client(attempt), |reply| {
             Event::write(partition, command, reply)
         });
@@ -261,7 +270,8 @@ impl World {
     fn command_of(&self, node: usize, attempt: Attempt) -> Option<Command> {
         let request = &self.requests[attempt.request];
         let Request { has_idempotency_key, lifetime, .. } = *request;
-        let (key, value) = (self.keys[request.key].bytes.clone(), request.value.clone());
+        let key = self.keys[request.key].bytes.clone();
+        let value = request.value.clone();
         let (action, condition) = match request.operation {
             ClientOperation::Put(condition)
                 if !has_idempotency_key && lifetime == Lifetime::Unlimited =>
@@ -279,6 +289,7 @@ impl World {
             }
             ClientOperation::Read => return None,
         };
+
         let idempotency_key = self.idempotency_key_of(node, attempt)?;
         let write = Write {
             key,
@@ -286,11 +297,14 @@ impl World {
             condition,
             idempotency_key: has_idempotency_key.then_some(idempotency_key),
         };
+
         let view = self.nodes[node].process.as_ref()?.core.view()?;
         if view.level < Level::WRITE_SERIES || attempt.request.is_multiple_of(2) {
             return Some(Command::Write(write));
         }
-        let (action, condition) = (Action::Delete, Condition::Version(Version(u64::MAX)));
+
+        let action = Action::Delete;
+        let condition = Condition::Version(Version(u64::MAX));
         let rejected = Write { key: write.key.clone(), action, condition, idempotency_key: None };
         Some(Command::Series(vec![rejected, write]))
     }
@@ -317,6 +331,7 @@ impl World {
         let hint = |leader: Option<placement::NodeId>| {
             leader.and_then(|leader| self.nodes.iter().position(|node| node.id == leader))
         };
+
         let response = match reply {
             Reply::Written(WriteOutcome::Ticked) => {
                 self.requests[attempt.request].has_ticked = true;
@@ -347,6 +362,7 @@ impl World {
             Reply::Rejected(_) => Response::NotApplied(None),
             Reply::Unknown | Reply::Done | Reply::Cluster(_) => Response::Unknown,
         };
+
         self.respond(attempt, response);
     }
 
@@ -364,72 +380,24 @@ impl World {
         if !self.is_current(attempt) {
             return Ok(());
         }
-        let (client, group) = {
-            let request = &self.requests[attempt.request];
-            (request.client, GroupId::of_partition(self.keys[request.key].partition))
-        };
+
         let request = &mut self.requests[attempt.request];
+        let client = request.client;
+        let group = GroupId::of_partition(self.keys[request.key].partition);
         let should_retry = request.has_idempotency_key && matches!(response, Response::Unknown);
         request.in_doubt |= should_retry;
         let response = if should_retry { Response::NotApplied(None) } else { response };
+
         if let Response::NotApplied(leader) = response {
-            self.counters.requests_rejected += 1;
-            let timeout = self.clients[client].timeout();
-            let request = &mut self.requests[attempt.request];
-            request.in_flight = false;
-            if !request.has_idempotency_key {
-                let value = request.value.clone();
-                request.rejected.push(value);
-            }
-            match leader {
-                Some(leader) => self.clients[client].leaders.insert(group, leader),
-                None => self.clients[client].leaders.remove(&group),
-            };
-            if self.now < request.invoked + timeout && !self.is_healing {
-                let request = attempt.request;
-                let wait = if leader.is_some() { 0..MILLIS } else { MILLIS..30 * MILLIS };
-                let wait = self.rng.within(&wait);
-                self.after(wait, SimEvent::ClientRetries { request });
-            } else {
-                let request = &mut self.requests[attempt.request];
-                request.response = request.in_doubt.then_some(Response::Unknown);
-                self.finish(attempt.request);
-            }
+            self.retry_or_give_up(attempt, group, leader);
             return Ok(());
         }
-        let seen = match &response {
-            Response::Written(WriteOutcome::Put(version)) => Some(Some(*version)),
-            Response::Written(WriteOutcome::Deleted(_)) => Some(None),
-            Response::Written(WriteOutcome::ConditionFailed(version)) => Some(*version),
-            Response::Read(read) => Some(read.as_ref().map(|found| found.version)),
-            Response::Touched(version) => Some(*version),
-            Response::Written(
-                WriteOutcome::Truncate(_)
-                | WriteOutcome::Verify
-                | WriteOutcome::Scrub
-                | WriteOutcome::Compared { .. }
-                | WriteOutcome::Completed { .. }
-                | WriteOutcome::Rejected(_)
-                | WriteOutcome::Expired
-                | WriteOutcome::Ticked
-                | WriteOutcome::EventsKept { .. }
-                | WriteOutcome::EventsTrimmed
-                | WriteOutcome::Series(_)
-                | WriteOutcome::Restored(_)
-                | WriteOutcome::ReadOnly { .. }
-                | WriteOutcome::Blocked(_)
-                | WriteOutcome::Transaction(_)
-                | WriteOutcome::ReadOnlyPending
-                | WriteOutcome::ReadOnlySet(_),
-            )
-            | Response::Appended(_)
-            | Response::NotApplied(_)
-            | Response::Unknown => None,
-        };
+
         let key = self.requests[attempt.request].key;
-        if let Some(seen) = seen {
+        if let Some(seen) = version_seen(&response) {
             self.clients[client].versions.insert(key, seen);
         }
+
         match &response {
             Response::Written(WriteOutcome::ConditionFailed(_)) => {
                 self.counters.conditions_rejected += 1;
@@ -442,6 +410,7 @@ impl World {
             }
             Response::Read(_) | Response::NotApplied(_) => {}
         }
+
         let request = &mut self.requests[attempt.request];
         if !matches!(response, Response::Unknown) {
             request.returned = self.now;
@@ -449,6 +418,36 @@ impl World {
         request.response = Some(response);
         self.finish(attempt.request);
         Ok(())
+    }
+
+    /// Handles an attempt that was not applied. `leader` is the hint in the response.
+    fn retry_or_give_up(&mut self, attempt: Attempt, group: GroupId, leader: Option<usize>) {
+        self.counters.requests_rejected += 1;
+        let client = self.requests[attempt.request].client;
+        let timeout = self.clients[client].timeout();
+
+        let request = &mut self.requests[attempt.request];
+        request.in_flight = false;
+        if !request.has_idempotency_key {
+            let value = request.value.clone();
+            request.rejected.push(value);
+        }
+
+        match leader {
+            Some(leader) => self.clients[client].leaders.insert(group, leader),
+            None => self.clients[client].leaders.remove(&group),
+        };
+
+        if self.now < request.invoked + timeout && !self.is_healing {
+            let request = attempt.request;
+            let wait = if leader.is_some() { 0..MILLIS } else { MILLIS..30 * MILLIS };
+            let wait = self.rng.within(&wait);
+            self.after(wait, SimEvent::ClientRetries { request });
+        } else {
+            let request = &mut self.requests[attempt.request];
+            request.response = request.in_doubt.then_some(Response::Unknown);
+            self.finish(attempt.request);
+        }
     }
 
     pub(super) fn retry_request(&mut self, request: usize) {
@@ -518,6 +517,40 @@ fn response_of(outcome: WriteOutcome) -> Response {
     }
 }
 
+/// Returns what a response reveals about the key's version. `Some(None)` means that the key is
+/// absent.
+fn version_seen(response: &Response) -> Option<Option<Version>> {
+    match response {
+        Response::Written(WriteOutcome::Put(version)) => Some(Some(*version)),
+        Response::Written(WriteOutcome::Deleted(_)) => Some(None),
+        Response::Written(WriteOutcome::ConditionFailed(version)) => Some(*version),
+        Response::Read(read) => Some(read.as_ref().map(|found| found.version)),
+        Response::Touched(version) => Some(*version),
+        Response::Written(
+            WriteOutcome::Truncate(_)
+            | WriteOutcome::Verify
+            | WriteOutcome::Scrub
+            | WriteOutcome::Compared { .. }
+            | WriteOutcome::Completed { .. }
+            | WriteOutcome::Rejected(_)
+            | WriteOutcome::Expired
+            | WriteOutcome::Ticked
+            | WriteOutcome::EventsKept { .. }
+            | WriteOutcome::EventsTrimmed
+            | WriteOutcome::Series(_)
+            | WriteOutcome::Restored(_)
+            | WriteOutcome::ReadOnly { .. }
+            | WriteOutcome::Blocked(_)
+            | WriteOutcome::Transaction(_)
+            | WriteOutcome::ReadOnlyPending
+            | WriteOutcome::ReadOnlySet(_),
+        )
+        | Response::Appended(_)
+        | Response::NotApplied(_)
+        | Response::Unknown => None,
+    }
+}
+
 /// I1: an acknowledged write is committed, with the version that the response reported.
 fn i1_acknowledged_writes_are_committed(
     world: &World,
@@ -528,6 +561,7 @@ fn i1_acknowledged_writes_are_committed(
     if let Response::Appended(position) = response {
         return world.i1_journal_has(request, *position);
     }
+
     let Response::Written(outcome) = response else { return Ok(()) };
     let holds = match outcome {
         WriteOutcome::Put(version) => {
@@ -558,6 +592,7 @@ fn i1_acknowledged_writes_are_committed(
         | WriteOutcome::ReadOnlyPending
         | WriteOutcome::ReadOnlySet(_) => false,
     };
+
     if holds {
         return Ok(());
     }

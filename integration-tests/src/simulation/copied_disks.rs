@@ -211,7 +211,8 @@ impl Operator {
             && self.world.handshake(machine, seed)?
             && let Some(view) = self.world.view_of(seed)
         {
-            let (from, messages) = (self.world.nodes[seed].id, vec![PeerMessage::View(view)]);
+            let from = self.world.nodes[seed].id;
+            let messages = vec![PeerMessage::View(view)];
             self.world.deliver(machine, Event::Peer { from, messages });
         }
         Ok(())
@@ -280,7 +281,8 @@ impl Operator {
     /// Adds a machine with a clone of a disk, without starting it. Returns `None` once there are
     /// `CLONES_MAX` clones.
     pub fn clone_disk(&mut self, machine: usize) -> Option<usize> {
-        let (number, setup) = (self.world.nodes.len(), &self.world.setup);
+        let number = self.world.nodes.len();
+        let setup = &self.world.setup;
         if number >= setup.initial_nodes + setup.spares + CLONES_MAX {
             return None;
         }
@@ -318,8 +320,8 @@ impl Operator {
         self.run_workload(DOWN_AFTER + SECONDS)?;
         let Some(leader) = self.leader(GroupId::CLUSTER) else { return Ok(()) };
         let Some(view) = self.world.view_of(leader) else { return Ok(()) };
-        let (old, spare) =
-            (self.world.nodes[machine].id, self.world.nodes[self.world.setup.initial_nodes].id);
+        let old = self.world.nodes[machine].id;
+        let spare = self.world.nodes[self.world.setup.initial_nodes].id;
         let is_spare = view.nodes.contains_key(&spare) && !view.is_needed(spare);
         let change = if is_spare {
             Change::ReplaceLost { old, new: spec(&view, spare) }

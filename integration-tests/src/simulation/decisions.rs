@@ -31,7 +31,8 @@ impl World {
         if !leads || !evicts || self.is_healing {
             return;
         }
-        let (outdated, eviction) = (timers.outdated_voters(&view, now), timers.decide(&view, now));
+        let outdated = timers.outdated_voters(&view, now);
+        let eviction = timers.decide(&view, now);
         if let Some(without) = outdated {
             self.send_command(number, ClusterCommand::ChooseGroup0 { without });
         }

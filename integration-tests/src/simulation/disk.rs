@@ -265,17 +265,19 @@ impl Disk {
         let replicas = &self.visible.replicas;
         self.snapshot_files.clear();
         self.partial.retain(|(group, generation), _| {
-            replicas.get(group).is_some_and(|it| *generation > it.record.generation)
+            replicas.get(group).is_some_and(|table| *generation > table.record.generation)
         });
+
         let partial = &self.partial;
         for tables in [&mut self.visible, &mut self.durable] {
             let Tables { replicas, data, .. } = tables;
             data.retain(|(partition, generation), _| {
                 let table = replicas.get(&GroupId::of_partition(*partition));
-                table.is_some_and(|it| it.record.generation == *generation)
+                table.is_some_and(|table| table.record.generation == *generation)
                     || partial.contains_key(&(GroupId::of_partition(*partition), *generation))
             });
         }
+
         let tables = &self.visible;
         let replicas = tables.replicas.iter().map(|(group, table)| {
             let after = table.progress.applied.index.get() + 1;
@@ -288,6 +290,7 @@ impl Disk {
                 generation_max: table.record.generation,
             }
         });
+
         Boot {
             replicas: replicas.collect(),
             tombstones: tables.tombstones.iter().copied().collect(),

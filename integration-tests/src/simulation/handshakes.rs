@@ -73,7 +73,8 @@ impl World {
     /// Returns whether the receiver accepts a message from this sender, performing a handshake if
     /// needed.
     pub(super) fn is_admitted(&mut self, envelope: &Envelope) -> Result<bool, Violation> {
-        let (from, to) = (envelope.from, envelope.to);
+        let from = envelope.from;
+        let to = envelope.to;
         if self.incarnation_of(from) != Some(envelope.incarnation) {
             // The sending process has exited. Its messages are delivered until a successor is
             // admitted.
@@ -124,8 +125,8 @@ impl World {
         {
             return Ok(true);
         }
-        let (local_introduction, remote_introduction) =
-            (self.introduction(dialer, acceptor), self.introduction(acceptor, dialer));
+        let local_introduction = self.introduction(dialer, acceptor);
+        let remote_introduction = self.introduction(acceptor, dialer);
         let local = HandshakeSide {
             introduction: &local_introduction,
             verdict: self.verdict(dialer, acceptor, &local_introduction),
@@ -151,7 +152,8 @@ impl World {
     }
 
     fn introduction(&self, local: usize, peer: usize) -> Introduction {
-        let (node, view) = (&self.nodes[local], self.view_of(local));
+        let node = &self.nodes[local];
+        let view = self.view_of(local);
         let incarnation = self.incarnation_of(local).unwrap_or_default();
         let is_connected = |id| {
             self.address_of(local, id).is_some_and(|it| {
@@ -191,8 +193,8 @@ impl World {
     }
 
     fn admit(&mut self, local: usize, peer: usize) {
-        let (node, incarnation) =
-            (self.nodes[peer].id, self.incarnation_of(peer).unwrap_or_default());
+        let node = self.nodes[peer].id;
+        let incarnation = self.incarnation_of(peer).unwrap_or_default();
         let before = self.nodes[local].disk.metadata.admitted.insert(node, (incarnation, peer));
         if let Some(process) = &mut self.nodes[local].process {
             process.admitted_peers.insert(node, incarnation);

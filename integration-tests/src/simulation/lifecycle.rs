@@ -70,14 +70,16 @@ impl World {
         if node.disk.metadata.fence.is_some() || node.disk.metadata.is_outdated {
             return Ok(());
         }
+
         node.incarnation += 1;
         let mut rng =
             Rng::new(self.setup.seed ^ ((number as u64) << 48) ^ (node.incarnation << 32));
         let identity = node.disk.metadata.start(rng.draw());
         let shards = u8::try_from(rng.within(&self.setup.shards)).ok();
-        let shards = shards.and_then(|it| Shards::try_from(it).ok()).expect("a few shards");
+        let shards = shards.and_then(|count| Shards::try_from(count).ok()).expect("a few shards");
         let incarnation = identity.incarnation;
         node.backlog = None;
+
         let clock = Arc::<ClusterClock>::default();
         let config = CoreConfig {
             node: node.id,
@@ -89,6 +91,7 @@ impl World {
             clock: Arc::clone(&clock),
             logger: None,
         };
+
         let boot = node.disk.boot();
         let has_view = boot.view.is_some();
         let mut effects = Vec::new();
@@ -108,12 +111,14 @@ impl World {
             observed: BTreeMap::new(),
             transactions: ProcessTransactions::default(),
         });
+
         self.record_trace(1, &[number as u64]);
         self.execute_effects(number, effects)?;
         match self.histories.is_some() {
             true => self.record_contents(number),
             false => self.audit_start(number)?,
         }
+
         let has_returned = self.nodes[number].has_returned;
         if !has_view || has_returned {
             // An initial node gets the bootstrap state until its view is durable. A spare or a
@@ -127,8 +132,11 @@ impl World {
             };
             self.deliver(number, Event::AdoptView(view));
         }
+
         self.read_wall_clock(number);
-        shards.all().for_each(|shard| self.schedule_turn(number, shard, 0));
+        for shard in shards.all() {
+            self.schedule_turn(number, shard, 0);
+        }
         Ok(())
     }
 

@@ -96,6 +96,7 @@ impl World {
     fn inject_fault(&mut self, fault: Fault) {
         let downtime = self.rng.within(&self.setup.profile.downtime.clone());
         let any = self.rng.index(self.nodes.len());
+
         match fault {
             Fault::Kill => self.kill(any, downtime),
             Fault::Power => self.power_fails(any, downtime),
@@ -339,6 +340,7 @@ impl World {
         let others = |world: &Self, node: usize| -> Vec<usize> {
             (0..world.nodes.len()).filter(|other| *other != node).collect()
         };
+
         match trigger.fault {
             TriggeredFault::PauseLeader { length } => {
                 let leader = trigger.from;
@@ -356,6 +358,7 @@ impl World {
                 let until = resume_at + 600 * MILLIS;
                 self.at(cut_at, SimEvent::Cut { from: leader, to: cut_off, until });
                 self.at(cut_at, SimEvent::Cut { from: cut_off, to: leader, until });
+
                 let incarnation = self.nodes[paused].incarnation;
                 let node = paused;
                 self.at(resume_at, SimEvent::Resume { node, incarnation, one_by_one: false });
@@ -425,6 +428,7 @@ impl World {
             return;
         }
         self.counters.joint_leaders_killed += 1;
+
         let now = &summary.configuration;
         let outgoing: Vec<usize> = now
             .learners_next
@@ -433,18 +437,21 @@ impl World {
             .filter(|node| *node != number)
             .collect();
         let only_receiver = self.rng.pick(&outgoing).copied().filter(|_| self.rng.chance(600));
+
         let delay = match only_receiver {
             // Only an outgoing voter receives the entry that leaves the joint configuration. No
             // other replica can be elected, so it briefly leads from outside its configuration.
             Some(receiver) => {
                 let until = self.now + SECONDS;
-                for other in (0..self.nodes.len()).filter(|it| ![number, receiver].contains(it)) {
+                for other in (0..self.nodes.len()).filter(|node| ![number, receiver].contains(node))
+                {
                     self.network.cut(number, other, until);
                 }
                 self.rng.within(&(110 * MILLIS..250 * MILLIS))
             }
             None => self.rng.within(&(0..60 * MILLIS)),
         };
+
         let downtime = match only_receiver {
             Some(_) => 4 * SECONDS,
             None => self.rng.within(&(10 * MILLIS..2 * SECONDS)),

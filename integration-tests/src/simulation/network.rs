@@ -136,6 +136,7 @@ impl Network {
             counters.messages_lost += 1;
             return Vec::new();
         }
+
         let sequence = self.sent.entry((from, to)).or_insert(0);
         *sequence += 1;
         let envelope =
@@ -143,6 +144,7 @@ impl Network {
         if self.is_reliable {
             return vec![(now + rng.within(&profile.delay), envelope)];
         }
+
         if let Some(late) = self.late_timeout_now
             && late.from == from
             && raft_type(&envelope.message) == Some(MessageType::MsgTimeoutNow)
@@ -165,6 +167,7 @@ impl Network {
             counters.messages_lost += 1;
             return Vec::new();
         }
+
         let mut arrivals = Vec::new();
         if rng.chance(profile.duplicate_per_mille) {
             let at = now + rng.within(&profile.delay) + rng.within(&(0..20 * MILLIS));
@@ -178,6 +181,7 @@ impl Network {
             counters.messages_lost += 1;
             return arrivals;
         }
+
         let slow = rng.chance(profile.slow_per_mille);
         let range = if slow { &profile.slow } else { &profile.delay };
         arrivals.push((now + rng.within(range), envelope));

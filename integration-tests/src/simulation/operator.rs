@@ -259,8 +259,8 @@ impl World {
         }
         let mut amounts =
             || view.replicas.iter().map(|_| Some(1 << (10 + self.rng.index(4)))).collect();
-        let (measurements, mut staged) =
-            (Measurements { bytes: amounts(), requests: amounts() }, view.clone());
+        let measurements = Measurements { bytes: amounts(), requests: amounts() };
+        let mut staged = view.clone();
         staged.weighting.measurements = measurements.clone();
         if staged.compute_plan(&changes).is_ok() {
             self.send_command(
@@ -539,7 +539,8 @@ impl World {
         // A running plan can shrink a group, if its moves remove owners without adding any.
         let will_be_kept = |group: GroupId| {
             let moves = state.open_moves().filter(|it| Some(it.partition) == group.partition());
-            let (mut owners, mut leaving) = (state.members(group).to_vec(), Vec::new());
+            let mut owners = state.members(group).to_vec();
+            let mut leaving = Vec::new();
             for moved in moves {
                 owners.extend(moved.gain);
                 leaving.extend(moved.lose);

@@ -116,7 +116,8 @@ impl World {
     /// Advances the partition's clock through the log, for a read that found an expired value.
     pub(super) fn tick_clock(&mut self, node: usize, attempt: Attempt) {
         let partition = self.keys[self.requests[attempt.request].key].partition;
-        let (group, command) = (GroupId::of_partition(partition), Command::Tick);
+        let group = GroupId::of_partition(partition);
+        let command = Command::Tick;
         self.submit(node, group, Requester::Client(attempt), |reply| {
             Event::write(partition, command, reply)
         });

@@ -290,7 +290,10 @@ pub struct Outcome {
 /// Formats a plan and its unfinished moves for a failure message.
 pub fn describe(plan: &Plan) -> String {
     let moves: Vec<_> = plan.moves.iter().filter(|it| !it.is_over()).collect();
-    let (id, phase, paused, signals) = (plan.id, plan.phase.name(), plan.paused, plan.signals);
+    let id = plan.id;
+    let phase = plan.phase.name();
+    let paused = plan.paused;
+    let signals = plan.signals;
     format!(
         "plan {id} {phase}, paused {paused}, signals {signals:?}, {:?}, {moves:?}",
         plan.changes

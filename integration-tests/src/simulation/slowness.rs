@@ -31,8 +31,8 @@ impl World {
 
     /// Slows a node down, and cures another. Runs are short, so the node has enough samples immediately.
     pub(super) fn slow_down(&mut self, number: usize) {
-        let (cured, delay) =
-            (self.rng.index(self.nodes.len()), self.rng.within(&(30 * MILLIS..120 * MILLIS)));
+        let cured = self.rng.index(self.nodes.len());
+        let delay = self.rng.within(&(30 * MILLIS..120 * MILLIS));
         self.nodes[cured].slowness = Slowness::default();
         let slowness = &mut self.nodes[number].slowness;
         *[&mut slowness.sync, &mut slowness.link, &mut slowness.read][self.rng.index(3)] = delay;

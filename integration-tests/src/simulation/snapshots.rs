@@ -27,11 +27,15 @@ impl World {
         self.snapshots += 1;
         let id = SnapshotId(self.snapshots);
         let source = self.nodes[number].id;
+
         let tables = self.nodes[number].disk.visible();
-        let is_damaged = group.partition().is_some_and(|it| self.nodes[number].disk.is_damaged(it));
+        let is_damaged = group
+            .partition()
+            .is_some_and(|partition| self.nodes[number].disk.is_damaged(partition));
         let found = group.partition().and_then(|partition| tables.current(partition));
         let found = found.filter(|_| !is_damaged);
         let table = tables.replicas.get(&group);
+
         let snapshot = table.zip(found).map(|(table, (_, rows))| {
             let mut content = Vec::new();
             for (key, row) in rows.records.iter().chain(&rows.system) {
@@ -53,17 +57,22 @@ impl World {
             };
             (BuiltSnapshot { position: table.progress.applied, manifest }, rows)
         });
+
         if is_damaged {
             let reason = "checksum mismatch".to_owned();
             self.deliver(number, Event::DataUnreadable { group, reason });
         }
-        let built = snapshot.map(|(built, rows)| {
-            self.nodes[number].disk.snapshot_files.insert(id, rows);
-            built
-        });
+        let built = match snapshot {
+            Some((built, rows)) => {
+                self.nodes[number].disk.snapshot_files.insert(id, rows);
+                Some(Box::new(built))
+            }
+            None => None,
+        };
+
         let delay = self.rng.within(&(MILLIS..20 * MILLIS));
         let incarnation = self.nodes[number].incarnation;
-        let event = Event::SnapshotBuilt { group, snapshot: built.map(Box::new) };
+        let event = Event::SnapshotBuilt { group, snapshot: built };
         self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
     }
 
@@ -106,6 +115,7 @@ impl World {
             return;
         };
         let has_space = process.free_space == FreeSpace::Enough;
+
         let partition = group.partition().expect("group 0 carries its state in the message");
         let source = self.address_of(number, incoming.manifest.source);
         let reachable = source.filter(|source| {
@@ -116,6 +126,7 @@ impl World {
         let file = reachable.and_then(|source| {
             self.nodes[source].disk.snapshot_files.get(&incoming.manifest.id).cloned()
         });
+
         let event = match (reachable, file) {
             _ if !has_space => Some(Err(TransferFailure::DiskFull)),
             (Some(source), Some(file)) => {
@@ -123,6 +134,7 @@ impl World {
                 let to = self.nodes[number].id;
                 self.deliver(source, Event::SnapshotChunkSent { group, to });
                 self.deliver(number, Event::SnapshotChunkReceived { group, generation, bytes });
+
                 let skip = incoming.chunks as usize * CHUNK_RECORDS;
                 let RecordMap { records, system } = file;
                 let system_skip = skip.saturating_sub(records.len());
@@ -132,6 +144,7 @@ impl World {
                     system.into_iter().skip(system_skip).take(CHUNK_RECORDS - records.len());
                 let rows = RecordMap { system: system.collect(), records };
                 self.nodes[number].disk.ingest(partition, generation, &rows);
+
                 incoming.chunks += 1;
                 let partial = &mut self.nodes[number].disk.partial;
                 if let Some((_, chunks)) = partial.get_mut(&(group, generation)) {
@@ -145,6 +158,7 @@ impl World {
                 (incoming.failures == CHUNK_FAILURES_MAX).then_some(Err(TransferFailure::Stalled))
             }
         };
+
         match event {
             Some(outcome) => {
                 self.counters.snapshots_broken_off += u64::from(outcome.is_err());

@@ -58,12 +58,14 @@ impl World {
         let now = self.now;
         let node = &mut self.nodes[number];
         let Some(process) = &mut node.process else { return Ok(()) };
+
         let may_lag = process.core.shards != Shards::ONE && !self.is_healing;
         let thread = process.core.thread(shard);
         thread.turn_at = None;
         if may_lag && self.rng.chance(self.setup.profile.slow_per_mille / 4) {
             thread.busy_until = now + self.rng.within(&LONG_TURN);
         }
+
         let installing = installing(&thread.inbox);
         let mut effects = Vec::new();
         let local = node.clock.local(now);
@@ -73,6 +75,7 @@ impl World {
             return self.store_failed(number, &error);
         }
         let wake = node.clock.sim_time(thread.core.next_wake(), now);
+
         self.record_trace(3, &[number as u64, effects.len() as u64]);
         for effect in &effects {
             if let Effect::ReplicaCreated { group, gate } = effect {
@@ -84,10 +87,12 @@ impl World {
                 self.record_group0_recovery(view);
             }
         }
+
         match self.histories.is_some() {
             true => self.audit_histories(number)?,
             false => self.audit(number, &installing)?,
         }
+
         self.execute_effects(number, effects)?;
         self.schedule_turn(number, shard, wake - now);
         Ok(())
@@ -135,6 +140,7 @@ impl World {
                     self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
                     return Ok(());
                 }
+
                 let delay = self.rng.within(&(50 * MICROS..3 * MILLIS));
                 self.after(
                     delay,
@@ -192,6 +198,7 @@ impl World {
                 let bits = PartitionBits::new(self.setup.partition_bits).expect("few partitions");
                 let disk = &self.nodes[number].disk;
                 let mut digest = disk.partition_digest(partition, generation, &state, bits);
+
                 if self.setup.faults.corrupt_digest {
                     // Each node corrupts a different range, so that no two digests match.
                     digest = digest.with_a_difference_in(number);
@@ -201,6 +208,7 @@ impl World {
                     let reason = "checksum mismatch".to_owned();
                     self.deliver(number, Event::DataUnreadable { group, reason });
                 }
+
                 let digest = (!is_damaged).then_some(digest);
                 let delay =
                     self.rng.within(&(MILLIS..20 * MILLIS)) + self.nodes[number].slowness.read;
@@ -239,12 +247,14 @@ impl World {
                 return Err(Violation::new("histories", format!("n{number}: {effect:?}")));
             }
             Effect::Alarm(Alarm::UnreadableData { group, reason: _ })
-                if group.partition().is_some_and(|it| self.nodes[number].disk.is_damaged(it)) =>
+                if group
+                    .partition()
+                    .is_some_and(|partition| self.nodes[number].disk.is_damaged(partition)) =>
             {
                 self.counters.damage_met += 1;
             }
             Effect::Alarm(Alarm::ReplicasDiffer { group, node, range: _ })
-                if group.partition().is_some_and(|it| self.was_damaged(node, it)) =>
+                if group.partition().is_some_and(|partition| self.was_damaged(node, partition)) =>
             {
                 self.counters.damage_compared += 1;
             }
@@ -264,16 +274,20 @@ impl World {
     /// snapshots overtake prefetches.
     fn prefetch(&mut self, number: usize, request: Prefetch) {
         self.counters.prefetches += 1;
-        let (ticket, node) = (request.ticket, &self.nodes[number]);
+        let ticket = request.ticket;
+        let node = &self.nodes[number];
         let mut rows =
             request.read_with(|generation, key| node.disk.read(ticket.partition, generation, key));
+
         // Any row except the first may be omitted.
         rows.truncate(1 + self.rng.index(2 * rows.len()));
         rows.reverse();
+
         let is_slow = self.rng.chance(self.setup.profile.slow_per_mille);
         self.counters.prefetches_slow += u64::from(is_slow);
         let delay = if is_slow { 100 * MILLIS..2000 * MILLIS } else { 50 * MICROS..2 * MILLIS };
-        let (delay, incarnation) = (self.rng.within(&delay) + node.slowness.read, node.incarnation);
+        let delay = self.rng.within(&delay) + node.slowness.read;
+        let incarnation = node.incarnation;
         let event = Event::Prefetched { ticket, rows };
         self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
     }
@@ -283,8 +297,9 @@ impl World {
     }
 
     fn send(&mut self, from: usize, to: NodeId, message: PeerMessage) {
-        let incarnation = self.nodes[from].process.as_ref().map(|it| it.incarnation);
+        let incarnation = self.nodes[from].process.as_ref().map(|process| process.incarnation);
         let Some((incarnation, to)) = incarnation.zip(self.address_of(from, to)) else { return };
+
         if let PeerMessage::Raft { group, message } = &message {
             let facts = [
                 from as u64,
@@ -298,14 +313,17 @@ impl World {
             ];
             self.record_trace(4, &facts);
         }
+
         self.counters.views_sent_whole += u64::from(matches!(message, PeerMessage::View(_)));
         let is_change = matches!(message, PeerMessage::ViewChanges { .. });
         self.counters.views_sent_as_changes += u64::from(is_change);
+
         let now = self.now;
         let trigger = &mut self.network.trigger;
-        if let Some(trigger) = trigger.take_if(|it| it.matches(from, &message, now)) {
+        if let Some(trigger) = trigger.take_if(|trigger| trigger.matches(from, &message, now)) {
             self.fire_trigger(trigger);
         }
+
         let arrivals = self.network.send(
             (from, incarnation, to),
             message,

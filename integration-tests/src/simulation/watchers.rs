@@ -89,7 +89,8 @@ impl World {
     /// Handles the reply to a watcher's `KeepEvents` command.
     pub(super) fn handle_retention_reply(&mut self, watcher: usize, reply: &Reply) {
         let Reply::Written(WriteOutcome::EventsKept { after: _, version }) = reply else { return };
-        let (now, version) = (self.now, *version);
+        let now = self.now;
+        let version = *version;
         let recoveries = self.oracle.cluster().map_or(0, |state| state.recoveries.len());
         let begun = Cursor { after: version, kept_since: version, kept_at: now, recoveries };
         let cursor = &mut self.watchers[watcher].cursor;

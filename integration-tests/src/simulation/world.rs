@@ -190,6 +190,7 @@ impl World {
         let mut rng = Rng::new(setup.seed);
         let initial_state = bootstrap_cluster(&setup);
         let keys = keys(setup.keys, setup.partition_bits);
+
         let drift = setup.profile.drift_per_mille;
         let nodes = (0..setup.initial_nodes + setup.spares).map(|number| SimNode {
             id: node_id(number, 0),
@@ -211,12 +212,14 @@ impl World {
             slowness: Default::default(),
         });
         let mut nodes: Vec<SimNode> = nodes.collect();
+
         if drift > 0 {
             // One node's wall clock may be an hour ahead or behind.
             let hours = i64::try_from(rng.within(&(0..3))).unwrap_or(0) - 1;
             let wrong = rng.index(nodes.len());
             nodes[wrong].wall_error_ms = hours * 3_600_000;
         }
+
         let is_upgraded = setup.level == Level::NEWEST;
         let mut world = Self {
             now: 0,
@@ -251,27 +254,35 @@ impl World {
             next_request: 0,
             trace: Xxh3::new(),
         };
-        for node in 0..world.nodes.len() {
-            let at = world.rng.within(&(0..50 * MILLIS));
-            world.at(at, SimEvent::Start { node });
-        }
-        for client in 0..world.clients.len() {
-            let at = SECONDS + world.rng.within(&(0..100 * MILLIS));
-            world.at(at, SimEvent::ClientStartsRequest { client });
-        }
-        if world.setup.profile.clients > 0 {
-            world.start_watchers();
-        }
-        if world.setup.profile.has_transactions() {
-            world.at(SECONDS, SimEvent::Burst);
-        }
-        if !world.setup.profile.fault_interval.is_empty() {
-            world.at(2 * SECONDS, SimEvent::Nemesis);
-        }
-        if !world.setup.profile.operator_interval.is_empty() {
-            world.at(1500 * MILLIS, SimEvent::Operator);
-        }
+
+        world.schedule_first_events();
         world
+    }
+
+    /// Schedules the start of the nodes, the clients, the nemesis and the operator.
+    fn schedule_first_events(&mut self) {
+        for node in 0..self.nodes.len() {
+            let at = self.rng.within(&(0..50 * MILLIS));
+            self.at(at, SimEvent::Start { node });
+        }
+
+        for client in 0..self.clients.len() {
+            let at = SECONDS + self.rng.within(&(0..100 * MILLIS));
+            self.at(at, SimEvent::ClientStartsRequest { client });
+        }
+        if self.setup.profile.clients > 0 {
+            self.start_watchers();
+        }
+        if self.setup.profile.has_transactions() {
+            self.at(SECONDS, SimEvent::Burst);
+        }
+
+        if !self.setup.profile.fault_interval.is_empty() {
+            self.at(2 * SECONDS, SimEvent::Nemesis);
+        }
+        if !self.setup.profile.operator_interval.is_empty() {
+            self.at(1500 * MILLIS, SimEvent::Operator);
+        }
     }
 
     /// Schedules an event at an absolute time.
@@ -341,10 +352,12 @@ impl World {
 
     pub(super) fn dispatch(&mut self, sim_event: SimEvent) -> Result<(), Violation> {
         let Some(sim_event) = self.unless_paused(sim_event) else { return Ok(()) };
+
         match sim_event {
             SimEvent::Turn { node, incarnation, shard } => {
-                let due =
-                    self.process(node, incarnation).and_then(|it| it.core.thread(shard).turn_at);
+                let due = self
+                    .process(node, incarnation)
+                    .and_then(|process| process.core.thread(shard).turn_at);
                 if due.is_some_and(|at| at <= self.now) {
                     self.turn(node, shard)?;
                 }
@@ -423,7 +436,8 @@ impl World {
             | SimEvent::FollowerRead { node, .. } => *node,
             SimEvent::Synced { node, incarnation, sync, through } => {
                 // The kernel completes a sync even while the process is paused.
-                let (node, incarnation) = (*node, *incarnation);
+                let node = *node;
+                let incarnation = *incarnation;
                 if self.nodes[node].backlog.is_some() && self.process(node, incarnation).is_some() {
                     let deliver = |sync| SimEvent::Deliver {
                         node,
@@ -451,6 +465,7 @@ impl World {
             | SimEvent::DuplicateCommand(_)
             | SimEvent::Operator => return Some(sim_event),
         };
+
         match &mut self.nodes[node].backlog {
             Some(backlog) => {
                 backlog.push_back(sim_event);
@@ -525,6 +540,7 @@ impl World {
                 lines.push(format!("n{number}: down"));
                 continue;
             };
+
             let stopped = if node.backlog.is_some() { " (stopped)" } else { "" };
             for it in process.core.summaries() {
                 lines.push(format!(
@@ -544,6 +560,7 @@ impl World {
                 ));
             }
         }
+
         let plans = self.oracle.cluster().map_or(&[][..], |state| &state.plans);
         lines.extend(plans.iter().filter(|plan| !plan.is_over()).map(describe));
         lines.join("\n")

@@ -52,7 +52,8 @@ impl World {
         let tables = self.nodes[number].disk.visible();
         let table = tables.replicas.get(&GroupId::of_partition(partition))?;
         let (generation, rows) = tables.current(partition)?;
-        let (replica, applied) = (table.record.replica, table.progress.applied);
+        let replica = table.record.replica;
+        let applied = table.progress.applied;
         Some(ReplicaContents {
             replica,
             generation,

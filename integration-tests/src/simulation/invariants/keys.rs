@@ -49,6 +49,7 @@ impl World {
         let writes = self.oracle.writes(&self.keys[key].bytes);
         let mut history = Vec::new();
         let mut deletions: Vec<Version> = Vec::new();
+
         for request in self.requests.iter().filter(|request| request.key == key) {
             let action = match (request.operation, &request.response) {
                 (
@@ -89,6 +90,7 @@ impl World {
                 action,
             });
         }
+
         for write in writes.iter().filter(|write| write.value.is_none()) {
             if !deletions.contains(&write.version) {
                 // No client saw this deletion acknowledged, so it cannot be attributed to a
@@ -97,6 +99,7 @@ impl World {
                 history.push(Operation { invoked: 0, returned: NEVER, action });
             }
         }
+
         history.extend(expiries(writes));
         Ok(history)
     }

@@ -106,10 +106,12 @@ impl Group {
     }
 
     fn apply(&mut self, command: Command, faults: Faults) -> WriteOutcome {
-        let (after, before) = (self.state.version, self.rows.records.clone());
+        let after = self.state.version;
+        let before = self.rows.records.clone();
         let mut rows = FaultyRows { rows: &mut self.rows, faults };
         let Ok(outcome) = kvcore::partition::apply(&mut self.state, &mut rows, command);
         let through = self.state.version;
+
         let version = |record: &Bytes| {
             Record::decode(record.clone()).expect("it was encoded when it was stored").version
         };
@@ -266,10 +268,12 @@ impl Oracle {
                     known.steps.push(Arc::clone(state));
                 }
             }
+
             let digest = digest_of_cluster(state);
             known.digests.push(digest);
             return Ok(());
         }
+
         if normal {
             let payload = EntryPayload::decode(&entry.data).map_err(malformed)?;
             let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
@@ -280,6 +284,7 @@ impl Oracle {
                 self.apply_command(partition, command, now)?;
             }
         }
+
         let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
         known.digests.push(known.rows.digest(&known.state));
         Ok(())
@@ -291,14 +296,18 @@ impl Oracle {
         command: Command,
         now: u64,
     ) -> Result<(), Violation> {
-        let (group, key) = (GroupId::of_partition(partition), command.key().cloned());
+        let group = GroupId::of_partition(partition);
+        let key = command.key().cloned();
         let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
         let tracked = self.transactions.tracks(&command).then(|| command.clone());
-        let (is_expiry, changes) = (matches!(command, Command::Expire { .. }), known.changes.len());
+        let is_expiry = matches!(command, Command::Expire { .. });
+        let changes = known.changes.len();
         let outcome = known.apply(command, self.faults);
+
         if !is_expiry && known.changes.len() > changes {
             self.transactions.note_write(partition);
         }
+
         let applied = Applied { partition, state: &known.state, rows: &known.rows, now };
         match (tracked, key) {
             (Some(command), _) => self.transactions.note_command(&command, &outcome, applied),
@@ -331,7 +340,8 @@ impl Oracle {
                 let writes = self.writes.get_mut(&key).and_then(|all| all.last_mut());
                 let writes = writes.expect("a touched key was written before");
                 if writes.expires_at_ms != expires_at_ms {
-                    (writes.expires_at_ms, writes.expiry_changed_at) = (expires_at_ms, at);
+                    writes.expires_at_ms = expires_at_ms;
+                    writes.expiry_changed_at = at;
                 }
                 return Ok(());
             }
@@ -354,6 +364,7 @@ impl Oracle {
             | WriteOutcome::ReadOnlyPending
             | WriteOutcome::ReadOnlySet(_) => return Ok(()),
         };
+
         let clock_ms = self.groups[&group].state.clock_ms;
         let (value, expires_at_ms) = if stored {
             let record = self.groups[&group].rows.records[&key].clone();
@@ -370,6 +381,7 @@ impl Oracle {
         } else {
             (None, None)
         };
+
         let writes = self.writes.entry(key.clone()).or_default();
         i3_versions_increase(&key, writes.last().map(|last| last.version), version)?;
         writes.push(AppliedWrite {
@@ -412,6 +424,7 @@ impl Oracle {
         let is_new = newest.is_none_or(|(index, newest)| {
             *index < applied && newest.conf_change_index < configuration.conf_change_index
         });
+
         let mut sorted = configuration.clone();
         for ids in [
             &mut sorted.voters,
@@ -421,6 +434,7 @@ impl Oracle {
         ] {
             ids.sort_unstable();
         }
+
         let first = known.configurations.entry(applied).or_insert_with(|| sorted.clone());
         if *first == sorted {
             return Ok(is_new);
@@ -434,6 +448,7 @@ impl Oracle {
             // The recovered replica was seen at this index before the others were.
             return Ok(false);
         }
+
         Err(Violation::new(
             "I5",
             format!(

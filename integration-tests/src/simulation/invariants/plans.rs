@@ -72,7 +72,8 @@ impl World {
         before: Option<&Configuration>,
     ) -> Result<(), Violation> {
         let Some(state) = self.oracle.cluster() else { return Ok(()) };
-        let (group, current) = (summary.group, &summary.configuration);
+        let group = summary.group;
+        let current = &summary.configuration;
         i7_voters_are_owners_or_sources(state, &self.ever_owned, group, current)?;
         i11_voters_are_on_distinct_nodes(group, current)?;
         for voter in &current.voters {
@@ -366,7 +367,8 @@ fn i10_partitions_outside_the_diff_do_not_move(
 ) -> Result<(), Violation> {
     let moved: BTreeSet<_> = plan.moves.iter().map(|it| it.partition).collect();
     for partition in after.ring.partition_bits().partitions() {
-        let (was, is) = (before.replicas_of(partition), after.replicas_of(partition));
+        let was = before.replicas_of(partition);
+        let is = after.replicas_of(partition);
         let same = was.len() == is.len() && was.iter().all(|member| is.contains(member));
         let kept = |member: &Member| {
             is.contains(member) || plan.moves.iter().any(|moved| moved.lose == Some(*member))

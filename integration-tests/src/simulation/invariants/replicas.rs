@@ -29,12 +29,15 @@ impl World {
         let summaries = process.core.summaries();
         for summary in &summaries {
             self.stale_reads_never_understate_their_age(number, summary.group)?;
-            let before =
-                self.nodes[number].process.as_ref().and_then(|it| it.observed.get(&summary.group));
+            let before = self.nodes[number]
+                .process
+                .as_ref()
+                .and_then(|process| process.observed.get(&summary.group));
             let before = before.copied().filter(|before| before.replica == summary.replica);
             if before == Some(seen(summary)) {
                 continue;
             }
+
             if before.is_none() {
                 self.i10_only_allocated_replicas_are_created(
                     number,
@@ -48,11 +51,15 @@ impl World {
             }
             self.audit_leader(number, summary, before)?;
             i8_a_removed_replica_stops(number, summary)?;
+
             let process = self.nodes[number].process.as_mut().expect("it runs");
             process.observed.insert(summary.group, seen(summary));
         }
+
         let holds = |group: GroupId, seen: &ObservedReplica| {
-            summaries.iter().any(|it| it.group == group && it.replica == seen.replica)
+            summaries
+                .iter()
+                .any(|summary| summary.group == group && summary.replica == seen.replica)
         };
         let process = self.nodes[number].process.as_mut().expect("it runs");
         let ended: Vec<(GroupId, ObservedReplica)> =
@@ -60,6 +67,7 @@ impl World {
         for (group, seen) in ended {
             self.i9_only_unneeded_replicas_are_destroyed(number, group, seen.replica)?;
         }
+
         i6_epochs_never_decrease(self, number)
     }
 
@@ -75,12 +83,15 @@ impl World {
         let Some((gate, at)) = gate.and_then(|gate| Some((gate, gate.complete_at()?))) else {
             return Ok(());
         };
+
         // Allow one microsecond for clock rounding.
         let complete_time = node.clock.sim_time(at, 0).saturating_sub(1000);
-        let (known, applied) = (self.oracle.last_before(group, complete_time), gate.applied());
+        let known = self.oracle.last_before(group, complete_time);
+        let applied = gate.applied();
         if applied.get() >= known {
             return Ok(());
         }
+
         let seen =
             format!("n{number}: group {group} is at {applied}, and {known} was known {at:?}");
         Err(Violation::new("stale reads", seen))
@@ -96,17 +107,20 @@ impl World {
         let group = summary.group;
         let truncated = LogIndex(summary.first.get() - 1);
         let applied_before = before.map_or(truncated, |before| before.applied);
+
         // A damaged replica may install a snapshot at the index that it has already applied.
         let disk = &self.nodes[number].disk;
         let was_damaged = group.partition().is_some_and(|partition| disk.was_damaged(partition));
         let is_ahead = truncated > applied_before || was_damaged && truncated == applied_before;
         let installed = installing.contains(&group) && is_ahead;
+
         let applied_before = applied_before.max(self.oracle.initial_index(group));
         for index in applied_before.get() + 1..=summary.applied.get() {
             let by_snapshot = installed && index <= truncated.get();
             if by_snapshot && index <= self.oracle.last(group) {
                 continue;
             }
+
             let Some(entry) = self.nodes[number].disk.entry(group, index).cloned() else {
                 let seen = format!("n{number} applied {index} of group {group}, not in its log");
                 return Err(Violation::new("I4", seen));
@@ -116,6 +130,7 @@ impl World {
             {
                 self.counters.configuration_changes += 1;
             }
+
             let is_new = index > self.oracle.last(group);
             self.oracle.applied(group, &entry, self.now)?;
             if is_new && group == GroupId::CLUSTER {
@@ -124,6 +139,7 @@ impl World {
                 }
             }
         }
+
         i10_only_snapshots_change_the_generation(number, summary, before, installed)?;
         if installed {
             self.counters.snapshots_installed += 1;
@@ -171,16 +187,19 @@ impl World {
         if summary.role != Role::Leader {
             return Ok(());
         }
+
         let group = summary.group;
         if summary.configuration.is_joint() {
             self.on_joint_leader(number, summary);
         }
+
         let term = (group, self.oracle.recoveries(group, summary.replica), summary.term);
         let holder = *self.terms.entry(term).or_insert(summary.replica);
         i8_one_leader_per_term(summary, holder)?;
         if self.leaders.insert(group, summary.replica) != Some(summary.replica) {
             self.counters.leader_changes += 1;
         }
+
         let Some(before) = before else { return Ok(()) };
         if before.role == Role::Leader
             && before.term == summary.term
@@ -202,13 +221,15 @@ impl World {
         number: usize,
         summary: &GroupSummary,
     ) -> Result<(), Violation> {
-        let (group, index) = (summary.group, summary.commit.get());
+        let group = summary.group;
+        let index = summary.commit.get();
         let Some(entry) = self.nodes[number].disk.entry(group, index) else { return Ok(()) };
         if entry.get_entry_type() != raft::eraftpb::EntryType::EntryNormal {
             // A configuration change may have been committed by the quorum of the previous
             // configuration.
             return Ok(());
         }
+
         let term = entry.term;
         let has_it = |replica: ReplicaId| {
             self.nodes.iter().any(|node| node.disk.durable().holds(group, replica, index, term))
@@ -221,11 +242,13 @@ impl World {
         if quorum(voters) && quorum(voters_outgoing) {
             return Ok(());
         }
+
         // If this turn applied a configuration change, earlier entries were committed under the
         // previous configuration.
         if summary.applied.get() > 0 && self.applied_configuration_change(number, summary) {
             return Ok(());
         }
+
         let seen = format!(
             "n{number} committed {index} of group {group} in term {term} without a quorum of \
              {voters:?} and {voters_outgoing:?}: {}",
@@ -320,13 +343,16 @@ fn i8_one_leader_per_term(summary: &GroupSummary, holder: ReplicaId) -> Result<(
 fn i6_epochs_never_decrease(world: &mut World, number: usize) -> Result<(), Violation> {
     let Some(process) = &mut world.nodes[number].process else { return Ok(()) };
     let Some(view) = process.core.view() else { return Ok(()) };
-    let (epoch, checksum) = (view.epoch(), view.ring.checksum());
+    let epoch = view.epoch();
+    let checksum = view.ring.checksum();
     let before = std::mem::replace(&mut process.epoch, epoch.get());
+
     let history = world.oracle.cluster().map_or(&[][..], |state| &state.history);
     let is_known = history.iter().any(|line| line.epoch == epoch && line.checksum == checksum);
     if is_known && before <= epoch.get() {
         return Ok(());
     }
+
     let revision = view.revision;
     let seen = format!("n{number} has epoch {epoch} at revision {revision} after {before}");
     Err(Violation::new("I6", seen))

@@ -73,7 +73,8 @@ impl SerialStore {
         expiry_ms: impl Fn(&Bytes, u64) -> u64,
         now: u64,
     ) -> Vec<Expected> {
-        let (mut state, mut results) = (self.current().clone(), Vec::new());
+        let mut state = self.current().clone();
+        let mut results = Vec::new();
         for write in writes {
             let result = self.evaluate(&state, write);
             let result = result.unwrap_or_else(|| self.change(&mut state, write, &expiry_ms));

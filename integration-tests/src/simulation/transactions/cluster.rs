@@ -234,12 +234,14 @@ impl World {
     }
 
     fn disrupt_commit(&mut self, node: usize) {
-        let (profile, rng) = (&self.setup.profile, &mut self.transactions.rng);
+        let profile = &self.setup.profile;
+        let rng = &mut self.transactions.rng;
         if profile.fault_weights.power > 0
             && !self.is_healing
             && rng.chance(POWER_FAILURES_PER_MILLE)
         {
-            let (delay, downtime) = (rng.within(&(0..10 * MILLIS)), rng.within(&profile.downtime));
+            let delay = rng.within(&(0..10 * MILLIS));
+            let downtime = rng.within(&profile.downtime);
             self.after(delay, SimEvent::PowerFails { node, downtime: downtime.min(500 * MILLIS) });
         }
     }

@@ -40,7 +40,8 @@ impl Task {
                 Served::Get(serve::read_key(self, partition, &key, wait_until, deadline).await?)
             }
             Call::Snapshot(request) => {
-                let (limit, request) = (serve::SharedLimit::of([&request]), Arc::new(request));
+                let limit = serve::SharedLimit::of([&request]);
+                let request = Arc::new(request);
                 let read =
                     serve::read_snapshot(self, partition, (&request, |_| true), &limit, deadline);
                 Served::Snapshot(read.await?)
@@ -71,8 +72,9 @@ impl Task {
         command: Command,
         deadline: Instant,
     ) -> Result<WriteOutcome, Rejection> {
-        let (task, replica, checked) =
-            (self.clone(), Replica::of(self, partition)?, command.clone());
+        let task = self.clone();
+        let replica = Replica::of(self, partition)?;
+        let checked = command.clone();
         let admit = move |world: &mut World| {
             let lock = |key: &Bytes| system_row(rows(world, task.node, &replica)?, &Lock::row(key));
             serve::reject_if_stuck(&task, partition, &replica.gate, &checked, lock)
@@ -92,7 +94,8 @@ impl Task {
         event: impl FnOnce(u64) -> Event<u64> + Send + 'static,
         deadline: Instant,
     ) -> Result<Reply, Rejection> {
-        let (node, reply) = (self.node, Oneshot::new());
+        let node = self.node;
+        let reply = Oneshot::new();
         let requester = Requester::Task(reply.clone());
         self.update(move |world| {
             world.submit(node, GroupId::of_partition(partition), requester, event);
@@ -111,7 +114,8 @@ impl Task {
         read: impl FnOnce(&RecordMap) -> T + Send + 'static,
     ) -> T {
         self.sleep(self.frame(|frame| frame.rng.within(&(MICROS..500 * MICROS)))).await;
-        let (node, replica) = (self.node, replica.clone());
+        let node = self.node;
+        let replica = replica.clone();
         self.with(move |world| read(rows(world, node, &replica).unwrap_or(&RecordMap::default())))
             .await
     }
@@ -132,7 +136,8 @@ impl Store for Task {
     }
 
     fn begin_lease_read(&self, gate: &ReadGate, partition: PartitionId) -> Option<ReadTicket> {
-        let (node, ticket) = (self.node, gate.begin_read(self.core_time(), RENEW_WITHIN)?);
+        let node = self.node;
+        let ticket = gate.begin_read(self.core_time(), RENEW_WITHIN)?;
         if ticket.renew {
             self.update(move |world| world.deliver(node, Event::RenewLease { partition }));
         }
@@ -179,7 +184,8 @@ impl Store for Task {
     }
 
     fn next_unlock(&self, partition: PartitionId) -> impl Future<Output = ()> + Send {
-        let (node, unlocked) = (self.node, Oneshot::new());
+        let node = self.node;
+        let unlocked = Oneshot::new();
         let waiter = (partition, unlocked.clone());
         self.update(move |world| world.local(node).lock_waiters.push(waiter));
         unlocked.receive()

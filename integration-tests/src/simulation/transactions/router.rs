@@ -81,7 +81,8 @@ impl Task {
         deadline: Instant,
     ) -> Result<Served, Error> {
         let is_idempotent = !matches!(&call, Call::Write(command) if !command.is_idempotent());
-        let (mut backoff, mut is_outcome_unknown) = (BACKOFF_MIN, false);
+        let mut backoff = BACKOFF_MIN;
+        let mut is_outcome_unknown = false;
         let mut lock_wait = LockWait::default();
         let error = loop {
             let soon = deadline.min(self.now() + ATTEMPT_TIMEOUT);
@@ -115,7 +116,8 @@ impl Task {
         call: Call,
         timeout: u64,
     ) -> Result<Served, Rejection> {
-        let (from, response) = (self.node, Oneshot::new());
+        let from = self.node;
+        let response = Oneshot::new();
         let envelope =
             Envelope { from, partition, call, timeout, response: Some(response.clone()) };
         let to = self.with(move |world| world.send_call(envelope)).await;
@@ -180,7 +182,8 @@ impl World {
         if self.is_healing || envelope.from == to {
             return None;
         }
-        let (profile, rng) = (&self.setup.profile, &mut self.transactions.rng);
+        let profile = &self.setup.profile;
+        let rng = &mut self.transactions.rng;
         // A duplicate stands for an earlier attempt that the router has abandoned.
         let may_repeat = matches!(&envelope.call,
             Call::Write(command @ Command::Transaction(_)) if command.is_idempotent());

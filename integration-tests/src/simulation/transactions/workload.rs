@@ -187,7 +187,8 @@ impl World {
     fn put_of_new_key(&mut self) -> Write {
         self.transactions.values += 1;
         let key = Bytes::from(format!("t{}", self.transactions.values));
-        let (value, lifetime) = (key.clone(), Lifetime::Unlimited);
+        let value = key.clone();
+        let lifetime = Lifetime::Unlimited;
         let action = Action::Put { value, content_type: None, lifetime };
         Write { key, action, condition: Condition::Always, idempotency_key: None }
     }
@@ -201,7 +202,8 @@ impl World {
             current.map_or(Condition::Absent, |Record { version, .. }| Condition::Version(version));
         self.transactions.values += 1;
         let value = Bytes::from(format!("t{};", self.transactions.values));
-        let (rng, content_type) = (&mut self.transactions.rng, None);
+        let rng = &mut self.transactions.rng;
+        let content_type = None;
         let lifetime = match rng.chance(250) {
             true => Lifetime::Millis(rng.within(&LIFETIME_MS)),
             false => Lifetime::Unlimited,

@@ -38,7 +38,8 @@ impl ContinuousBackup {
             self.records = now;
             return Ok(0);
         };
-        let ((from, to), mut changes) = (KeyEvent::rows_after(cursor.version), 0);
+        let (from, to) = KeyEvent::rows_after(cursor.version);
+        let mut changes = 0;
         for KeyEvent { key, .. } in
             rows.system.range(from..to).filter_map(|(row, value)| KeyEvent::parse(row, value))
         {

@@ -26,7 +26,8 @@ impl TransactionOracle {
             _ => None,
         };
         request.has_failed |= failure.is_some();
-        let (request, store) = (&self.requests[number], &self.store);
+        let request = &self.requests[number];
+        let store = &self.store;
         let writes = request.operation.writes();
         let violation = |invariant| {
             let states: Vec<_> = store.states_since(request.invoked).collect();
