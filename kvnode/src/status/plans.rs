@@ -169,7 +169,8 @@ struct PlanProgress {
 
 impl PlanProgress {
     fn of(view: &View, plan: &Plan) -> Self {
-        let ((done, total), estimate) = (transferred_bytes(plan), view.estimate(plan));
+        let (done, total) = transferred_bytes(plan);
+        let estimate = view.estimate(plan);
         let copying = plan.moves.iter().filter(|it| it.stage == Stage::Running(Step::Copying));
         let targets: BTreeSet<NodeId> = copying.filter_map(|it| Some(it.gain?.node)).collect();
         // The estimate counts some overhead for each move, and the throttle does not.
