@@ -18,7 +18,6 @@ pub mod capacity;
 pub mod checker;
 pub mod churn;
 pub mod cluster;
-pub mod command;
 pub mod counter;
 pub mod fleet;
 pub mod history;
@@ -48,6 +47,8 @@ pub mod skew;
 pub mod wait;
 pub mod watch_checker;
 pub mod wire;
+
+pub use test_faults::command;
 
 #[cfg(test)]
 mod manual;

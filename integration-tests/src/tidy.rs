@@ -135,7 +135,11 @@ mod tests {
                     "studies",
                 ],
             ),
-            ("bench", &["backup-format", "kvapi", "loadgen", "placement", "studies"]),
+            (
+                "bench",
+                &["backup-format", "kvapi", "loadgen", "placement", "studies", "test-faults"],
+            ),
+            ("test-faults", &[]),
         ];
         for (name, allowed) in allowed {
             let manifest = manifest(name);

@@ -2,15 +2,15 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use test_faults::mount::Mount;
 
 /// A directory that is removed recursively on drop.
 #[derive(Debug)]
 pub struct TempDir {
     path: PathBuf,
-    mounts: Vec<PathBuf>,
+    mounts: Vec<Mount>,
 }
 
 impl TempDir {
@@ -27,23 +27,16 @@ impl TempDir {
     /// Mounts a tmpfs of this size on a new subdirectory, and returns the mount point.
     pub fn mount(&mut self, subdirectory: &str, bytes: u64) -> Result<PathBuf> {
         let point = self.path.join(subdirectory);
-        fs::create_dir_all(&point)?;
-        let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]).arg(&point);
-        let output = mount.output().context("cannot run mount")?;
-        let error = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "cannot mount a tmpfs (run as root): {}", error.trim());
-        self.mounts.push(point.clone());
+        let mount = Mount::tmpfs(&point, bytes).context("cannot mount a tmpfs (run as root)")?;
+        self.mounts.push(mount);
         Ok(point)
     }
 }
 
 impl Drop for TempDir {
     fn drop(&mut self) {
-        for point in &self.mounts {
-            // If this fails, the removal below reports the directory.
-            let _ = Command::new("umount").arg("-l").arg(point).output();
-        }
+        // A mount point cannot be removed while it is in use.
+        self.mounts.clear();
         if let Err(error) = fs::remove_dir_all(&self.path) {
             eprintln!("bench: cannot remove {}: {error}", self.path.display());
         }

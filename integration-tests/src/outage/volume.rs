@@ -1,17 +1,17 @@
 //! File systems of a given size. Mounting needs root.
 //!
 //! A [`Volume`] belongs to one node. The node's data directory is a symbolic link to the mount
-//! point, so a cluster and its volumes can be dropped in either order. A [`Mount`] covers a
-//! directory that the caller chooses.
+//! point, so a cluster and its volumes can be dropped in either order. To cover a directory
+//! of your choice, use a [`Mount`].
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use tempfile::TempDir;
+use test_faults::mount::Mount;
 
 use crate::cluster::{Cluster, ClusterOptions, Node};
 use crate::command::output_of;
@@ -81,42 +81,6 @@ impl Volume {
         // Otherwise the image's page cache would serve the reads that miss the node's own.
         output_of(Command::new("losetup").args(["--direct-io=on", &device]))?;
         Ok(volume)
-    }
-}
-
-/// A file system that stays mounted on a directory until it is dropped.
-#[derive(Debug)]
-pub struct Mount {
-    path: PathBuf,
-}
-
-impl Mount {
-    /// Mounts a tmpfs on `path`, and creates that directory if it is missing.
-    pub fn tmpfs(path: &Path, bytes: u64) -> anyhow::Result<Self> {
-        let mut command = Command::new("mount");
-        command.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]);
-        Self::run(&mut command, path)
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Runs a `mount` command that lacks only the mount point.
-    fn run(command: &mut Command, path: &Path) -> anyhow::Result<Self> {
-        fs::create_dir_all(path)?;
-        output_of(command.arg(path))?;
-        Ok(Self { path: path.to_owned() })
-    }
-}
-
-impl Drop for Mount {
-    fn drop(&mut self) {
-        // Unmount lazily, because the node may still be running. The kernel releases the loop
-        // device after the last file is closed.
-        if let Err(error) = output_of(Command::new("umount").arg("-l").arg(&self.path)) {
-            eprintln!("cannot unmount a volume: {error:#}");
-        }
     }
 }
 

@@ -13,7 +13,6 @@ use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
-use integration_tests::outage::volume::Mount;
 use integration_tests::plans::{
     HoldFile, PLAN_DEADLINE, finish, kvctl, kvctl_ok, wait_check, wait_plan,
 };
@@ -21,6 +20,7 @@ use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::plans::{MoveStage, PlanRecord};
 use tempfile::{TempDir, tempdir};
+use test_faults::mount::Mount;
 
 use crate::histories::{start, stderr};
 

@@ -2,12 +2,12 @@
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
-use integration_tests::outage::volume::Mount;
 use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok, wait_check, wait_plan};
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::plans::{DraftAnswer, PLAN_PATH, PlanPhase, PlanRecord};
 use rand::RngCore;
+use test_faults::mount::Mount;
 
 const MIB: usize = 1 << 20;
 

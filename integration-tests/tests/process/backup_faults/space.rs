@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions};
-use integration_tests::outage::volume::Mount;
 use integration_tests::plain_http;
 use integration_tests::wait::hold;
 use kvapi::PutOptions;
 use kvapi::batch::BatchOp;
 use rand::RngCore;
+use test_faults::mount::Mount;
 
 use super::site::{PRUNE, Site};
 

@@ -1,0 +1,6 @@
+//! Injects disk and network faults into real processes, for the process tests and the benchmarks.
+//!
+//! The crate depends on no other crate of the workspace, and is not linked into a release.
+
+pub mod command;
+pub mod mount;
