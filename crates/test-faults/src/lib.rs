@@ -4,3 +4,5 @@
 
 pub mod command;
 pub mod mount;
+pub mod preload;
+pub mod shim;

@@ -2,12 +2,10 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::path::Path;
-use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, ensure};
 use tempfile::TempDir;
+use test_faults::preload;
 
 /// An `LD_PRELOAD` library that shifts a node's wall clock.
 pub struct Clock {
@@ -18,13 +16,7 @@ impl Clock {
     /// Compiles the library.
     pub fn build() -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new().prefix("ringkv-clock-").tempdir()?;
-        let output = Command::new("cc")
-            .args(["-std=c11", "-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o"])
-            .arg(directory.path().join("clock.so"))
-            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/process/clock.c"))
-            .output()
-            .context("cannot run the C compiler `cc`")?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        preload::compile(include_str!("clock.c"), &directory.path().join("clock.so"))?;
         Ok(Self { directory })
     }
 

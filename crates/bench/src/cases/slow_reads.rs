@@ -13,11 +13,12 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use loadgen::{Plan, Write};
+use test_faults::shim::CallCounts;
 
 use super::Run;
 use super::bulk::Action;
 use super::observe::terms;
-use super::shim::{Calls, Shim};
+use super::shim::Shim;
 use super::writes::{Errors, Keys, Writes};
 use crate::cluster::{Cluster, ClusterConfig};
 use crate::session::Load;
@@ -46,7 +47,7 @@ struct Sample {
     p99_millis: f64,
     reads_per_write: f64,
     errors: Errors,
-    calls: Calls,
+    calls: CallCounts,
     elections: u64,
 }
 

@@ -1,7 +1,9 @@
 /*
  * Stands between a program and its disk. It counts, holds and delays syncs, lets reads, writes and
  * syncs fail, and notes which bytes and names are durable, for power_cut.rs.
- * The control file is mapped into the program and read and written by the test.
+ * For benchmarks, it also delays reads and writes, counts reads and opens, and redirects
+ * connections.
+ * The control file is mapped into the program, and read and written by shim.rs.
  *
  * Layout of the control file, all numbers in the machine's byte order:
  *   0  u32  1 while calls are to be held, 2 while they are to fail
@@ -9,12 +11,21 @@
  *   8  u64  fdatasync calls made
  *  16  u64  fsync calls made
  *  24  u64  sync_file_range calls made
- *  32  u32  milliseconds by which each sync is delayed
+ *  32  u32  1 to count reads and opens instead of noting what is durable
  *  36  u32  the kinds of calls that a fault waits for, see enum call
  *  40  i64  how many of them pass before it strikes; negative once it has
  *  48  u32  what it does, see enum fault
  *  52  u32  bytes per second at which a sync writes its file; 0 for no limit
- *  56       the directory whose files it strikes, ended by a zero
+ *  56  u64  microseconds by which each pread is delayed
+ *  64  u64  the same for each write to a regular file
+ *  72  u64  the same for each sync
+ *  80  u64  pread calls made
+ *  88  u64  pread calls made by the thread named "core"
+ *  96  u64  files that this thread has opened read-only
+ * 104  u64  files that this thread has opened for writing
+ * 112  u64  three loopback ports whose connections are redirected
+ * 136  u64  the three ports that they are redirected to
+ * 160       the directory whose files the fault strikes, ended by a zero
  */
 #define _GNU_SOURCE
 #undef _FORTIFY_SOURCE
@@ -22,19 +33,25 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <netinet/in.h>
 #include <pthread.h>
 #include <signal.h>
+#include <stdarg.h>
 #include <stdatomic.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/xattr.h>
 #include <time.h>
 #include <unistd.h>
+
+#define REDIRECTS 3
 
 enum call { READ = 1, WRITE = 2, SYNC = 4 };
 enum fault { FAIL_ONCE, FAIL_FROM_THEN_ON, KILL, NO_SPACE, HANG };
@@ -45,11 +62,14 @@ struct control {
     _Atomic uint64_t fdatasyncs;
     _Atomic uint64_t fsyncs;
     _Atomic uint64_t ranges;
-    _Atomic uint32_t delay_ms;
+    _Atomic uint32_t is_measuring;
     _Atomic uint32_t calls;
     _Atomic int64_t passing;
     _Atomic uint32_t fault;
     _Atomic uint32_t bytes_per_second;
+    _Atomic uint64_t read_delay_micros, write_delay_micros, sync_delay_micros;
+    _Atomic uint64_t reads, core_reads, core_read_opens, core_write_opens;
+    _Atomic uint64_t from_ports[REDIRECTS], to_ports[REDIRECTS];
     char directory[PATH_MAX];
 };
 
@@ -76,6 +96,24 @@ __attribute__((constructor)) static void map_control(void) {
     }
     control_path = path;
     control = mapped;
+}
+
+static int is_measuring(void) {
+    return control != NULL && control->is_measuring;
+}
+
+/* Not cached: a new thread has its parent's name until it sets its own. */
+static int is_core(void) {
+    char name[16] = "";
+    prctl(PR_GET_NAME, name);
+    return strcmp(name, "core") == 0;
+}
+
+/* Sleeps in steps, because the delay may be lowered meanwhile. */
+static void delay(_Atomic uint64_t *micros) {
+    const uint64_t step = 100000;
+    for (uint64_t slept = 0, total; slept < (total = *micros); slept += step)
+        usleep(total - slept < step ? total - slept : step);
 }
 
 /* Returns whether the call is to fail. */
@@ -158,6 +196,7 @@ static void note_names(int directory) {
 }
 
 int rename(const char *from, const char *to) {
+    if (is_measuring()) return renameat(AT_FDCWD, from, AT_FDCWD, to);
     pthread_mutex_lock(&naming);
     int result = renameat(AT_FDCWD, from, AT_FDCWD, to);
     pthread_mutex_unlock(&naming);
@@ -187,8 +226,13 @@ static int sync_and_note(long call, int file) {
     static pthread_mutex_t noting = PTHREAD_MUTEX_INITIALIZER;
     struct stat before;
     if (is_struck(SYNC, file)) return failed();
+    if (is_measuring()) {
+        /* Notes cost system calls, and their hard links keep deleted files on the disk. */
+        delay(&control->sync_delay_micros);
+        return (int)syscall(call, file);
+    }
     if (fstat(file, &before) != 0) return -1;
-    if (control != NULL && control->delay_ms > 0) usleep(control->delay_ms * 1000);
+    if (control != NULL) delay(&control->sync_delay_micros);
     int result = sync_file(call, file, &before);
     if (result == 0 && control != NULL && S_ISDIR(before.st_mode)) note_names(file);
     if (result != 0 || !S_ISREG(before.st_mode)) return result;
@@ -230,6 +274,11 @@ ssize_t read(int file, void *to, size_t bytes) {
 }
 
 ssize_t pread64(int file, void *to, size_t bytes, off64_t offset) {
+    if (is_measuring()) {
+        control->reads++;
+        if (is_core()) control->core_reads++;
+    }
+    if (control != NULL) delay(&control->read_delay_micros);
     return is_struck(READ, file) ? failed() : syscall(SYS_pread64, file, to, bytes, offset);
 }
 
@@ -249,7 +298,14 @@ static size_t torn(size_t bytes) {
     return control->fault == NO_SPACE ? 0 : bytes / 2;
 }
 
+static void delay_write(int file) {
+    if (control == NULL || control->write_delay_micros == 0) return;
+    struct stat status;
+    if (fstat(file, &status) == 0 && S_ISREG(status.st_mode)) delay(&control->write_delay_micros);
+}
+
 ssize_t write(int file, const void *from, size_t bytes) {
+    delay_write(file);
     int fails = is_struck(WRITE, file);
     ssize_t written = syscall(SYS_write, file, from, fails ? torn(bytes) : bytes);
     return fails ? failed() : written;
@@ -264,3 +320,47 @@ ssize_t pwrite64(int file, const void *from, size_t bytes, off64_t offset) {
 ssize_t pwrite(int file, const void *from, size_t bytes, off_t offset) {
     return pwrite64(file, from, bytes, offset);
 }
+
+int connect(int file, const struct sockaddr *address, socklen_t length) {
+    struct sockaddr_in target;
+    if (control != NULL && length == sizeof target && address->sa_family == AF_INET) {
+        memcpy(&target, address, sizeof target);
+        int is_loopback = target.sin_addr.s_addr == htonl(INADDR_LOOPBACK);
+        for (int index = 0; is_loopback && index < REDIRECTS; index++) {
+            if (ntohs(target.sin_port) != control->from_ports[index]) continue;
+            target.sin_port = htons(control->to_ports[index]);
+            return (int)syscall(SYS_connect, file, &target, length);
+        }
+    }
+    return (int)syscall(SYS_connect, file, address, length);
+}
+
+static int is_on_disk(const char *path) {
+    return strncmp(path, "/proc/", 6) != 0 && strncmp(path, "/sys/", 5) != 0;
+}
+
+static int counted_open(int directory, const char *path, int flags, mode_t mode) {
+    if (is_measuring() && is_on_disk(path) && is_core()) {
+        if ((flags & O_ACCMODE) == O_RDONLY) control->core_read_opens++;
+        else control->core_write_opens++;
+    }
+    return (int)syscall(SYS_openat, directory, path, flags, mode);
+}
+
+/* The mode is passed only if the call can create a file. */
+#define OPEN_IN(directory)                                                  \
+    va_list rest;                                                             \
+    va_start(rest, flags);                                                    \
+    int creates = (flags & O_CREAT) || (flags & O_TMPFILE) == O_TMPFILE;      \
+    mode_t mode = creates ? va_arg(rest, mode_t) : 0;                         \
+    va_end(rest);                                                             \
+    return counted_open(directory, path, flags, mode);
+
+int open(const char *path, int flags, ...) { OPEN_IN(AT_FDCWD) }
+int open64(const char *path, int flags, ...) { OPEN_IN(AT_FDCWD) }
+int openat(int directory, const char *path, int flags, ...) { OPEN_IN(directory) }
+int openat64(int directory, const char *path, int flags, ...) { OPEN_IN(directory) }
+
+/* Code compiled with _FORTIFY_SOURCE calls these when it passes no mode. */
+int __open_2(const char *path, int flags) { return counted_open(AT_FDCWD, path, flags, 0); }
+int __open64_2(const char *path, int flags) { return counted_open(AT_FDCWD, path, flags, 0); }
