@@ -21,7 +21,6 @@ mod multiplexing;
 mod observe;
 mod overwrite;
 mod partitions;
-mod proxy;
 mod resilience;
 mod shim;
 mod slow_reads;

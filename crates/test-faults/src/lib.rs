@@ -5,4 +5,5 @@
 pub mod command;
 pub mod mount;
 pub mod preload;
+pub mod proxy;
 pub mod shim;

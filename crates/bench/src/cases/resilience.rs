@@ -13,9 +13,9 @@ use std::time::Duration;
 use anyhow::Result;
 use loadgen::{Report, UNFINISHED};
 use rustix::process::{Pid, Signal, kill_process};
+use test_faults::proxy::Proxy;
 
 use super::Run;
-use super::proxy::Proxy;
 use super::shim::Shim;
 use crate::cluster::{Cluster, metric, wait};
 

@@ -9,8 +9,8 @@ pub mod wide;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use test_faults::proxy::Proxy;
 
-use super::proxy::Proxy;
 use super::shim::Shim;
 use super::{Run, cpu};
 use crate::cluster::{Cluster, ClusterConfig};

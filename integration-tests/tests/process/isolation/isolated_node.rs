@@ -10,9 +10,7 @@ use integration_tests::network::LinkFault;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::ProblemCode;
 use serde_json::Value;
-use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
+use test_faults::proxy::Proxy;
 
 use super::fixture::{Fixture, RESPONSE_TIMEOUT, options};
 
@@ -62,8 +60,7 @@ async fn check_failover(kvctl: PathBuf) -> anyhow::Result<()> {
     let client = Background::start(&kvctl, &arguments)?;
     let first: Value = serde_json::from_str(&client.wait_stdout("token").await?)?;
     let token = first["token"].as_str().context("no token")?.to_owned();
-    let mut proxy = JoinSet::new();
-    proxy.spawn(forward(TcpListener::bind(second.address()).await?, fixture.http_address(0)));
+    let _proxy = Proxy::start_to(second.port(), fixture.http_address(0).parse()?, Duration::ZERO)?;
 
     links.impair(&fixture.cluster, ISOLATED, LinkFault::Cut).await?;
     let watches = &fixture.watches[ISOLATED];
@@ -94,13 +91,4 @@ async fn check_failover(kvctl: PathBuf) -> anyhow::Result<()> {
     }
     ensure!(!client.stdout().contains("restarted"), "{}", client.stdout());
     fixture.finish()
-}
-
-async fn forward(listener: TcpListener, address: String) -> std::io::Result<()> {
-    let mut connections = JoinSet::new();
-    loop {
-        let (mut client, _) = listener.accept().await?;
-        let mut node = TcpStream::connect(&address).await?;
-        connections.spawn(async move { copy_bidirectional(&mut client, &mut node).await });
-    }
 }

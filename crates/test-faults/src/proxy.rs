@@ -3,7 +3,7 @@
 //! It uses threads, because Tokio's timers would add up to another millisecond.
 
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
@@ -31,7 +31,13 @@ struct Flags {
 }
 
 impl Proxy {
+    /// Forwards connections from the loopback port `port` to the loopback port `server_port`.
     pub fn start(port: u16, server_port: u16, delay: Duration) -> Result<Self> {
+        Self::start_to(port, SocketAddr::from((Ipv4Addr::LOCALHOST, server_port)), delay)
+    }
+
+    /// Like [`Proxy::start`], for a server at any address.
+    pub fn start_to(port: u16, address: SocketAddr, delay: Duration) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
             .with_context(|| format!("cannot listen on port {port}"))?;
         let (port, flags) = (listener.local_addr()?.port(), Arc::<Flags>::default());
@@ -42,7 +48,7 @@ impl Proxy {
             for client in clients.flatten() {
                 shared.is_used.store(true, Ordering::Relaxed);
                 // If the server is not up yet, the client sees a closed connection and retries.
-                let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, server_port)).and_then(|server| {
+                let _ = TcpStream::connect(address).and_then(|server| {
                     forward(client.try_clone()?, server.try_clone()?, Arc::clone(&shared))?;
                     forward(server, client, Arc::clone(&shared))
                 });
