@@ -1,6 +1,7 @@
 //! Explains a move's stage to an operator, and suggests the command that unblocks it.
 
 use placement::NodeId;
+pub use placement::units::format_bytes_rounded_down as readable_bytes;
 
 use crate::moves::Move;
 use crate::plan::Plan;
@@ -77,20 +78,6 @@ pub fn why(
             let (reason, command) = running(plan, mv, *step, bytes_per_second, name, is_allowed);
             explain(reason, command)
         }
-    }
-}
-
-/// Formats a byte count for display, such as `1.5 MiB`.
-#[must_use]
-pub fn readable_bytes(count: u64) -> String {
-    const UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    match UNITS.into_iter().find(|(_, bits)| count >> bits > 0) {
-        // Rounded down to tenths.
-        Some((unit, bits)) => {
-            let tenths = (u128::from(count) * 10) >> bits;
-            format!("{}.{} {unit}", tenths / 10, tenths % 10)
-        }
-        None => format!("{count} B"),
     }
 }
 
