@@ -1,6 +1,8 @@
 //! `/v1/multiplex`: opens a [stream] of single-key requests, on an upgraded connection or in the
 //! bodies of a `POST`.
 
+mod backlog;
+mod input;
 mod shedding;
 mod stream;
 

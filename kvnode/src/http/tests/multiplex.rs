@@ -193,19 +193,27 @@ async fn an_overloaded_stream_sheds_only_writes_without_enough_time() {
 }
 
 #[tokio::test]
-async fn writes_that_would_time_out_behind_a_full_stream_are_rejected() {
+async fn only_requests_beyond_the_limit_are_rejected_when_a_backlog_is_late() {
     let server = TestServer::bootstrapped().await;
     let mut stream = TestStream::open(&server).await;
     server.backend().blocked.send_replace(true);
 
-    let mut frames = BytesMut::new();
-    for id in 1..=2 * CALLS_MAX as u64 {
-        encode_control(&mut frames, Kind::Request, id, "PUT\n/v1/kv/!slow\nkv-timeout-ms\n9000");
+    // The backend reports no overload, and has too little time for the requests in the socket.
+    for _ in 0..2 * CALLS_MAX {
+        stream.send(Request::put("/v1/kv/a").header("kv-timeout-ms", "2000"), "v");
     }
-    stream.outgoing.send(frames.freeze()).unwrap();
 
-    let first_excess = stream.expect(Kind::Response, CALLS_MAX as u64 + 1).await;
-    assert_eq!(first_excess.into_response().unwrap().status(), 503);
+    for id in CALLS_MAX + 1..=2 * CALLS_MAX {
+        let excess = stream.expect(Kind::Response, id as u64).await;
+        assert_eq!(excess.into_response().unwrap().status(), 503);
+    }
+    assert_eq!(writes(&server), CALLS_MAX);
+
+    server.backend().blocked.send_replace(false);
+    for _ in 0..CALLS_MAX {
+        assert_eq!(stream.next().await.unwrap().into_response().unwrap().status(), 204);
+    }
+    assert_eq!(stream.call("PUT", "/v1/kv/a", "v").await.status(), 204);
 }
 
 #[tokio::test]

@@ -18,9 +18,6 @@ use crate::http::server::problem::RETRY_AFTER_SECONDS;
 use crate::http::server::values::decimal;
 use crate::observability::metrics::Operation;
 
-/// The buffers of a socket hold about this many times the requests that a stream executes at once.
-const BACKLOG_FACTOR: u32 = 10;
-
 /// Encodes the rejections of one stream.
 pub(super) struct Shedder {
     late: EncodedRejection,
@@ -97,14 +94,9 @@ impl EncodedRejection {
     }
 }
 
-/// Returns whether writes like this one would time out in the socket, behind a full stream.
-pub(super) fn backlog_would_be_late(app: &App, frame: &Frame) -> bool {
-    match parse(&frame.head) {
-        Some(KeyRequest { is_write: true, key, timeout: Some(timeout), .. }) => {
-            app.service().sheds(&key, timeout / BACKLOG_FACTOR)
-        }
-        _ => false,
-    }
+/// Returns a request's `KV-Timeout-Ms`.
+pub(super) fn announced_timeout(frame: &Frame) -> Option<Duration> {
+    parse(&frame.head)?.timeout
 }
 
 struct KeyRequest {

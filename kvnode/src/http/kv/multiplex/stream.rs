@@ -4,7 +4,7 @@
 //! Each request is authenticated, handled and counted like a request of its own. One task per
 //! stream polls all of its requests, so they make progress even while the client does not read.
 //! That task stops reading while [`CALLS_MAX`] requests or [`BACKLOG_BYTES_MAX`] of responses are
-//! pending.
+//! pending, unless the node is overloaded or the [`Backlog`] is late.
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
@@ -21,11 +21,14 @@ use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use kvapi::multiplex::{CALLS_MAX, Frame, Kind, PART_BYTES_MAX, encode_control, encode_response};
 use kvapi::{KeyCall, KeyPath, ProblemCode};
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
+use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval_at, sleep};
 
-use super::shedding::{Shedder, backlog_would_be_late};
+use super::backlog::Backlog;
+use super::input::{Input, Read};
+use super::shedding::{Shedder, announced_timeout};
 use crate::frontend::accept::signaled;
 use crate::frontend::auth::Caller;
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
@@ -44,8 +47,10 @@ use crate::tls::ConnectionSecurity;
 
 /// Unsent response bytes at which a stream stops reading requests.
 const BACKLOG_BYTES_MAX: usize = 256 << 10;
-/// The least free space for one read.
-const READ_BYTES: usize = 32 << 10;
+/// The work after which an overloaded stream lets other tasks run, in rejections.
+const TURN_WORK_MAX: usize = 160;
+/// Starting a request costs about this many rejections.
+const START_WORK: usize = 16;
 /// Approximate memory of a request in progress, in addition to its frame.
 const CALL_OVERHEAD_BYTES: usize = 4 << 10;
 /// A stream ends after one to two such intervals without a request. Unlike an idle connection, it
@@ -73,11 +78,13 @@ pub(super) struct Context {
 /// The size of a value that needs a request of its own.
 struct TooLarge(u64);
 
+/// A request's ID, and its response unless the value is too large.
+type Completed = (u64, Result<http::Response<Bytes>, TooLarge>);
+
 /// The unprocessed input and the unsent output of a stream.
 struct Buffers<R> {
     /// `None` once the stream accepts no more requests.
-    reader: Option<R>,
-    input: BytesMut,
+    input: Option<Input<R>>,
     /// The ID of the last request that was started.
     last_id: u64,
     output: BytesMut,
@@ -85,20 +92,21 @@ struct Buffers<R> {
     share: Permit,
     /// Set for a while under overload. Only then are requests checked before they are parsed.
     shed: Option<Shedder>,
+    backlog: Backlog,
 }
 
 impl Context {
     pub async fn serve(&self, reader: impl AsyncRead + Unpin, sender: mpsc::Sender<Bytes>) {
-        let responses = &self.origin.quotas.responses;
         let mut buffers = Buffers {
-            reader: Some(reader),
-            input: BytesMut::new(),
+            input: Some(Input::new(reader)),
             last_id: 0,
             output: BytesMut::new(),
-            share: responses.empty_permit(),
+            share: self.origin.quotas.responses.empty_permit(),
             shed: None,
+            backlog: Backlog::default(),
         };
         let mut calls = FuturesUnordered::new();
+        let mut turn_work = 0;
 
         let mut stopping = pin!(signaled(self.app.stopping()));
         let mut aged = pin!(sleep(self.age_max));
@@ -111,44 +119,42 @@ impl Context {
             while buffers.has_capacity(calls.len())
                 && let Some(frame) = buffers.next_request()
             {
-                let Some(shed) = &mut buffers.shed else {
-                    let has_backlog = calls.len() + 1 == CALLS_MAX && !buffers.input.is_empty();
-                    if has_backlog && backlog_would_be_late(&self.app, &frame) {
-                        buffers.shed = Some(Shedder::new(&self.app));
-                    }
+                let is_rejected = self.reject_early(&mut buffers, &frame, calls.len());
+                if !is_rejected {
                     calls.push(self.execute(frame));
-                    continue;
-                };
-
-                if let Some(rejection) = shed.reject(&self.app, &frame, calls.len() >= CALLS_MAX) {
-                    encode_response(&mut buffers.output, frame.id, rejection);
-                    self.charge_output(&mut buffers);
+                }
+                if buffers.shed.is_none() {
                     continue;
                 }
 
                 // Start the request, so that it counts in the decision on the next request.
-                calls.push(self.execute(frame));
-                if let Poll::Ready(Some((id, response))) =
-                    poll_fn(|cx| Poll::Ready(calls.poll_next_unpin(cx))).await
-                {
-                    self.respond(&mut buffers, id, response);
+                if !is_rejected && let Some(completed) = poll_once(&mut calls).await {
+                    self.respond(&mut buffers, completed);
+                }
+
+                // A flood never runs out of input, and would keep probes and other streams waiting.
+                turn_work += if is_rejected { 1 } else { START_WORK };
+                if turn_work >= TURN_WORK_MAX {
+                    turn_work = 0;
+                    self.end_turn(&mut buffers, &mut calls, &sender).await;
                 }
             }
 
-            let is_open = buffers.reader.is_some();
+            let is_open = buffers.input.is_some();
             let has_output = !buffers.output.is_empty();
             if !is_open && !has_output && calls.is_empty() {
                 return;
             }
 
             let may_read = buffers.has_capacity(calls.len());
+            let must_read = may_read && buffers.backlog.is_draining();
+            let is_full = calls.len() >= CALLS_MAX;
             tokio::select! {
                 biased;
-                Some((id, response)) = calls.next() => self.respond(&mut buffers, id, response),
+                Some(completed) = calls.next(), if !must_read => self.respond(&mut buffers, completed),
                 permit = sender.reserve(), if has_output => {
                     let Ok(permit) = permit else { return };
-                    let share = std::mem::replace(&mut buffers.share, responses.empty_permit());
-                    permit.send(with_share(std::mem::take(&mut buffers.output).freeze(), share));
+                    permit.send(self.take_output(&mut buffers));
                 }
                 () = &mut stopping, if is_open => buffers.go_away("the node is shutting down"),
                 () = &mut aged, if is_open => buffers.go_away("the stream has reached its maximum age"),
@@ -162,13 +168,71 @@ impl Context {
                         (false, false) => return,
                     }
                 }
+                () = buffers.backlog.late(), if is_full => {
+                    buffers.backlog.postpone();
+                    self.drain_if_flooded(&mut buffers, calls.len());
+                }
                 () = buffers.read(), if may_read => {}
             }
         }
     }
 
-    /// Executes a request. Returns its ID, and its response unless the value is too large.
-    async fn execute(&self, frame: Frame) -> (u64, Result<http::Response<Bytes>, TooLarge>) {
+    /// Rejects a request behind this many calls, if the stream or the node is overloaded. Returns
+    /// whether it did.
+    fn reject_early(
+        &self,
+        buffers: &mut Buffers<impl AsyncRead + Unpin>,
+        frame: &Frame,
+        calls: usize,
+    ) -> bool {
+        let is_late = buffers.backlog.take(calls, || announced_timeout(frame));
+        if is_late {
+            self.drain_if_flooded(buffers, calls + 1);
+        }
+
+        let is_excess = calls >= CALLS_MAX || buffers.backlog.rejects();
+        if !is_excess && buffers.shed.is_none() {
+            return false;
+        }
+
+        let shed = buffers.shed.get_or_insert_with(|| Shedder::new(&self.app));
+        let Some(rejection) = shed.reject(&self.app, frame, is_excess) else { return false };
+
+        encode_response(&mut buffers.output, frame.id, rejection);
+        self.charge_output(buffers);
+        true
+    }
+
+    /// Drains a late backlog, if it shows together with `calls` that the client exceeds [`CALLS_MAX`].
+    fn drain_if_flooded(&self, buffers: &mut Buffers<impl AsyncRead + Unpin>, calls: usize) {
+        let Some(input) = &mut buffers.input else { return };
+
+        let allowed = CALLS_MAX.saturating_sub(calls);
+        if input.has_frames(allowed + 1, &self.origin.quotas) {
+            buffers.backlog.drain();
+        }
+    }
+
+    /// Sends the responses that are ready, and lets other tasks run.
+    async fn end_turn<R>(
+        &self,
+        buffers: &mut Buffers<R>,
+        calls: &mut FuturesUnordered<impl Future<Output = Completed>>,
+        sender: &mpsc::Sender<Bytes>,
+    ) {
+        while let Some(completed) = poll_once(calls).await {
+            self.respond(buffers, completed);
+        }
+
+        if !buffers.output.is_empty()
+            && let Ok(permit) = sender.try_reserve()
+        {
+            permit.send(self.take_output(buffers));
+        }
+        yield_now().await;
+    }
+
+    async fn execute(&self, frame: Frame) -> Completed {
         let id = frame.id;
         let (head, mut body) = match self.handle(frame).await {
             Ok(response) => response.into_parts(),
@@ -231,12 +295,7 @@ impl Context {
         Ok(handled.finish(app, &head, self.origin.address))
     }
 
-    fn respond<R>(
-        &self,
-        buffers: &mut Buffers<R>,
-        id: u64,
-        response: Result<http::Response<Bytes>, TooLarge>,
-    ) {
+    fn respond<R>(&self, buffers: &mut Buffers<R>, (id, response): Completed) {
         match response {
             Ok(response) => {
                 if response.extensions().get::<Overloaded>().is_some() {
@@ -249,6 +308,14 @@ impl Context {
             }
         }
         self.charge_output(buffers);
+    }
+
+    fn take_output<R>(&self, buffers: &mut Buffers<R>) -> Bytes {
+        let output = std::mem::take(&mut buffers.output);
+        let empty_share = self.origin.quotas.responses.empty_permit();
+        let share = std::mem::replace(&mut buffers.share, empty_share);
+
+        with_share(output.freeze(), share)
     }
 
     fn charge_output<R>(&self, buffers: &mut Buffers<R>) {
@@ -266,15 +333,17 @@ impl Context {
 impl<R: AsyncRead + Unpin> Buffers<R> {
     fn has_capacity(&self, calls: usize) -> bool {
         // Under overload, unread requests would time out in the socket.
-        self.reader.is_some()
-            && (calls < CALLS_MAX || self.shed.is_some())
+        let rejects_excess = self.shed.is_some() || self.backlog.is_draining();
+
+        self.input.is_some()
+            && (calls < CALLS_MAX || rejects_excess)
             && self.output.len() < BACKLOG_BYTES_MAX
     }
 
     /// Returns the next request that has arrived, and answers the pings before it.
     fn next_request(&mut self) -> Option<Frame> {
         let error = loop {
-            match Frame::take(&mut self.input, PART_BYTES_MAX).transpose()? {
+            match self.input.as_mut()?.next_frame().transpose()? {
                 Ok(Frame { kind: Kind::Ping, id, .. }) => {
                     encode_control(&mut self.output, Kind::Ping, id, "");
                 }
@@ -292,18 +361,29 @@ impl<R: AsyncRead + Unpin> Buffers<R> {
 
     /// Reads more input. All complete frames must have been taken.
     async fn read(&mut self) {
-        let Some(reader) = &mut self.reader else { return pending().await };
-        self.input.reserve(READ_BYTES);
-        match reader.read_buf(&mut self.input).await {
-            Ok(0) if self.input.is_empty() => self.reader = None,
-            Ok(0) | Err(_) => self.go_away("the stream is truncated or malformed"),
-            Ok(_) => {}
+        let Some(input) = &mut self.input else { return pending().await };
+
+        match input.read(self.backlog.is_tracked()).await {
+            Read::More => {}
+            Read::Nothing => self.backlog.reset(),
+            Read::Closed => self.input = None,
+            Read::Broken => self.go_away("the stream is truncated or malformed"),
         }
     }
 
     /// Stops reading, and tells the client which requests are executed.
     fn go_away(&mut self, reason: &str) {
-        (self.reader, self.input) = (None, BytesMut::new());
+        self.input = None;
         encode_control(&mut self.output, Kind::GoAway, self.last_id, reason);
+    }
+}
+
+/// Polls the calls, and returns a completed call without waiting for one.
+async fn poll_once(
+    calls: &mut FuturesUnordered<impl Future<Output = Completed>>,
+) -> Option<Completed> {
+    match poll_fn(|context| Poll::Ready(calls.poll_next_unpin(context))).await {
+        Poll::Ready(completed) => completed,
+        Poll::Pending => None,
     }
 }
