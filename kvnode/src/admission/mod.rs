@@ -78,6 +78,8 @@ struct Lane {
     admitted: usize,
     /// When the slowest recent bulk work was completed, and its latency.
     slowest: Option<(Instant, Duration)>,
+    /// The latency of the last small request.
+    last_latency: Duration,
 }
 
 #[derive(Debug)]
@@ -234,7 +236,7 @@ impl Lane {
     /// Takes the oldest waiter that can finish in time, or else the one with the most time. The others
     /// are rejected as not applied, instead of ending with unknown outcomes.
     fn take_waiter(&mut self, now: Instant) -> Option<Waiter> {
-        let latency = self.latency_max(now);
+        let latency = self.latency_max(now).max(self.last_latency);
         let waiters =
             || self.queue.iter().enumerate().filter(|(_, waiter)| !waiter.reply.is_closed());
 
@@ -247,10 +249,15 @@ impl Lane {
     fn complete(&mut self, request: &AdmittedRequest, units: usize, now: Instant) {
         self.window.complete(request.id, units, now);
 
-        // A request that runs until its deadline may have done no work at all.
         let latency = now - request.started;
+        if request.class.size <= Size::Small {
+            self.last_latency = latency;
+            return;
+        }
+
+        // A request that runs until its deadline may have done no work at all.
         let is_in_time = latency < request.time_left / 10 * 9;
-        if request.class.size > Size::Small && is_in_time && latency > self.latency_max(now) {
+        if is_in_time && latency > self.latency_max(now) {
             self.slowest = Some((now, latency));
         }
     }
@@ -278,7 +285,10 @@ impl Timing {
         // A request may wait for half of its timeout, and needs a margin in the other half.
         let longest = scaled(TARGET_MAX, self.election_timeout).min(timeout / 4);
 
-        let delay = if cost.is_small() { 2 * BULK_DELAY } else { BULK_DELAY };
-        longest.min(delay + COMMITS_PER_REQUEST * self.commit)
+        // Small requests share their log entries and messages only if many are in progress.
+        if cost.is_small() {
+            return longest;
+        }
+        longest.min(BULK_DELAY + COMMITS_PER_REQUEST * self.commit)
     }
 }

@@ -84,6 +84,48 @@ async fn a_request_that_would_miss_its_deadline_is_passed_over() {
     assert!(admitted.is_some() && older.now_or_never().is_none());
 }
 
+fn transfer() -> Cost {
+    Cost::new(Kind::Transaction, 2, 0)
+}
+
+fn fill_with_transfers(admission: &Admission, timeout: Duration) -> Vec<Ticket> {
+    std::iter::from_fn(|| admission.try_admit(transfer(), timeout)).take(1000).collect()
+}
+
+#[tokio::test]
+async fn a_small_request_that_would_miss_its_short_deadline_is_passed_over() {
+    let _clock = TestClock::idle_time();
+    let timeout = Duration::from_millis(300);
+    let admission = small_node();
+    let mut running = fill_with_transfers(&admission, timeout);
+
+    let mut older = Box::pin(admission.admit(transfer(), timeout));
+    assert!((&mut older).now_or_never().is_none());
+    sleep(Duration::from_millis(130)).await;
+    let mut newer = Box::pin(admission.admit(transfer(), timeout));
+    assert!((&mut newer).now_or_never().is_none());
+
+    running.pop();
+
+    let admitted = newer.now_or_never();
+    assert!(admitted.is_some() && older.now_or_never().is_none());
+}
+
+#[tokio::test]
+async fn small_requests_may_take_longer_than_bulk_work() {
+    let _clock = TestClock::idle_time();
+    let admission = small_node();
+    let work = async || {
+        let _ticket = admission.admit(transfer(), TIMEOUT).await;
+        sleep(3 * BULK_DELAY).await;
+    };
+
+    // The initial window alone would need 23 rounds.
+    let began = Instant::now();
+    join_all((0..1000).map(|_| work())).await;
+    assert!(began.elapsed() < 15 * 3 * BULK_DELAY, "{:?}", began.elapsed());
+}
+
 #[tokio::test]
 async fn distance_is_no_overload() {
     let _clock = TestClock::idle_time();
