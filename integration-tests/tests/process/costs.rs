@@ -75,6 +75,18 @@ async fn pipelined_commands_share_their_syncs_and_frames() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bulk_load_is_not_split_by_the_input_buffer() -> anyhow::Result<()> {
+    let Setup { cluster, mut redis, .. } = Setup::start(3).await?;
+
+    // Ten times the size of the ordinary buffer.
+    let lines = numbered(&format!("SET k@-# {}", "v".repeat(1000)), 640);
+    let transactions = cost(&cluster, &mut redis, "ringkv_transactions_total", &lines).await?;
+
+    ensure!((1.0..=8.0).contains(&transactions), "{transactions} transactions");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_used_part_of_a_large_value_crosses_the_network() -> anyhow::Result<()> {
     let Setup { cluster, mut redis, .. } = Setup::start(3).await?;
     let commands = [

@@ -9,7 +9,7 @@ use kvredis::transaction::Step;
 use kvredis::{Operation, Reply};
 
 use super::Connection;
-use super::input::READ_BYTES_MAX;
+use super::plan::LOOK_AHEAD_BYTES;
 use crate::admission::{Cost, Kind};
 use crate::frontend::limits::LARGE_RESPONSE_BYTES;
 use crate::observability::metrics::RedisOperation;
@@ -76,7 +76,7 @@ impl Connection {
     /// Parses the single-key commands that follow the current command.
     pub(super) fn peek_commands(&self) -> impl Iterator<Item = PipelinedCommand> {
         let database = self.session.database;
-        let input = &self.input[..self.input.len().min(READ_BYTES_MAX)];
+        let input = &self.input[..self.input.len().min(LOOK_AHEAD_BYTES)];
 
         self.parser.peek(input).map_while(move |words| {
             let call = self.server.parse(&words, database).ok()?;

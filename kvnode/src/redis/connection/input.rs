@@ -147,10 +147,11 @@ impl Connection {
         yield_now().await;
     }
 
-    /// Moves the input to a new buffer after a large request. Even an empty remainder keeps the
-    /// whole old buffer alive.
+    /// Moves the input to a new buffer after a large request or group. Even an empty remainder keeps
+    /// the whole old buffer alive.
     fn shrink_input(&mut self) {
-        if self.request_memory.is_some() {
+        let look_ahead_memory = self.plan.input_memory.take();
+        if self.request_memory.is_some() || look_ahead_memory.is_some() {
             self.input = BytesMut::from(&self.input[..]);
         }
     }

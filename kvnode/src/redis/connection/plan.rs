@@ -19,6 +19,7 @@ use crate::frontend::auth::Caller;
 use crate::redis::keys::Keys;
 use crate::redis::pipeline::Pipeline;
 use crate::replica::sizes::check_key;
+use crate::runtime::memory::Permit;
 
 /// The fewest commands that a plan looks at, after groups have failed.
 const WINDOW_MIN: usize = 16;
@@ -31,6 +32,8 @@ const PENALTY_MAX: Duration = Duration::from_secs(10);
 const QUIET_WRITERS_MAX: usize = 3;
 /// A shorter input is probably the whole pipeline.
 const LONG_INPUT_BYTES: usize = 1 << 10;
+/// The most input that a group covers.
+pub(super) const LOOK_AHEAD_BYTES: usize = 256 << 10;
 
 /// The groups among a connection's next commands. Commands are numbered by their replies.
 pub(super) struct Plan {
@@ -42,6 +45,8 @@ pub(super) struct Plan {
     paused_until: Instant,
     /// A clone of the node's counter while the connection pipelines writes.
     writer: Option<Arc<()>>,
+    /// Counts an input buffer that has grown to [`LOOK_AHEAD_BYTES`].
+    pub input_memory: Option<Permit>,
 }
 
 impl Plan {
@@ -53,6 +58,7 @@ impl Plan {
             pause: PAUSE,
             paused_until: Instant::now(),
             writer: None,
+            input_memory: None,
         }
     }
 
@@ -98,7 +104,10 @@ impl Connection {
             self.plan.writer = Some(Arc::clone(&self.server.pipelining_writers));
         }
         if self.replies >= self.plan.end && self.should_plan(current) {
-            self.fill_input();
+            self.fill_input(READ_BYTES_MAX);
+            if self.reserve_look_ahead(current) {
+                self.fill_input(LOOK_AHEAD_BYTES);
+            }
             self.plan_groups(current, caller);
         }
         self.plan.take_group(self.replies)
@@ -116,12 +125,28 @@ impl Connection {
     }
 
     /// Adds the input that has already arrived, so that the size of a read does not split a group.
-    fn fill_input(&mut self) {
-        if (LONG_INPUT_BYTES..READ_BYTES_MAX / 2).contains(&self.input.len()) {
-            self.input.reserve(READ_BYTES_MAX - self.input.len());
+    fn fill_input(&mut self, bytes_max: usize) {
+        if (LONG_INPUT_BYTES..bytes_max / 2).contains(&self.input.len()) {
+            self.input.reserve(bytes_max - self.input.len());
             // The next read notices an error or the end of the input.
             let _ = self.socket.read(&mut self.input).now_or_never();
         }
+    }
+
+    /// Reserves a larger input buffer for a bulk load, whose transactions have a fixed cost in each
+    /// partition. Returns whether to use it.
+    fn reserve_look_ahead(&mut self, current: &Operation) -> bool {
+        let is_bulk_load = current.writes() && self.input.len() >= READ_BYTES_MAX / 2;
+        let is_uncontended =
+            self.plan.window == KEYS_MAX && self.across_tags() == AcrossTags::IfFaster;
+        if !is_bulk_load || !is_uncontended {
+            return false;
+        }
+
+        if self.plan.input_memory.is_none() {
+            self.plan.input_memory = self.quotas().bodies.try_admit(LOOK_AHEAD_BYTES);
+        }
+        self.plan.input_memory.is_some()
     }
 
     fn plan_groups(&mut self, current: &Operation, caller: &Caller) {
