@@ -21,6 +21,7 @@ use crate::redis_groups::{Setup, numbered, pipeline};
 
 const SYNCS: &str = "ringkv_disk_syncs_total";
 const REQUEST_FRAMES: &str = "ringkv_peer_frames_sent_total{kind=\"requests\"}";
+const TRANSACTIONS: &str = "ringkv_transactions_total{outcome=\"committed\"}";
 const PEER_BYTES: &str = "ringkv_peer_received_bytes_total";
 
 /// Returns by how much a pipeline raises a counter. The least of a few runs leaves out background work.
@@ -80,7 +81,7 @@ async fn a_bulk_load_is_not_split_by_the_input_buffer() -> anyhow::Result<()> {
 
     // Ten times the size of the ordinary buffer.
     let lines = numbered(&format!("SET k@-# {}", "v".repeat(1000)), 640);
-    let transactions = cost(&cluster, &mut redis, "ringkv_transactions_total", &lines).await?;
+    let transactions = cost(&cluster, &mut redis, TRANSACTIONS, &lines).await?;
 
     ensure!((1.0..=8.0).contains(&transactions), "{transactions} transactions");
     cluster.finish()
