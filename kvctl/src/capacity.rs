@@ -87,7 +87,8 @@ mod tests {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/sizing.md");
         let page = std::fs::read_to_string(path).unwrap();
         let mut expected = PARTITIONS_DEFAULT;
-        let (mut nodes_min, mut bytes_min) = (1, 1);
+        let mut nodes_min = 1;
+        let mut bytes_min = 1;
         for row in page.lines().filter(|line| line.starts_with("| up to ")) {
             let numbers: Vec<f64> = row.split(' ').filter_map(|word| word.parse().ok()).collect();
             let [tebibytes, nodes, partitions] = numbers[..] else { panic!("{row}") };

@@ -226,7 +226,9 @@ mod tests {
 
     #[test]
     fn a_line_has_amount_rate_and_time_left() {
-        let (total, what, is_quiet) = (Some(256), "partitions read", false);
+        let total = Some(256);
+        let what = "partitions read";
+        let is_quiet = false;
         let task = Task { unit: Unit::Items, total, what, is_quiet };
         assert_eq!(task.describe(120, None), "120 of 256 partitions read");
         assert_eq!(task.describe(120, Some(34.0)), "120 of 256 partitions read, 34/s, 4 s left");
@@ -253,7 +255,8 @@ mod tests {
 
     #[test]
     fn the_rate_covers_only_the_last_seconds() {
-        let (start, mut speed) = (Instant::now(), Speed::default());
+        let start = Instant::now();
+        let mut speed = Speed::default();
         let at = |seconds| start + Duration::from_secs(seconds);
         // Work done by an earlier attempt does not count toward the rate.
         assert_eq!(speed.update(at(0), 500), None);

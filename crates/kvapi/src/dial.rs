@@ -102,7 +102,8 @@ fn start_lookup(
     if let Some(running) = &entry.running {
         return Ok(running.clone());
     }
-    let (name, (done, lookup)) = (name.to_owned(), watch::channel(None));
+    let name = name.to_owned();
+    let (done, lookup) = watch::channel(None);
     std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
         let found = look_up(&name);
         let mut all = names();

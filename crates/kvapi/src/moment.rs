@@ -60,8 +60,11 @@ pub fn utc(unix_ms: u64) -> String {
         .expect("the 400 years after 1970 are within chrono's range");
 
     let year = time.year() as u64 + cycles * CYCLE_YEARS;
-    let (month, day) = (time.month(), time.day());
-    let (hour, minute, second) = (time.hour(), time.minute(), time.second());
+    let month = time.month();
+    let day = time.day();
+    let hour = time.hour();
+    let minute = time.minute();
+    let second = time.second();
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 

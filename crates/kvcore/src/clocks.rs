@@ -291,7 +291,8 @@ impl Clocks {
         }
 
         known.sort_unstable();
-        let (earlier, later) = (known[(known.len() - 1) / 2], known[known.len() / 2]);
+        let earlier = known[(known.len() - 1) / 2];
+        let later = known[known.len() / 2];
         let is_behind = earlier + BEHIND_MS < i128::from(before_ms);
         let median = if is_behind { later } else { earlier };
         Some(u64::try_from(median.max(0)).unwrap_or(u64::MAX))
@@ -446,7 +447,8 @@ mod tests {
     /// Runs a clock through phases of `(error in milliseconds, duration in seconds)`. Returns the
     /// final error of the node's time, and the outcome of the last step.
     fn error_after(errors: &[(i64, u64)]) -> (i64, Option<StepOutcome>) {
-        let (mut clocks, mut now) = (Clocks::new(NOON, Time::ZERO), Time::ZERO);
+        let mut clocks = Clocks::new(NOON, Time::ZERO);
+        let mut now = Time::ZERO;
         let true_ms = |now: Time| NOON + millis(now.since(Time::ZERO));
         for &(error_ms, seconds) in errors {
             for _ in 0..seconds {

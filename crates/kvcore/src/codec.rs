@@ -72,7 +72,8 @@ pub fn encode_from<T: Serialize>(known: Level, value: &T, bytes_expected: usize)
 
 /// Appends the encoding of a value that needs at least the level `known`.
 pub fn append<T: Serialize>(bytes: &mut Vec<u8>, known: Level, value: &T) {
-    let (start, mut level) = (bytes.len(), known.get());
+    let start = bytes.len();
+    let mut level = known.get();
     loop {
         bytes.truncate(start);
         bytes.push(level);
@@ -153,7 +154,8 @@ pub fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Er
 
         fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Bytes, E> {
             Ok(SHARED.with_borrow(|whole| {
-                let (whole_at, part_at) = (whole.as_ptr_range(), bytes.as_ptr_range());
+                let whole_at = whole.as_ptr_range();
+                let part_at = bytes.as_ptr_range();
                 match whole_at.start <= part_at.start && part_at.end <= whole_at.end {
                     true => whole.slice_ref(bytes),
                     false => Bytes::copy_from_slice(bytes),

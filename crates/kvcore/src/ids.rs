@@ -171,7 +171,8 @@ mod tests {
 
     #[test]
     fn no_partition_number_maps_to_group_0() {
-        let (first, none) = (PartitionId::new(0), PartitionId::new(u32::MAX));
+        let first = PartitionId::new(0);
+        let none = PartitionId::new(u32::MAX);
         assert_eq!(GroupId::of_partition(first).partition(), Some(first));
         assert_ne!(GroupId::of_partition(none), GroupId::CLUSTER);
     }

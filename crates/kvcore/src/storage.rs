@@ -195,7 +195,8 @@ impl Prefetch {
         self,
         mut read: impl FnMut(Generation, &[u8]) -> Result<Option<Bytes>, Unreadable>,
     ) -> Vec<FetchedRow> {
-        let (mut fetched, mut bytes) = (Vec::new(), 0);
+        let mut fetched = Vec::new();
+        let mut bytes = 0;
         for wanted in self.rows {
             let row = read(self.ticket.generation.of(wanted.kind), &wanted.key);
             let row = row.map(|row| row.map(|row| wanted.need.extract(&row)));

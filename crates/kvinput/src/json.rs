@@ -75,7 +75,8 @@ pub fn reason(error: &serde_json::Error) -> String {
 /// reorder fields.
 #[must_use]
 pub fn compact(text: &str) -> String {
-    let (mut is_in_string, mut is_escaped) = (false, false);
+    let mut is_in_string = false;
+    let mut is_escaped = false;
     let is_kept = |character: &char| {
         is_in_string ^= *character == '"' && !is_escaped;
         is_escaped = *character == '\\' && !is_escaped;

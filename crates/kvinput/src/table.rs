@@ -122,7 +122,8 @@ fn names(fields: &[Vec<u8>]) -> Vec<String> {
 }
 
 fn split(line: &[u8], separator: u8) -> Vec<Vec<u8>> {
-    let (mut bytes, mut ends) = (vec![0; line.len() + 1], vec![0; line.len() + 2]);
+    let mut bytes = vec![0; line.len() + 1];
+    let mut ends = vec![0; line.len() + 2];
     let mut parser = ReaderBuilder::new().delimiter(separator).build();
     let (_, _, _, count) = parser.read_record(&[line, b"\n"].concat(), &mut bytes, &mut ends);
     fields(&bytes, &ends[..count])
@@ -159,7 +160,8 @@ impl Rows {
     #[must_use]
     pub fn new(text: Text, layout: Layout) -> Self {
         let parser = ReaderBuilder::new().delimiter(layout.separator).build();
-        let (bytes, ends) = (vec![0; 4096], vec![0; COLUMNS_MAX]);
+        let bytes = vec![0; 4096];
+        let ends = vec![0; COLUMNS_MAX];
         Self {
             text,
             layout,
@@ -217,7 +219,8 @@ impl Rows {
                     true => ": put a field in double quotes if it contains the separator",
                     false => "",
                 };
-                let (columns, found) = (columns.join(","), fields.len());
+                let columns = columns.join(",");
+                let found = fields.len();
                 let reason = format!("expected the fields {columns}, but found {found}{advice}");
                 return Err(Error::at(line, reason));
             }
@@ -243,7 +246,9 @@ impl Rows {
         if self.lines.skip(&mut self.text, is_blank)?.is_none() {
             return Ok(None);
         }
-        let (line, mut length, mut count) = (self.lines.line, 0, 0);
+        let line = self.lines.line;
+        let mut length = 0;
+        let mut count = 0;
         let mut quotes = Quotes::FieldStart;
         self.quoted = vec![false];
         loop {
@@ -396,7 +401,8 @@ mod tests {
             Layout::find(&text, |names| has(names, "key").and(has(names, "value")).is_some());
         let layout = layout.ok_or("no header")?;
         let [key, value] = ["key", "value"].map(|name| has(&layout.columns, name).expect("found"));
-        let (mut rows, mut found) = (Rows::new(text, layout), Vec::new());
+        let mut rows = Rows::new(text, layout);
+        let mut found = Vec::new();
         while let Some(Row { line, fields }) = rows.read().map_err(|error| error.to_string())? {
             let [key, value] = [key, value].map(|index| String::from_utf8_lossy(&fields[index]));
             found.push(format!("{line}:{key}={value}"));

@@ -110,7 +110,8 @@ mod tests {
         for (pattern, text, expected) in cases {
             assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), expected, "{pattern} {text}");
         }
-        let (long, pattern) = ("a".repeat(4000), format!("{}b", "a*".repeat(2000)));
+        let long = "a".repeat(4000);
+        let pattern = format!("{}b", "a*".repeat(2000));
         assert!(
             !matches(pattern.as_bytes(), long.as_bytes()),
             "backtracking must not be exponential"

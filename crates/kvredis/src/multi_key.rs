@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn each_tag_is_a_part_and_a_repeated_key_is_read_or_deleted_once() {
-        let (keys, exists) = ("{a}2 b {a}1 {a}2 b a", OperationKind::Lookup(Lookup::Exists));
+        let keys = "{a}2 b {a}1 {a}2 b a";
+        let exists = OperationKind::Lookup(Lookup::Exists);
         assert_eq!(
             positions(&exists, keys, Level::NEWEST),
             [vec![vec![5], vec![2], vec![0, 3]], vec![vec![1, 4]]]

@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn delays_double_up_to_the_maximum_and_are_jittered() {
-        let (mut backoff, mut delays) = (Backoff::new(SECOND, 5 * SECOND), BTreeSet::new());
+        let mut backoff = Backoff::new(SECOND, 5 * SECOND);
+        let mut delays = BTreeSet::new();
         for seconds in [1, 2, 4].into_iter().chain([5; 100]) {
             let delay = backoff.next_delay();
             assert!((seconds * SECOND / 2..=seconds * SECOND).contains(&delay), "{delay:?}");

@@ -179,8 +179,11 @@ mod tests {
     /// Offers requests for ten seconds to a server that completes ten per millisecond. Returns the
     /// percentages of its capacity that were in time, late and rejected in the second half.
     fn offer(per_milli: usize, base_ms: u64, stuck: usize) -> [usize; 3] {
-        let (start, ms) = (Instant::now(), Duration::from_millis);
-        let (mut shedder, mut queue, mut counts) = (Estimator::default(), VecDeque::new(), [0; 3]);
+        let start = Instant::now();
+        let ms = Duration::from_millis;
+        let mut shedder = Estimator::default();
+        let mut queue = VecDeque::new();
+        let mut counts = [0; 3];
         for now in 0..10_000 {
             // A light load comes first.
             let (per_milli, stuck) =

@@ -210,7 +210,8 @@ fn check(path: &Path) -> io::Result<bool> {
 }
 
 fn has_footer(path: &Path) -> io::Result<bool> {
-    let (file, mut footer) = (File::open(path)?, [0; FILE_FOOTER_BYTES]);
+    let file = File::open(path)?;
+    let mut footer = [0; FILE_FOOTER_BYTES];
     let Some(at) = file.metadata()?.len().checked_sub(FILE_FOOTER_BYTES as u64) else {
         return Ok(false);
     };

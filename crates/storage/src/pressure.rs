@@ -110,7 +110,8 @@ mod tests {
     fn writes_count_as_heavy_through_a_short_pause() {
         let mut fixture = Fixture::with_replica(1);
         let database = fixture.database.clone();
-        let (mut meter, start) = (WriteMeter::default(), Instant::now());
+        let mut meter = WriteMeter::default();
+        let start = Instant::now();
         let mut write = |bytes, now| {
             fixture.put(1, b"key", record(1, &varied_bytes(1, bytes)));
             meter.sample(&database, now)

@@ -94,7 +94,8 @@ mod tests {
     #[test]
     fn a_sidecar_file_round_trips_and_any_corruption_is_detected() {
         let directory = tempfile::tempdir().unwrap();
-        let (directory, sidecar) = (directory.path(), SidecarFile::Starts);
+        let directory = directory.path();
+        let sidecar = SidecarFile::Starts;
         assert_eq!(sidecar.read::<u16>(directory).unwrap(), None);
         sidecar.write(directory, &258_u16).unwrap();
         assert_eq!(sidecar.read::<u16>(directory).unwrap(), Some(258));

@@ -102,7 +102,8 @@ mod tests {
     #[test]
     fn a_corrupt_mark_reads_as_none() {
         let directory = tempfile::tempdir().unwrap();
-        let (position, file) = (Position { log: 7, offset: 258 }, directory.path().join(WAL));
+        let position = Position { log: 7, offset: 258 };
+        let file = directory.path().join(WAL);
         write(directory.path(), WAL, position).unwrap();
         assert_eq!(read_mark(directory.path(), WAL), Some(position));
         let mut bytes = fs::read(&file).unwrap();

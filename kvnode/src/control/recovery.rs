@@ -187,7 +187,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_a_peer_still_reaches_is_not_evicted() {
-        let (service, view) = (FakeNode::bootstrapped(), first_view());
+        let service = FakeNode::bootstrapped();
+        let view = first_view();
         let mut reports = reports(&view, &[2, 3]);
         for report in reports.values_mut() {
             report.epoch = view.epoch();
@@ -207,7 +208,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_outdated_report_of_a_blocked_survivor_is_not_used() {
-        let (service, mut reports) = (FakeNode::bootstrapped(), reports(&first_view(), &[2, 3]));
+        let service = FakeNode::bootstrapped();
+        let mut reports = reports(&first_view(), &[2, 3]);
         let sickness = Some(kvcore::health::Sickness::Stalled(Stall::Core));
         reports.values_mut().for_each(|report| report.sickness = sickness);
         *service.reports.lock().unwrap() = reports;
@@ -217,7 +219,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_responds_as_a_seed_is_not_evicted() {
-        let (mut service, view) = (FakeNode::bootstrapped(), first_view());
+        let mut service = FakeNode::bootstrapped();
+        let view = first_view();
         let mut reports = reports(&view, &[2, 3]);
         for report in reports.values_mut() {
             report.unreachable = [2, 3].map(|it| (NodeId::from_u128(it), String::new())).into();

@@ -181,7 +181,8 @@ mod tests {
 
     #[test]
     fn all_replicas_but_the_last_can_be_replaced() {
-        let (view, [one, two, three]) = (first_view(), [1, 2, 3].map(NodeId::from_u128));
+        let view = first_view();
+        let [one, two, three] = [1, 2, 3].map(NodeId::from_u128);
         let mut reports = reports(&view, &[]);
         for report in reports.values_mut() {
             let matching = vec![vec![one, two], vec![three]];

@@ -209,7 +209,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_value_that_does_not_fit_is_dropped_and_read_again() {
-        let (quota, value) = (Pool::new(4 * MIB), Arc::new(()));
+        let quota = Pool::new(4 * MIB);
+        let value = Arc::new(());
         let full = quota.take(4 * MIB).unwrap();
         let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 3, far_deadline());
         let read = || std::future::ready(Arc::clone(&value));
@@ -236,7 +237,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_overloaded_read_is_retried_a_few_times() {
-        let (quota, reads) = (Pool::new(4 * MIB), Cell::new(0));
+        let quota = Pool::new(4 * MIB);
+        let reads = Cell::new(0);
         let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 1, far_deadline());
         let read = || std::future::ready(reads.replace(reads.get() + 1));
         assert_eq!(memory.read(read, |_| None).await, Some(RETRIES_MAX));

@@ -226,7 +226,9 @@ impl Admissions {
         peer: Admitted,
         view: &ViewHandle,
     ) -> Option<AdmissionPermit> {
-        let (this, view, (admitted, permit)) = (self.clone(), view.load(), oneshot::channel());
+        let this = self.clone();
+        let view = view.load();
+        let (admitted, permit) = oneshot::channel();
         // A blocking task cannot be canceled. The core must be notified of every recorded
         // admission, even if the connection is dropped.
         tokio::task::spawn_blocking(move || {

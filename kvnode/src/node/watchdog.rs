@@ -152,7 +152,8 @@ impl Watchdog {
     fn finish(&self, sample: &Sample) -> Measurements {
         let millis = sample.began.elapsed().as_millis().max(1);
         let per_second = |amount: u128| u32::try_from(amount * 1000 / millis).unwrap_or(u32::MAX);
-        let ((_, sync), (reads, read)) = (self.disk.syncs.take(), self.disk.reads.take());
+        let (_, sync) = self.disk.syncs.take();
+        let (reads, read) = self.disk.reads.take();
         let turn = sample.turn_wait.checked_div(sample.checks);
         for (signal, latency) in [("sync", sync), ("read", read), ("turn", turn)] {
             if let Some(latency) = latency {

@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn steps_of_all_nodes_are_summed_including_dead_nodes() {
-        let (traffic, now) = (Traffic::default(), step_at(clock::wall_ms()));
+        let traffic = Traffic::default();
+        let now = step_at(clock::wall_ms());
         let other = NodeId::from_u128(2);
         traffic.own.lock().merge([(now - 3, totals(1)), (now - 2, totals(2))], now);
         traffic.record_peer(other, History([(now - 2, totals(40))].into()));
@@ -152,7 +153,8 @@ mod tests {
 
     #[test]
     fn a_peer_history_is_bounded_and_has_no_future_steps() {
-        let (traffic, now) = (Traffic::default(), step_at(clock::wall_ms()));
+        let traffic = Traffic::default();
+        let now = step_at(clock::wall_ms());
         let node = NodeId::from_u128(2);
         traffic.record_peer(
             node,
@@ -164,7 +166,8 @@ mod tests {
 
     #[test]
     fn only_new_steps_are_reported() {
-        let (traffic, now) = (Traffic::default(), step_at(clock::wall_ms()));
+        let traffic = Traffic::default();
+        let now = step_at(clock::wall_ms());
         traffic.own.lock().merge([(now - 2, totals(1)), (now - 1, totals(2))], now);
         assert_eq!(traffic.own_after(now - 2), History([(now - 1, totals(2))].into()));
         assert_eq!(traffic.own_after(u64::MAX), History::default());

@@ -126,7 +126,8 @@ mod tests {
             kvcore::cluster::RateLimit { reads: None, writes: Some(100) },
         )]);
         let demand = |writes| RatesByPrefix::from([(prefix.clone(), Rates { reads: 0, writes })]);
-        let (mut shares, start) = (Shares::default(), Instant::now());
+        let mut shares = Shares::default();
+        let start = Instant::now();
         let mut report = |node, writes, seconds| {
             let now = start + Duration::from_secs(seconds);
             let found = shares.assign(NodeId::from_u128(node), demand(writes), &limits, 3, now)?;

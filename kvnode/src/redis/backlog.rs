@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn bytes_keep_their_order_and_release_their_memory() {
-        let (quota, mut backlog) = (Pool::new(MIB), Backlog::default());
+        let quota = Pool::new(MIB);
+        let mut backlog = Backlog::default();
         backlog.count_against(Some(quota.read_ahead()));
         let sent: Vec<u8> = (0..100_000_u32).map(|it| (it % 251) as u8).collect();
         let mut received = Vec::new();
@@ -153,7 +154,8 @@ mod tests {
 
     #[test]
     fn the_second_half_fills_at_a_fixed_rate() {
-        let (mut backlog, start) = (Backlog::default(), Instant::now());
+        let mut backlog = Backlog::default();
+        let start = Instant::now();
         backlog.count_against(Some(Pool::new(8 * MIB).read_ahead()));
         let mut mebibytes_after = |seconds| {
             let now = start + Duration::from_secs(seconds);

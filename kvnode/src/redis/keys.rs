@@ -295,7 +295,8 @@ mod tests {
         state.access_tokens.by_id.insert(AccessTokenId(1), token);
         let caller = Caller::TokenHolder(Arc::new(View::new(Arc::new(state))), AccessTokenId(1));
         let (_stop, stopping) = watch::channel(false);
-        let (fake, metrics) = (Arc::new(FakeNode::bootstrapped()), Arc::new(Metrics::new()));
+        let fake = Arc::new(FakeNode::bootstrapped());
+        let metrics = Arc::new(Metrics::new());
         let frontend = Frontend::new(fake, ClientLimits::default(), metrics, stopping);
         for (second, is_allowed) in [("{t}a2", true), ("{t}b", false)] {
             let pairs = vec![("{t}a1".into(), "v".into()), (second.into(), "v".into())];

@@ -123,7 +123,8 @@ mod tests {
         let layout = |size| Layout::array::<u8>(size).unwrap();
         // SAFETY: the block always has `size` bytes, and only initialized bytes are read.
         unsafe {
-            let (mut block, mut size) = (Allocator.alloc_zeroed(layout(1)), 1);
+            let mut block = Allocator.alloc_zeroed(layout(1));
+            let mut size = 1;
             for (fill, next) in (1..).zip([first - 1, first, last, last + 1, last, 1]) {
                 block.write_bytes(fill, size);
                 block = Allocator.realloc(block, layout(size), next);

@@ -198,7 +198,8 @@ mod tests {
 
     #[test]
     fn a_recovery_starts_a_new_history() {
-        let (view, evicted) = (first_view(), [2, 3].map(NodeId::from_u128).into());
+        let view = first_view();
+        let evicted = [2, 3].map(NodeId::from_u128).into();
         let recovered = recover_cluster_state(
             &view.state,
             (NodeId::from_u128(1), Default::default()),

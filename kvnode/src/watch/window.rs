@@ -135,7 +135,8 @@ mod tests {
     #[test]
     fn stalled_streams_leave_another_stream_one_frame_at_a_time() {
         let budget = Budget::new(&Pool::new(BYTES_MAX));
-        let (stalled, other) = (Window::new(&budget), Window::new(&budget));
+        let stalled = Window::new(&budget);
+        let other = Window::new(&budget);
         let _unread = stalled.send(vec![0; BYTES_MAX]);
         assert!(stalled.ready().now_or_never().is_none());
 

@@ -44,7 +44,8 @@ impl Target {
                 )));
             }
         }
-        let (target, (path, lock)) = (Self::unlock(store, Some(key)).await?, LEGACY_LOCK);
+        let target = Self::unlock(store, Some(key)).await?;
+        let (path, lock) = LEGACY_LOCK;
         target.store.write(path, lock.into()).await.map(|()| is_new)
     }
 

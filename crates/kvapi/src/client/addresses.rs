@@ -36,7 +36,8 @@ mod tests {
 
     #[test]
     fn each_address_gets_time_to_respond_before_the_next_is_tried() {
-        let (mut order, start) = (AddressOrder::default(), Instant::now());
+        let mut order = AddressOrder::default();
+        let start = Instant::now();
         let dial = |millis| {
             let mut addresses = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
             order.note_silence(Duration::from_secs(1), start + Duration::from_millis(millis));

@@ -95,7 +95,8 @@ struct Connection {
 impl StreamHandle {
     /// Opens a stream in the background.
     pub fn open(pool: Arc<NodePool>, stretch: u32) -> Arc<Self> {
-        let ((queue, receiver), (_in_use, unused)) = (unbounded_channel(), oneshot::channel());
+        let (queue, receiver) = unbounded_channel();
+        let (_in_use, unused) = oneshot::channel();
         let (opening, activity) = Default::default();
         let retires_at = Instant::now() + jittered(AGE_MAX);
         let handle = Self { opening, activity, retires_at, queue, _in_use };

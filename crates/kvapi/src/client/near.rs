@@ -123,7 +123,8 @@ mod tests {
 
     #[test]
     fn the_age_of_a_cached_response_includes_its_staleness() {
-        let (cache, sent_at) = (cache(), Instant::now());
+        let cache = cache();
+        let sent_at = Instant::now();
         cache.put(b"key", sent_at, &stale_response(300 * MILLISECOND));
         let later = sent_at + 600 * MILLISECOND;
         assert_eq!(cache.get(b"key", later), Some(stale_response(900 * MILLISECOND)));
@@ -132,7 +133,8 @@ mod tests {
 
     #[test]
     fn a_response_from_before_a_write_is_not_cached() {
-        let (cache, sent_at) = (cache(), Instant::now());
+        let cache = cache();
+        let sent_at = Instant::now();
         let written = sent_at + 10 * MILLISECOND;
         cache.invalidate(b"key", written);
         cache.put(b"key", sent_at, &stale_response(Duration::ZERO));

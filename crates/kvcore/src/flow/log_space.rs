@@ -206,7 +206,8 @@ mod tests {
             let headroom = DiskHeadroom { spare_bytes, reserve_bytes: 512 * MIB };
             let flow = Flow::default();
             let admit = || flow.admit(headroom.write_pressure(), 1 << 20, Time::ZERO).unwrap();
-            let (first, second) = (admit(), admit());
+            let first = admit();
+            let second = admit();
             (second > first).then(|| second.since(first).as_secs_f64().recip().round() as u64)
         };
         let rates = [u64::MAX, 150 * MIB, 128 * MIB, 32 * MIB, 18 * MIB, 0].map(mib_per_second);

@@ -278,7 +278,8 @@ impl Flow {
         if pressure.per_mille >= REJECT {
             return Err(pressure.limit);
         }
-        let (left, span) = (u64::from(REJECT - pressure.per_mille), u64::from(REJECT - SLOW));
+        let left = u64::from(REJECT - pressure.per_mille);
+        let span = u64::from(REJECT - SLOW);
         let rate = (RATE_MAX * left * left / (span * span)).max(RATE_MIN);
         let duration = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
         // Cap the delay after a huge write, because the pressure will have changed before it ends.

@@ -103,7 +103,8 @@ impl OperatorDecisions {
     /// not fit in a handshake.
     #[must_use]
     pub fn for_peers(&self) -> Self {
-        let (chosen_ms, accepted) = (self.chosen_ms.clone(), self.accepted.clone());
+        let chosen_ms = self.chosen_ms.clone();
+        let accepted = self.accepted.clone();
         Self { chosen_ms, accepted, discarded: BTreeMap::new() }
     }
 

@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn deletions_are_compacted_after_a_pause_and_also_if_they_never_pause() {
-        let (start, mut deletions) = (Instant::now(), Deletions::default());
+        let start = Instant::now();
+        let mut deletions = Deletions::default();
         assert!(!deletions.want_compaction(start + 3600 * SECOND, true));
         deletions.record(1, start);
         assert!(!deletions.want_compaction(start + SECOND, false));

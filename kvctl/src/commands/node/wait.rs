@@ -135,7 +135,9 @@ mod tests {
     use super::*;
 
     fn replica(partition: u32, role: ReplicaRole, index: u64) -> ReplicaInfo {
-        let (partition, commit_index, applied_index) = (PartitionId::new(partition), index, index);
+        let partition = PartitionId::new(partition);
+        let commit_index = index;
+        let applied_index = index;
         ReplicaInfo {
             partition,
             role,

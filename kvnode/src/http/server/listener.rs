@@ -37,7 +37,8 @@ pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::
     let admit = |stream: TcpStream, tasks: &mut JoinSet<()>| {
         let server = Arc::clone(&server);
         if let Some((slot, permit)) = slots.admit() {
-            let (stop, closing) = (stop.clone(), closing.clone());
+            let stop = stop.clone();
+            let closing = closing.clone();
             let accepted_at = Instant::now();
             tasks.spawn(async move {
                 let _guard = ConnectionGuard::new(&server.app);

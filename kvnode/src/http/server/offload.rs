@@ -62,14 +62,16 @@ mod tests {
 
     #[tokio::test]
     async fn only_large_documents_leave_the_network_thread() {
-        let (offload, here) = (Offload::new(), thread::current().id());
+        let offload = Offload::new();
+        let here = thread::current().id();
         assert_eq!(offload.run(INLINE_BYTES_MAX - 1, || thread::current().id()).await, here);
         assert_ne!(offload.run(INLINE_BYTES_MAX, || thread::current().id()).await, here);
     }
 
     #[tokio::test]
     async fn a_cancelled_request_keeps_its_permit_until_its_work_ends() {
-        let (offload, (finish, finished)) = (Offload::new(), mpsc::channel());
+        let offload = Offload::new();
+        let (finish, finished) = mpsc::channel();
         let cancelled = offload.run(INLINE_BYTES_MAX, move || finished.recv());
         assert!(cancelled.now_or_never().is_none());
         assert_eq!(offload.permits.available_permits(), 0);

@@ -57,7 +57,8 @@ mod tests {
     use super::*;
 
     fn read(limiter: &mut ReadLimiter, available: usize) -> usize {
-        let (input, mut output) = (vec![0; available], vec![0; HEAD_BYTES_MAX]);
+        let input = vec![0; available];
+        let mut output = vec![0; HEAD_BYTES_MAX];
         let (mut context, mut buffer) =
             (Context::from_waker(Waker::noop()), ReadBuf::new(&mut output));
         assert!(limiter.poll_read(&mut &input[..], &mut context, &mut buffer).is_ready());

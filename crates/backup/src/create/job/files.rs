@@ -237,7 +237,8 @@ pub(crate) async fn delete_old_jobs(target: &Target, now_ms: u64) -> Result<(), 
 
 /// Lists the files of each job. Other files are ignored.
 async fn listings(target: &Target) -> Result<BTreeMap<String, Listing>, Error> {
-    let (mut files, mut listings) = (target.list(JOBS).await?, BTreeMap::<String, Listing>::new());
+    let mut files = target.list(JOBS).await?;
+    let mut listings = BTreeMap::<String, Listing>::new();
     files.sort_by(|one, other| one.name.cmp(&other.name));
     for file in files {
         if let Some((job, name)) =

@@ -148,7 +148,8 @@ async fn wait_for_release<S: Store>(
 ) -> Result<(), Rejection> {
     store.observe(Observation::LockWait);
     while store.now() < until {
-        let (replica, unlocked) = (Replica::of(store, partition)?, store.next_unlock(partition));
+        let replica = Replica::of(store, partition)?;
+        let unlocked = store.next_unlock(partition);
         replica.gate.locks().watch_releases();
         if lock_of(store, &replica, key).await?.is_none_or(|it| it.holder != lock.holder) {
             return Ok(());

@@ -79,7 +79,8 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_reads_are_bounded_however_many_partitions_are_slow() {
-        let (permits, started) = (ReadPermits::new(200), Cell::new(0));
+        let permits = ReadPermits::new(200);
+        let started = Cell::new(0);
         let read = async || {
             started.set(started.get() + 1);
             pending::<()>().await;
