@@ -3,7 +3,9 @@
 //! linearizability checker meanwhile.
 //!
 //! Durations are only reported. The run fails on a lost write, a history that is not linearizable,
-//! or a node that exits.
+//! a node that exits, or a false or missing alarm.
+
+mod alarms;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,6 +20,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::task::JoinSet;
 
+use self::alarms::AlarmMonitor;
 use crate::checker;
 use crate::churn::{kvctl_with_retries, start_plan};
 use crate::cluster::{Cluster, ClusterOptions, Node};
@@ -59,6 +62,8 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
     let mut stages = Stages { began: Instant::now(), cpu: Vec::new(), checked: Arc::default() };
     let mut cluster = start(options).await?;
     stages.end("all nodes are ready", &cluster);
+    let alarms = AlarmMonitor::start(cluster.node(0).client_address());
+
     let client = cluster.routing_client(STAGE_TIMEOUT).await?;
     write_everywhere(&client, options.partitions, "first").await?;
     stages.end("every partition is written", &cluster);
@@ -67,10 +72,11 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
     hold(IDLE).await;
     stages.end("idle", &cluster);
 
-    let (clock, mut checked) = (RunClock::start(), JoinSet::new());
+    let clock = RunClock::start();
+    let mut checked = JoinSet::new();
     for number in 0..CHECKED_CLIENTS {
-        let (random, shared) =
-            (SmallRng::seed_from_u64(number.into()), Arc::clone(&stages.checked));
+        let random = SmallRng::seed_from_u64(number.into());
+        let shared = Arc::clone(&stages.checked);
         let client =
             HotKeyClient::new(number, &cluster.addresses(), Protocol::Http, random, shared);
         checked.spawn(client.run(CHECKED_PACE, clock));
@@ -78,9 +84,13 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
     grow(&mut cluster, &mut stages).await?;
 
     let lost = || cluster.nodes().iter().filter(|node| node.zone == LOST_ZONE);
-    lost().try_for_each(Node::kill)?;
+    for node in lost() {
+        alarms.expect_loss_of(&node.name);
+        node.kill()?;
+    }
     write_everywhere(&client, options.partitions, "second").await?;
     stages.end("a zone is killed, and every partition is written again", &cluster);
+
     lost().try_for_each(Node::start)?;
     wait_ready(&cluster).await?;
     stages.end("the zone is ready again", &cluster);
@@ -92,8 +102,10 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
         read_everywhere(&client, options.partitions, prefix).await?;
     }
     stages.end("every key is read back", &cluster);
+
     let histories = checked.join_all().await.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
     println!("linearizable: {:?}", checker::check(&histories.concat(), cluster.directory())?);
+    alarms.finish()?;
     cluster.finish()
 }
 
