@@ -12,8 +12,11 @@ use std::time::{Duration, Instant};
 const IN_FLIGHT_MIN: usize = 64;
 /// A measurement lasts this long, or as long as its mean request.
 const WINDOW_MIN: Duration = Duration::from_millis(50);
-/// An estimate is used for this long, plus twice the length of its window.
-const ESTIMATE_AGE_MAX: Duration = Duration::from_millis(500);
+/// Writes that share a sync complete in a burst. A window stays open for this share of its length, so
+/// that the whole burst is counted in the window in which the disk did the work.
+const BURST_SHARE: f64 = 0.05;
+/// An estimate is used for at least this long.
+const ESTIMATE_LIFETIME_MIN: Duration = Duration::from_millis(500);
 /// A request may spend this share of its spare time in a queue. The rest covers variance.
 const QUEUE_SHARE: f64 = 0.4;
 /// If the median request waits for less than this share, there is no standing queue.
@@ -85,7 +88,13 @@ struct Estimator {
 
 #[derive(Debug)]
 struct Window {
-    began: Instant,
+    /// Excludes the time during which the server was idle.
+    length: Duration,
+    last_completed: Instant,
+    /// The longest wait for a completion.
+    gap_max: Duration,
+    /// Set when the window is long enough.
+    closes_at: Option<Instant>,
     count: u32,
     in_flight_max: usize,
     total: Duration,
@@ -106,42 +115,52 @@ struct Estimate {
 impl Estimator {
     /// Records a request that was executed rather than rejected, and how many are still in flight.
     fn record(&mut self, latency: Duration, in_flight: usize, now: Instant) {
-        let window = self.window.get_or_insert_with(|| Window::new(now, in_flight));
-        window.add(latency, self.base);
+        self.close_window_if_due(in_flight, now);
+
+        let began = now.checked_sub(latency).unwrap_or(now);
+        let window = self.window.get_or_insert_with(|| Window::new(began, in_flight));
+        window.add(latency, self.base, now);
         window.in_flight_max = window.in_flight_max.max(in_flight);
-        let length = now.saturating_duration_since(window.began);
-        let mean = window.total / window.count;
-        if length < WINDOW_MIN.max(mean) {
-            return;
-        }
+    }
+
+    /// Replaces the estimate, and starts the next window.
+    fn close_window_if_due(&mut self, in_flight: usize, now: Instant) {
+        let Some(window) = self.window.as_mut().filter(|window| window.is_due(now)) else { return };
+        let window = std::mem::replace(window, Window::new(window.last_completed, in_flight));
+        let length = window.length;
+
         // The base may rise only while the queue is as short as shedding can make it. A window's
         // requests may have queued during the previous window.
         let previous = std::mem::replace(&mut self.in_flight_max, window.in_flight_max);
         let is_short = previous.max(window.in_flight_max) <= IN_FLIGHT_MIN * 5 / 4;
-        self.base = if is_short { mean } else { self.base.min(mean) };
+        self.base = if is_short { window.mean() } else { self.base.min(window.mean()) };
+
         // Under a light load, the throughput does not show the capacity.
         let is_loaded = window.total.div_duration_f64(length) as usize >= IN_FLIGHT_MIN / 4;
         let shed_timeout = self.shed_timeout.take();
         self.estimate = (is_loaded && (shed_timeout.is_some() || !is_short)).then(|| Estimate {
             per_second: f64::from(window.count) / length.as_secs_f64(),
             median: window.median(),
-            expires_at: now + ESTIMATE_AGE_MAX + 2 * length,
+            expires_at: window.last_completed + window.estimate_lifetime(),
             shed_timeout,
         });
-        *window = Window::new(now, in_flight);
     }
 
     /// Returns whether to start a request behind `in_flight` others.
     fn admits(&mut self, in_flight: usize, timeout: Duration, now: Instant) -> bool {
-        let estimate = self.estimate.filter(|it| in_flight >= IN_FLIGHT_MIN && now < it.expires_at);
-        let Some(estimate) = estimate else { return true };
+        self.close_window_if_due(in_flight, now);
+
+        let estimate = self.estimate.filter(|estimate| now < estimate.expires_at);
+        let Some(estimate) = estimate.filter(|_| in_flight >= IN_FLIGHT_MIN) else { return true };
         let base = self.base.min(timeout).as_secs_f64();
         let spare = timeout.saturating_sub(self.base).as_secs_f64();
+
         // Requests that wait for a lock or an election are in flight, but delay no others.
         let has_queue = estimate.shed_timeout >= Some(timeout / 2)
             || estimate.median.as_secs_f64() >= spare * STANDING_SHARE;
         let sheds =
             has_queue && in_flight as f64 >= estimate.per_second * (base + spare * QUEUE_SHARE);
+
         self.shed_timeout = self.shed_timeout.max(sheds.then_some(timeout));
         !sheds
     }
@@ -149,13 +168,45 @@ impl Estimator {
 
 impl Window {
     fn new(began: Instant, in_flight_max: usize) -> Self {
-        Self { began, count: 0, in_flight_max, total: Duration::ZERO, buckets: [0; 32] }
+        Self {
+            length: Duration::ZERO,
+            last_completed: began,
+            gap_max: Duration::ZERO,
+            closes_at: None,
+            count: 0,
+            in_flight_max,
+            total: Duration::ZERO,
+            buckets: [0; 32],
+        }
     }
 
-    fn add(&mut self, latency: Duration, base: Duration) {
+    fn add(&mut self, latency: Duration, base: Duration, now: Instant) {
+        let gap = now.saturating_duration_since(self.last_completed).min(latency);
+        self.length += gap;
+        self.gap_max = self.gap_max.max(gap);
+        self.last_completed = self.last_completed.max(now);
+
         self.count += 1;
         self.total += latency;
         self.buckets[latency.saturating_sub(base).as_micros().max(1).ilog2().min(31) as usize] += 1;
+
+        if self.closes_at.is_none() && self.length >= WINDOW_MIN.max(self.mean()) {
+            self.closes_at = Some(now + self.length.mul_f64(BURST_SHARE).min(WINDOW_MIN));
+        }
+    }
+
+    fn is_due(&self, now: Instant) -> bool {
+        self.closes_at.is_some_and(|closes_at| now >= closes_at)
+    }
+
+    fn mean(&self) -> Duration {
+        self.total / self.count
+    }
+
+    /// Returns how long to use this window's estimate. Under overload, each sync takes several times
+    /// as long as the previous sync, and shedding must not stop before it ends.
+    fn estimate_lifetime(&self) -> Duration {
+        ESTIMATE_LIFETIME_MIN + 2 * self.length + 3 * self.gap_max
     }
 
     fn median(&self) -> Duration {
@@ -211,6 +262,66 @@ mod tests {
         assert_eq!(offer(30, 150, 0), [100, 0, 200]);
     }
 
+    /// Offers `per_second` writes for a minute to a disk that writes 300 per second. All waiting writes
+    /// share the next sync. Returns the percentage of the admitted writes that were late.
+    fn percent_late_with_shared_syncs(per_second: u64, timeout: Duration) -> usize {
+        let start = Instant::now();
+        let mut shedder = Estimator::default();
+        let mut waiting = VecDeque::new();
+        let mut syncing: VecDeque<Instant> = VecDeque::new();
+        let mut synced_at = start;
+        let mut latencies = Vec::new();
+
+        for number in 0..60 * per_second {
+            // The client stalls at the start of every second, and then catches up.
+            let due = Duration::from_micros(number * 1_000_000 / per_second);
+            let now = start + due.max(Duration::from_secs(due.as_secs()) + timeout / 8);
+
+            if now >= synced_at {
+                while let Some(began) = syncing.pop_front() {
+                    latencies.push(now - began);
+                    shedder.record(now - began, syncing.len() + waiting.len(), now);
+                }
+                syncing = std::mem::take(&mut waiting);
+                synced_at = now + Duration::from_secs(syncing.len() as u64) / 300;
+            }
+
+            if shedder.admits(syncing.len() + waiting.len(), timeout, now) {
+                waiting.push_back(now);
+            }
+        }
+
+        let late = latencies.iter().filter(|latency| **latency > timeout).count();
+        100 * late / latencies.len()
+    }
+
+    #[test]
+    fn shedding_continues_during_long_syncs() {
+        for per_second in (600..=900).step_by(50) {
+            for timeout in [2, 3, 5].map(Duration::from_secs) {
+                let late = percent_late_with_shared_syncs(per_second, timeout);
+                assert!(late <= 15, "{late}% are late at {per_second}/s and {timeout:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn idle_time_does_not_lower_the_estimated_capacity() {
+        let start = Instant::now();
+        let latency = Duration::from_secs(1);
+        let mut shedder = Estimator::default();
+        shedder.record(Duration::from_millis(1), 0, start);
+
+        let completed = start + 10 * latency;
+        for in_flight in (0..1000).rev() {
+            shedder.record(latency, in_flight, completed);
+        }
+
+        let now = completed + WINDOW_MIN;
+        assert!(shedder.admits(1500, 5 * latency, now));
+        assert!(!shedder.admits(2500, 5 * latency, now));
+    }
+
     #[test]
     fn a_few_fast_requests_do_not_make_the_others_look_queued() {
         let (mut shedder, start, ms) =
@@ -231,7 +342,7 @@ mod tests {
                 .rev()
                 .for_each(|in_flight| shedder.record(timeout, in_flight, start + timeout * round));
         }
-        assert!(!shedder.admits(500, timeout, start + timeout * 2));
+        assert!(!shedder.admits(500, timeout, start + timeout * 2 + WINDOW_MIN));
     }
 
     #[test]
@@ -240,7 +351,10 @@ mod tests {
             (Estimator::default(), Instant::now(), Duration::from_millis);
         for now in 0..1000 {
             shedder.record(ms(20), 5000, start + ms(now));
-            assert!(!shedder.admits(5000, ms(10), start + ms(now)) || now < 50);
+            assert!(
+                !shedder.admits(5000, ms(10), start + ms(now))
+                    || now < 2 * WINDOW_MIN.as_millis() as u64
+            );
             assert!(shedder.admits(5000, ms(5000), start + ms(now)), "{now}");
         }
     }
