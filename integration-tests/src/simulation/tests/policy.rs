@@ -6,15 +6,22 @@ use placement::{Change, ReplicationFactor};
 
 use super::seeds::{run_all, seeds};
 use super::test_cluster::TestCluster;
-use crate::simulation::profile::SECONDS;
-use crate::simulation::{Setup, run};
+use crate::simulation::profile::{PROFILES, SECONDS};
+use crate::simulation::{Profile, Setup, run};
 
 const SEEDS: u64 = 64;
 
+/// Returns the nth seed whose profile has an operator.
+fn seed_with_operator(number: u64) -> u64 {
+    let has_operator = |seed: &u64| !Profile::of_seed(*seed).operator_interval.is_empty();
+    let in_first_block: Vec<u64> = (0..PROFILES).filter(has_operator).collect();
+    let per_block = in_first_block.len() as u64;
+
+    number / per_block * PROFILES + in_first_block[(number % per_block) as usize]
+}
+
 fn setup(number: u64) -> Setup {
-    let mut with_operator =
-        (0..).map(Setup::of_seed).filter(|it| !it.profile.operator_interval.is_empty());
-    let setup = with_operator.nth(usize::try_from(number).unwrap()).unwrap();
+    let setup = Setup::of_seed(seed_with_operator(number));
     Setup {
         has_policy_plans: true,
         initial_nodes: 5,

@@ -54,8 +54,7 @@ fn clusters_are_upgraded_from_the_level_of_every_release() {
     }
 }
 
-fn run_caught(setup: Setup, run: fn(Setup) -> Outcome) -> Result<Outcome, String> {
-    let seed = setup.seed;
+fn run_caught(seed: u64, setup: Setup, run: fn(Setup) -> Outcome) -> Result<Outcome, String> {
     let shards = number("RINGKV_SIM_SHARDS", 0);
     let setup = if shards == 0 { setup } else { Setup { shards: shards..shards + 1, ..setup } };
     let profile = setup.profile.name;
@@ -82,7 +81,8 @@ pub fn run_all(
         let shares: Vec<_> = (0..threads)
             .map(|thread| {
                 let share = seeds.iter().skip(thread).step_by(threads);
-                scope.spawn(move || share.map(|seed| run_caught(setup(*seed), run)).collect())
+                scope
+                    .spawn(move || share.map(|seed| run_caught(*seed, setup(*seed), run)).collect())
             })
             .collect();
         for share in shares {
