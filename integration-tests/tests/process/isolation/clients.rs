@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::READY_DEADLINE;
+use integration_tests::metrics;
 use integration_tests::redis::Redis;
 use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::{Request, Wire};
@@ -22,7 +23,8 @@ const UNREAD_CONNECTIONS: usize = 40;
 /// Large values requested per connection. The kernel buffers at most four.
 const UNREAD_VALUES: usize = 6;
 const RECEIVE_BUFFER_BYTES: u32 = 4096;
-/// How long the clients have been stalled when the matrix starts. Far below `body_idle_timeout`.
+/// The minimum time between the requests and the matrix. It is below `body_idle_timeout`, and longer
+/// than the second between updates of a gauge.
 const UNREAD_FOR: Duration = Duration::from_millis(1500);
 
 /// Clients that each repeat one request and ignore its outcome, until this is dropped.
@@ -128,7 +130,9 @@ impl Unread {
                     .await?;
             }
         }
+
         hold(UNREAD_FOR).await;
+        wait_until_stalled(fixture).await?;
         Ok(connections)
     }
 
@@ -159,6 +163,18 @@ impl Unread {
             Self::RedisPipelines => format!("GET {key}\r\n").repeat(UNREAD_VALUES).into_bytes(),
         }
     }
+}
+
+/// Waits until the nodes have filled the buffers. Until then, the clients are an ordinary burst of
+/// requests, which can overload a slow machine.
+async fn wait_until_stalled(fixture: &Fixture) -> anyhow::Result<()> {
+    wait_for("empty admission queues", RESPONSE_TIMEOUT, async || {
+        match metrics::total(&fixture.cluster, "ringkv_admission_waiting").await {
+            Ok(0.0) => Ok(()),
+            waiting => Err(format!("{waiting:?}")),
+        }
+    })
+    .await
 }
 
 fn watched_prefix(fixture: &Fixture) -> String {
