@@ -22,12 +22,20 @@ pub struct TestClock {
     _not_send: PhantomData<*const ()>,
 }
 
-/// The source of a thread's time. Idle time is never ahead of real time, so a thread can return to
-/// real time without going backward.
+/// The source of a thread's time.
 #[derive(Clone, Copy, Debug)]
 enum Source {
     Real,
-    Idle { now: Duration, waits_for_threads: bool },
+    Idle { now: Duration, wait: Wait },
+}
+
+/// What an idle runtime waits for before its clock advances to the next timer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Wait {
+    Nothing,
+    /// The clock is never ahead of real time, so the thread can return to it without going backward.
+    RealTime,
+    RealTimeAndThreads,
 }
 
 thread_local! {
@@ -39,16 +47,22 @@ impl TestClock {
     /// Computation and loopback traffic take no time. A runtime must be of the current-thread
     /// flavor. Without a runtime, the clock stands still.
     pub fn idle_time() -> Self {
-        Self::start_idle(false)
+        Self::start_idle(Wait::RealTime)
     }
 
     /// Like [`TestClock::idle_time`], but work on the process's other threads takes no time either.
     pub fn idle_time_of_all_threads() -> Self {
-        Self::start_idle(true)
+        Self::start_idle(Wait::RealTimeAndThreads)
     }
 
-    fn start_idle(waits_for_threads: bool) -> Self {
-        SOURCE.set(Source::Idle { now: system::real_time(), waits_for_threads });
+    /// Like [`TestClock::idle_time`], but jumps to the next timer without waiting. Use it only for
+    /// a whole test that has no I/O and no other threads.
+    pub fn fast_forward() -> Self {
+        Self::start_idle(Wait::Nothing)
+    }
+
+    fn start_idle(wait: Wait) -> Self {
+        SOURCE.set(Source::Idle { now: system::real_time(), wait });
         assert!(Instant::now().elapsed().is_zero(), "the linker has not replaced clock_gettime");
 
         Self { _not_send: PhantomData }
@@ -69,17 +83,21 @@ fn now() -> Option<Duration> {
     }
 }
 
+fn skips_waits() -> bool {
+    matches!(SOURCE.get(), Source::Idle { wait: Wait::Nothing, .. })
+}
+
 /// Handles a wait that has timed out: advances an idle clock, unless a last `poll` finds events.
 /// Returns the number of events.
 fn finish_wait(timeout: Duration, poll: impl FnOnce() -> i32) -> i32 {
-    let Source::Idle { now, waits_for_threads } = SOURCE.get() else { return 0 };
-    if waits_for_threads {
+    let Source::Idle { now, wait } = SOURCE.get() else { return 0 };
+    if wait == Wait::RealTimeAndThreads {
         threads::wait_until_others_sleep();
     }
 
     let events = poll();
     if events == 0 {
-        SOURCE.set(Source::Idle { now: now + timeout, waits_for_threads });
+        SOURCE.set(Source::Idle { now: now + timeout, wait });
     }
 
     events

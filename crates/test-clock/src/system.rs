@@ -41,7 +41,8 @@ unsafe extern "C" fn epoll_wait(
     let wait =
         |millis| unsafe { libc::epoll_pwait(epoll, events, events_max, millis, std::ptr::null()) };
 
-    let count = wait(timeout_ms);
+    let is_skipped = timeout_ms > 0 && crate::skips_waits();
+    let count = wait(if is_skipped { 0 } else { timeout_ms });
     if count != 0 || timeout_ms <= 0 {
         return count;
     }

@@ -35,3 +35,15 @@ async fn a_busy_thread_causes_no_timeout() {
 
     assert!(outcome.is_ok());
 }
+
+#[tokio::test]
+async fn fast_forward_skips_a_long_sleep() {
+    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+    let _clock = TestClock::fast_forward();
+    let began = Instant::now();
+
+    tokio::time::sleep(DAY).await;
+
+    assert!((DAY..DAY + PAUSE).contains(&began.elapsed()), "{:?}", began.elapsed());
+}

@@ -37,7 +37,7 @@ async fn run_burst(admission: &Admission, work: impl AsyncFn()) -> (Duration, Du
 
 #[tokio::test]
 async fn a_bottleneck_of_any_speed_stays_busy_and_has_a_short_queue() {
-    let _clock = TestClock::idle_time();
+    let _clock = TestClock::fast_forward();
 
     for service_time in [5, 20, 200].map(Duration::from_millis) {
         let bottleneck = Semaphore::new(1);
@@ -56,7 +56,7 @@ async fn a_bottleneck_of_any_speed_stays_busy_and_has_a_short_queue() {
 
 #[tokio::test]
 async fn very_slow_requests_run_one_at_a_time() {
-    let _clock = TestClock::idle_time();
+    let _clock = TestClock::fast_forward();
 
     let admission = small_node();
     let running = fill(&admission);
@@ -68,7 +68,7 @@ async fn very_slow_requests_run_one_at_a_time() {
 
 #[tokio::test]
 async fn a_request_that_would_miss_its_deadline_is_passed_over() {
-    let _clock = TestClock::idle_time();
+    let _clock = TestClock::fast_forward();
     let admission = small_node();
     let running = fill(&admission);
 
@@ -94,7 +94,7 @@ fn fill_with_transfers(admission: &Admission, timeout: Duration) -> Vec<Ticket> 
 
 #[tokio::test]
 async fn a_small_request_that_would_miss_its_short_deadline_is_passed_over() {
-    let _clock = TestClock::idle_time();
+    let _clock = TestClock::fast_forward();
     let timeout = Duration::from_millis(300);
     let admission = small_node();
     let mut running = fill_with_transfers(&admission, timeout);
@@ -113,7 +113,7 @@ async fn a_small_request_that_would_miss_its_short_deadline_is_passed_over() {
 
 #[tokio::test]
 async fn small_requests_may_take_longer_than_bulk_work() {
-    let _clock = TestClock::idle_time();
+    let _clock = TestClock::fast_forward();
     let admission = small_node();
     let work = async || {
         let _ticket = admission.admit(transfer(), TIMEOUT).await;
@@ -128,7 +128,7 @@ async fn small_requests_may_take_longer_than_bulk_work() {
 
 #[tokio::test]
 async fn distance_is_no_overload() {
-    let _clock = TestClock::idle_time();
+    let _clock = TestClock::fast_forward();
 
     let commit = Duration::from_millis(80);
     let admission = Admission::new(&Memory::default());
@@ -140,7 +140,7 @@ async fn distance_is_no_overload() {
 
 #[tokio::test]
 async fn a_full_lane_delays_no_request_of_another_kind_or_size() {
-    let _clock = TestClock::idle_time();
+    let _clock = TestClock::fast_forward();
 
     let admission = small_node();
     let running = fill(&admission);
@@ -155,7 +155,7 @@ async fn a_full_lane_delays_no_request_of_another_kind_or_size() {
 
 #[tokio::test]
 async fn requests_for_a_sick_partition_leave_the_window_and_keep_a_share_of_the_memory() {
-    let _clock = TestClock::idle_time();
+    let _clock = TestClock::fast_forward();
 
     let admission = small_node();
     let mut waiting = Vec::new();
@@ -172,7 +172,7 @@ async fn requests_for_a_sick_partition_leave_the_window_and_keep_a_share_of_the_
 
 #[tokio::test]
 async fn slow_requests_are_not_taken_for_stuck_ones() {
-    let _clock = TestClock::idle_time();
+    let _clock = TestClock::fast_forward();
 
     for (latency, is_stuck) in [(AGE_MAX * 3 / 2, false), (TIMEOUT, true)] {
         let admission = small_node();
@@ -193,7 +193,7 @@ async fn slow_requests_are_not_taken_for_stuck_ones() {
 
 #[tokio::test]
 async fn stuck_requests_stop_counting_until_they_fill_the_memory() {
-    let _clock = TestClock::idle_time();
+    let _clock = TestClock::fast_forward();
 
     let admission = small_node();
     let mut stuck = Vec::new();
@@ -212,7 +212,7 @@ async fn stuck_requests_stop_counting_until_they_fill_the_memory() {
 
 #[tokio::test]
 async fn parts_and_cancelled_waiters_leave_nothing_behind() {
-    let _clock = TestClock::idle_time();
+    let _clock = TestClock::fast_forward();
 
     let admission = small_node();
     let running = fill(&admission);

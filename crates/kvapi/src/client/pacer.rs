@@ -144,7 +144,7 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_batches_succeed_on_a_slow_cluster() {
-        let _clock = TestClock::idle_time();
+        let _clock = TestClock::fast_forward();
 
         for millis in [100, 900] {
             assert_eq!(send_burst(&Pacer::default(), Duration::from_millis(millis)).await, 100);
@@ -153,7 +153,7 @@ mod tests {
 
     #[tokio::test]
     async fn batches_for_a_hung_cluster_fail_together_and_delay_no_small_call() {
-        let _clock = TestClock::idle_time();
+        let _clock = TestClock::fast_forward();
         let pacer = Pacer::default();
         let began = Instant::now();
 
