@@ -14,7 +14,8 @@ pub fn compile(source: &str, library: &Path) -> anyhow::Result<()> {
     fs::write(&source_path, source)?;
 
     let mut command = Command::new("cc");
-    command.args(["-std=c11", "-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o"]);
+    // Many tests compile a library, and optimizing takes more than twice as long.
+    command.args(["-std=c11", "-O0", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o"]);
     command.arg(library).arg(&source_path);
     output_of(&mut command).context("cannot build a library with the C compiler `cc`")?;
     Ok(())
