@@ -1,5 +1,7 @@
 //! Checks whether the cluster would accept a command, so that advice suggests only valid commands.
 
+use std::collections::BTreeSet;
+
 use kvcore::cluster::rollback_proposal;
 use migration::{Move, Plan, PlanKind, Step};
 use placement::{Change, NodeId, NodeName};
@@ -54,15 +56,20 @@ pub fn can_replace(view: &View, node: NodeId) -> bool {
     is_ready && state.is_down(node) && state.draft.is_empty() && !is_repairing
 }
 
-/// Whether the ring would keep its replica count and zone coverage without `node`.
+/// Whether the ring would keep its replica count and zone coverage without `node`, and without the
+/// nodes that a plan in progress is evicting.
 pub fn can_drain(view: &View, node: NodeId) -> bool {
     let Some(leaving) = view.state.ring.topology().get(node) else { return false };
-    let members = view.state.ring.nodes();
-    let redundancy = view.ring.redundancy();
-    let replicas = redundancy.replication_factor;
-    let has_zone_peer = members.iter().any(|it| it.id != node && it.zone == leaving.zone);
-    members.len() > usize::from(replicas)
-        && (has_zone_peer || redundancy.zones_total > u32::from(replicas))
+    let moving_plans = view.state.plans.iter().filter(|plan| plan.is_moving());
+    let evicted: BTreeSet<NodeId> = moving_plans.flat_map(Plan::lost).collect();
+
+    let members = view.state.ring.nodes().iter();
+    let remaining: Vec<_> =
+        members.filter(|member| member.id != node && !evicted.contains(&member.id)).collect();
+    let zones: BTreeSet<_> = remaining.iter().map(|member| &member.zone).collect();
+
+    let replicas = usize::from(view.ring.redundancy().replication_factor);
+    remaining.len() >= replicas && (zones.contains(&leaving.zone) || zones.len() >= replicas)
 }
 
 /// Whether a staged change names a node.

@@ -269,3 +269,10 @@ fn advice_is_accepted_and_leads_to_the_end() {
     let lines: Vec<&str> = failures.iter().filter_map(|it| it.lines().next()).collect();
     assert!(lines.is_empty(), "{}", lines.join("\n"));
 }
+
+#[test]
+fn no_drain_is_advised_if_a_repair_leaves_too_few_nodes() {
+    let outcome = run_with_advice(Setup::of_seed(17_804_069_075));
+
+    assert_eq!(outcome.violation, None);
+}
