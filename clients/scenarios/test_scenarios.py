@@ -71,7 +71,9 @@ def test_a_slow_link_causes_no_retries(deployment: Deployment) -> None:
             driver.succeed("put", 20, size=MEGABYTE)
         assert link.bytes < 1.15 * 20 * MEGABYTE, name
         assert driver.succeed("get", 20) == [MEGABYTE] * 20
-        driver.succeed("put", 2000, size=10_000)
+        # Together, the clients would overload a slow machine, which causes retries too.
+        with uploading:
+            driver.succeed("put", 2000, size=10_000)
         assert link.bytes < 1.15 * 60 * MEGABYTE, name
 
     uploading = threading.Lock()
