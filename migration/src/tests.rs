@@ -1,3 +1,4 @@
+mod budget;
 mod estimates;
 mod harness;
 mod properties;

@@ -492,6 +492,30 @@ fn a_retried_batch_has_the_same_read_limit() {
 }
 
 #[test]
+fn a_retried_batch_stops_reading_when_changed_values_exceed_the_limit() {
+    let mut partition = Partition::default();
+    for key in ["grows", "stays"] {
+        partition.write(key, put(&"x".repeat(8 << 10), Lifetime::Unlimited));
+    }
+
+    let idempotency_key = idempotency_key("b", 0).map(|it| it.for_batch(crate::Level::NEWEST));
+    let read = |key| Write { idempotency_key: idempotency_key.clone(), ..write(key, Action::Read) };
+    let reads = [vec![read("stays")], vec![read("grows"); 40], vec![read("stays")]].concat();
+    partition.apply(Command::Batch(reads.clone()));
+
+    partition.write("grows", put(&"x".repeat(1 << 20), Lifetime::Unlimited));
+    let outcome = partition.apply(Command::Batch(reads));
+
+    let WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_replay: true } =
+        outcome
+    else {
+        panic!("expected a replayed batch")
+    };
+    assert!(matches!(results.first(), Some(WriteResult::Read(Some(_)))));
+    assert!(matches!(results.last(), Some(WriteResult::ReadOmitted(_))));
+}
+
+#[test]
 fn a_write_with_a_different_condition_is_not_a_retry() {
     let mut partition = Partition::default();
     let keyed = |condition| {

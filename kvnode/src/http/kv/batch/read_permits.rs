@@ -74,8 +74,22 @@ mod tests {
     use std::future::pending;
 
     use futures_util::future::join_all;
+    use test_clock::TestClock;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_stuck_partition_does_not_take_all_permits() {
+        let _clock = TestClock::fast_forward();
+        let permits = ReadPermits::new(200);
+
+        let stuck = (0..199).map(|_| permits.run(Some(PartitionId::new(0)), pending::<()>()));
+        let mut stuck = pin!(join_all(stuck));
+        timeout(10 * PROBE_TIMEOUT, &mut stuck).await.expect_err("no read completes");
+
+        let healthy = permits.run(Some(PartitionId::new(1)), async { "value" });
+        assert_eq!(timeout(PROBE_TIMEOUT, healthy).await, Ok("value"));
+    }
 
     #[tokio::test]
     async fn concurrent_reads_are_bounded_however_many_partitions_are_slow() {
