@@ -198,8 +198,9 @@ async fn the_space_of_large_values_is_reclaimed_after_a_move_and_after_deletions
     let deleted = (0..KEYS).filter(|number| number % 32 != 0);
     let deletes = deleted.map(|number| json!({"op": "delete", "key": format!("k{number}")}));
     batch_ok(&cluster, deletes.collect(), None).await?;
+    // 1.5 MiB of values remain, and a store tolerates 8 MiB of garbage in its blob files.
     for node in 0..4 {
-        wait_smaller(&cluster, node, 5 * MIB).await?;
+        wait_smaller(&cluster, node, 10 * MIB).await?;
     }
     check_large(&cluster, (0..KEYS).step_by(32)).await?;
     cluster.finish()
