@@ -20,7 +20,8 @@ PARTS := simulate scenarios fuzz sanitizers chaos
 
 # These targets run in one snapshot of the checkout, so that they test the code that they have built.
 IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients scenarios redis-libraries
-IN_SNAPSHOT += quick-tests smoke-tests all-tests optimized-clients optimized-redis-libraries released-client fuzz-check
+IN_SNAPSHOT += quick-process-tests quick-unit-tests smoke-tests all-tests
+IN_SNAPSHOT += optimized-clients optimized-redis-libraries released-client fuzz-check
 IN_SNAPSHOT += simulate fuzz http-programs quick-http-programs optimized-http-programs
 
 .PHONY: all help run setup packages programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
@@ -47,8 +48,10 @@ $(IN_SNAPSHOT): setup
 else
 
 ## make test: run what CI runs: the lints, every feature's tests, and a share of the slow tests and simulator seeds.
+# The client suites mostly wait, so they run beside the unit tests.
 test:
-	@scripts/steps $(LINTS) build+test-tools clippy quick-tests clients+redis-libraries+quick-http-programs
+	@scripts/steps $(LINTS) build+test-tools clippy quick-process-tests \
+	  quick-unit-tests+clients+redis-libraries+quick-http-programs
 
 ## make test-full: run all tests and seeds, with the release binaries in the process tests, and compile crates/fuzz.
 test-full:
@@ -76,7 +79,7 @@ fuzz:
 	@scripts/fuzz '$(MINUTES)' $(FUZZ)
 
 # scripts/test describes these tiers.
-quick-tests all-tests: %-tests: test-programs
+quick-process-tests quick-unit-tests all-tests: %-tests: test-programs
 	@scripts/test $* '' $(TEST_BUILD) --tests
 
 all-tests: programs
