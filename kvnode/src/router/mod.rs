@@ -8,6 +8,7 @@
 //! - The view decides which node to try. Raft decides whether that node may serve the request.
 
 mod backup;
+mod candidates;
 mod changes;
 mod coalesce;
 mod conflicts;

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use kvcore::cluster::Health;
 use kvcore::partition::Command;
 pub(super) use kvcore::transaction::driver::ATTEMPT_TIMEOUT;
 use kvcore::transaction::driver::{BACKOFF_MAX, BACKOFF_MIN, LockWait};
@@ -27,18 +26,296 @@ pub(super) const BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
 /// Maximum timeout for one attempt of an idempotent write. Scaled with the election timeout.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
-/// How long to avoid unhealthy nodes after the first `NotLeader` response, unless they are reported
-/// as the leader. A write sent to a hung node would time out with an unknown outcome. After this
-/// time, the responding replicas may themselves be cut off. Scaled with the election timeout, and
-/// capped at half of the request's remaining time.
-const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// What to do after a failed attempt.
 enum Next {
     /// The request is safe to retry: on this node if one is given, otherwise on the next candidate.
     Retry(Option<NodeId>),
+    /// The node cannot execute the request yet. Send it to the same node again at this time.
+    RepeatAt(Instant),
     /// Retrying would be useless or unsafe.
     Fail(RequestError),
+}
+
+/// One request's state between attempts.
+struct Routing<'a, Q> {
+    router: &'a Router,
+    group: GroupId,
+    request: &'a Q,
+    options: RequestOptions,
+    /// The request's partition, if the request needs its leader and may be forwarded.
+    outage_partition: Option<PartitionId>,
+    initial_leader: Option<NodeId>,
+
+    /// The nodes that have been tried in this round.
+    tried: Vec<NodeId>,
+    /// The node to try next.
+    hint: Option<NodeId>,
+    backoff: Backoff,
+    attempt_timeout: Duration,
+    leader_change_deadline: Option<Instant>,
+    capacity_deadline: Option<Instant>,
+    lock_wait: LockWait<Router>,
+
+    /// The error to return if no other replica serves a read.
+    storage_error: Option<RequestError>,
+    /// Whether any attempt may have applied a write without confirming it.
+    is_outcome_unknown: bool,
+}
+
+impl<'a, Q: Request> Routing<'a, Q> {
+    fn new(router: &'a Router, group: GroupId, request: &'a Q, options: RequestOptions) -> Self {
+        let waits_for_leader = !options.direct && request.needs_leader();
+        let attempt_timeout = router.node.view().scaled(ATTEMPT_TIMEOUT);
+
+        Self {
+            router,
+            group,
+            request,
+            options,
+            outage_partition: group.partition().filter(|_| waits_for_leader),
+            initial_leader: router.known_leader(group),
+            tried: Vec::new(),
+            hint: None,
+            backoff: BACKOFF,
+            attempt_timeout: attempt_timeout.max(admission::time_allowed()),
+            leader_change_deadline: None,
+            capacity_deadline: None,
+            lock_wait: LockWait::default(),
+            storage_error: None,
+            is_outcome_unknown: false,
+        }
+    }
+
+    async fn try_candidates(&mut self) -> Result<(Q::Response, NodeId), RequestError> {
+        let Self { router, request, outage_partition, .. } = *self;
+        let RequestOptions { direct, deadline } = self.options;
+        let mut read_attempts = ReadAttempts::new();
+        // The permit to keep waiting for an unavailable partition.
+        let mut permit = None;
+
+        loop {
+            if permit.is_none()
+                && let Some(partition) = router.first_unavailable(outage_partition.as_slice())
+            {
+                permit =
+                    Box::pin(router.admit_in_outage(partition, request.bytes(), deadline)).await?;
+            }
+
+            let view = router.view().ok_or(RequestError::NotInitialised)?;
+            let Some(to) = self.next_candidate(&view) else {
+                let delay = self.delay_between_rounds()?;
+                sleep(delay).await;
+                self.start_round(None);
+                continue;
+            };
+
+            self.tried.push(to);
+            let attempt_deadline = self.attempt_deadline();
+            let unbudgeted = outage_partition.filter(|_| permit.is_none());
+            let (to, result) = if Q::IS_READ && !direct {
+                read_attempts.start(to, || router.attempt(to, request, unbudgeted, deadline));
+                match read_attempts.wait(to, attempt_deadline).await {
+                    Some(ended) => ended,
+                    None if to == router.node.id() => (to, Ok(Err(Rejection::DeadlineExceeded))),
+                    None => (to, Err(CallError::Deadline)),
+                }
+            } else {
+                (to, router.attempt(to, request, unbudgeted, attempt_deadline).await)
+            };
+            self.note_result(to, &result);
+
+            let next = match result {
+                Ok(Ok(response)) => {
+                    self.note_success(to);
+                    return Ok((response, to));
+                }
+                Ok(Err(rejection)) => self.after_rejection(&view, to, rejection, attempt_deadline),
+                Err(error) => after_call_error(request, error),
+            };
+            if matches!(next, Next::Retry(_) | Next::Fail(RequestError::OutcomeUnknown)) {
+                router.note_failures(outage_partition.as_slice());
+            }
+
+            match next {
+                Next::Retry(leader) => self.redirect(&view, leader)?,
+                Next::RepeatAt(time) => {
+                    sleep_until(time.into()).await;
+                    self.start_round(Some(to));
+                }
+                Next::Fail(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns `None` at the end of a round: an election is in progress, or no node is reachable.
+    fn next_candidate(&self, view: &View) -> Option<NodeId> {
+        let candidate = match self.options.direct {
+            true => self.router.node.id(),
+            false => self.router.choose(view, self.group, self.hint, &self.tried)?,
+        };
+
+        let is_skipped = self.hint != Some(candidate)
+            && self.router.should_skip(view, self.group, candidate, self.leader_change_deadline);
+        (!is_skipped).then_some(candidate)
+    }
+
+    /// Fails if there is no time for another round.
+    fn delay_between_rounds(&mut self) -> Result<Duration, RequestError> {
+        if !self.has_time_to_back_off() {
+            return Err(self.storage_error.take().unwrap_or_else(|| no_leader(self.group)));
+        }
+
+        // A transfer of the leadership would have ended by now.
+        if self.backoff.ceiling() >= BACKOFF_MAX {
+            admission::note_election();
+        }
+        Ok(self.backoff.next_delay())
+    }
+
+    fn has_time_to_back_off(&self) -> bool {
+        Instant::now() + self.backoff.ceiling() < self.options.deadline
+    }
+
+    fn start_round(&mut self, first: Option<NodeId>) {
+        self.tried.clear();
+        self.hint = first;
+    }
+
+    /// A request that cannot be retried gets all the remaining time.
+    fn attempt_deadline(&self) -> Instant {
+        match self.request.is_idempotent() {
+            true => self.options.deadline.min(Instant::now() + self.attempt_timeout),
+            false => self.options.deadline,
+        }
+    }
+
+    /// Records what an attempt has shown about the request and the node.
+    fn note_result(&mut self, node: NodeId, result: &AttemptResult<Q::Response>) {
+        if !Q::IS_READ && may_have_executed(result) {
+            self.is_outcome_unknown = true;
+            // A write may be slow only because of write load, which each retry adds to.
+            let timeout_max = self.router.node.view().scaled(ATTEMPT_TIMEOUT_MAX);
+            self.attempt_timeout = (2 * self.attempt_timeout).min(timeout_max);
+        }
+
+        match result {
+            Ok(_) => self.router.unresponsive.remove(node),
+            Err(CallError::Lost | CallError::Deadline) => self.router.unresponsive.add(node),
+            Err(CallError::NotSent(_)) => {}
+        }
+
+        if let Ok(Err(Rejection::NotLeader { .. })) = result
+            && self.leader_change_deadline.is_none()
+        {
+            let until = self.router.leader_change_deadline(self.options.deadline);
+            self.leader_change_deadline = Some(until);
+        }
+    }
+
+    fn note_success(&self, node: NodeId) {
+        self.note_serving(node);
+
+        if self.group.partition().is_some() {
+            // Trying the known leader last, because it was unresponsive, does not count as
+            // misrouting.
+            let is_misrouted = self.tried.len() > 1 && self.initial_leader != Some(node);
+            self.router.route_counts.note(is_misrouted, node != self.router.node.id());
+        }
+    }
+
+    fn note_serving(&self, node: NodeId) {
+        self.router.note_leader(self.group, Some(node));
+        self.router.note_successes(self.outage_partition.as_slice());
+    }
+
+    /// Decides whether to wait, to try another node or to fail.
+    fn after_rejection(
+        &mut self,
+        view: &View,
+        node: NodeId,
+        rejection: Rejection,
+        attempt_deadline: Instant,
+    ) -> Next {
+        match rejection {
+            // A node that cannot read its store is about to hand over leadership, so try another
+            // replica.
+            Rejection::Storage { reason }
+                if Q::IS_READ && view.state.members(self.group).len() > 1 =>
+            {
+                self.storage_error = Some(RequestError::Storage { reason });
+                Next::Retry(None)
+            }
+
+            Rejection::Locked { is_overdue }
+                if self.request.waits_for_locks(self.is_outcome_unknown) =>
+            {
+                self.note_serving(node);
+                self.wait_for_lock(is_overdue)
+            }
+
+            rejection if rejection.is_back_pressure() && self.may_wait_for_capacity() => {
+                self.back_off()
+            }
+
+            Rejection::Overloaded(_) if self.should_repeat_in_overload(attempt_deadline) => {
+                let deadline = self.options.deadline;
+                self.attempt_timeout = deadline.saturating_duration_since(Instant::now());
+                self.back_off()
+            }
+
+            rejection => self.router.retry_or_fail(self.group, self.request, rejection),
+        }
+    }
+
+    fn wait_for_lock(&mut self, is_overdue: bool) -> Next {
+        let lock = (partition_of(self.group), is_overdue);
+        let bytes = self.request.bytes();
+
+        match self.lock_wait.next_attempt(self.router, lock, bytes, self.options.deadline) {
+            Ok(time) => {
+                admission::note_waiting();
+                Next::RepeatAt(time)
+            }
+            Err(error) => Next::Fail(error),
+        }
+    }
+
+    /// A request waits for half of the time that remained when it was first rejected.
+    fn may_wait_for_capacity(&mut self) -> bool {
+        if !self.request.waits_for_capacity() {
+            return false;
+        }
+
+        let deadline = self.options.deadline;
+        Instant::now() < *self.capacity_deadline.get_or_insert_with(|| halfway_to(deadline))
+    }
+
+    /// The leader may admit a write with a longer timeout. And only another attempt can find out
+    /// whether an earlier attempt was applied.
+    fn should_repeat_in_overload(&self, attempt_deadline: Instant) -> bool {
+        let is_small_write = !Q::IS_READ && self.request.bytes() < LARGE_REQUEST_BYTES;
+        let may_be_admitted = is_small_write && attempt_deadline < self.options.deadline;
+
+        (self.is_outcome_unknown || may_be_admitted) && self.has_time_to_back_off()
+    }
+
+    fn back_off(&mut self) -> Next {
+        Next::RepeatAt(Instant::now() + self.backoff.next_delay())
+    }
+
+    /// Directs the next attempt to the reported leader, or to the next candidate if there is none.
+    fn redirect(&mut self, view: &View, leader: Option<NodeId>) -> Result<(), RequestError> {
+        if Instant::now() >= self.options.deadline {
+            return Err(no_leader(self.group));
+        }
+        if self.options.direct {
+            return Err(self.router.not_leader(view, self.group, leader));
+        }
+
+        self.router.note_leader(self.group, leader);
+        self.hint = leader;
+        Ok(())
+    }
 }
 
 impl Router {
@@ -49,176 +326,12 @@ impl Router {
         request: Q,
         options: RequestOptions,
     ) -> Result<(Q::Response, NodeId), RequestError> {
-        let mut is_outcome_unknown = false;
-        let response = self.try_candidates(group, request, options, &mut is_outcome_unknown).await;
-        // An earlier attempt may have applied the write, even though a later attempt was rejected.
-        response
-            .map_err(|error| if is_outcome_unknown { RequestError::OutcomeUnknown } else { error })
-    }
+        let mut routing = Routing::new(self, group, &request, options);
 
-    /// The loop of [`Router::route`]. Sets `is_outcome_unknown` if any attempt may have applied a
-    /// write without confirming it.
-    async fn try_candidates<Q: Request>(
-        &self,
-        group: GroupId,
-        request: Q,
-        options: RequestOptions,
-        is_outcome_unknown: &mut bool,
-    ) -> Result<(Q::Response, NodeId), RequestError> {
-        let RequestOptions { direct, deadline } = options;
-        let mut tried: Vec<NodeId> = Vec::new();
-        let mut hint = None;
-        let mut backoff = BACKOFF;
-        let mut storage_error = None;
-        let mut attempt_timeout =
-            self.node.view().scaled(ATTEMPT_TIMEOUT).max(admission::time_allowed());
-        let mut read_attempts = ReadAttempts::new();
-        let mut leader_change_deadline = None;
-        let mut capacity_deadline = None;
-        let initial_leader = self.known_leader(group);
-        let outage_partition = group.partition().filter(|_| !direct && request.needs_leader());
-        // The permit to keep waiting for an unavailable partition.
-        let mut permit = None;
-        let mut lock_wait = LockWait::default();
-
-        loop {
-            if permit.is_none()
-                && let Some(partition) = self.first_unavailable(outage_partition.as_slice())
-            {
-                permit =
-                    Box::pin(self.admit_in_outage(partition, request.bytes(), deadline)).await?;
-            }
-
-            let view = self.view().ok_or(RequestError::NotInitialised)?;
-            let local = self.node.id();
-            let to = if direct { Some(local) } else { self.choose(&view, group, hint, &tried) };
-            let should_skip = |to: &NodeId| {
-                hint != Some(*to) && self.should_skip(&view, group, *to, leader_change_deadline)
-            };
-            let Some(to) = to.filter(|to| !should_skip(to)) else {
-                // Every candidate has been tried: an election is in progress, or no node is
-                // reachable.
-                if Instant::now() + backoff.ceiling() >= deadline {
-                    return Err(storage_error.unwrap_or_else(|| no_leader(group)));
-                }
-                // A transfer of the leadership would have ended by now.
-                if backoff.ceiling() >= BACKOFF_MAX {
-                    admission::note_election();
-                }
-                sleep(backoff.next_delay()).await;
-                tried.clear();
-                hint = None;
-                continue;
-            };
-
-            tried.push(to);
-            let attempt_deadline = match request.is_idempotent() {
-                true => deadline.min(Instant::now() + attempt_timeout),
-                false => deadline,
-            };
-            let unbudgeted = outage_partition.filter(|_| permit.is_none());
-            let (to, response) = if Q::IS_READ && !direct {
-                read_attempts.start(to, || self.attempt(to, &request, unbudgeted, deadline));
-                match read_attempts.wait(to, attempt_deadline).await {
-                    Some(ended) => ended,
-                    None if to == local => (to, Ok(Err(Rejection::DeadlineExceeded))),
-                    None => (to, Err(CallError::Deadline)),
-                }
-            } else {
-                (to, self.attempt(to, &request, unbudgeted, attempt_deadline).await)
-            };
-
-            if !Q::IS_READ && may_have_executed(&response) {
-                *is_outcome_unknown = true;
-                // A write may be slow only because of write load, which each retry adds to.
-                attempt_timeout =
-                    (2 * attempt_timeout).min(self.node.view().scaled(ATTEMPT_TIMEOUT_MAX));
-            }
-
-            match &response {
-                Ok(_) => self.unresponsive.remove(to),
-                Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(to),
-                Err(CallError::NotSent(_)) => {}
-            }
-            if let Ok(Err(Rejection::NotLeader { .. })) = response {
-                leader_change_deadline.get_or_insert_with(|| self.leader_change_deadline(deadline));
-            }
-
-            let next = match response {
-                // A node that cannot read its store is about to hand over leadership, so try
-                // another replica.
-                Ok(Err(Rejection::Storage { reason }))
-                    if Q::IS_READ && view.state.members(group).len() > 1 =>
-                {
-                    storage_error = Some(RequestError::Storage { reason });
-                    Next::Retry(None)
-                }
-                Ok(Err(Rejection::Locked { is_overdue }))
-                    if request.waits_for_locks(*is_outcome_unknown) =>
-                {
-                    self.note_leader(group, Some(to));
-                    self.note_successes(outage_partition.as_slice());
-                    let lock = (partition_of(group), is_overdue);
-                    let at = lock_wait.next_attempt(self, lock, request.bytes(), deadline)?;
-                    admission::note_waiting();
-                    Box::pin(sleep_until(at.into())).await;
-                    tried.clear();
-                    hint = Some(to);
-                    continue;
-                }
-                Ok(Err(rejection))
-                    if rejection.is_back_pressure()
-                        && request.waits_for_capacity()
-                        && Instant::now()
-                            < *capacity_deadline.get_or_insert_with(|| halfway_to(deadline)) =>
-                {
-                    sleep(backoff.next_delay()).await;
-                    tried.clear();
-                    hint = Some(to);
-                    continue;
-                }
-                // The leader may admit the write with a longer timeout. And only another attempt can find
-                // out whether an earlier attempt was applied.
-                Ok(Err(Rejection::Overloaded(_)))
-                    if (*is_outcome_unknown
-                        || (attempt_deadline < deadline
-                            && !Q::IS_READ
-                            && request.bytes() < LARGE_REQUEST_BYTES))
-                        && Instant::now() + backoff.ceiling() < deadline =>
-                {
-                    attempt_timeout = deadline.saturating_duration_since(Instant::now());
-                    sleep(backoff.next_delay()).await;
-                    tried.clear();
-                    hint = Some(to);
-                    continue;
-                }
-                Ok(Err(rejection)) => self.after_rejection(group, &request, rejection),
-                Ok(Ok(response)) => {
-                    self.note_leader(group, Some(to));
-                    self.note_successes(outage_partition.as_slice());
-                    if group.partition().is_some() {
-                        // Trying the known leader last, because it was unresponsive, does not count
-                        // as misrouting.
-                        let is_misrouted = tried.len() > 1 && initial_leader != Some(to);
-                        self.route_counts.note(is_misrouted, to != local);
-                    }
-                    return Ok((response, to));
-                }
-                Err(error) => after_call_error(&request, error),
-            };
-
-            if matches!(next, Next::Retry(_) | Next::Fail(RequestError::OutcomeUnknown)) {
-                self.note_failures(outage_partition.as_slice());
-            }
-            match next {
-                Next::Retry(_) if Instant::now() >= deadline => return Err(no_leader(group)),
-                Next::Retry(leader) if direct => return Err(self.not_leader(&view, group, leader)),
-                Next::Retry(leader) => {
-                    self.note_leader(group, leader);
-                    hint = leader;
-                }
-                Next::Fail(error) => return Err(error),
-            }
+        match routing.try_candidates().await {
+            // An earlier attempt may have applied the write, even though a later one was rejected.
+            Err(_) if routing.is_outcome_unknown => Err(RequestError::OutcomeUnknown),
+            result => result,
         }
     }
 
@@ -244,63 +357,8 @@ impl Router {
         response.map(Q::from_peer)
     }
 
-    /// Picks the next untried node: the `hint`, then the known leader, then the group's members in
-    /// order, fit members first. Unresponsive nodes and nodes that are not up come last.
-    pub(super) fn choose(
-        &self,
-        view: &View,
-        group: GroupId,
-        hint: Option<NodeId>,
-        tried: &[NodeId],
-    ) -> Option<NodeId> {
-        let owners = view.state.members(group).iter().map(|member| member.node);
-        let fit = owners.clone().filter(|node| self.store.core.health().is_fit(*node));
-        let candidates = hint.into_iter().chain(self.known_leader(group)).chain(fit).chain(owners);
-        let mut candidates = candidates.filter(|node| !tried.contains(node));
-        let first = candidates.next()?;
-        let is_healthy = |node: &NodeId| self.is_healthy(view, *node);
-        if is_healthy(&first) { Some(first) } else { candidates.find(is_healthy).or(Some(first)) }
-    }
-
-    /// Returns until when a request avoids unhealthy nodes, if it has just missed the leader.
-    pub(super) fn leader_change_deadline(&self, deadline: Instant) -> Instant {
-        let now = Instant::now();
-        let timeout = self.node.view().scaled(LEADER_CHANGE_TIMEOUT);
-        now + timeout.min(deadline.saturating_duration_since(now) / 2)
-    }
-
-    /// During a leader change, an unhealthy node is skipped unless it is reported as the leader.
-    pub(super) fn should_skip(
-        &self,
-        view: &View,
-        group: GroupId,
-        node: NodeId,
-        leader_change_deadline: Option<Instant>,
-    ) -> bool {
-        leader_change_deadline.is_some_and(|until| Instant::now() < until)
-            && !self.is_healthy(view, node)
-            && self.known_leader(group) != Some(node)
-    }
-
-    fn is_healthy(&self, view: &View, node: NodeId) -> bool {
-        let is_up = view.node(node).is_none_or(|record| record.health == Health::Up);
-        is_up && !self.unresponsive.contains(node)
-    }
-
-    /// Caches a group's leader, unless a local replica already tracks it.
-    pub(super) fn note_leader(&self, group: GroupId, leader: Option<NodeId>) {
-        let groups = self.store.groups.load();
-        if groups.get(group).is_none_or(|known| !known.tracks_leader()) {
-            self.hints.set(group, leader);
-        }
-    }
-
-    fn after_rejection<Q: Request>(
-        &self,
-        group: GroupId,
-        request: &Q,
-        rejection: Rejection,
-    ) -> Next {
+    /// Handles a rejection that the request does not wait out.
+    fn retry_or_fail<Q: Request>(&self, group: GroupId, request: &Q, rejection: Rejection) -> Next {
         match rejection {
             Rejection::NotLeader { leader, epoch: _ } => Next::Retry(leader),
             Rejection::NoReplica { epoch: _ }
