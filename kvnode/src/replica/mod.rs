@@ -14,6 +14,7 @@ pub(crate) mod reads;
 mod resolved;
 pub(crate) mod scan;
 mod scan_locks;
+mod scan_scope;
 pub(crate) mod scripts;
 pub(crate) mod serve;
 pub(crate) mod sizes;

@@ -5,12 +5,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use kvapi::scan::PAGE_BYTES_MAX;
-use kvcore::read_gate::ReadTicket;
 use kvcore::transaction::serve;
 use kvcore::{Event, GroupId, Overload, Rejection};
 use placement::PartitionId;
@@ -22,9 +21,10 @@ use super::cursors::{
     Cursors, PageResult, PartitionInfo, ReadContext, Unreadable, read_ahead_bytes_max,
 };
 use super::scan_locks::holders_on_page;
+use super::scan_scope::{LedPartition, Scope, Unserved};
 use super::store::LocalStore;
 use crate::core_handle::ReplyTo;
-use crate::core_handle::groups::LocalReplica;
+use crate::core_handle::groups::Groups;
 use crate::rpc::scan::{KeyRange, ScanResult};
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
@@ -65,34 +65,20 @@ impl Scans {
     }
 }
 
-/// A partition that this node leads.
-struct LedPartition<'a> {
-    partition: PartitionId,
-    replica: &'a LocalReplica,
-    /// The lease that covers the read. `None` if the core has confirmed leadership instead.
-    ticket: Option<ReadTicket>,
-    /// The leader's clock when the request arrived. Keys that have expired by then are omitted.
-    clock_ms: u64,
+/// The state from which one attempt reads its page.
+struct PageSource {
+    parts: Arc<[PartitionInfo]>,
+    point: Arc<ReadPoint>,
+    /// The read point of the scan's first attempt.
+    arrival: Arc<ReadPoint>,
+    /// The partitions that may have locks at `point`.
+    locked: Vec<PartitionInfo>,
 }
 
-impl LedPartition<'_> {
-    fn part(&self) -> PartitionInfo {
-        let gate = &self.replica.gate;
-        // Read the clock before the data. Otherwise a key whose TTL is extended in between could
-        // look expired.
-        let logged_ms = gate.applied_clock_ms();
-        let partition = self.partition;
-        let generation = gate.generation();
-        let clock_ms = self.clock_ms;
-        PartitionInfo {
-            partition,
-            generation,
-            applied: gate.applied(),
-            clock_ms,
-            logged_ms,
-            offset: gate.offset(),
-        }
-    }
+struct PageRead {
+    found: Result<PageResult, Unreadable>,
+    /// Whether the page continues an earlier page.
+    is_continued: bool,
 }
 
 impl LocalStore {
@@ -104,149 +90,53 @@ impl LocalStore {
         range: &KeyRange,
         deadline: Instant,
     ) -> Result<ScanResult, Rejection> {
-        let mut unserved = Vec::new();
-        let mut led = Vec::with_capacity(partitions.len());
         let groups = self.groups.load_full();
-        let now = clock::now();
-        let mut sleeping_shards = BTreeSet::new();
-        for partition in partitions {
-            let group = groups.of_partition(partition);
-            let replica = group.filter(|it| it.is_leader).and_then(|it| it.replica.as_ref());
-            let Some(replica) = replica.filter(|it| it.gate.applied().get() > 0) else {
-                unserved.push((partition, group.and_then(|it| it.leader)));
-                continue;
-            };
-
-            // Do not renew leases early, because that would keep all partitions awake.
-            let ticket = replica.gate.begin_read(now, Duration::ZERO);
-            if ticket.is_none() && replica.gate.is_asleep() {
-                sleeping_shards.insert(self.core.shards().of(GroupId::of_partition(partition)));
-            }
-            led.push(LedPartition { partition, replica, ticket, clock_ms: 0 });
-        }
-
-        let request = |shard| {
-            let (reply, receiver) = ReplyTo::task(None);
-            self.core.request(Event::ConfirmSleeping { shard, reply });
-            receiver
-        };
-        for receiver in sleeping_shards.into_iter().map(request).collect::<Vec<_>>() {
-            self.wait_for_reply(receiver, deadline)
-                .await
-                .map_err(|_| Rejection::DeadlineExceeded)?;
-        }
-
-        let is_unconfirmed = |led: &&LedPartition<'_>| {
-            led.ticket.is_none() && led.replica.gate.complete_at().is_none_or(|at| at < now)
-        };
-        let unconfirmed: Vec<_> =
-            led.iter().filter(is_unconfirmed).map(|it| it.partition).collect();
-        // Limit the concurrency, so that the core can process writes in between.
-        let confirmed = stream::iter(unconfirmed)
-            .map(|partition| async move {
-                (partition, self.confirm_leadership(partition, deadline).await)
-            })
-            .buffer_unordered(CONFIRMATIONS_MAX);
-        for (partition, confirmed) in confirmed.collect::<Vec<_>>().await {
-            match confirmed {
-                Ok(()) => {}
-                Err(Rejection::NotLeader { leader, .. }) => unserved.push((partition, leader)),
-                Err(_) => unserved.push((partition, None)),
-            }
-        }
-
-        let not_led: BTreeSet<PartitionId> = unserved.iter().map(|(it, _)| *it).collect();
-        led.retain(|led| !not_led.contains(&led.partition));
-        led.iter_mut().for_each(|led| led.clock_ms = led.replica.gate.clock_ms(now));
+        let mut scope = self.confirm_scope(&groups, partitions, deadline).await?;
 
         let wait_until = serve::lock_deadline(self, deadline);
         let mut arrival = None;
         for _ in 0..ATTEMPTS_MAX {
-            let Some(first) = led.first().map(|it| it.partition) else {
-                return Ok(ScanResult { unserved, ..ScanResult::default() });
-            };
-            let parts: Arc<[PartitionInfo]> = led.iter().map(LedPartition::part).collect();
-            let (point, locked) = self.read_point_with_locks(&led, &parts);
-            let arrival = Arc::clone(arrival.get_or_insert_with(|| Arc::clone(&point)));
+            if scope.led.is_empty() {
+                return Ok(ScanResult { unserved: scope.unserved, ..ScanResult::default() });
+            }
 
+            let parts: Arc<[PartitionInfo]> = scope.led.iter().map(LedPartition::part).collect();
+            let (point, locked) = self.read_point_with_locks(&scope.led, &parts);
+            let arrival = Arc::clone(arrival.get_or_insert_with(|| Arc::clone(&point)));
             // The leases must hold when the read point is taken. The read itself may outlast them.
-            let now = clock::now();
-            let has_lapsed = |led: &&LedPartition<'_>| {
-                led.ticket
-                    .as_ref()
-                    .is_some_and(|it| !led.replica.gate.is_lease_still_valid(it, now))
-            };
-            let mut lost: BTreeSet<_> =
-                led.iter().filter(has_lapsed).map(|led| led.partition).collect();
+            let mut lost = scope.expired_leases(clock::now());
 
             // Hold the permit only for the read, not while waiting for a partition without a
             // majority.
             let permit = self.scan_permit(range, parts.len(), deadline).await?;
-            let (found, is_continued) = {
-                let parts = Arc::clone(&parts);
-                let range = range.clone();
-                let cursors = self.scans.cursors.clone();
-                let pool = self.core.memory().pool(Purpose::Scans).clone();
-                let read = move || {
-                    let context = ReadContext {
-                        point: &point,
-                        parts: &parts,
-                        range: &range,
-                        pool: &pool,
-                        deadline,
-                    };
-                    read(&cursors, &context, &arrival, &locked)
-                };
-                let found = self.unless_reads_hang(first, self.scans.threads.run(read)).await?;
-                found.map_err(|stopping| Rejection::Storage { reason: stopping.to_string() })?
-            };
+            let source = PageSource { parts: Arc::clone(&parts), point, arrival, locked };
+            let PageRead { found, is_continued } =
+                self.read_scan_page(source, range, deadline).await?;
 
-            if found.as_ref().is_err_and(|(_, error)| error.is_timeout()) {
-                return Err(Rejection::DeadlineExceeded);
-            }
             if let Err((partition, error)) = &found {
+                if error.is_timeout() {
+                    return Err(Rejection::DeadlineExceeded);
+                }
                 self.read_failed(*partition, error);
                 lost.insert(*partition);
             }
 
-            let current = self.groups.load_full();
-            let is_replaced = |(led, part): &(&LedPartition<'_>, &PartitionInfo)| {
-                let gate = &led.replica.gate;
-                let now = current.of_partition(led.partition).and_then(|it| it.replica.as_ref());
-                !now.is_some_and(|now| Arc::ptr_eq(&now.gate, gate))
-                    || gate.applied().get() == 0
-                    || gate.generation() != part.generation
-            };
-            lost.extend(
-                led.iter().zip(parts.iter()).filter(is_replaced).map(|(led, _)| led.partition),
-            );
+            lost.extend(scope.replaced_since(&parts, &self.groups.load_full()));
             if !lost.is_empty() {
-                led.retain(|led| !lost.contains(&led.partition));
-                unserved.extend(lost.into_iter().map(|partition| (partition, None)));
+                scope.exclude(lost.into_iter().map(|partition| (partition, None)).collect());
                 continue;
             }
 
             match found {
-                Ok(PageResult::Page(result)) => {
+                Ok(PageResult::Page(page)) => {
                     if is_continued {
-                        let bytes = result.records.iter().map(|(key, it)| key.len() + it.len());
-                        let paced = self.core.pacer().pace(bytes.sum::<usize>() as u64);
-                        // The page is ready, so pacing must not make it miss the deadline.
-                        let _ =
-                            timeout(deadline.saturating_duration_since(Instant::now()) / 2, paced)
-                                .await;
+                        self.pace_page(&page, deadline).await;
                     }
-                    return Ok(ScanResult { unserved, ..result });
+                    return Ok(ScanResult { unserved: scope.unserved, ..page });
                 }
-                Ok(PageResult::NeedsTick(needs_tick)) => {
+                Ok(PageResult::NeedsTick(partitions)) => {
                     drop(permit);
-                    // Commit the current time, so that no later leader can return the expired
-                    // values.
-                    let ticks =
-                        needs_tick.iter().map(|partition| self.commit_tick(*partition, deadline));
-                    join_all(ticks).await.into_iter().collect::<Result<Vec<()>, _>>()?;
-                    let ticked = led.iter_mut().filter(|led| needs_tick.contains(&led.partition));
-                    ticked.for_each(|led| led.clock_ms = 0);
+                    self.commit_ticks(&mut scope, &partitions, deadline).await?;
                 }
                 Ok(PageResult::Locked(holders)) => {
                     drop(permit);
@@ -264,6 +154,124 @@ impl LocalStore {
         }
 
         Err(Rejection::Overloaded(Overload::ReplicaChanged))
+    }
+
+    /// Finds the partitions that this node leads, by their leases or by querying their followers.
+    async fn confirm_scope<'a>(
+        &self,
+        groups: &'a Groups,
+        partitions: Vec<PartitionId>,
+        deadline: Instant,
+    ) -> Result<Scope<'a>, Rejection> {
+        let now = clock::now();
+        let mut scope = Scope::new(groups, partitions, now);
+        self.confirm_sleeping(&scope.led, deadline).await?;
+
+        let unconfirmed = scope.unconfirmed_since(now);
+        let not_led = self.confirm_each(unconfirmed, deadline).await;
+        scope.exclude(not_led);
+
+        for led in &mut scope.led {
+            led.clock_ms = led.replica.gate.clock_ms(now);
+        }
+        Ok(scope)
+    }
+
+    /// Confirms the leadership of the sleeping partitions, in one batch per shard.
+    async fn confirm_sleeping(
+        &self,
+        led: &[LedPartition<'_>],
+        deadline: Instant,
+    ) -> Result<(), Rejection> {
+        let shards: BTreeSet<_> = led
+            .iter()
+            .filter(|led| led.ticket.is_none() && led.replica.gate.is_asleep())
+            .map(|led| self.core.shards().of(GroupId::of_partition(led.partition)))
+            .collect();
+
+        let mut receivers = Vec::new();
+        for shard in shards {
+            let (reply, receiver) = ReplyTo::task(None);
+            self.core.request(Event::ConfirmSleeping { shard, reply });
+            receivers.push(receiver);
+        }
+
+        for receiver in receivers {
+            let reply = self.wait_for_reply(receiver, deadline).await;
+            reply.map_err(|_| Rejection::DeadlineExceeded)?;
+        }
+        Ok(())
+    }
+
+    /// Confirms the leadership of each partition, and returns the partitions for which that failed.
+    async fn confirm_each(&self, partitions: Vec<PartitionId>, deadline: Instant) -> Vec<Unserved> {
+        // Limit the concurrency, so that the core can process writes in between.
+        let mut results = stream::iter(partitions)
+            .map(|partition| async move {
+                (partition, self.confirm_leadership(partition, deadline).await)
+            })
+            .buffer_unordered(CONFIRMATIONS_MAX);
+
+        let mut failed = Vec::new();
+        while let Some((partition, result)) = results.next().await {
+            match result {
+                Ok(()) => {}
+                Err(Rejection::NotLeader { leader, .. }) => failed.push((partition, leader)),
+                Err(_) => failed.push((partition, None)),
+            }
+        }
+        failed
+    }
+
+    /// Reads a page on a scan thread.
+    async fn read_scan_page(
+        &self,
+        source: PageSource,
+        range: &KeyRange,
+        deadline: Instant,
+    ) -> Result<PageRead, Rejection> {
+        let PageSource { parts, point, arrival, locked } = source;
+        let first = parts.first().expect("a page is read from at least one partition").partition;
+
+        let range = range.clone();
+        let cursors = self.scans.cursors.clone();
+        let pool = self.core.memory().pool(Purpose::Scans).clone();
+        let read = move || {
+            let context =
+                ReadContext { point: &point, parts: &parts, range: &range, pool: &pool, deadline };
+            read(&cursors, &context, &arrival, &locked)
+        };
+
+        let page = self.unless_reads_hang(first, self.scans.threads.run(read)).await?;
+        page.map_err(|stopping| Rejection::Storage { reason: stopping.to_string() })
+    }
+
+    /// Paces a long scan as background work.
+    async fn pace_page(&self, page: &ScanResult, deadline: Instant) {
+        let bytes: usize = page.records.iter().map(|(key, record)| key.len() + record.len()).sum();
+
+        // The page is ready, so pacing must not make it miss the deadline.
+        let delay_max = deadline.saturating_duration_since(Instant::now()) / 2;
+        let _ = timeout(delay_max, self.core.pacer().pace(bytes as u64)).await;
+    }
+
+    /// Commits the current time, so that no later leader can return the expired values. From then
+    /// on, the scan uses the time in these partitions' logs.
+    async fn commit_ticks(
+        &self,
+        scope: &mut Scope<'_>,
+        partitions: &BTreeSet<PartitionId>,
+        deadline: Instant,
+    ) -> Result<(), Rejection> {
+        let ticks = partitions.iter().map(|partition| self.commit_tick(*partition, deadline));
+        for committed in join_all(ticks).await {
+            committed?;
+        }
+
+        for led in scope.led.iter_mut().filter(|led| partitions.contains(&led.partition)) {
+            led.clock_ms = 0;
+        }
+        Ok(())
     }
 
     /// Takes a read point. Also returns the partitions that may have locks at that point.
@@ -297,24 +305,24 @@ impl LocalStore {
     }
 }
 
-/// Reads a page, and caches the cursor if there may be more. Also returns whether the page
-/// continues an earlier page.
+/// Reads a page, and caches the cursor if there may be more.
 fn read(
     cursors: &Cursors,
     context: &ReadContext<'_>,
     arrival: &ReadPoint,
     locked: &[PartitionInfo],
-) -> (Result<PageResult, Unreadable>, bool) {
+) -> PageRead {
     let mut cursor = cursors.take(context.parts, context.range);
     let is_continued = cursor.is_continued();
     let found = cursor.read(context);
     if matches!(found, Ok(PageResult::Page(ScanResult { more: true, .. }))) {
         cursors.cache(cursor, context.pool);
     }
+
     let found = found.and_then(|found| {
         let PageResult::Page(page) = &found else { return Ok(found) };
         let holders = holders_on_page(context, page, arrival, locked)?;
         Ok(if holders.is_empty() { found } else { PageResult::Locked(holders) })
     });
-    (found, is_continued)
+    PageRead { found, is_continued }
 }
