@@ -13,6 +13,7 @@ pub mod service;
 mod stalled_exit;
 mod start;
 mod stop;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod transactions;
@@ -31,17 +32,15 @@ use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::event::Alarm;
 use kvcore::group::GroupSummary;
 use kvcore::report::NodeReport;
-use kvcore::{ClusterClock, ClusterId, CoreConfig, Shards};
+use kvcore::{ClusterClock, ClusterId, CoreConfig};
 use placement::NodeId;
 use storage::snapshot::Snapshots;
-use storage::{Database, DiskGuard, StorageSettings};
+use storage::{Database, DiskGuard};
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
 
 use crate::admission::Admission;
 use crate::control::bootstrap;
 use crate::control::bootstrap::Acceptor;
-use crate::control::eviction::Evictor;
 use crate::control::registration::{Registrar, RegistrationState};
 use crate::control::seeds::Seeds;
 use crate::control::view_refresh::{ViewRefresher, ViewSource, epoch_channel};
@@ -72,11 +71,11 @@ use crate::status::node_report::{Reporter, ReporterParts};
 use crate::transport::{Listener, MessageThreads, Peers};
 use crate::view::ViewHandle;
 use crate::watch::Watches;
-use credentials::maintain_credentials;
-use housekeeping::{run_housekeeping, share_rate_limits, watch_disk, watch_pressure};
+use housekeeping::{run_housekeeping, watch_disk, watch_pressure};
 use journal_sync::JournalSync;
 use peer_service::PeerHandler;
 pub use start::{NodeConfig, StartError};
+use tasks::Tasks;
 use watchdog::{Watchdog, WatchdogHandle};
 
 /// A node's own status.
@@ -124,48 +123,22 @@ pub struct Node {
     _message_threads: MessageThreads,
 }
 
-/// Tasks that are aborted when the node is dropped.
-#[derive(Debug, Default)]
-struct Tasks(Vec<AbortHandle>);
-
-impl Tasks {
-    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        self.0.push(tokio::spawn(task).abort_handle());
-    }
-}
-
-impl Drop for Tasks {
-    fn drop(&mut self) {
-        for task in &self.0 {
-            task.abort();
-        }
-    }
-}
-
 impl Node {
     /// Starts a node. Must be called within a multi-threaded tokio runtime.
     ///
     /// # Errors
     /// After an error, nothing is left running.
     pub async fn start(config: NodeConfig) -> Result<Self, StartError> {
+        // 1. Reserve the peer port and open the store.
         let address = config.peer_listen;
         let listen_failed = |source| StartError::Listen { address, source };
         let socket = listen::bind(address).map_err(listen_failed)?;
         let bound_address = socket.local_addr().map_err(listen_failed)?;
 
         fence::check(&config.data_dir)?;
-        let storage = StorageSettings {
-            has_many_writers: config.shards != Shards::ONE,
-            ..config.storage.clone()
-        };
-        let data_dir = config.data_dir.clone();
-        let open = move || Database::open(&data_dir, storage);
-        let step = "opening the store, which replays the write-ahead log and needs free disk space";
-        let (database, boot, identity) =
-            start::log_if_slow(step, tokio::task::spawn_blocking(open)).await??;
-        // Replaying the write-ahead log has filled memtables, which are flushed now.
-        crate::runtime::allocator::trim();
+        let (database, boot, identity) = start::open_store(&config).await?;
 
+        // 2. Establish the node's identity, and create the handles that all parts share.
         let registration = Registration {
             id: identity.node,
             name: config.name,
@@ -178,10 +151,12 @@ impl Node {
         let alarms = Alarms::default();
         let memory = Memory::new(config.memory_bytes);
         let core = CoreHandle::new(config.shards, memory.clone());
+
         let admissions = fence::admissions(&config.data_dir, &core, &alarms)?;
         let announced =
             fence::announce_start(&admissions, boot.view.as_deref(), &registration, &alarms);
         start::log_if_slow("recording this start on disk", announced).await;
+
         let message_threads =
             MessageThreads::spawn(config.shards.all().count()).map_err(StartError::Thread)?;
         let local = LocalNode::new(registration, identity.cluster, view.clone())
@@ -189,12 +164,14 @@ impl Node {
             .with_credentials(config.credentials)
             .with_memory(memory.clone())
             .with_admissions(admissions.clone());
+
         let peers = Peers::new(local.clone());
         let groups = GroupTable::default();
         let disk = Arc::new(DiskGuard::new(database.path(), config.disk_reserve_bytes));
         let transfers = TransferControl::new(core.clone());
         let transfer_threads = snapshot::threads().map_err(StartError::Thread)?;
 
+        // 3. Build the request path, from the local replicas to the handler for peers.
         let lease = config.settings.lease(Duration::ZERO);
         let disk_stall = config.settings.disk_stall;
         let cluster_clock = Arc::<ClusterClock>::default();
@@ -202,6 +179,7 @@ impl Node {
         let journal_sync =
             JournalSync::open(config.data_dir, journal.clone(), local.clone(), peers.clone())
                 .await?;
+
         let limiter = Limiter::default();
         let (recoveries, overdue_locks) = Recoveries::new();
         let (home_queries, queued_queries) = tokio::sync::mpsc::channel(HomeQuery::QUEUED_MAX);
@@ -232,6 +210,7 @@ impl Node {
             closing: Arc::default(),
         };
         let router = Arc::new(Router::new(local.clone(), store, peers.clone()));
+
         let seeds = Seeds::new(&config.seeds, &local.registration().peer_address, peers.clone());
         let acceptor = Acceptor::new(local.clone(), database.clone(), core.clone(), seeds.clone());
         let (epochs, epoch_hints) = epoch_channel();
@@ -245,6 +224,7 @@ impl Node {
             disk: Arc::clone(&disk),
             alarms: alarms.clone(),
         });
+
         let snapshot_store = Snapshots::new(database.clone());
         let snapshots = SnapshotSource::new(
             snapshot_store.clone(),
@@ -254,6 +234,7 @@ impl Node {
             transfers.watch(),
             ChunkFault::new(config.faults.corrupt_chunks()),
         );
+
         let traffic = Traffic::default();
         let service = PeerHandler {
             local: local.clone(),
@@ -266,6 +247,7 @@ impl Node {
             journal: journal.clone(),
         };
 
+        // 4. Start the core, and only then accept connections from peers.
         let Started { threads, booted, syncs, synced } = CoreThread {
             config: CoreConfig {
                 node: identity.node,
@@ -296,6 +278,7 @@ impl Node {
         // Until the core has filled its tables, a member would respond that it has no cluster.
         let _ = booted.await;
         journal_sync.record_start();
+
         let watchdog = Watchdog {
             core: core.clone(),
             groups: groups.clone(),
@@ -305,10 +288,12 @@ impl Node {
             alarms: alarms.clone(),
         };
         let _watchdog = watchdog.spawn().map_err(StartError::Thread)?;
+
         let socket = listen::listen(socket).map_err(listen_failed)?;
         let listener =
             Listener::start(socket, local.clone(), Arc::new(service)).map_err(listen_failed)?;
 
+        // 5. Start the background tasks.
         let (state, registration) = watch::channel(RegistrationState::default());
         let registrar = Registrar {
             local: local.clone(),
@@ -328,11 +313,10 @@ impl Node {
             core: core.clone(),
         };
         let refresher = ViewRefresher::new(views.clone(), epoch_hints);
+
         let mut tasks = Tasks::default();
         tasks.spawn(registrar.run());
         tasks.spawn(refresher.run());
-        tasks.spawn(journal_sync.clone().run());
-        tasks.spawn(core.pacer().clone().run());
         tasks.spawn(watch_disk(
             Arc::clone(&disk),
             database.clone(),
@@ -341,34 +325,8 @@ impl Node {
             synced.clone(),
         ));
         tasks.spawn(watch_pressure(Arc::clone(&disk), database.clone(), core.clone(), synced));
-        let evictor = Evictor {
-            journal: journal.clone(),
-            view: local.view().clone(),
-            groups: groups.clone(),
-            reporter: reporter.clone(),
-            router: Arc::clone(&router),
-            alarms: alarms.clone(),
-        };
-        tasks.spawn(evictor.run());
-        if let Some(credentials) = local.credentials() {
-            let view = local.view().clone();
-            let router = Arc::clone(&router);
-            tasks.spawn(maintain_credentials(credentials.clone(), alarms.clone(), view, router));
-        }
         tasks.spawn(Arc::clone(&router).recover_locks(overdue_locks));
         tasks.spawn(Arc::clone(&router).query_homes(queued_queries));
-        tasks.spawn(Arc::clone(&router).sweep_locks(alarms.clone()));
-        tasks.spawn(Arc::clone(&router).forget_decisions());
-        tasks.spawn(Arc::clone(&router).sweep_decisions());
-        tasks.spawn(share_rate_limits(limiter.clone(), Arc::clone(&router)));
-        let admission = Admission::new(&memory);
-        tasks.spawn(housekeeping::tick_admission(
-            admission.clone(),
-            core.clone(),
-            local.view().clone(),
-        ));
-        tasks.spawn(housekeeping::await_readiness(Arc::clone(&router)));
-        tasks.spawn(reporter.clone().count_replicas());
         tasks.spawn(run_housekeeping(Arc::clone(&router), reporter.clone(), snapshots));
         if let Some(timeout) = config.stall_timeout {
             tasks.spawn(stalled_exit::exit_if_stalled(reporter.clone(), timeout));
@@ -377,6 +335,7 @@ impl Node {
         if let Some(file) = config.hold_file {
             tasks.spawn(housekeeping::follow_hold(core.clone(), file));
         }
+
         let observer = Observer {
             journal,
             node: local.id(),
@@ -389,12 +348,13 @@ impl Node {
             syncs,
             disk_stall,
         };
-        Ok(Self {
+
+        let mut node = Self {
             local,
             peers,
             watches: Watches::new(Arc::clone(&router)),
             limiter,
-            admission,
+            admission: Admission::new(&memory),
             traffic,
             journal: journal_sync,
             router,
@@ -415,7 +375,9 @@ impl Node {
             tasks,
             observing: observer.start(),
             threads,
-        })
+        };
+        node.spawn_periodic_tasks();
+        Ok(node)
     }
 
     #[must_use]

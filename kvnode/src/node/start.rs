@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use kvcore::storage::Boot;
 use kvcore::{Faults, Settings, Shards};
 use placement::{NodeName, Weight, Zone};
-use storage::{OpenError, StorageSettings};
+use storage::{Database, Identity, OpenError, StorageSettings};
 use thiserror::Error;
 
 use crate::tls::Credentials;
@@ -16,6 +17,23 @@ use crate::tls::Credentials;
 /// The delay before a slow step is first logged, and the longest interval between log lines.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// Opens or creates the store in the data directory.
+pub(super) async fn open_store(
+    config: &NodeConfig,
+) -> Result<(Database, Boot, Identity), StartError> {
+    let has_many_writers = config.shards != Shards::ONE;
+    let settings = StorageSettings { has_many_writers, ..config.storage.clone() };
+    let data_dir = config.data_dir.clone();
+
+    let opening = tokio::task::spawn_blocking(move || Database::open(&data_dir, settings));
+    let step = "opening the store, which replays the write-ahead log and needs free disk space";
+    let opened = log_if_slow(step, opening).await??;
+
+    // Replaying the write-ahead log has filled memtables, which are flushed now.
+    crate::runtime::allocator::trim();
+    Ok(opened)
+}
 
 /// Awaits a startup step, and logs at growing intervals that it is still running.
 pub(super) async fn log_if_slow<T>(step: &str, work: impl Future<Output = T>) -> T {

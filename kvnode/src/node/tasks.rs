@@ -1,0 +1,66 @@
+//! The tasks that run for as long as the node.
+
+use std::sync::Arc;
+
+use tokio::task::AbortHandle;
+
+use super::Node;
+use super::credentials::maintain_credentials;
+use super::housekeeping::{await_readiness, share_rate_limits, tick_admission};
+use crate::control::eviction::Evictor;
+
+/// Tasks that are aborted when the node is dropped.
+#[derive(Debug, Default)]
+pub(super) struct Tasks(Vec<AbortHandle>);
+
+impl Tasks {
+    pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.0.push(tokio::spawn(task).abort_handle());
+    }
+}
+
+impl Drop for Tasks {
+    fn drop(&mut self) {
+        for task in &self.0 {
+            task.abort();
+        }
+    }
+}
+
+impl Node {
+    /// Starts the tasks that need only the node's shared handles.
+    pub(super) fn spawn_periodic_tasks(&mut self) {
+        let Self { tasks, router, alarms, core, reporter, .. } = self;
+        let view = self.local.view();
+
+        let evictor = Evictor {
+            journal: self.journal.journal.clone(),
+            view: view.clone(),
+            groups: self.groups.clone(),
+            reporter: reporter.clone(),
+            router: Arc::clone(router),
+            alarms: alarms.clone(),
+        };
+        tasks.spawn(evictor.run());
+
+        if let Some(credentials) = self.local.credentials().cloned() {
+            let router = Arc::clone(router);
+            tasks.spawn(maintain_credentials(credentials, alarms.clone(), view.clone(), router));
+        }
+
+        // Clean-up after transactions.
+        tasks.spawn(Arc::clone(router).sweep_locks(alarms.clone()));
+        tasks.spawn(Arc::clone(router).forget_decisions());
+        tasks.spawn(Arc::clone(router).sweep_decisions());
+
+        // Load control.
+        tasks.spawn(core.pacer().clone().run());
+        tasks.spawn(share_rate_limits(self.limiter.clone(), Arc::clone(router)));
+        tasks.spawn(tick_admission(self.admission.clone(), core.clone(), view.clone()));
+
+        // Status and history.
+        tasks.spawn(await_readiness(Arc::clone(router)));
+        tasks.spawn(reporter.clone().count_replicas());
+        tasks.spawn(self.journal.clone().run());
+    }
+}
