@@ -24,6 +24,18 @@ pub fn format_bytes_rounded_down(count: u64) -> String {
     format!("{}.{} {unit}", tenths / 10, tenths % 10)
 }
 
+/// Like [`format_bytes`] with at most three digits, for narrow displays: `1.5 GiB` or `12 GiB`.
+#[must_use]
+pub fn format_bytes_short(count: u64) -> String {
+    let unit_bytes = largest_unit(count).map_or(1, |(_, unit_bytes)| unit_bytes);
+
+    match count as f64 / unit_bytes as f64 {
+        ..9.95 => format_bytes(count, 1),
+        9.95..999.5 => format_bytes(count, 0),
+        _ => format_bytes(1024 * unit_bytes, 1),
+    }
+}
+
 /// Returns the name and size of the largest unit that `count` reaches, or `None` below 1 KiB.
 fn largest_unit(count: u64) -> Option<(&'static str, u64)> {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];

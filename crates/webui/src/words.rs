@@ -1,6 +1,7 @@
 //! Formats numbers, sizes, times and sentences for display.
 
 use maud::{Markup, html};
+pub use placement::units::format_bytes_short as bytes;
 
 /// `12,345`.
 pub fn grouped(number: u64) -> String {
@@ -34,21 +35,6 @@ pub fn counted(number: u64, noun: &str) -> String {
 /// Formats a fraction as in `62%`. Rounds down, so that only 1 is 100%.
 pub fn percent(part: f64) -> String {
     format!("{}%", (part * 100.0).floor())
-}
-
-/// `1.5 GiB`.
-pub fn bytes(count: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let (mut size, mut unit) = (count as f64, 0);
-    while size >= 999.5 && unit + 1 < UNITS.len() {
-        size /= 1024.0;
-        unit += 1;
-    }
-    match unit {
-        0 => format!("{count} B"),
-        _ if size < 9.95 => format!("{size:.1} {}", UNITS[unit]),
-        _ => format!("{size:.0} {}", UNITS[unit]),
-    }
 }
 
 /// Formats a rate per second: `0`, `0.3`, `1,234` or `56.7k`.
