@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use delay_link::{DelayLink, ENTRANCE};
 pub use host::Host;
-pub use links::{LinkFault, Links};
+pub use links::Links;
+pub use test_faults::proxy::LinkFault;
 
 /// Returns whether this process runs under `scripts/own-network`, where each node gets its own
 /// host.

@@ -1,33 +1,74 @@
-//! A loopback TCP proxy that adds latency in both directions, and needs no privileges.
+//! A loopback TCP proxy that delays, slows or cuts connections, and needs no privileges.
 //!
 //! It uses threads, because Tokio's timers would add up to another millisecond.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc::{self, SyncSender};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use parking_lot::{Condvar, Mutex};
 
 /// Limits on the data in flight in one direction. They are far above what the loads send during
 /// one delay.
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 const CHUNKS_MAX: usize = 1024;
+/// A slow connection passes one chunk after each pause: at most 640 KiB per second.
+const SLOW_CHUNK_PAUSE: Duration = Duration::from_millis(100);
+
+/// A fault in both directions of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkFault {
+    /// All data is lost, and connections stay open.
+    Cut,
+    /// No data passes until the fault is healed. Then all of it arrives, as when TCP retransmits
+    /// after an outage.
+    Blocked,
+    /// Data is delayed, and the bandwidth is low.
+    Slow,
+}
+
+/// Selects the connections that have a fault.
+#[derive(Clone, Debug)]
+pub enum Connections {
+    All,
+    /// The connections whose first chunk has these bytes at this offset.
+    WithGreeting {
+        offset: usize,
+        bytes: Vec<u8>,
+    },
+}
+
+impl Connections {
+    fn includes(&self, greeting: &[u8]) -> bool {
+        match self {
+            Self::All => true,
+            Self::WithGreeting { offset, bytes } => {
+                greeting.get(*offset..).is_some_and(|rest| rest.starts_with(bytes))
+            }
+        }
+    }
+}
 
 /// Accepts connections until it is dropped. A connection lasts until either end closes it.
+#[derive(Debug)]
 pub struct Proxy {
     port: u16,
-    flags: Arc<Flags>,
+    shared: Arc<Shared>,
     acceptor: Option<JoinHandle<()>>,
 }
 
-#[derive(Default)]
-struct Flags {
+#[derive(Debug, Default)]
+struct Shared {
     is_used: AtomicBool,
     should_stop: AtomicBool,
     delay_micros: AtomicU64,
+    fault: Mutex<Option<(LinkFault, Connections)>>,
+    fault_changed: Condvar,
 }
 
 impl Proxy {
@@ -40,39 +81,44 @@ impl Proxy {
     pub fn start_to(port: u16, address: SocketAddr, delay: Duration) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
             .with_context(|| format!("cannot listen on port {port}"))?;
-        let (port, flags) = (listener.local_addr()?.port(), Arc::<Flags>::default());
-        let shared = Arc::clone(&flags);
-        let acceptor = thread::spawn(move || {
-            let clients =
-                listener.incoming().take_while(|_| !shared.should_stop.load(Ordering::Relaxed));
-            for client in clients.flatten() {
-                shared.is_used.store(true, Ordering::Relaxed);
-                // If the server is not up yet, the client sees a closed connection and retries.
-                let _ = TcpStream::connect(address).and_then(|server| {
-                    forward(client.try_clone()?, server.try_clone()?, Arc::clone(&shared))?;
-                    forward(server, client, Arc::clone(&shared))
-                });
-            }
-        });
-        let proxy = Self { port, flags, acceptor: Some(acceptor) };
+        let port = listener.local_addr()?.port();
+
+        let mut proxy = Self { port, shared: Arc::default(), acceptor: None };
         proxy.set_delay(delay);
+
+        let shared = Arc::clone(&proxy.shared);
+        proxy.acceptor = Some(thread::spawn(move || accept(&listener, address, &shared)));
         Ok(proxy)
     }
 
     /// Changes the delay, also on open connections.
     pub fn set_delay(&self, delay: Duration) {
-        self.flags.delay_micros.store(delay.as_micros() as u64, Ordering::Relaxed);
+        self.shared.delay_micros.store(delay.as_micros() as u64, Ordering::Relaxed);
+    }
+
+    /// Injects a fault into open and future connections. It replaces any earlier fault.
+    pub fn impair(&self, fault: LinkFault, connections: Connections) {
+        *self.shared.fault.lock() = Some((fault, connections));
+        self.shared.fault_changed.notify_all();
+    }
+
+    /// Ends the fault. A connection that has lost data stays dead.
+    pub fn heal(&self) {
+        *self.shared.fault.lock() = None;
+        self.shared.fault_changed.notify_all();
     }
 
     /// Returns whether any client has connected.
     pub fn is_used(&self) -> bool {
-        self.flags.is_used.load(Ordering::Relaxed)
+        self.shared.is_used.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        self.flags.should_stop.store(true, Ordering::Relaxed);
+        self.heal();
+
+        self.shared.should_stop.store(true, Ordering::Relaxed);
         // A connection wakes the acceptor, which then frees the port.
         if TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).is_ok()
             && let Some(acceptor) = self.acceptor.take()
@@ -82,45 +128,177 @@ impl Drop for Proxy {
     }
 }
 
-fn forward(mut from: TcpStream, mut to: TcpStream, flags: Arc<Flags>) -> io::Result<()> {
-    to.set_nodelay(true)?;
-    let (sender, chunks) = mpsc::sync_channel(CHUNKS_MAX);
-    thread::spawn(move || {
+fn accept(listener: &TcpListener, server: SocketAddr, shared: &Arc<Shared>) {
+    for client in listener.incoming() {
+        if shared.should_stop.load(Ordering::Relaxed) {
+            return;
+        }
+        let Ok(client) = client else { continue };
+        shared.is_used.store(true, Ordering::Relaxed);
+
+        // If the server is not up yet, the client sees a closed connection and retries.
+        let _ = Connection::open(client, server, Arc::clone(shared));
+    }
+}
+
+/// The state that both directions of a connection share.
+struct Connection {
+    proxy: Arc<Shared>,
+    greeting: OnceLock<Vec<u8>>,
+}
+
+impl Connection {
+    fn open(client: TcpStream, server: SocketAddr, proxy: Arc<Shared>) -> io::Result<()> {
+        let server = TcpStream::connect(server)?;
+        let connection = Arc::new(Self { proxy, greeting: OnceLock::new() });
+
+        for (from, to) in [(client.try_clone()?, server.try_clone()?), (server, client)] {
+            to.set_nodelay(true)?;
+            let connection = Arc::clone(&connection);
+            thread::spawn(move || connection.forward(from, Output { socket: to, queue: None }));
+        }
+        Ok(())
+    }
+
+    fn forward(&self, mut from: TcpStream, mut to: Output) -> io::Result<()> {
         let mut buffer = vec![0; CHUNK_BYTES_MAX];
-        while let Ok(length @ 1..) = from.read(&mut buffer) {
-            let delay = Duration::from_micros(flags.delay_micros.load(Ordering::Relaxed));
-            if sender.send((Instant::now() + delay, buffer[..length].to_vec())).is_err() {
+
+        while let length @ 1.. = from.read(&mut buffer)? {
+            let chunk = &buffer[..length];
+            let greeting = self.greeting.get_or_init(|| chunk.to_vec());
+            if !self.passes_fault(greeting) {
+                return io::copy(&mut from, &mut io::sink()).map(drop);
+            }
+
+            let delay = Duration::from_micros(self.proxy.delay_micros.load(Ordering::Relaxed));
+            to.send(chunk, delay)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for as long as the fault holds a chunk back. Returns false if the chunk is lost.
+    fn passes_fault(&self, greeting: &[u8]) -> bool {
+        let mut current = self.proxy.fault.lock();
+
+        while let Some((fault, connections)) = &*current
+            && connections.includes(greeting)
+        {
+            match fault {
+                LinkFault::Cut => return false,
+                LinkFault::Blocked => self.proxy.fault_changed.wait(&mut current),
+                LinkFault::Slow => {
+                    drop(current);
+                    thread::sleep(SLOW_CHUNK_PAUSE);
+                    break;
+                }
+            }
+        }
+        true
+    }
+}
+
+/// The sending side of one direction. Dropping it closes the socket, after the last chunk.
+struct Output {
+    socket: TcpStream,
+    /// Exists from the first delayed chunk on. Until then, a stalled receiver stalls the sender.
+    queue: Option<SyncSender<(Instant, Vec<u8>)>>,
+}
+
+impl Output {
+    fn send(&mut self, chunk: &[u8], delay: Duration) -> io::Result<()> {
+        if self.queue.is_none() && !delay.is_zero() {
+            self.queue = Some(spawn_delayed_writer(self.socket.try_clone()?));
+        }
+
+        let Some(queue) = &self.queue else { return self.socket.write_all(chunk) };
+        queue.send((Instant::now() + delay, chunk.to_vec())).map_err(io::Error::other)
+    }
+}
+
+impl Drop for Output {
+    fn drop(&mut self) {
+        if self.queue.is_none() {
+            let _ = self.socket.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+/// Starts a thread that writes each queued chunk when it is due.
+fn spawn_delayed_writer(mut socket: TcpStream) -> SyncSender<(Instant, Vec<u8>)> {
+    let (queue, chunks) = mpsc::sync_channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
+
+    thread::spawn(move || {
+        for (due, chunk) in chunks {
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            if socket.write_all(&chunk).is_err() {
                 break;
             }
         }
+        let _ = socket.shutdown(Shutdown::Both);
     });
-    thread::spawn(move || {
-        let _ = chunks.iter().try_for_each(|(due, chunk)| {
-            thread::sleep(due.saturating_duration_since(Instant::now()));
-            to.write_all(&chunk)
-        });
-        let _ = to.shutdown(Shutdown::Both);
-    });
-    Ok(())
+    queue
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn start(delay: Duration) -> (Proxy, TcpListener) {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let proxy = Proxy::start(0, listener.local_addr().unwrap().port(), delay).unwrap();
+        (proxy, listener)
+    }
+
+    fn connect(proxy: &Proxy, listener: &TcpListener) -> (TcpStream, TcpStream) {
+        let client = TcpStream::connect((Ipv4Addr::LOCALHOST, proxy.port)).unwrap();
+        let (server, _) = listener.accept().unwrap();
+        (client, server)
+    }
+
     #[test]
     fn both_directions_are_delayed() {
         let delay = Duration::from_millis(20);
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let proxy = Proxy::start(0, listener.local_addr().unwrap().port(), delay).unwrap();
-        let client = TcpStream::connect((Ipv4Addr::LOCALHOST, proxy.port)).unwrap();
-        let (server, _) = listener.accept().unwrap();
+        let (proxy, listener) = start(delay);
+        let (client, server) = connect(&proxy, &listener);
+
         for (mut from, mut to) in [(&client, &server), (&server, &client)] {
-            let (started, mut received) = (Instant::now(), [0; 4]);
+            let started = Instant::now();
+            let mut received = [0; 4];
             from.write_all(b"ping").unwrap();
             to.read_exact(&mut received).unwrap();
+
             assert_eq!(&received, b"ping");
             assert!(started.elapsed() >= delay);
         }
+    }
+
+    #[test]
+    fn a_cut_loses_only_the_data_of_the_selected_connections() {
+        let (proxy, listener) = start(Duration::ZERO);
+        proxy.impair(LinkFault::Cut, Connections::WithGreeting { offset: 5, bytes: "n1".into() });
+
+        for (sent, expected) in [("from n1", ""), ("from n2", "from n2")] {
+            let (mut client, server) = connect(&proxy, &listener);
+            client.write_all(sent.as_bytes()).unwrap();
+            drop(client);
+
+            assert_eq!(io::read_to_string(server).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn blocked_data_arrives_after_the_fault_is_healed() {
+        let (proxy, listener) = start(Duration::ZERO);
+        proxy.impair(LinkFault::Blocked, Connections::All);
+        let (mut client, server) = connect(&proxy, &listener);
+        client.write_all(b"ping").unwrap();
+        drop(client);
+
+        server.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
+        assert_eq!(server.peek(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+
+        proxy.heal();
+        server.set_read_timeout(None).unwrap();
+        assert_eq!(io::read_to_string(server).unwrap(), "ping");
     }
 }

@@ -94,7 +94,7 @@ impl Fixture {
     /// Like [`Fixture::start`], with a proxy in front of each node's peer port.
     pub async fn start_with_links(options: ClusterOptions) -> anyhow::Result<(Self, Links)> {
         let cluster = Cluster::start_without_bootstrap(options).await?;
-        let links = Links::start(&cluster).await?;
+        let links = Links::start(&cluster)?;
         Ok((Self::bootstrap(cluster, links.addresses()).await?, links))
     }
 
