@@ -8,9 +8,9 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from cluster import Cluster, reserve_ports
+from link import Link
 
 from drivers import DRIVERS, Driver
-from link import Link
 from proxies import LoadBalancer
 
 

@@ -153,7 +153,7 @@ def test_batches_obey_the_connection_limit_after_cancellations(
     async def run(proxy: Proxy) -> None:
         async with AsyncClient(proxy.endpoint, timeout=20) as client:
             await asyncio.gather(*(client.batch([Get("limit")]) for _ in range(50)))
-            assert proxy.accepted <= 3
+            assert proxy.connections <= 3
             calls = [
                 asyncio.wait_for(client.put("limit", bytes(500_000)), it / 1000) for it in range(30)
             ]
