@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use fuzz::trio::Trio;
-use fuzz::{SEPARATOR, decode_cluster, node_id};
+use fuzz::{SEPARATOR, initial_state, node_id};
 use integration_tests::simulation::disk::Disk;
 use integration_tests::simulation::{Profile, Setup, World};
 use kvcore::cluster::{ClusterCommand, ClusterState, apply};
@@ -113,7 +113,7 @@ fn main() -> io::Result<()> {
         world.run_and_check().expect("the simulated cluster works");
         assert_eq!(
             *world.initial_state,
-            decode_cluster(initial_nodes, 2),
+            initial_state(initial_nodes, 2),
             "the commands are for that state"
         );
         write_logs(seed, &world)?;
@@ -218,7 +218,7 @@ fn write_messages(is_published: bool) -> io::Result<()> {
 }
 
 fn write_requests() -> io::Result<()> {
-    let state = || Box::new(decode_cluster(3, 1));
+    let state = || Box::new(initial_state(3, 1));
     let partition = PartitionId::new(1);
     let mut partitions: Vec<PathBuf> = fs::read_dir(corpus_dir("partition_log"))?
         .map(|entry| Ok(entry?.path()))

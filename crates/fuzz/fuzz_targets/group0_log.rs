@@ -3,12 +3,12 @@
 
 use std::sync::LazyLock;
 
-use fuzz::{decode_cluster, parts, sealed};
+use fuzz::{initial_state, parts, sealed};
 use kvcore::cluster::{ClusterCommand, ClusterState, apply};
 use kvcore::{Revision, codec};
 use libfuzzer_sys::fuzz_target;
 
-static INITIAL_STATE: LazyLock<ClusterState> = LazyLock::new(|| decode_cluster(4, 2));
+static INITIAL_STATE: LazyLock<ClusterState> = LazyLock::new(|| initial_state(4, 2));
 
 fuzz_target!(|input: &[u8]| {
     let mut state = INITIAL_STATE.clone();

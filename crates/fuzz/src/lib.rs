@@ -67,7 +67,7 @@ pub fn node_id(number: usize) -> NodeId {
 }
 
 /// Returns the bootstrap state of a cluster whose nodes are in two zones.
-pub fn decode_cluster(nodes: usize, partition_bits: u8) -> ClusterState {
+pub fn initial_state(nodes: usize, partition_bits: u8) -> ClusterState {
     let initial_node = |number: usize| Registration {
         id: node_id(number),
         name: NodeName::parse(&format!("n{number}")).expect("a legal name"),
@@ -86,5 +86,9 @@ pub fn decode_cluster(nodes: usize, partition_bits: u8) -> ClusterState {
         now_ms: 0,
         level: Level::NEWEST,
     };
-    bootstrap_state(&spec).expect("the nodes have names of their own")
+
+    let mut state = bootstrap_state(&spec).expect("the nodes have names of their own");
+    // As in every new cluster.
+    state.settings.redis_databases = true;
+    state
 }

@@ -18,7 +18,7 @@ use kvcore::{Core, CoreConfig, Effect, Event, Faults, GroupId, Settings, Snapsho
 use migration::{Advance, MoveId, Step, Transition};
 use placement::{Change, Epoch, NodeId, PartitionId, PlanRules, TokenPolicy};
 
-use crate::{decode_cluster, node_id};
+use crate::{initial_state, node_id};
 
 /// Two partitions.
 const PARTITION_BITS: u8 = 1;
@@ -129,7 +129,7 @@ fn boot(number: usize, disk: MemoryStore, settings: &Settings, now: Time) -> Nod
 /// Returns the bootstrap state with a drain plan. The plan's transfers are in progress or, if
 /// `is_published`, its ring is published.
 fn with_plan(is_published: bool) -> ClusterState {
-    let mut state = decode_cluster(4, PARTITION_BITS);
+    let mut state = initial_state(4, PARTITION_BITS);
     let changes = vec![Change::Drain(node_id(3))];
     let rules = PlanRules { policy: TokenPolicy::Balanced, vnodes_per_node: 4 };
     let plan = placement::plan(&state.ring, &changes, &rules).expect("three nodes are enough");
