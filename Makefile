@@ -11,6 +11,8 @@ PROFILE := --release
 TEST_DIR := $(CARGO_TARGET_DIR)/test
 TEST_BUILD := $(PROFILE) --workspace --locked --features kvnode/faults,integration-tests/faults,process-tests \
   --config .config/test-build.toml --target-dir "$(TEST_DIR)"
+# The optimized build with the deliberate faults, for the long runs.
+LONG_BUILD := $(PROFILE) --workspace --locked --features kvnode/faults,integration-tests/long-runs
 TEST_PROGRAMS := --bin kvnode --bin kvnode-faults --bin kvctl --example fake_node --example scenario_driver
 LINTS := fmt-check mutants-check shellcheck deny alerts
 DIR ?= ringkv-dev
@@ -71,8 +73,9 @@ processes one-process: test-programs
 	@scripts/test process '$(if $(filter one-%,$@),$(NAME))' $(TEST_BUILD) --test process
 
 ## make simulate: run the simulator with random seeds for about MINUTES minutes (default: 30).
-simulate: build
-	@scripts/simulate '$(MINUTES)' $(TEST_BUILD) --lib
+simulate:
+	$(CARGO) build $(LONG_BUILD) --test simulation
+	@scripts/simulate '$(MINUTES)' $(LONG_BUILD) --test simulation
 
 ## make fuzz: run the fuzz targets for MINUTES minutes in total (default: 30); FUZZ selects targets by name.
 fuzz:
@@ -199,7 +202,7 @@ audit: packages
 
 # The programs of the long runs, all optimised.
 long-runs: setup
-	$(CARGO) build $(PROFILE) --workspace --bins --features kvnode/faults,integration-tests/long-runs --locked
+	$(CARGO) build $(LONG_BUILD) --bins
 	$(MAKE) programs
 
 ## make cuts: test network partitions and delays between processes and between containers; needs root.
