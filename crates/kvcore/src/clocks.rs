@@ -199,19 +199,23 @@ impl Clocks {
         if self.others.is_empty() {
             self.sampling_since = Some(now);
         }
+
+        let own_ms = self.own_ms(now);
         let other = self.others.entry(from).or_default();
         other.last = Some((sample.sent, now));
         // An echoed time in the future was sent by an earlier process of this node.
         if sample.echoed == Time::ZERO || sample.echoed > now {
             return;
         }
+
         let round_trip =
             now.since(sample.echoed).saturating_sub(Duration::from_nanos(sample.held_ns));
         other.round_trips.truncate(ROUND_TRIPS - 1);
         let usual = other.round_trips.iter().min().copied().unwrap_or_default();
         other.round_trips.push_front(round_trip);
+
         if round_trip <= usual + DELAY_MAX || other.ahead_ms.is_none() {
-            let arrival_ms = i128::from(sample.unix_ms) + i128::from(millis(round_trip / 2));
+            let arrival_ms = time_at_arrival(sample.unix_ms, round_trip, own_ms);
             let ahead_ms = arrival_ms - monotonic_ms(now);
             self.shifts += u64::from(note_shift(&mut other.shifted_to_ms, ahead_ms));
             let is_first = other.ahead_ms.replace(ahead_ms).is_none();
@@ -306,6 +310,21 @@ impl Clocks {
     }
 }
 
+/// Estimates what a peer's wall clock shows when its sample arrives.
+///
+/// A long round trip is usually a delay in one direction, so its midpoint would make a correct clock
+/// look wrong. Such a sample counts against the local clock only if no delay can explain it.
+fn time_at_arrival(sent_ms: u64, round_trip: Duration, own_ms: u64) -> i128 {
+    let own_ms = i128::from(own_ms);
+    let earliest_ms = i128::from(sent_ms);
+    let latest_ms = earliest_ms + i128::from(millis(round_trip));
+    let nearest_ms = own_ms.clamp(earliest_ms, latest_ms);
+
+    let is_imprecise = latest_ms - earliest_ms > BEHIND_MS;
+    let may_agree = (own_ms - nearest_ms).abs() <= BEHIND_MS;
+    if is_imprecise && may_agree { nearest_ms } else { earliest_ms.midpoint(latest_ms) }
+}
+
 fn note_shift(shifted_to_ms: &mut Option<i128>, ahead_ms: i128) -> bool {
     let has_shifted = shifted_to_ms.is_none_or(|before| before.abs_diff(ahead_ms) > SHIFT_MS);
     if has_shifted {
@@ -371,6 +390,23 @@ mod tests {
                     "{local}, {wrong} is wrong: {cluster_ms}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn a_delayed_first_heartbeat_does_not_help_a_wrong_clock() {
+        let at = |millis: u64| Time::from_nanos(1 + millis * 1_000_000);
+        let sample = |unix_ms, echoed| ClockSample { unix_ms, sent: at(0), echoed, held_ns: 0 };
+        let now = at(6000);
+
+        // The delay is on the way from the peer, or on the way to it.
+        for (sent_ms, wrong_ms) in [(NOON, NOON - HOUR_MS), (NOON + 6000, NOON + HOUR_MS)] {
+            let mut clocks = Clocks::new(NOON, at(0));
+            clocks.record_sample(node(1), &sample(sent_ms, at(0)), now);
+            clocks.record_sample(node(2), &sample(wrong_ms, now), now);
+
+            assert_eq!(clocks.last_step(now), None);
+            assert_eq!(median(&[clocks], 0, &[0, 1, 2], now), NOON + 6000);
         }
     }
 

@@ -136,3 +136,9 @@ fn every_invariant_holds_while_groups_fall_asleep_and_wake() {
     let (_, failures) = run_all(seeds(120), idle_setup, run);
     assert!(failures.is_empty(), "{} seeds failed: {failures:#?}", failures.len());
 }
+
+/// One node's clock is an hour behind, and a restarted node's first sample of another clock is late.
+#[test]
+fn restarts_beside_a_wrong_clock_do_not_shorten_ttls() {
+    assert_eq!(run(idle_setup(2_400_000_009)).violation, None);
+}
