@@ -3,12 +3,18 @@
 //! By Little's law, a new request takes as long as the requests in flight divided by the throughput. A
 //! request that would miss its deadline wastes the work that is spent on it, and its outcome is unknown.
 
+mod slow_server;
+#[cfg(test)]
+mod tests;
+
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// This many requests may always be in flight.
+use slow_server::{Measurement, SlowServer};
+
+/// This many requests may be in flight whatever the throughput, except on a [`SlowServer`].
 const IN_FLIGHT_MIN: usize = 64;
 /// A measurement lasts this long, or as long as its mean request.
 const WINDOW_MIN: Duration = Duration::from_millis(50);
@@ -45,6 +51,13 @@ impl LoadShedder {
     pub fn admits(&self, timeout: Duration, now: Instant) -> bool {
         let in_flight = self.0.in_flight.load(Relaxed);
         in_flight < IN_FLIGHT_MIN || self.estimator().admits(in_flight, timeout, now)
+    }
+
+    /// A further check for a request that is so large that a few of its kind can saturate the server.
+    #[must_use]
+    pub fn admits_large(&self, timeout: Duration, now: Instant) -> bool {
+        let in_flight = self.0.in_flight.load(Relaxed);
+        in_flight < slow_server::LIMIT_MIN || self.estimator().admits_large(in_flight, timeout, now)
     }
 
     /// Starts a request.
@@ -84,6 +97,7 @@ struct Estimator {
     /// The longest timeout of the requests that were rejected in the current window.
     shed_timeout: Option<Duration>,
     estimate: Option<Estimate>,
+    slow_server: SlowServer,
 }
 
 #[derive(Debug)]
@@ -98,6 +112,7 @@ struct Window {
     count: u32,
     in_flight_max: usize,
     total: Duration,
+    latency_max: Duration,
     /// A histogram of the time beyond the base latency, by powers of two of microseconds.
     buckets: [u32; 32],
 }
@@ -128,6 +143,14 @@ impl Estimator {
         let Some(window) = self.window.as_mut().filter(|window| window.is_due(now)) else { return };
         let window = std::mem::replace(window, Window::new(window.last_completed, in_flight));
         let length = window.length;
+        let per_second = f64::from(window.count) / length.as_secs_f64();
+        let expires_at = window.last_completed + window.estimate_lifetime();
+        self.slow_server.record(Measurement {
+            mean: window.mean(),
+            tail: window.tail(),
+            per_second,
+            expires_at,
+        });
 
         // The base may rise only while the queue is as short as shedding can make it. A window's
         // requests may have queued during the previous window.
@@ -139,9 +162,9 @@ impl Estimator {
         let is_loaded = window.total.div_duration_f64(length) as usize >= IN_FLIGHT_MIN / 4;
         let shed_timeout = self.shed_timeout.take();
         self.estimate = (is_loaded && (shed_timeout.is_some() || !is_short)).then(|| Estimate {
-            per_second: f64::from(window.count) / length.as_secs_f64(),
+            per_second,
             median: window.median(),
-            expires_at: window.last_completed + window.estimate_lifetime(),
+            expires_at,
             shed_timeout,
         });
     }
@@ -164,6 +187,14 @@ impl Estimator {
         self.shed_timeout = self.shed_timeout.max(sheds.then_some(timeout));
         !sheds
     }
+
+    fn admits_large(&mut self, in_flight: usize, timeout: Duration, now: Instant) -> bool {
+        self.close_window_if_due(in_flight, now);
+
+        let sheds = !self.slow_server.admits(in_flight, timeout, now);
+        self.shed_timeout = self.shed_timeout.max(sheds.then_some(timeout));
+        !sheds
+    }
 }
 
 impl Window {
@@ -176,6 +207,7 @@ impl Window {
             count: 0,
             in_flight_max,
             total: Duration::ZERO,
+            latency_max: Duration::ZERO,
             buckets: [0; 32],
         }
     }
@@ -188,6 +220,7 @@ impl Window {
 
         self.count += 1;
         self.total += latency;
+        self.latency_max = self.latency_max.max(latency);
         self.buckets[latency.saturating_sub(base).as_micros().max(1).ilog2().min(31) as usize] += 1;
 
         if self.closes_at.is_none() && self.length >= WINDOW_MIN.max(self.mean()) {
@@ -203,6 +236,11 @@ impl Window {
         self.total / self.count
     }
 
+    /// Returns the latency of the slowest requests, but not that of a few stuck requests.
+    fn tail(&self) -> Duration {
+        self.latency_max.min(self.mean() * 3 / 2)
+    }
+
     /// Returns how long to use this window's estimate. Under overload, each sync takes several times
     /// as long as the previous sync, and shedding must not stop before it ends.
     fn estimate_lifetime(&self) -> Duration {
@@ -216,152 +254,5 @@ impl Window {
             below > self.count / 2
         });
         Duration::from_micros(1 << bucket.unwrap_or(0))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::VecDeque;
-
-    use super::*;
-
-    const TIMEOUT_MS: u64 = 250;
-
-    /// Offers requests for ten seconds to a server that completes ten per millisecond. Returns the
-    /// percentages of its capacity that were in time, late and rejected in the second half.
-    fn offer(per_milli: usize, base_ms: u64, stuck: usize) -> [usize; 3] {
-        let start = Instant::now();
-        let ms = Duration::from_millis;
-        let mut shedder = Estimator::default();
-        let mut queue = VecDeque::new();
-        let mut counts = [0; 3];
-        for now in 0..10_000 {
-            // A light load comes first.
-            let (per_milli, stuck) =
-                if now < 1000 { (usize::from(now % 10 == 0), 0) } else { (per_milli, stuck) };
-            counts = if now == 5000 { [0; 3] } else { counts };
-            for _ in 0..10 {
-                let Some(sent) = queue.pop_front_if(|it| *it + base_ms <= now) else { break };
-                shedder.record(ms(now - sent), stuck + queue.len(), start + ms(now));
-                counts[usize::from(now - sent > TIMEOUT_MS)] += 1;
-            }
-            for _ in 0..per_milli {
-                match shedder.admits(stuck + queue.len(), ms(TIMEOUT_MS), start + ms(now)) {
-                    true => queue.push_back(now),
-                    false => counts[2] += 1,
-                }
-            }
-        }
-        counts.map(|it: usize| (it + 250) / 500)
-    }
-
-    #[test]
-    fn an_overloaded_server_keeps_its_throughput() {
-        assert_eq!(offer(30, 2, 0), [100, 0, 200]);
-        assert_eq!(offer(100, 2, 0), [100, 0, 900]);
-        assert_eq!(offer(30, 150, 0), [100, 0, 200]);
-    }
-
-    /// Offers `per_second` writes for a minute to a disk that writes 300 per second. All waiting writes
-    /// share the next sync. Returns the percentage of the admitted writes that were late.
-    fn percent_late_with_shared_syncs(per_second: u64, timeout: Duration) -> usize {
-        let start = Instant::now();
-        let mut shedder = Estimator::default();
-        let mut waiting = VecDeque::new();
-        let mut syncing: VecDeque<Instant> = VecDeque::new();
-        let mut synced_at = start;
-        let mut latencies = Vec::new();
-
-        for number in 0..60 * per_second {
-            // The client stalls at the start of every second, and then catches up.
-            let due = Duration::from_micros(number * 1_000_000 / per_second);
-            let now = start + due.max(Duration::from_secs(due.as_secs()) + timeout / 8);
-
-            if now >= synced_at {
-                while let Some(began) = syncing.pop_front() {
-                    latencies.push(now - began);
-                    shedder.record(now - began, syncing.len() + waiting.len(), now);
-                }
-                syncing = std::mem::take(&mut waiting);
-                synced_at = now + Duration::from_secs(syncing.len() as u64) / 300;
-            }
-
-            if shedder.admits(syncing.len() + waiting.len(), timeout, now) {
-                waiting.push_back(now);
-            }
-        }
-
-        let late = latencies.iter().filter(|latency| **latency > timeout).count();
-        100 * late / latencies.len()
-    }
-
-    #[test]
-    fn shedding_continues_during_long_syncs() {
-        for per_second in (600..=900).step_by(50) {
-            for timeout in [2, 3, 5].map(Duration::from_secs) {
-                let late = percent_late_with_shared_syncs(per_second, timeout);
-                assert!(late <= 15, "{late}% are late at {per_second}/s and {timeout:?}");
-            }
-        }
-    }
-
-    #[test]
-    fn idle_time_does_not_lower_the_estimated_capacity() {
-        let start = Instant::now();
-        let latency = Duration::from_secs(1);
-        let mut shedder = Estimator::default();
-        shedder.record(Duration::from_millis(1), 0, start);
-
-        let completed = start + 10 * latency;
-        for in_flight in (0..1000).rev() {
-            shedder.record(latency, in_flight, completed);
-        }
-
-        let now = completed + WINDOW_MIN;
-        assert!(shedder.admits(1500, 5 * latency, now));
-        assert!(!shedder.admits(2500, 5 * latency, now));
-    }
-
-    #[test]
-    fn a_few_fast_requests_do_not_make_the_others_look_queued() {
-        let (mut shedder, start, ms) =
-            (Estimator::default(), Instant::now(), Duration::from_millis);
-        for now in 121..5000 {
-            let in_flight = if now < 1000 { 50 } else { 120 };
-            shedder.record(ms(if now % 10 == 0 { 0 } else { 120 }), in_flight, start + ms(now));
-            assert!(shedder.admits(in_flight, ms(TIMEOUT_MS), start + ms(now)), "{now}");
-        }
-    }
-
-    #[test]
-    fn the_latency_of_an_initial_burst_is_not_taken_for_distance() {
-        let (mut shedder, start, timeout) =
-            (Estimator::default(), Instant::now(), Duration::from_millis(TIMEOUT_MS));
-        for round in 1..=2 {
-            (0..1000)
-                .rev()
-                .for_each(|in_flight| shedder.record(timeout, in_flight, start + timeout * round));
-        }
-        assert!(!shedder.admits(500, timeout, start + timeout * 2 + WINDOW_MIN));
-    }
-
-    #[test]
-    fn rejecting_a_short_timeout_does_not_make_stuck_requests_a_queue() {
-        let (mut shedder, start, ms) =
-            (Estimator::default(), Instant::now(), Duration::from_millis);
-        for now in 0..1000 {
-            shedder.record(ms(20), 5000, start + ms(now));
-            assert!(
-                !shedder.admits(5000, ms(10), start + ms(now))
-                    || now < 2 * WINDOW_MIN.as_millis() as u64
-            );
-            assert!(shedder.admits(5000, ms(5000), start + ms(now)), "{now}");
-        }
-    }
-
-    #[test]
-    fn distance_and_stuck_requests_are_no_overload() {
-        assert_eq!(offer(9, 200, 0), [90, 0, 0]);
-        assert_eq!(offer(9, 60, 5000), [90, 0, 0]);
     }
 }

@@ -138,6 +138,12 @@ impl Budget {
         self.shared.shedder.admits(timeout, now)
     }
 
+    /// Returns false if the disks are too slow to write a command of this size within `timeout`.
+    #[must_use]
+    pub fn has_bandwidth(&self, bytes: usize, timeout: Duration, now: Instant) -> bool {
+        bytes <= TINY_BYTES_MAX || self.shared.shedder.admits_large(timeout, now)
+    }
+
     /// Reserves budget for a command whose client waits for `timeout`. Returns `None` if the
     /// command would have to wait longer.
     #[must_use]

@@ -125,11 +125,13 @@ impl LocalStore {
         {
             return Err(Rejection::OutOfLimits);
         }
+
         let groups = self.groups.load();
         let group = groups.of_partition(partition);
         let operations = command.keys().count();
         let bytes =
             command.stored_bytes() + rewritten + operations.saturating_sub(1) * OPERATION_BYTES;
+
         // Clients keep retrying a partition that has no leader. Large retries must not use up the
         // budget.
         if let Some(group) = group.filter(|it| it.replica.is_some() && !it.is_leader)
@@ -139,14 +141,20 @@ impl LocalStore {
         }
         let led = group.filter(|group| group.is_leader).and_then(|group| group.replica.as_ref());
         led.map_or(Ok(()), |replica| self.reject_if_stuck(partition, &replica.gate, command))?;
+
+        let budget = self.core.budget();
         let now = Instant::now();
         let timeout = deadline.saturating_duration_since(now);
         // A transaction has been admitted as a whole, by its coordinator.
-        if !matches!(command, Command::Transaction(_)) && self.sheds(partition, timeout, now) {
-            return Err(Rejection::Overloaded(Overload::WriteQueue));
+        if !matches!(command, Command::Transaction(_)) {
+            if self.sheds(partition, timeout, now) {
+                return Err(Rejection::Overloaded(Overload::WriteQueue));
+            }
+            if led.is_some() && !budget.has_bandwidth(bytes, timeout, now) {
+                return Err(Rejection::Overloaded(Overload::WriteBudget));
+            }
         }
 
-        let budget = self.core.budget();
         let reserved = if holds_locks(command) {
             budget.reserve_as(Priority::Commit, partition, bytes, timeout)
         } else if operations > Cost::SMALL_MAX {
@@ -155,6 +163,7 @@ impl LocalStore {
             budget.reserve(partition, bytes, timeout)
         };
         let reserved = reserved.ok_or(Rejection::Overloaded(Overload::WriteBudget))?;
+
         if let Some(replica) = led {
             let writes = if command.is_multi_key_series() { operations as u64 } else { 1 };
             replica.note_writes(writes);

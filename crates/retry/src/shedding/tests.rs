@@ -1,0 +1,225 @@
+use std::collections::VecDeque;
+
+use super::*;
+
+const TIMEOUT_MS: u64 = 250;
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Offers requests for ten seconds to a server that completes ten per millisecond. Returns the
+/// percentages of its capacity that were in time, late and rejected in the second half.
+fn offer(per_milli: usize, base_ms: u64, stuck: usize) -> [usize; 3] {
+    let start = Instant::now();
+    let ms = Duration::from_millis;
+    let mut shedder = Estimator::default();
+    let mut queue = VecDeque::new();
+    let mut counts = [0; 3];
+    for now in 0..10_000 {
+        // A light load comes first.
+        let (per_milli, stuck) =
+            if now < 1000 { (usize::from(now % 10 == 0), 0) } else { (per_milli, stuck) };
+        counts = if now == 5000 { [0; 3] } else { counts };
+        for _ in 0..10 {
+            let Some(sent) = queue.pop_front_if(|it| *it + base_ms <= now) else { break };
+            shedder.record(ms(now - sent), stuck + queue.len(), start + ms(now));
+            counts[usize::from(now - sent > TIMEOUT_MS)] += 1;
+        }
+        for _ in 0..per_milli {
+            match shedder.admits(stuck + queue.len(), ms(TIMEOUT_MS), start + ms(now)) {
+                true => queue.push_back(now),
+                false => counts[2] += 1,
+            }
+        }
+    }
+    counts.map(|it: usize| (it + 250) / 500)
+}
+
+#[test]
+fn an_overloaded_server_keeps_its_throughput() {
+    assert_eq!(offer(30, 2, 0), [100, 0, 200]);
+    assert_eq!(offer(100, 2, 0), [100, 0, 900]);
+    assert_eq!(offer(30, 150, 0), [100, 0, 200]);
+}
+
+/// The results of a minute's writes.
+#[derive(Debug, Default)]
+struct Writes {
+    in_time: usize,
+    late: usize,
+    rejected: usize,
+}
+
+impl Writes {
+    fn percent_late(&self) -> usize {
+        100 * self.late / (self.in_time + self.late)
+    }
+}
+
+/// Offers `per_second` writes for two minutes. All waiting writes share the next sync, whose
+/// length `sync_time` computes from their number and the elapsed time.
+fn offer_with_shared_syncs(
+    per_second: u64,
+    timeout: Duration,
+    sync_time: impl Fn(u32, Duration) -> Duration,
+) -> [Writes; 2] {
+    let start = Instant::now();
+    let mut shedder = Estimator::default();
+    let mut waiting = VecDeque::new();
+    let mut syncing: VecDeque<Instant> = VecDeque::new();
+    let mut synced_at = start;
+    let mut minutes = <[Writes; 2]>::default();
+
+    for number in 0..120 * per_second {
+        // The client stalls at the start of every second, and then catches up.
+        let due = Duration::from_micros(number * 1_000_000 / per_second);
+        let now = start + due.max(Duration::from_secs(due.as_secs()) + timeout / 8);
+        let writes = &mut minutes[due.as_secs() as usize / 60];
+
+        if now >= synced_at {
+            while let Some(began) = syncing.pop_front() {
+                match now - began > timeout {
+                    true => writes.late += 1,
+                    false => writes.in_time += 1,
+                }
+                shedder.record(now - began, syncing.len() + waiting.len(), now);
+            }
+            syncing = std::mem::take(&mut waiting);
+            synced_at = now + sync_time(syncing.len() as u32, due);
+        }
+
+        let in_flight = syncing.len() + waiting.len();
+        match shedder.admits(in_flight, timeout, now)
+            && shedder.admits_large(in_flight, timeout, now)
+        {
+            true => waiting.push_back(now),
+            false => writes.rejected += 1,
+        }
+    }
+    minutes
+}
+
+#[test]
+fn shedding_continues_during_long_syncs() {
+    for per_second in (600..=900).step_by(50) {
+        for timeout in [2, 3, 5].map(Duration::from_secs) {
+            let sync_time = |writes, _| writes * SECOND / 300;
+            let [first, _] = offer_with_shared_syncs(per_second, timeout, sync_time);
+            assert!(first.percent_late() <= 15, "{first:?} at {per_second}/s and {timeout:?}");
+        }
+    }
+}
+
+#[test]
+fn a_disk_that_is_too_slow_for_the_usual_minimum_completes_writes_in_time() {
+    for capacity in [8, 12, 20, 30, 40, 60] {
+        for load in [2, 3] {
+            let per_second = u64::from(load * capacity);
+            let sync_time = |writes, _| writes * SECOND / capacity;
+            let [_, second] = offer_with_shared_syncs(per_second, 2 * SECOND, sync_time);
+
+            let case = format!("{second:?} at {load} times {capacity}/s");
+            assert!(second.percent_late() <= 5, "{case}");
+            assert!(second.in_time >= 60 * capacity as usize * 4 / 5, "{case}");
+        }
+    }
+}
+
+#[test]
+fn shedding_ends_when_a_slow_disk_recovers() {
+    for later_sync in [1, 300, 500].map(Duration::from_millis) {
+        let sync_time = |writes, elapsed| match elapsed < 30 * SECOND {
+            true => writes * SECOND / 12,
+            false => later_sync,
+        };
+        let [first, second] = offer_with_shared_syncs(30, 2 * SECOND, sync_time);
+
+        assert!(first.rejected > 0);
+        assert_eq!(second.rejected, 0, "{second:?} with syncs of {later_sync:?}");
+    }
+}
+
+#[test]
+fn one_stall_does_not_lower_the_minimum() {
+    let sync_time = |_, elapsed: Duration| match elapsed.as_secs() {
+        10 | 11 => 4 * SECOND,
+        _ => SECOND * 7 / 10,
+    };
+
+    let [first, _] = offer_with_shared_syncs(12, 2 * SECOND, sync_time);
+    assert!(first.late > 0 && first.rejected == 0, "{first:?}");
+}
+
+#[test]
+fn idle_time_does_not_lower_the_estimated_capacity() {
+    let start = Instant::now();
+    let latency = Duration::from_secs(1);
+    let mut shedder = Estimator::default();
+    shedder.record(Duration::from_millis(1), 0, start);
+
+    let completed = start + 10 * latency;
+    for in_flight in (0..1000).rev() {
+        shedder.record(latency, in_flight, completed);
+    }
+
+    let now = completed + WINDOW_MIN;
+    assert!(shedder.admits(1500, 5 * latency, now));
+    assert!(!shedder.admits(2500, 5 * latency, now));
+}
+
+#[test]
+fn a_few_fast_requests_do_not_make_the_others_look_queued() {
+    let (mut shedder, start, ms) = (Estimator::default(), Instant::now(), Duration::from_millis);
+    for now in 121..5000 {
+        let in_flight = if now < 1000 { 50 } else { 120 };
+        shedder.record(ms(if now % 10 == 0 { 0 } else { 120 }), in_flight, start + ms(now));
+        assert!(shedder.admits(in_flight, ms(TIMEOUT_MS), start + ms(now)), "{now}");
+    }
+}
+
+#[test]
+fn the_latency_of_an_initial_burst_is_not_taken_for_distance() {
+    let (mut shedder, start, timeout) =
+        (Estimator::default(), Instant::now(), Duration::from_millis(TIMEOUT_MS));
+    for round in 1..=2 {
+        (0..1000)
+            .rev()
+            .for_each(|in_flight| shedder.record(timeout, in_flight, start + timeout * round));
+    }
+    assert!(!shedder.admits(500, timeout, start + timeout * 2 + WINDOW_MIN));
+}
+
+#[test]
+fn rejecting_a_short_timeout_does_not_make_stuck_requests_a_queue() {
+    let (mut shedder, start, ms) = (Estimator::default(), Instant::now(), Duration::from_millis);
+    for now in 0..1000 {
+        shedder.record(ms(20), 5000, start + ms(now));
+        assert!(
+            !shedder.admits(5000, ms(10), start + ms(now))
+                || now < 2 * WINDOW_MIN.as_millis() as u64
+        );
+        assert!(shedder.admits(5000, ms(5000), start + ms(now)), "{now}");
+    }
+}
+
+#[test]
+fn distance_and_stuck_requests_are_no_overload() {
+    assert_eq!(offer(9, 200, 0), [90, 0, 0]);
+    assert_eq!(offer(9, 60, 5000), [90, 0, 0]);
+}
+
+#[test]
+fn a_slow_server_limits_only_the_timeouts_that_it_misses() {
+    let now = Instant::now();
+    let mut server = SlowServer::default();
+    for _ in 0..2 {
+        server.record(Measurement {
+            mean: 2 * SECOND,
+            tail: 3 * SECOND,
+            per_second: 10.0,
+            expires_at: now + SECOND,
+        });
+    }
+
+    assert!(!server.admits(50, SECOND, now));
+    assert!(server.admits(50, 5 * SECOND, now));
+    assert!(server.admits(50, SECOND, now + SECOND), "the measurement has expired");
+}
