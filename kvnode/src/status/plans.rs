@@ -174,11 +174,31 @@ impl PlanProgress {
         let copying = plan.moves.iter().filter(|it| it.stage == Stage::Running(Step::Copying));
         let targets: BTreeSet<NodeId> = copying.filter_map(|it| Some(it.gain?.node)).collect();
         // The estimate counts some overhead for each move, and the throttle does not.
-        let at_most =
-            view.state.settings.transfer_rate(&plan.changes).saturating_mul(targets.len() as u64);
+        let throttle = view.state.settings.transfer_rate(&plan.changes);
+        let at_most = throttle.saturating_mul(targets.len() as u64);
         let bytes_per_second = estimate.bytes_per_second.min(at_most).min(done);
-        Self { done, total, bytes_per_second, eta_ms: estimate.left_ms }
+
+        // Transfers begin with a burst, so the measured rate can exceed the throttle.
+        let eta_ms = estimate.left_ms.map(|left_ms| left_ms.max(throttled_ms(plan, throttle)));
+        Self { done, total, bytes_per_second, eta_ms }
     }
+}
+
+/// Returns how long the busiest target needs for its remaining transfers at the throttle's rate.
+fn throttled_ms(plan: &Plan, throttle: u64) -> u64 {
+    let mut bytes_left: BTreeMap<NodeId, u64> = BTreeMap::new();
+    for mv in &plan.moves {
+        if let Some(target) = mv.gain
+            && matches!(mv.stage, Stage::Running(Step::Pending | Step::Copying))
+        {
+            let bytes = mv.progress.bytes_total.saturating_sub(mv.progress.bytes_done);
+            let sum = bytes_left.entry(target.node).or_default();
+            *sum = sum.saturating_add(bytes);
+        }
+    }
+
+    let most = bytes_left.into_values().max().unwrap_or(0);
+    eta_ms(0, most, throttle).unwrap_or(0)
 }
 
 /// Returns the milliseconds left at this rate, or `None` if the rate is 0.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kvcore::cluster::rollback_proposal;
-use migration::{Move, Plan, PlanKind, Step};
+use migration::{Move, Phase, Plan, PlanKind, Step};
 use placement::{Change, NodeId, NodeName};
 
 use crate::view::View;
@@ -70,6 +70,20 @@ pub fn can_drain(view: &View, node: NodeId) -> bool {
 
     let replicas = usize::from(view.ring.redundancy().replication_factor);
     remaining.len() >= replicas && (zones.contains(&leaving.zone) || zones.len() >= replicas)
+}
+
+/// Returns the plan that must be in effect before another plan is applied. A blocked repair can be
+/// superseded instead.
+pub fn plan_to_wait_for(view: &View) -> Option<&Plan> {
+    if view.state.blocked_repair().is_some() {
+        return None;
+    }
+
+    let is_pending = |plan: &&Plan| match plan.phase {
+        Phase::Moving | Phase::Published { .. } => !plan.is_serving(),
+        Phase::Finished { .. } | Phase::Aborted { .. } => false,
+    };
+    view.state.plans.iter().find(is_pending)
 }
 
 /// Whether a staged change names a node.

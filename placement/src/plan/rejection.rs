@@ -57,8 +57,9 @@ pub enum PlanRejection {
     /// Some partitions would have fewer replicas than now. Replicas on nodes that are removed as
     /// dead do not count.
     #[error(
-        "only {nodes_left} nodes would remain for {replication_factor} replicas: {partitions} \
-         would lose a replica"
+        "only {nodes_left} {} would remain for {replication_factor} replicas: {partitions} \
+         would lose a replica",
+        if *nodes_left == 1 { "node" } else { "nodes" }
     )]
     Redundancy {
         /// The number of nodes that would own data.

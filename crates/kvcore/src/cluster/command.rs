@@ -361,7 +361,7 @@ pub enum ClusterRejection {
     #[error("the plan already has the maximum number of staged changes")]
     DraftFull,
     /// Another plan is not serving yet.
-    #[error("plan {plan} is in progress: wait for it, or cancel it")]
+    #[error("plan {plan} is in progress: wait until it is in effect")]
     PlanInProgress { plan: PlanId },
     /// The plan does not exist, or is no longer on record.
     #[error("plan {plan} not found")]

@@ -6,7 +6,7 @@ use kvapi::problem::{Outcome, Retry};
 use kvapi::{ConditionError, KeyPathError, Problem, ProblemCode};
 use kvcore::cluster::ClusterRejection;
 use kvcore::decisions::bootstrap::InitError;
-use placement::PlanRejection;
+use placement::{Change, NodeId, PlanRejection};
 
 use crate::control::commands::CommandError;
 use crate::frontend::rejection::{ApiError, error_chain, reject, request_rejection};
@@ -15,7 +15,9 @@ use crate::service::TransferError;
 use crate::status::advice::plan_step;
 use crate::status::draft::DraftRejection;
 use crate::status::plans::{name_of, with_names};
-use crate::status::preconditions::{can_cancel, can_drain, can_remove, can_roll_back, is_staged};
+use crate::status::preconditions::{
+    can_cancel, can_drain, can_remove, can_roll_back, is_staged, plan_to_wait_for,
+};
 use crate::view::View;
 
 /// The value of `Retry-After`.
@@ -167,7 +169,7 @@ pub fn command_rejection(error: &CommandError, view: Option<&View>) -> ApiError 
         }
         CommandError::NotLost { name } => violated("live-node").with_hint(format!(
             "`kvctl migrate ls` shows whether {name} has already been replaced; to replace a live \
-             node, start another node, then `kvctl replace {name} NEW`"
+             node, choose or start a spare, then `kvctl replace {name} NEW`"
         )),
         CommandError::NoReplacement { name: _ } => problem(ProblemCode::NoSuchNode),
         CommandError::AlreadyPublished { plan } => {
@@ -197,6 +199,36 @@ pub fn command_rejection(error: &CommandError, view: Option<&View>) -> ApiError 
     })
 }
 
+/// Explains how to retire a node that cannot be removed because it is up.
+fn live_node_hint(view: &View, node: NodeId) -> Option<String> {
+    let name = name_of(view, node);
+    if view.state.ring.topology().get(node).is_none() {
+        let mut open_plans = view.state.plans.iter().filter(|plan| !plan.is_over());
+        let plan = open_plans
+            .rfind(|plan| plan.changes.iter().flat_map(Change::nodes).any(|named| named == node))?;
+        return Some(format!(
+            "{name} is part of plan {}: `kvctl status` shows the next step",
+            plan.id
+        ));
+    }
+
+    if is_staged(view, node) {
+        return Some("kvctl plan clear".to_owned());
+    }
+    if !view.state.draft.is_empty() {
+        return Some("kvctl plan show".to_owned());
+    }
+
+    let hint = match can_drain(view, node) {
+        true => format!("kvctl drain {name}"),
+        false => format!("choose or start a spare, then `kvctl replace {name} NEW`"),
+    };
+    Some(match plan_to_wait_for(view) {
+        Some(plan) => format!("once plan {} is in effect: {hint}", plan.id),
+        None => hint,
+    })
+}
+
 /// Maps a rejection by group 0.
 fn cluster_rejection(rejection: &ClusterRejection, detail: &str, view: Option<&View>) -> ApiError {
     let problem = |code| Problem::new(code, detail);
@@ -206,15 +238,8 @@ fn cluster_rejection(rejection: &ClusterRejection, detail: &str, view: Option<&V
 
     ApiError::from(match rejection {
         ClusterRejection::NotDown { node } => {
-            let member = view.filter(|view| view.state.ring.topology().get(*node).is_some());
-            let hint = |view: &View| match name_of(view, *node) {
-                _ if is_staged(view, *node) => "kvctl plan clear".to_owned(),
-                _ if !view.state.draft.is_empty() => "kvctl plan show".to_owned(),
-                name if can_drain(view, *node) => format!("kvctl drain {name}"),
-                name => format!("start another node, then `kvctl replace {name} NEW`"),
-            };
-            match member {
-                Some(view) => violated("live-node").with_hint(hint(view)),
+            match view.and_then(|view| live_node_hint(view, *node)) {
+                Some(hint) => violated("live-node").with_hint(hint),
                 None => violated("live-node"),
             }
         }

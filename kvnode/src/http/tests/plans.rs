@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use kvcore::cluster::{ClusterCommand, ClusterOutcome, Health, Registration};
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, Health, Registration};
 use kvcore::report::{NodeReport, OTHER_NODE, RaftReport, RaftRole, ReplicaReport};
 use migration::{Advance, MoveId, Obstacle, Progress, Step, Transition};
 use placement::{NodeId, PartitionId, Weight, Zone};
@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 use super::TestServer;
 use super::fake::{FakeNode, name, reports};
 use super::raw::RawResponse;
+use crate::control::commands::CommandError;
 use crate::frontend::limits::ClientLimits;
+use crate::http::server::problem::command_rejection;
 use crate::service::{AdminService, KeyService};
 
 /// A cluster of n1, n2 and n3 in three zones, with n4 as a spare in n1's zone.
@@ -236,7 +238,7 @@ async fn a_change_that_violates_a_rule_is_rejected_with_the_rule_name_and_not_st
     assert!(detail.starts_with("redundancy: ") && !detail.contains("0000-"), "{detail}");
     let remove = json!({ "change": "remove", "node": "n1" });
     let problem = operator.stage_rejected(remove, rejected("live-node")).await;
-    assert_eq!(problem["hint"], "start another node, then `kvctl replace n1 NEW`");
+    assert_eq!(problem["hint"], "choose or start a spare, then `kvctl replace n1 NEW`");
     let reweight = |weight: u32| json!({ "change": "reweight", "node": "n1", "weight": weight });
     operator.stage_rejected(reweight(0), (400, "malformed-request", None)).await;
     operator.stage_rejected(reweight(1), rejected("nothing-to-do")).await;
@@ -421,6 +423,46 @@ async fn status_does_not_advise_a_replacement_that_would_be_rejected() {
     report_sizes(&operator, 5, |source| source.data_bytes = 2 << 20);
     let hint = operator.get("/v1/admin/status").await["hint"].to_string();
     assert!(hint.contains("`kvctl replace n2 --now`"), "{hint}");
+}
+
+#[tokio::test]
+async fn the_hint_for_removing_a_live_node_considers_the_current_plan() {
+    let operator = Operator::new().await;
+    let hint = async |node: &str| {
+        let remove = json!({ "change": "remove", "node": node });
+        let rejected = (409, "plan-refused", Some("live-node"));
+        operator.stage_rejected(remove, rejected).await["hint"].to_string()
+    };
+
+    let draft = operator.stage(json!([{ "change": "replace", "old": "n1", "new": "n4" }])).await;
+    operator.post("/v1/admin/plan/apply", apply_request(&draft)).await;
+    assert!(hint("n2").await.contains("once plan 1 is in effect"));
+
+    operator.serve().await;
+    assert!(!hint("n2").await.contains("once plan"));
+
+    let drained = CommandError::from(ClusterRejection::NotDown { node: NodeId::from_u128(1) });
+    let problem = command_rejection(&drained, operator.fake().view().as_deref()).into_problem();
+    assert!(problem.hint.unwrap().contains("n1 is part of plan 1"));
+}
+
+#[tokio::test]
+async fn the_time_left_is_no_less_than_the_throttle_allows() {
+    let operator = Operator::new().await;
+    operator.post("/v1/admin/settings", json!({ "copy_bytes_per_second": 1024 })).await;
+    operator.join_n4().await;
+    operator.advance(Step::Pending, Advance::to(Transition::Admit)).await;
+
+    // Each of the eight transfers has sent a first chunk within a second.
+    let at_ms = operator.fake().view().unwrap().state.last_plan().unwrap().applied_at_ms + 1000;
+    let progress =
+        Progress { bytes_done: 64 << 10, bytes_total: 164 << 10, at_ms, ..Progress::default() };
+    operator
+        .advance(Step::Copying, Advance { progress: Some(progress), ..Advance::default() })
+        .await;
+
+    let reported = operator.get("/v1/admin/migrations").await;
+    assert_eq!(reported["plans"][0]["eta_ms"], 8 * 100 * 1000);
 }
 
 #[tokio::test]
