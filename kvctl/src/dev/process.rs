@@ -238,7 +238,7 @@ pub fn describe_exit(status: std::process::ExitStatus) -> String {
 
 /// Returns the failure for a node that exited during startup.
 pub fn exited_early(layout: &Layout, name: &str, how: &str) -> Failure {
-    let tail = log_tail(layout, name, 5);
+    let tail = log_tail(layout, name, 12);
     let log = layout.log_file(name);
     let log_excerpt =
         cause(&tail).map(|line| format!("; its log says: {line}")).unwrap_or_default();
@@ -247,11 +247,17 @@ pub fn exited_early(layout: &Layout, name: &str, how: &str) -> Failure {
 }
 
 /// Returns the log line that explains why a node exited. A graceful shutdown logs a few more lines
-/// after the error.
+/// after the cause.
 fn cause(tail: &str) -> Option<&str> {
     let last = tail.lines().next_back()?;
-    let error = tail.lines().rfind(|line| line.contains(" ERROR "));
-    error.filter(|_| last.contains(" INFO ")).or(Some(last))
+    if !last.contains(" INFO ") {
+        return Some(last);
+    }
+
+    // Earlier lines are from an earlier run.
+    let this_run = tail.lines().rev().skip(1).take_while(|line| !line.ends_with(": stopped"));
+    let find = |text: &str| this_run.clone().find(|line| line.contains(text));
+    find(" ERROR ").or_else(|| find(": stopping: ")).or(Some(last))
 }
 
 #[cfg(test)]
@@ -265,6 +271,10 @@ mod tests {
         let restarted = format!("{evicted}\nkvnode: the port is taken");
         assert_eq!(cause(&restarted), Some("kvnode: the port is taken"));
         assert_eq!(cause(""), None);
+
+        let reason = "T  INFO kvnode: stopping: this node has left its cluster";
+        let departed = format!("{evicted}\n{reason}\nT  INFO kvnode: stopped");
+        assert_eq!(cause(&departed), Some(reason));
     }
 
     #[test]
