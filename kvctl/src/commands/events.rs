@@ -23,19 +23,19 @@ const OVERLAP_MS: u64 = 3_600_000;
 /// Arguments of `events`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Show events from this time on: an age such as 12h, or a time such as 2026-01-31T22:00:00Z.
+    /// Show entries from this time on: an age such as 12h, or a time such as 2026-01-31T22:00:00Z.
     #[arg(long, value_name = "TIME")]
     since: Option<PastTime>,
-    /// Show events up to this time.
+    /// Show entries up to this time.
     #[arg(long, value_name = "TIME", conflicts_with = "follow")]
     until: Option<PastTime>,
-    /// Show only the events that involve this node.
+    /// Show only the entries that involve this node.
     #[arg(long, value_name = "NAME")]
     node: Option<NodeName>,
-    /// Show only this many of the newest events [default: 100, or all with --since].
+    /// Show only this many of the newest entries [default: 100, or all with --since].
     #[arg(long, value_name = "N", value_parser = whole::<u32>)]
     limit: Option<u32>,
-    /// Keep printing new events until interrupted. JSON output then has one event per line.
+    /// Keep printing new entries until interrupted. JSON output then has one entry per line.
     #[arg(long, short, alias = "watch")]
     follow: bool,
 }
