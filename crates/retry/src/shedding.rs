@@ -131,6 +131,7 @@ impl Estimator {
     /// Records a request that was executed rather than rejected, and how many are still in flight.
     fn record(&mut self, latency: Duration, in_flight: usize, now: Instant) {
         self.close_window_if_due(in_flight, now);
+        self.slow_server.note_completion();
 
         let began = now.checked_sub(latency).unwrap_or(now);
         let window = self.window.get_or_insert_with(|| Window::new(began, in_flight));

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::IN_FLIGHT_MIN;
 
 /// This many requests may always be in flight.
-pub(super) const LIMIT_MIN: usize = 8;
+pub(super) const LIMIT_MIN: usize = 2;
 /// A server with a lower latency is not slow, however short a timeout is.
 const LATENCY_MIN: Duration = Duration::from_millis(500);
 /// The limit aims at a tail latency of this share of the timeout.
@@ -17,12 +17,16 @@ const TARGET_SHARE: f64 = 0.7;
 const INITIAL_SHARE: f64 = 0.6;
 /// In requests per window.
 const GROWTH_MIN: f64 = 0.5;
+/// The same above the target latency, where growth soon makes requests late.
+const PROBING_GROWTH: f64 = 0.05;
 
 #[derive(Debug, Default)]
 pub(super) struct SlowServer {
     last: Option<Measurement>,
-    /// The lower mean latency of the last two windows, which a single stall does not raise.
-    sustained_latency: Duration,
+    /// The mean latency of the window before the last.
+    previous_mean: Duration,
+    /// Since when requests have been in flight without any completing.
+    waiting_since: Option<Instant>,
     limit: Option<Limit>,
 }
 
@@ -44,19 +48,27 @@ struct Limit {
 
 impl SlowServer {
     pub fn record(&mut self, window: Measurement) {
-        let previous_mean = self.last.map_or(Duration::ZERO, |last| last.mean);
-        self.sustained_latency = window.mean.min(previous_mean);
+        self.previous_mean = self.last.map_or(Duration::ZERO, |last| last.mean);
         self.last = Some(window);
 
         self.limit = self.limit.and_then(|limit| limit.adjusted_to(window.tail));
     }
 
+    pub fn note_completion(&mut self) {
+        self.waiting_since = None;
+    }
+
     pub fn admits(&mut self, in_flight: usize, timeout: Duration, now: Instant) -> bool {
         let Some(last) = self.last.filter(|last| now < last.expires_at) else { return true };
 
+        // A single stall makes only one window late. The wait for the next window counts too,
+        // because the backlog multiplies before that window ends.
+        let waited = now.saturating_duration_since(*self.waiting_since.get_or_insert(now));
+        let sustained_latency = last.mean.min(self.previous_mean.max(waited));
+
         let late_after = timeout.max(LATENCY_MIN);
         let is_covered = self.limit.is_some_and(|limit| limit.covers(timeout));
-        if !is_covered && self.sustained_latency >= late_after {
+        if !is_covered && sustained_latency >= late_after {
             let requests = last.per_second * late_after.as_secs_f64() * INITIAL_SHARE;
             self.limit = Limit::new(requests, late_after);
         }
@@ -84,8 +96,10 @@ impl Limit {
         let corrected = self.requests * error.sqrt();
 
         // The latency may not come from a queue, so the limit always grows while no request is late.
-        let requests = if latency < self.timeout {
+        let requests = if error >= 1.0 {
             corrected.max(self.requests + GROWTH_MIN)
+        } else if latency < self.timeout {
+            self.requests + PROBING_GROWTH
         } else {
             corrected
         };

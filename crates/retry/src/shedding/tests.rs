@@ -123,6 +123,77 @@ fn a_disk_that_is_too_slow_for_the_usual_minimum_completes_writes_in_time() {
     }
 }
 
+/// Runs clients against three leaders whose writes share a disk, which writes `capacity` per second.
+/// A client sends its next write after a response or a timeout. Returns the second minute's results.
+fn run_impatient_clients(clients: usize, capacity: u32, timeout: Duration) -> Writes {
+    const PAUSE: Duration = Duration::from_millis(100);
+
+    struct Write {
+        client: usize,
+        leader: usize,
+        began: Instant,
+    }
+
+    let start = Instant::now();
+    let mut shedders = <[Estimator; 3]>::default();
+    let mut in_flight = [0; 3];
+    let mut leaders = (0..3).cycle();
+    let mut sends_at = vec![start; clients];
+    let mut waiting = Vec::new();
+    let mut syncing: Vec<Write> = Vec::new();
+    let mut synced_at = start;
+    let mut minutes = <[Writes; 2]>::default();
+
+    for millis in (0..120_000).step_by(10) {
+        let now = start + Duration::from_millis(millis);
+        let writes = &mut minutes[millis as usize / 60_000];
+
+        if now >= synced_at {
+            for Write { client, leader, began } in syncing {
+                shedders[leader].record(now - began, in_flight[leader], now);
+                in_flight[leader] -= 1;
+                if now - began > timeout {
+                    writes.late += 1;
+                } else {
+                    writes.in_time += 1;
+                    sends_at[client] = now;
+                }
+            }
+            syncing = std::mem::take(&mut waiting);
+            synced_at = now + syncing.len() as u32 * SECOND / capacity;
+        }
+
+        for (client, at) in sends_at.iter_mut().enumerate().filter(|(_, at)| **at <= now) {
+            let leader = leaders.next().unwrap();
+            let shedder = &mut shedders[leader];
+            if shedder.admits(in_flight[leader], timeout, now)
+                && shedder.admits_large(in_flight[leader], timeout, now)
+            {
+                in_flight[leader] += 1;
+                waiting.push(Write { client, leader, began: now });
+                *at = now + timeout + PAUSE;
+            } else {
+                writes.rejected += 1;
+                *at = now + PAUSE;
+            }
+        }
+    }
+
+    let [_, second] = minutes;
+    second
+}
+
+#[test]
+fn clients_that_retry_after_a_timeout_do_not_keep_a_slow_disk_late() {
+    for (clients, capacity, seconds) in [(48, 16, 2), (48, 8, 2), (100, 32, 2), (24, 3, 5)] {
+        let writes = run_impatient_clients(clients, capacity, seconds * SECOND);
+
+        let case = format!("{writes:?} for {clients} clients at {capacity}/s");
+        assert!(writes.in_time >= 60 * capacity as usize * 4 / 5, "{case}");
+        assert!(writes.percent_late() <= 15, "{case}");
+    }
+}
+
 #[test]
 fn shedding_ends_when_a_slow_disk_recovers() {
     for later_sync in [1, 300, 500].map(Duration::from_millis) {
