@@ -12,6 +12,8 @@ use crate::stage::{Stage, Step};
 
 /// The cost of a move's round trips, expressed as bytes transferred.
 const MOVE_OVERHEAD_BYTES: f64 = 256.0 * 1024.0;
+/// A throttle does not slow the round trips, so they cost at most what it allows in this time.
+const MOVE_OVERHEAD_SECONDS: f64 = 0.05;
 /// Bounds on a rate's averaging window, which is a third of the time measured so far.
 const WINDOW_MS: (f64, f64) = (8_000.0, 600_000.0);
 /// The assumed ratio of the verification rate to the rate of paced transfers, after the transfers
@@ -114,9 +116,12 @@ impl Meter {
     /// Records the plan's latest state.
     #[must_use]
     pub fn observe(mut self, plan: &Plan, throttle: u64, now_ms: u64) -> Self {
-        let work = Work::of(plan, throttle);
-        self.advance(work, now_ms);
-        if std::mem::replace(&mut self.throttle, throttle) != throttle {
+        // The overhead depends on the throttle, so only work under the same throttle is comparable.
+        self.advance(Work::of(plan, self.throttle), now_ms);
+
+        if throttle != self.throttle {
+            self.throttle = throttle;
+            self.work = Work::of(plan, throttle);
             self.transfer = Rate::default();
         }
         self
@@ -142,7 +147,7 @@ impl Meter {
             // After publication, verification does not compete with transfers, so its earlier rate
             // is only an initial estimate. A rollback has no sizes, and may not have compared
             // anything yet.
-            let has_sizes = work.move_size > MOVE_OVERHEAD_BYTES;
+            let has_sizes = work.move_size > move_overhead(self.throttle);
             self.verify = Rate::guess(self.verify.per_ms().filter(|_| has_sizes));
             return;
         }
@@ -246,10 +251,11 @@ impl Work {
     fn of(plan: &Plan, throttle: u64) -> Self {
         let mut work = Self { is_published: !plan.is_moving(), ..Self::default() };
         let assumed = mean_bytes(plan);
-        work.move_size = assumed as f64 + MOVE_OVERHEAD_BYTES;
+        let overhead = move_overhead(throttle);
+        work.move_size = assumed as f64 + overhead;
 
         for mv in plan.moves.iter().filter(|it| !it.stage.lacks_majority()) {
-            let size = bytes_total(mv, assumed) as f64 + MOVE_OVERHEAD_BYTES;
+            let size = bytes_total(mv, assumed) as f64 + overhead;
             let step = mv.stage.step();
             work.is_stopped |= matches!(mv.stage, Stage::Blocked { .. } | Stage::Aborted(_));
 
@@ -292,6 +298,13 @@ impl Work {
 impl Amount {
     fn add(&mut self, size: f64, is_done: bool) {
         *(if is_done { &mut self.done } else { &mut self.left }) += size;
+    }
+}
+
+fn move_overhead(throttle: u64) -> f64 {
+    match throttle {
+        0 => MOVE_OVERHEAD_BYTES,
+        _ => MOVE_OVERHEAD_BYTES.min(throttle as f64 * MOVE_OVERHEAD_SECONDS),
     }
 }
 

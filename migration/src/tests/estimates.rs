@@ -103,6 +103,22 @@ fn the_time_left_is_within_a_factor_of_two_in_nine_of_ten_samples_after_the_firs
 }
 
 #[test]
+fn small_moves_under_a_low_throttle_are_not_overestimated_at_the_start() {
+    const THROTTLE: u64 = 100 << 10;
+    let new = |number| Move::new(PartitionId::new(number), Some(member(4)), None, 0);
+    let mut plan = plan_of((0..100).map(new).collect());
+    plan.moves.iter_mut().for_each(|mv| mv.progress.bytes_total = THROTTLE);
+    plan.moves[..8].iter_mut().for_each(|mv| mv.stage = Stage::Running(Step::Copying));
+    let meter = Meter::new(&plan, THROTTLE, 0);
+
+    // After four of 100 seconds, the first transfers are half done.
+    plan.moves[..8].iter_mut().for_each(|mv| mv.progress.bytes_done = THROTTLE / 2);
+    let estimate = meter.observe(&plan, THROTTLE, 4000).estimate(4000);
+
+    assert!((90_000..120_000).contains(&estimate.left_ms.unwrap()), "{estimate:?}");
+}
+
+#[test]
 fn a_paused_plan_has_no_estimate_and_the_pause_does_not_lower_its_rate() {
     let target = Target {
         moves: 64,
