@@ -200,33 +200,41 @@ pub fn command_rejection(error: &CommandError, view: Option<&View>) -> ApiError 
 }
 
 /// Explains how to retire a node that cannot be removed because it is up.
-fn live_node_hint(view: &View, node: NodeId) -> Option<String> {
+fn live_node_hint(view: &View, node: NodeId) -> String {
     let name = name_of(view, node);
     if view.state.ring.topology().get(node).is_none() {
         let mut open_plans = view.state.plans.iter().filter(|plan| !plan.is_over());
         let plan = open_plans
-            .rfind(|plan| plan.changes.iter().flat_map(Change::nodes).any(|named| named == node))?;
-        return Some(format!(
-            "{name} is part of plan {}: `kvctl status` shows the next step",
-            plan.id
-        ));
+            .rfind(|plan| plan.changes.iter().flat_map(Change::nodes).any(|named| named == node));
+        return match plan {
+            Some(plan) => {
+                format!("{name} is part of plan {}: `kvctl status` shows the next step", plan.id)
+            }
+            None => format!("{name} holds no data: stop it, and try again when it is down"),
+        };
     }
 
     if is_staged(view, node) {
-        return Some("kvctl plan clear".to_owned());
+        return "kvctl plan clear".to_owned();
     }
     if !view.state.draft.is_empty() {
-        return Some("kvctl plan show".to_owned());
+        return format!(
+            "apply or clear the staged changes (`kvctl plan show`), then drain or replace {name}"
+        );
     }
 
-    let hint = match can_drain(view, node) {
+    // Whether a drain will be possible depends on how the plan ends.
+    if let Some(plan) = plan_to_wait_for(view) {
+        return format!(
+            "wait until plan {} is in effect (`kvctl migrate watch`), then drain or replace {name}",
+            plan.id
+        );
+    }
+
+    match can_drain(view, node) {
         true => format!("kvctl drain {name}"),
         false => format!("choose or start a spare, then `kvctl replace {name} NEW`"),
-    };
-    Some(match plan_to_wait_for(view) {
-        Some(plan) => format!("once plan {} is in effect: {hint}", plan.id),
-        None => hint,
-    })
+    }
 }
 
 /// Maps a rejection by group 0.
@@ -237,12 +245,10 @@ fn cluster_rejection(rejection: &ClusterRejection, detail: &str, view: Option<&V
     };
 
     ApiError::from(match rejection {
-        ClusterRejection::NotDown { node } => {
-            match view.and_then(|view| live_node_hint(view, *node)) {
-                Some(hint) => violated("live-node").with_hint(hint),
-                None => violated("live-node"),
-            }
-        }
+        ClusterRejection::NotDown { node } => match view {
+            Some(view) => violated("live-node").with_hint(live_node_hint(view, *node)),
+            None => violated("live-node"),
+        },
         ClusterRejection::Unprotected { rule, reason: _ } => violated(rule),
         ClusterRejection::NameTaken { .. } | ClusterRejection::NameLeaving { .. } => {
             problem(ProblemCode::NameTaken)

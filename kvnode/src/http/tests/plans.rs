@@ -434,12 +434,20 @@ async fn the_hint_for_removing_a_live_node_considers_the_current_plan() {
         operator.stage_rejected(remove, rejected).await["hint"].to_string()
     };
 
+    let spare = CommandError::from(ClusterRejection::NotDown { node: NodeId::from_u128(4) });
+    let problem = command_rejection(&spare, operator.fake().view().as_deref()).into_problem();
+    assert!(problem.hint.unwrap().contains("n4 holds no data: stop it"));
+
     let draft = operator.stage(json!([{ "change": "replace", "old": "n1", "new": "n4" }])).await;
+    assert!(hint("n2").await.contains("apply or clear the staged changes"));
+
     operator.post("/v1/admin/plan/apply", apply_request(&draft)).await;
-    assert!(hint("n2").await.contains("once plan 1 is in effect"));
+    let during_plan = hint("n2").await;
+    assert!(during_plan.contains("wait until plan 1 is in effect"), "{during_plan}");
+    assert!(!during_plan.contains("kvctl replace"), "{during_plan}");
 
     operator.serve().await;
-    assert!(!hint("n2").await.contains("once plan"));
+    assert!(hint("n2").await.contains("kvctl replace n2 NEW"));
 
     let drained = CommandError::from(ClusterRejection::NotDown { node: NodeId::from_u128(1) });
     let problem = command_rejection(&drained, operator.fake().view().as_deref()).into_problem();
