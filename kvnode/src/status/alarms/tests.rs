@@ -72,3 +72,16 @@ fn the_status_the_page_and_the_metrics_agree_on_each_alarm() {
         assert_eq!(active, [format!("ringkv_alarms_active{{code=\"{}\"}} 1", facts.code)]);
     }
 }
+
+#[test]
+fn the_next_step_names_a_wrong_clock_but_not_a_slow_response() {
+    let next_step = |ahead_ms: u64| {
+        let view = first_view();
+        let mut reports = reports(&view, &[]);
+        reports.get_mut(&PEER).unwrap().unix_ms += ahead_ms;
+        status(&view, Duration::ZERO, &reports, false).hint.unwrap_or_default()
+    };
+
+    assert!(next_step(7_200_000).starts_with("synchronize the clock on n2:"));
+    assert_eq!(next_step(5000), "");
+}
