@@ -90,6 +90,7 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
     let (checked, endpoints) = tokio::join!(check_all(&client), mistakes::endpoints(globals));
     let (mut lines, overview) = checked?;
     lines.extend(overview.balance.as_ref().map(balance));
+    lines.extend(mistakes::restore(&client, &overview.cluster).await);
     lines.extend(endpoints);
 
     match globals.output {

@@ -41,7 +41,9 @@ async fn the_same_request_resumes_although_there_is_a_newer_backup() -> anyhow::
     site.run("backup create U").await?;
 
     other.kvctl("restore U").exits(4, "is not finished").await?;
+    other.kvctl("check").exits(0, "keys are missing").await?;
     other.kvctl("restore T").exits(0, "resuming").await?;
+    ensure!(!other.run("check").await?.contains("keys are missing"));
     ensure!(other.contents().await? == contents);
     site.cluster.finish()
 }

@@ -1,7 +1,7 @@
 //! Checks for what an operator may have forgotten. They warn, and never fail.
 
-use kvapi::ClusterStatus;
 use kvapi::warnings::Warning;
+use kvapi::{Client, ClusterStatus};
 
 use super::{Line, Verdict, responded_suffix};
 use crate::commands::status::{read_only_period, unfinished_upgrade};
@@ -36,6 +36,21 @@ pub(super) fn add(lines: &mut Vec<Line>, status: &ClusterStatus, warnings: Optio
             None => lines.push(Line { verdict: Verdict::Warn, check, detail }),
         }
     }
+}
+
+/// Warns if a restore is unfinished. The marker is an ordinary key, which an unavailable cluster or
+/// a token without read access cannot show.
+pub(super) async fn restore(client: &Client, status: &ClusterStatus) -> Option<Line> {
+    if !status.availability.is_full {
+        return None;
+    }
+
+    let unfinished = backup::unfinished_restore(client).await.ok()??;
+    let detail = format!(
+        "the restore of {} is not finished, so keys are missing: wait for `kvctl restore`, or run it again",
+        unfinished.label
+    );
+    Some(Line::new("restore", &[(Verdict::Warn, detail)], ""))
 }
 
 /// Warns if the endpoints belong to several clusters, as after a second `kvctl init`.
