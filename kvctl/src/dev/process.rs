@@ -20,6 +20,8 @@ use crate::exit::{Exit, Failure};
 /// How long to wait for a killed process to release its ports.
 const PORTS_FREE_TIMEOUT: Duration = Duration::from_secs(2);
 const PORTS_FREE_POLL: Duration = Duration::from_millis(50);
+/// The cause of an exit is among the last lines of the log.
+const CAUSE_LINES: usize = 12;
 
 /// Environment variable with the number of nodes that share the machine. Older nodes ignore an
 /// unknown variable, but reject an unknown flag.
@@ -238,12 +240,26 @@ pub fn describe_exit(status: std::process::ExitStatus) -> String {
 
 /// Returns the failure for a node that exited during startup.
 pub fn exited_early(layout: &Layout, name: &str, how: &str) -> Failure {
-    let tail = log_tail(layout, name, 12);
+    let tail = log_tail(layout, name, CAUSE_LINES);
     let log = layout.log_file(name);
     let log_excerpt =
         cause(&tail).map(|line| format!("; its log says: {line}")).unwrap_or_default();
     Failure::new(Exit::CheckFailed, format!("{name} exited ({how}){log_excerpt}"))
         .with_hint(format!("see {}", log.display()))
+}
+
+/// Returns what to do about a node that has exited after its startup.
+pub fn advice_after_exit(layout: &Layout, name: &str) -> String {
+    match own_reason_to_stop(&log_tail(layout, name, CAUSE_LINES)) {
+        Some(reason) => reason.to_owned(),
+        None => format!("run `kvctl dev start {name}` to restart it"),
+    }
+}
+
+/// Returns why a node has stopped without a signal. Such a node would stop again after a restart.
+fn own_reason_to_stop(tail: &str) -> Option<&str> {
+    let (_, reason) = tail.lines().rev().find_map(|line| line.split_once(": stopping: "))?;
+    (!reason.starts_with("SIG")).then_some(reason)
 }
 
 /// Returns the log line that explains why a node exited. A graceful shutdown logs a few more lines
@@ -275,6 +291,10 @@ mod tests {
         let reason = "T  INFO kvnode: stopping: this node has left its cluster";
         let departed = format!("{evicted}\n{reason}\nT  INFO kvnode: stopped");
         assert_eq!(cause(&departed), Some(reason));
+        assert_eq!(own_reason_to_stop(&departed), Some("this node has left its cluster"));
+
+        let terminated = "T  INFO kvnode: stopping: SIGTERM\nT  INFO kvnode: stopped";
+        assert_eq!(own_reason_to_stop(terminated), None);
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub async fn run(
     };
     let ready = ready.and_then(|()| announce(layout, manifest, format));
     if ready.is_ok() {
-        watch(&mut interrupts, &mut ended).await;
+        watch(layout, &mut interrupts, &mut ended).await;
         note("stopping all nodes");
     }
     wait::stop_all(layout, manifest, interrupts.next()).await;
@@ -234,15 +234,15 @@ async fn first_failure(
     std::future::pending().await
 }
 
-async fn watch(interrupts: &mut Interrupts, ended: &mut mpsc::Receiver<Exited>) {
+async fn watch(layout: &Layout, interrupts: &mut Interrupts, ended: &mut mpsc::Receiver<Exited>) {
     loop {
         tokio::select! {
             () = interrupts.next() => return,
             // Exit status 0 does not imply removal here: a node stopped on purpose has it too.
-            Some(end) = ended.recv() => note(&format!(
-                "{name} (pid {pid}) exited ({how}); run `kvctl dev start {name}` to restart it",
-                name = end.name, pid = end.pid, how = end.how,
-            )),
+            Some(Exited { name, pid, how, .. }) = ended.recv() => {
+                let advice = process::advice_after_exit(layout, &name);
+                note(&format!("{name} (pid {pid}) exited ({how}); {advice}"));
+            }
         }
     }
 }
