@@ -32,6 +32,7 @@ IN_SNAPSHOT += simulate fuzz http-programs quick-http-programs optimized-http-pr
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
+## make: build the release binaries of kvnode and kvctl.
 all: setup programs
 
 ## make help: list the commands.
@@ -135,6 +136,7 @@ packages:
 programs:
 	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --locked
 
+## make build: build the tests and their binaries.
 build: packages
 	$(CARGO) build $(TEST_BUILD) $(TEST_PROGRAMS) --tests
 
@@ -262,5 +264,6 @@ capacity: setup
 fleet: long-runs
 	@TMPDIR="$${TMPDIR:-/var/tmp}" "$(CARGO_TARGET_DIR)/release/fleet" $(FLEET)
 
+## make clean: delete the data of `make run`.
 clean:
 	rm -rf "$(DIR)"
