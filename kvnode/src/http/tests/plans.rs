@@ -1,6 +1,7 @@
 //! Tests of operator commands, and of each way that they are rejected.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, Health, Registration};
@@ -16,6 +17,8 @@ use crate::control::commands::CommandError;
 use crate::frontend::limits::ClientLimits;
 use crate::http::server::problem::command_rejection;
 use crate::service::{AdminService, KeyService};
+use crate::status::plans::summary;
+use crate::view::View;
 
 /// A cluster of n1, n2 and n3 in three zones, with n4 as a spare in n1's zone.
 pub(super) struct Operator {
@@ -469,8 +472,10 @@ async fn the_time_left_is_no_less_than_the_throttle_allows() {
         .advance(Step::Copying, Advance { progress: Some(progress), ..Advance::default() })
         .await;
 
-    let reported = operator.get("/v1/admin/migrations").await;
-    assert_eq!(reported["plans"][0]["eta_ms"], 8 * 100 * 1000);
+    // A new view takes the rate from the record, and not from the time that this test has taken.
+    let view = View::new(Arc::clone(&operator.fake().view().unwrap().state));
+    let reported = summary(&view, view.state.last_plan().unwrap());
+    assert_eq!(reported.eta_ms, Some(8 * 100 * 1000));
 }
 
 #[tokio::test]
