@@ -29,7 +29,8 @@ struct Seen {
     /// The nodes that have been killed so far. Only they may cause alarms.
     killed: BTreeSet<String>,
     reported_down: BTreeSet<String>,
-    false_alarms: BTreeSet<String>,
+    /// By code and node, because an alarm's detail changes with every poll.
+    false_alarms: BTreeSet<(String, Option<String>)>,
     polls: u32,
     failed_polls: u32,
 }
@@ -60,10 +61,9 @@ impl AlarmMonitor {
 impl Seen {
     fn record(&mut self, alarm: &ActiveAlarm) {
         let node = alarm.node.as_ref().map(ToString::to_string);
-        let Some(killed) = node.filter(|name| self.killed.contains(name)) else {
-            let text = format!("{}: {}", alarm.code, alarm.detail);
-            if self.false_alarms.insert(text.clone()) {
-                println!("false alarm: {text}");
+        let Some(killed) = node.clone().filter(|name| self.killed.contains(name)) else {
+            if self.false_alarms.insert((alarm.code.clone(), node)) {
+                println!("false alarm: {}: {}", alarm.code, alarm.detail);
             }
             return;
         };
