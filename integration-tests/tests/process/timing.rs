@@ -11,6 +11,7 @@ use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok};
 use integration_tests::shim::Shim;
 use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::{Exchange, Reply, Request, Wire};
+use kvapi::admin::{ClusterStatus, STATUS_PATH};
 
 use crate::clock::{Clock, now_ms};
 
@@ -102,6 +103,50 @@ async fn the_timeout_can_be_raised_although_a_sync_takes_longer() -> anyhow::Res
     let _load = Load::start(&cluster.addresses(), &LoadOptions::default(), &Arc::default());
     set_recommended_timeout(&cluster).await?;
     cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_a_long_timeout_status_waits_for_a_late_node_but_not_for_a_hung_one()
+-> anyhow::Result<()> {
+    let arguments = vec!["--request-timeout=60s".to_owned()];
+    let cluster = Cluster::start(ClusterOptions { arguments, ..ClusterOptions::default() }).await?;
+    kvctl_ok(&cluster, &["settings", "--election-timeout", "20s"]).await?;
+    wait_for("n1 to learn the timeout", READY_DEADLINE, async || {
+        let status = cluster.status(0).await.map_err(|error| format!("{error:#}"))?;
+        let millis = status.timing.election_timeout_ms;
+        if millis == 20_000 { Ok(()) } else { Err(format!("{millis} ms")) }
+    })
+    .await?;
+
+    let late = cluster.node(2);
+    late.pause()?;
+    let resume = async {
+        hold(Duration::from_secs(2)).await;
+        late.resume()
+    };
+    let (down, resumed) = tokio::join!(nodes_down(&cluster, Duration::from_secs(60)), resume);
+    resumed?;
+    assert_eq!(down?, [""; 0]);
+
+    late.pause()?;
+    let down = nodes_down(&cluster, Duration::from_secs(16)).await;
+    late.resume()?;
+    assert_eq!(down?, [late.name.as_str()]);
+
+    cluster.finish()
+}
+
+/// Returns the nodes that n1 shows as down to a client that retries after half of its timeout.
+async fn nodes_down(cluster: &Cluster, deadline: Duration) -> anyhow::Result<Vec<String>> {
+    let timeout_ms = deadline.as_millis().to_string();
+    let request = Request::get(STATUS_PATH).header("KV-Timeout-Ms", timeout_ms);
+    let mut wire = Wire::new(cluster.node(0).client_address());
+    let Exchange::Responded(reply) = wire.exchange(&request, deadline / 2).await else {
+        anyhow::bail!("n1 has not responded within half of {deadline:?}");
+    };
+
+    let status: ClusterStatus = serde_json::from_slice(&reply.body)?;
+    Ok(status.availability.nodes_down.iter().map(ToString::to_string).collect())
 }
 
 async fn send(cluster: &Cluster, request: Request) -> anyhow::Result<Reply> {

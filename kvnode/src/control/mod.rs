@@ -9,4 +9,5 @@ pub mod recovery;
 pub mod registration;
 pub mod scrub;
 pub mod seeds;
+pub(crate) mod survey;
 pub(crate) mod view_refresh;

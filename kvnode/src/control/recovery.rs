@@ -13,7 +13,8 @@ use kvcore::health::Stall;
 use placement::{NodeId, NodeName, PartitionId};
 use tokio::time::sleep;
 
-use super::commands::{CommandError, REPORT_TIMEOUT, newest_view, submit, wait_until_visible};
+use super::commands::{CommandError, newest_view, submit, wait_until_visible};
+use crate::control::survey;
 use crate::service::AdminService;
 use crate::status::plans::name_of;
 use crate::view::View;
@@ -31,7 +32,7 @@ pub async fn find(
 ) -> Result<(Arc<View>, Findings), CommandError> {
     loop {
         let view = newest_view(service).await?;
-        let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT);
+        let reports = survey::reports(service, deadline);
         let (mut reports, mut at_seeds) = join(reports, service.nodes_at_seeds()).await;
         at_seeds.retain(|node| !view.state.is_evicted(*node));
         reports.retain(|node, _| !view.state.is_evicted(*node));
@@ -57,7 +58,7 @@ pub async fn find(
             return Ok((view, found));
         };
 
-        if Instant::now() + RETRY_PAUSE + REPORT_TIMEOUT >= deadline {
+        if Instant::now() + RETRY_PAUSE + survey::TIMEOUT >= deadline {
             return Err(CommandError::StillReached { node, witness });
         }
         // The node may have died just now.

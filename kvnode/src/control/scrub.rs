@@ -13,7 +13,8 @@ use kvcore::group::Difference;
 use kvcore::report::{RaftReport, RaftRole, Reports};
 use placement::{NodeId, NodeName, PartitionId};
 
-use super::commands::{CommandError, REPORT_TIMEOUT, newest_view, submit, wait_until_visible};
+use super::commands::{CommandError, newest_view, submit, wait_until_visible};
+use crate::control::survey;
 use crate::service::AdminService;
 use crate::status::plans::name_of;
 use crate::status::words::all_of;
@@ -26,8 +27,11 @@ const SET_ASIDE: &str = "the last row has another history";
 ///
 /// # Errors
 /// Fails before the bootstrap.
-pub async fn status(service: &dyn AdminService) -> Result<ScrubStatus, CommandError> {
-    let (view, reports) = survey(service).await?;
+pub async fn status(
+    service: &dyn AdminService,
+    deadline: Instant,
+) -> Result<ScrubStatus, CommandError> {
+    let (view, reports) = view_and_reports(service, deadline).await?;
     Ok(describe(&view, &reports))
 }
 
@@ -39,7 +43,7 @@ pub async fn start(
     let before = newest_view(service).await?.state.scrub_requested_ms;
     submit(service, ClusterCommand::Scrub { at_ms: 0 }, deadline).await?;
     wait_until_visible(service, |state| state.scrub_requested_ms > before).await;
-    status(service).await
+    status(service, deadline).await
 }
 
 /// Replaces the divergent replicas on the named nodes with data from the other replicas. Returns
@@ -53,7 +57,7 @@ pub async fn repair(
     names: &[NodeName],
     deadline: Instant,
 ) -> Result<Vec<PartitionId>, CommandError> {
-    let (view, reports) = survey(service).await?;
+    let (view, reports) = view_and_reports(service, deadline).await?;
     let known = |name: &NodeName| {
         let record = view.state.node_named(name);
         let id = record.map(|record| record.registration.id);
@@ -67,9 +71,12 @@ pub async fn repair(
     Ok(wanted.into_values().flatten().collect::<BTreeSet<_>>().into_iter().collect())
 }
 
-async fn survey(service: &dyn AdminService) -> Result<(Arc<View>, Reports), CommandError> {
+async fn view_and_reports(
+    service: &dyn AdminService,
+    deadline: Instant,
+) -> Result<(Arc<View>, Reports), CommandError> {
     let view = newest_view(service).await?;
-    Ok((view, service.reports(true, Instant::now() + REPORT_TIMEOUT).await))
+    Ok((view, survey::reports(service, deadline).await))
 }
 
 /// Returns the report of each partition's leader. The highest term wins.

@@ -11,7 +11,8 @@ use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, ReplicationFactor, We
 use tokio::time::timeout_at;
 
 use super::membership::{VISIBLE_TIMEOUT, current_view, submit, wait_until_visible};
-use super::{CommandError, REPORT_TIMEOUT, propose, resolve_dead_name, resolve_name};
+use super::{CommandError, propose, resolve_dead_name, resolve_name};
+use crate::control::survey;
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 use crate::service::AdminService;
@@ -20,11 +21,15 @@ use crate::view::View;
 
 /// Returns the staged changes and the resulting plan. A draft that yields no valid plan is not an
 /// error.
-pub async fn draft(service: &dyn AdminService, rule: DiskRule) -> Result<Draft, CommandError> {
+pub async fn draft(
+    service: &dyn AdminService,
+    rule: DiskRule,
+    deadline: Instant,
+) -> Result<Draft, CommandError> {
     let view = current_view(service).await?;
     let prepared = match view.state.draft.is_empty() {
         true => None,
-        false => Some(prepared(service, &view, view.state.draft.clone(), rule).await?),
+        false => Some(prepared(service, &view, rule, deadline).await?),
     };
     Ok(Draft { view, prepared })
 }
@@ -47,15 +52,15 @@ pub async fn draft_in(view: Arc<View>, reports: Reports) -> Result<Draft, Comman
     Ok(Draft { view, prepared })
 }
 
-/// Computes the plan for a draft from fresh node reports.
+/// Computes the plan for the staged changes from fresh node reports.
 async fn prepared(
     service: &dyn AdminService,
     view: &Arc<View>,
-    draft: Vec<Change>,
     rule: DiskRule,
+    deadline: Instant,
 ) -> Result<Result<Prepared, DraftRejection>, CommandError> {
-    let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
-    prepared_with(view, draft, reports, rule, Basis::Frozen).await
+    let reports = survey::reports(service, deadline).await;
+    prepared_with(view, view.state.draft.clone(), reports, rule, Basis::Frozen).await
 }
 
 /// Computes the plan for a draft on a blocking thread.
@@ -91,7 +96,7 @@ pub async fn stage(
         }
         computed => computed?,
     };
-    let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+    let reports = survey::reports(service, deadline).await;
     add_to_draft(service, (view, reports), changes, rule, deadline).await
 }
 
@@ -108,7 +113,7 @@ pub async fn stage_factor(
     if let Some(plan) = moving.find(|it| it.policy.is_some_and(|it| it.after.factor == factor)) {
         return Err(ClusterRejection::PlanInProgress { plan: plan.id }.into());
     }
-    let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+    let reports = survey::reports(service, deadline).await;
     add_to_draft(
         service,
         (view, reports),
@@ -196,7 +201,7 @@ pub async fn apply(
     deadline: Instant,
 ) -> Result<PlanId, CommandError> {
     let level = current_view(service).await?.state.level;
-    let prepared = reviewed(service, base_epoch, digest, rule).await?;
+    let prepared = reviewed(service, base_epoch, digest, rule, deadline).await?;
     propose(service, prepared.proposal(level, clock::wall_ms()), deadline).await
 }
 
@@ -207,8 +212,9 @@ async fn reviewed(
     base_epoch: Epoch,
     digest: &str,
     rule: DiskRule,
+    deadline: Instant,
 ) -> Result<Prepared, CommandError> {
-    let deadline = Instant::now() + VISIBLE_TIMEOUT;
+    let until = Instant::now() + VISIBLE_TIMEOUT;
     loop {
         let view = service.view().ok_or(RequestError::NotInitialised)?;
         // Epochs only increase, so waiting would not help.
@@ -219,7 +225,7 @@ async fn reviewed(
 
         let error = match view.state.draft.is_empty() {
             true => CommandError::Stale("no changes are staged".to_owned()),
-            false => match prepared(service, &view, view.state.draft.clone(), rule).await? {
+            false => match prepared(service, &view, rule, deadline).await? {
                 Ok(computed) if computed.plan.digest.to_string() == digest => return Ok(computed),
                 Ok(_) => {
                     let reason = "the staged changes were modified after the review";
@@ -230,7 +236,7 @@ async fn reviewed(
         };
 
         let newer = service.views().wait_until(|it| it.state.revision > view.state.revision);
-        if timeout_at(deadline.into(), newer).await.is_err() {
+        if timeout_at(until.into(), newer).await.is_err() {
             return Err(error);
         }
     }

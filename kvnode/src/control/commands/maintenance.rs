@@ -10,7 +10,8 @@ use placement::{NodeId, NodeName};
 use tokio::time::sleep;
 
 use super::membership::{VISIBLE_TIMEOUT, current_view, newest_view, submit, wait_until_visible};
-use super::{CommandError, REPORT_TIMEOUT, resolve_name};
+use super::{CommandError, resolve_name};
+use crate::control::survey;
 use crate::service::AdminService;
 use crate::view::View;
 
@@ -44,7 +45,7 @@ pub async fn set_maintenance(
     }
     wait_until_visible(service, |state| state.maintenance.contains(&node) == on).await;
     loop {
-        let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+        let reports = survey::reports(service, deadline).await;
         let replicas = reports.get(&node).map_or(&[][..], |report| &report.replicas);
         let led = replicas.iter().filter(|replica| replica.raft.role == RaftRole::Leader).count();
         if !on || led == 0 || Instant::now() + POLL_INTERVAL >= deadline {
@@ -66,7 +67,7 @@ async fn begin(
         if view.state.is_down(node) { Ok(()) } else { view.state.check_maintenance(node) }
     };
 
-    wait_until_not_needed(service, name, node).await?;
+    wait_until_not_needed(service, name, node, deadline).await?;
     check(&*newest_view(service).await?)?;
 
     if view.state.level >= Level::CHECKED_MAINTENANCE {
@@ -96,9 +97,10 @@ async fn wait_until_not_needed(
     service: &dyn AdminService,
     name: &NodeName,
     node: NodeId,
+    deadline: Instant,
 ) -> Result<(), CommandError> {
     let until = Instant::now() + VISIBLE_TIMEOUT;
-    let reports = || service.reports(true, Instant::now() + REPORT_TIMEOUT);
+    let reports = || survey::reports(service, deadline);
     let mut first = reports().await;
     let mut latest = first.clone();
     loop {

@@ -22,6 +22,7 @@ use migration::{Phase, PlanId, PlanKind};
 use placement::{NodeId, NodeName};
 use tokio::time::sleep;
 
+use crate::control::survey;
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 use crate::service::AdminService;
@@ -36,8 +37,6 @@ pub use membership::{current_view, newest_view};
 pub(crate) use membership::{submit, wait_until_visible};
 pub use rebalance::stage_rebalance;
 
-/// Timeout for collecting the reports of other nodes.
-pub const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a node that has just restarted to become reachable.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval for checking whether that node is reachable.
@@ -202,7 +201,7 @@ pub async fn finish_upgrade(
     if before == Level::NEWEST {
         return Ok((before, before));
     }
-    let levels = supported_levels(service, &view.state).await;
+    let levels = supported_levels(service, &view.state, deadline).await;
     let waiting_for = not_upgraded(&view.state, &levels);
     if !waiting_for.is_empty() {
         return Err(CommandError::NotUpgraded { nodes: waiting_for });
@@ -219,12 +218,13 @@ pub async fn finish_upgrade(
 async fn supported_levels(
     service: &dyn AdminService,
     state: &ClusterState,
+    deadline: Instant,
 ) -> BTreeMap<NodeId, Level> {
-    let deadline = Instant::now() + RETURN_TIMEOUT;
+    let until = Instant::now() + RETURN_TIMEOUT;
     loop {
-        let levels = service.supported_levels(Instant::now() + REPORT_TIMEOUT).await;
+        let levels = service.supported_levels(survey::deadline(service, deadline)).await;
         let mut up = state.nodes.iter().filter(|(_, record)| record.health == Health::Up);
-        if up.all(|(node, _)| levels.contains_key(node)) || Instant::now() >= deadline {
+        if up.all(|(node, _)| levels.contains_key(node)) || Instant::now() >= until {
             return levels;
         }
         sleep(RETURN_POLL).await;

@@ -7,9 +7,10 @@ use kvcore::cluster::ClusterRejection;
 use kvcore::report::Reports;
 use placement::{BalanceBy, Change, PlanRejection, Rebalance, Subject, TokenPolicy};
 
+use super::CommandError;
 use super::draft::add_to_draft;
 use super::membership::current_view;
-use super::{CommandError, REPORT_TIMEOUT};
+use crate::control::survey;
 use crate::service::AdminService;
 use crate::status::draft::{DiskRule, DraftRejection};
 use crate::status::measurements;
@@ -39,7 +40,7 @@ pub async fn stage_rebalance(
         return Err(ClusterRejection::PlanInProgress { plan: plan.id }.into());
     }
 
-    let reports = complete_reports(service, &view, rebalance.by).await?;
+    let reports = complete_reports(service, &view, rebalance.by, deadline).await?;
     let significant = measurements::significant(&view, &measurements::current(&view, &reports));
     let by = BalanceBy {
         bytes: rebalance.by.bytes && significant.bytes,
@@ -58,11 +59,12 @@ async fn complete_reports(
     service: &dyn AdminService,
     view: &View,
     by: BalanceBy,
+    deadline: Instant,
 ) -> Result<Reports, CommandError> {
     let until = Instant::now() + SIZES_TIMEOUT;
 
     loop {
-        let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+        let reports = survey::reports(service, deadline).await;
         if let Some(silent) = view.ring.nodes().iter().find(|node| !reports.contains_key(&node.id))
         {
             return Err(CommandError::Unmeasured {

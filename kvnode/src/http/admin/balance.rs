@@ -20,7 +20,8 @@ use utoipa::IntoParams;
 
 use super::cluster::view_and_reports;
 use super::plans::{DraftParams, draft};
-use crate::control::commands::{self, REPORT_TIMEOUT};
+use crate::control::commands;
+use crate::control::survey;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
@@ -55,11 +56,12 @@ pub async fn balance(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
     caller: Caller,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<BalanceReport>, ApiError> {
     let service = app.admin();
     let (collected, hot_keys) = tokio::join!(
-        view_and_reports(service),
-        service.hot_keys(true, Instant::now() + REPORT_TIMEOUT)
+        view_and_reports(service, deadline),
+        service.hot_keys(true, survey::deadline(service, deadline))
     );
     let (view, reports) = collected?;
     Ok(Json(visible_to(&caller, report_of(&app, view, reports, hot_keys).await?)))
@@ -123,7 +125,7 @@ pub async fn stage_rebalance(
     let staged =
         commands::stage_rebalance(app.admin(), rebalance, params.disk_rule(), deadline).await;
     staged.map_err(|error| app.rejection(error))?;
-    draft(State(app), Params(params)).await
+    draft(State(app), Params(params), Deadline(deadline)).await
 }
 
 /// Parameters of `POST /v1/admin/plan/replication-factor`.
@@ -165,5 +167,5 @@ pub async fn stage_replication_factor(
     )
     .await;
     staged.map_err(|error| app.rejection(error))?;
-    draft(State(app), Params(params)).await
+    draft(State(app), Params(params), Deadline(deadline)).await
 }

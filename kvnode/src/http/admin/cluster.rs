@@ -21,6 +21,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::control::commands::{draft_in, not_upgraded};
+use crate::control::survey;
 use crate::frontend::rejection::{ApiError, not_initialised, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
@@ -30,9 +31,6 @@ use crate::status;
 use crate::status::partitions::partitions as describe_partitions;
 use crate::view::View;
 
-/// Timeout for collecting reports from other nodes. This is the delay that a hung node causes; a
-/// dead node causes none.
-pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pauses before partitions without a leader are checked again. A leadership transfer takes a sync
 /// and a round trip.
 const RECHECKS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(200)];
@@ -74,17 +72,19 @@ pub async fn node(
 pub async fn status(
     State(app): State<Arc<App>>,
     Params(params): Params<ReplicasParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<ClusterStatus>, ApiError> {
     let service = app.admin();
-    let (view, reports) = view_and_reports(service).await?;
-    Ok(Json(status_of(service, &view, &reports, params.replicas).await))
+    let (view, reports) = view_and_reports(service, deadline).await?;
+    Ok(Json(status_of(service, &view, &reports, params.replicas, deadline).await))
 }
 
 /// Returns the newest view and the reports of its nodes.
 pub async fn view_and_reports(
     service: &dyn AdminService,
+    deadline: Instant,
 ) -> Result<(Arc<View>, Reports), ApiError> {
-    let collect = || service.reports(true, Instant::now() + REPORT_TIMEOUT);
+    let collect = || survey::reports(service, deadline);
     let local_view = service.view();
     // Run concurrently, because without a majority both wait for their timeouts.
     let (view, reports) = tokio::join!(service.newest_view(), collect());
@@ -118,9 +118,10 @@ pub async fn view_and_reports(
 pub async fn usage(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<Usage>, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
-    let reports = app.admin().reports(true, Instant::now() + REPORT_TIMEOUT).await;
+    let reports = survey::reports(app.admin(), deadline).await;
     Ok(Json(status::usage(&view, &reports)))
 }
 
@@ -133,8 +134,9 @@ pub async fn usage(
 pub async fn warnings(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<Warnings>, ApiError> {
-    let (view, reports) = view_and_reports(app.admin()).await?;
+    let (view, reports) = view_and_reports(app.admin(), deadline).await?;
     Ok(Json(status::warnings::find(&view, &reports, app.admin().clock_ms()).into()))
 }
 
@@ -145,6 +147,7 @@ pub async fn status_of(
     view: &Arc<View>,
     reports: &Reports,
     with_replicas: bool,
+    deadline: Instant,
 ) -> ClusterStatus {
     let mut status = status::status(view, service.view_age(), reports, with_replicas);
     if !view.state.draft.is_empty()
@@ -154,7 +157,7 @@ pub async fn status_of(
         status::add_rejection(&mut status, view, rejection);
     }
     if view.state.level < Level::NEWEST {
-        let levels = service.supported_levels(Instant::now() + REPORT_TIMEOUT).await;
+        let levels = service.supported_levels(survey::deadline(service, deadline)).await;
         status::add_upgrade(&mut status, view, &not_upgraded(&view.state, &levels));
     }
     status
@@ -182,7 +185,7 @@ pub struct PartitionsParams {
     /// Include followers.
     #[serde(default)]
     replicas: bool,
-    /// Query all nodes, and include those that respond within one second.
+    /// Query all nodes, and include those that respond in time.
     #[serde(default)]
     cluster: bool,
 }
@@ -197,9 +200,10 @@ pub struct PartitionsParams {
 pub async fn partitions(
     State(app): State<Arc<App>>,
     Params(PartitionsParams { replicas, cluster }): Params<PartitionsParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<PartitionReport>, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
-    let reports = app.admin().reports(cluster, Instant::now() + REPORT_TIMEOUT).await;
+    let reports = app.admin().reports(cluster, survey::deadline(app.admin(), deadline)).await;
     Ok(Json(describe_partitions(&view, &reports, replicas, cluster)))
 }
 

@@ -15,11 +15,11 @@ use kvcore::Level;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::cluster::REPORT_TIMEOUT;
+use crate::control::survey;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, not_initialised, reject};
 use crate::http::server::app::App;
-use crate::http::server::extract::{Json, NoParams, Params};
+use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::http::server::values::text_or_base64;
 use crate::observability::clients::slow::SlowEntry;
 use crate::observability::journal::{Kind, Line};
@@ -58,10 +58,12 @@ pub async fn slow_requests(
     State(app): State<Arc<App>>,
     caller: Caller,
     Params(params): Params<SlowParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<SlowRequests>, ApiError> {
     app.require_level(Level::DIAGNOSTICS, "listing slow requests")?;
     let limit = params.limit.unwrap_or(SLOW_LIMIT_DEFAULT).into();
-    let responses = query_nodes(&app, &[], DiagnosticQuery::SlowRequests { limit }).await?;
+    let responses =
+        query_nodes(&app, &[], DiagnosticQuery::SlowRequests { limit }, deadline).await?;
 
     let mut slow = SlowRequests::default();
     slow.now_ms = app.admin().clock_ms();
@@ -110,8 +112,9 @@ fn describe(entry: SlowEntry, node: &str, caller: &Caller) -> SlowRequest {
 pub async fn log_levels(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<LogLevels>, ApiError> {
-    query_levels(&app, &[], None).await
+    query_levels(&app, &[], None, deadline).await
 }
 
 /// Change the log level of some or all nodes, until they restart.
@@ -124,6 +127,7 @@ pub async fn log_levels(
 pub async fn set_log_level(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
+    Deadline(deadline): Deadline,
     Json(request): Json<LogLevelRequest>,
 ) -> Result<Json<LogLevels>, ApiError> {
     let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
@@ -137,7 +141,7 @@ pub async fn set_log_level(
         LOG_LEVEL_RESET => request.level,
         level => logging::standard_level(level).map_err(|error| malformed(error.to_string()))?,
     };
-    let response = query_levels(&app, &request.nodes, Some(level.clone())).await?;
+    let response = query_levels(&app, &request.nodes, Some(level.clone()), deadline).await?;
 
     let Json(LogLevels { levels, .. }) = &response;
     if !levels.is_empty() {
@@ -151,9 +155,10 @@ async fn query_levels(
     app: &App,
     names: &[String],
     level: Option<String>,
+    deadline: Instant,
 ) -> Result<Json<LogLevels>, ApiError> {
     app.require_level(Level::DIAGNOSTICS, "changing the log level")?;
-    let responses = query_nodes(app, names, DiagnosticQuery::LogLevel(level)).await?;
+    let responses = query_nodes(app, names, DiagnosticQuery::LogLevel(level), deadline).await?;
 
     let mut levels = LogLevels::default();
     levels.silent = responses.silent;
@@ -170,6 +175,7 @@ pub(super) async fn query_nodes(
     app: &App,
     names: &[String],
     query: DiagnosticQuery,
+    deadline: Instant,
 ) -> Result<Responses, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
     let known = view.state.nodes.iter().filter(|(id, _)| !view.state.is_evicted(**id));
@@ -183,7 +189,7 @@ pub(super) async fn query_nodes(
     }
     nodes.retain(|(name, _)| names.is_empty() || names.contains(name));
 
-    let deadline = Instant::now() + REPORT_TIMEOUT;
+    let deadline = survey::deadline(app.admin(), deadline);
     let results =
         join_all(nodes.iter().map(|(_, id)| app.admin().diagnose(*id, query.clone(), deadline)))
             .await;

@@ -18,7 +18,7 @@ use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, reject};
 use crate::http::kv::scan::parse_key;
 use crate::http::server::app::App;
-use crate::http::server::extract::{Json, NoParams, Params};
+use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::http::server::values::text_or_base64;
 use crate::rpc::diagnostics::{Diagnostic, DiagnosticQuery};
 use crate::status;
@@ -40,6 +40,7 @@ pub async fn disk_usage(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
     caller: Caller,
+    Deadline(deadline): Deadline,
     Json(request): Json<DiskUsageRequest>,
 ) -> Result<Json<DiskUsage>, ApiError> {
     let limit = request.limit.unwrap_or(GROUPS_DEFAULT).into();
@@ -50,7 +51,7 @@ pub async fn disk_usage(
         .map_err(|error| error.into_problem().with_hint(hint))?;
     app.require_level(Level::DIAGNOSTICS, "adding up keys by prefix")?;
 
-    let (view, reports) = view_and_reports(app.admin()).await?;
+    let (view, reports) = view_and_reports(app.admin(), deadline).await?;
     let mut usage = DiskUsage::default();
     let mut assigned: BTreeMap<NodeId, Vec<PartitionId>> =
         reports.keys().map(|node| (*node, Vec::new())).collect();

@@ -1,7 +1,6 @@
 //! The admin endpoint that reports the most read and most written keys.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use axum::extract::State;
 use bytes::Bytes;
@@ -9,15 +8,14 @@ use kvapi::hot_keys::{HOT_KEYS_PATH, HotKey, HotKeys};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use crate::control::survey;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, not_initialised};
 use crate::http::server::app::App;
-use crate::http::server::extract::{Json, Params};
+use crate::http::server::extract::{Deadline, Json, Params};
 use crate::http::server::values::text_or_base64;
 use crate::observability::hot_keys::{HottestKeys, Ranking, Rate, aggregate};
 
-/// Timeout for collecting the hot keys of other nodes.
-const TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of keys of each kind in a response.
 const LIMIT_MAX: usize = 100;
 /// A rarely used key is hot only if it causes this much traffic.
@@ -49,10 +47,11 @@ pub async fn hot_keys(
     State(app): State<Arc<App>>,
     caller: Caller,
     Params(HotKeysParams { limit }): Params<HotKeysParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<HotKeys>, ApiError> {
     let service = app.admin();
     let view = service.view().ok_or_else(not_initialised)?;
-    let nodes = service.hot_keys(true, Instant::now() + TIMEOUT).await;
+    let nodes = service.hot_keys(true, survey::deadline(service, deadline)).await;
 
     let top = |ranking: fn(&HottestKeys) -> &Ranking| {
         aggregate(nodes.values(), ranking, limit.min(LIMIT_MAX))

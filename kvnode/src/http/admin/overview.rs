@@ -1,7 +1,6 @@
 //! The admin endpoint for everything that `kvctl status` shows.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::extract::State;
 use kvapi::last_backup::LastBackup;
@@ -9,11 +8,12 @@ use kvapi::overview::{OVERVIEW_PATH, Overview};
 use kvcore::Level;
 
 use super::balance;
-use super::cluster::{REPORT_TIMEOUT, ReplicasParams, status_of, view_and_reports};
+use super::cluster::{ReplicasParams, status_of, view_and_reports};
+use crate::control::survey;
 use crate::frontend::auth::Caller;
 use crate::frontend::rejection::ApiError;
 use crate::http::server::app::App;
-use crate::http::server::extract::{Json, Params};
+use crate::http::server::extract::{Deadline, Json, Params};
 use crate::status;
 
 /// Get the status, alarms, warnings, usage and balance, from one survey of the nodes.
@@ -27,16 +27,17 @@ pub async fn overview(
     State(app): State<Arc<App>>,
     Params(params): Params<ReplicasParams>,
     caller: Caller,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<Overview>, ApiError> {
     let service = app.admin();
     let (survey, hot_keys) = tokio::join!(
-        view_and_reports(service),
-        service.hot_keys(true, Instant::now() + REPORT_TIMEOUT)
+        view_and_reports(service, deadline),
+        service.hot_keys(true, survey::deadline(service, deadline))
     );
     let (view, reports) = survey?;
     let now_ms = service.clock_ms();
 
-    let cluster = status_of(service, &view, &reports, params.replicas).await;
+    let cluster = status_of(service, &view, &reports, params.replicas, deadline).await;
     let alarms = status::alarms::of_cluster(&view, &cluster.nodes, &reports);
 
     let mut overview = Overview::new(cluster, alarms);

@@ -1,7 +1,6 @@
 //! Admin endpoints for plans, moves and cluster settings. See [`crate::control::commands`].
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::extract::State;
 use kvapi::ProblemCode;
@@ -20,6 +19,7 @@ use utoipa::IntoParams;
 
 use crate::control::commands;
 use crate::control::commands::CommandError;
+use crate::control::survey;
 use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, EmptyJson, Json, NoParams, Params};
@@ -70,8 +70,9 @@ impl DraftParams {
 pub async fn draft(
     State(app): State<Arc<App>>,
     Params(params): Params<DraftParams>,
+    Deadline(deadline): Deadline,
 ) -> Reply<DraftAnswer> {
-    let draft = commands::draft(app.admin(), params.disk_rule()).await;
+    let draft = commands::draft(app.admin(), params.disk_rule(), deadline).await;
     Ok(Json(preview::draft(&draft.map_err(|error| app.rejection(error))?)))
 }
 
@@ -94,7 +95,7 @@ pub async fn stage(
     }
     let staged = commands::stage(app.admin(), &request.changes, params.disk_rule(), deadline).await;
     staged.map_err(|error| app.rejection(error))?;
-    draft(State(app), Params(params)).await
+    draft(State(app), Params(params), Deadline(deadline)).await
 }
 
 /// Clear the staged changes.
@@ -184,10 +185,11 @@ pub struct WhyParams {
 pub async fn why(
     State(app): State<Arc<App>>,
     Params(WhyParams { plan, partition }): Params<WhyParams>,
+    Deadline(deadline): Deadline,
 ) -> Reply<WhyAnswer> {
     let view = commands::newest_view(app.admin()).await.map_err(|error| app.rejection(error))?;
     // Only the nodes' reports show whether a node is down or just unreachable from some peers.
-    let reports = app.admin().reports(true, Instant::now() + commands::REPORT_TIMEOUT).await;
+    let reports = survey::reports(app.admin(), deadline).await;
     let plan = plan.map(PlanId);
     if let Some(plan) = plan.filter(|id| view.state.plan(*id).is_none()) {
         return Err(app.rejection(ClusterRejection::NoSuchPlan { plan }));

@@ -1,14 +1,13 @@
 //! `/v1/admin/recording`: reports and stops the recording of changes for continuous backups.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::extract::State;
 use kvapi::changes::{RECORDING_PATH, Recording, STOP_RECORDING_PATH, StopRecordingRequest};
 use kvapi::{Outcome, Retry};
 use kvcore::Level;
 
-use super::cluster::REPORT_TIMEOUT;
+use crate::control::survey;
 use crate::frontend::rejection::{ApiError, not_initialised, request_rejection};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
@@ -23,11 +22,12 @@ use crate::status;
 pub async fn recording(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<Recording>, ApiError> {
     app.admin().view().ok_or_else(not_initialised)?;
     app.require_level(Level::LONG_RECORDING, "the state of the recording")?;
 
-    let reports = app.admin().reports(true, Instant::now() + REPORT_TIMEOUT).await;
+    let reports = survey::reports(app.admin(), deadline).await;
     Ok(Json(status::recording(&reports)))
 }
 

@@ -23,8 +23,9 @@ use crate::observability::journal::{Kind, Line};
 pub async fn scrub_status(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<ScrubStatus>, ApiError> {
-    scrub::status(app.admin()).await.map(Json).map_err(|error| app.rejection(error))
+    scrub::status(app.admin(), deadline).await.map(Json).map_err(|error| app.rejection(error))
 }
 
 /// Start a scrub, which compares the replicas of all partitions.

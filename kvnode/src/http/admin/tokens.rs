@@ -32,6 +32,7 @@ use crate::status::millis;
 pub async fn tokens(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<TokenList>, ApiError> {
     let view = commands::newest_view(app.admin()).await.map_err(|error| app.rejection(error))?;
 
@@ -39,7 +40,7 @@ pub async fn tokens(
     let mut nodes = Vec::new();
     if view.state.level >= Level::DIAGNOSTICS {
         app.activity().tokens.note_nodes(&view.state);
-        let responses = query_nodes(&app, &[], DiagnosticQuery::TokenUses).await?;
+        let responses = query_nodes(&app, &[], DiagnosticQuery::TokenUses, deadline).await?;
         list.silent = responses.silent;
         for (_, response) in responses.received {
             if let Diagnostic::TokenUses(uses) = response {

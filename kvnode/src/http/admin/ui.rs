@@ -22,10 +22,11 @@ use webui::{Asset, Cluster, Located, Page, SCRIPT, STYLE, Selection};
 use super::cluster::{status_of, view_and_reports};
 use super::events;
 use crate::control::commands;
+use crate::control::survey;
 use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, not_initialised, reject};
 use crate::http::server::app::App;
-use crate::http::server::extract::Params;
+use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::problem::RETRY_AFTER_SECONDS;
 use crate::status::page::PageInput;
 use crate::status::preview;
@@ -37,8 +38,6 @@ pub const LIVE_PATH: &str = "/ui/live";
 pub const STYLE_PATH: &str = "/ui/style.css";
 pub const SCRIPT_PATH: &str = "/ui/script.js";
 
-/// Timeout for collecting reports from other nodes.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The cluster is queried at most this often, regardless of the number of viewers.
 const CACHE_TTL: Duration = Duration::from_millis(500);
 
@@ -113,8 +112,9 @@ pub async fn page(
     State(app): State<Arc<App>>,
     caller: Caller,
     Params(params): Params<PageParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Response, ApiError> {
-    Ok(response(page_data(&app, &caller, params).await?.document()))
+    Ok(response(page_data(&app, &caller, params, deadline).await?.document()))
 }
 
 /// Serves only the page's content, for the script that refreshes it.
@@ -122,8 +122,9 @@ pub async fn live(
     State(app): State<Arc<App>>,
     caller: Caller,
     Params(params): Params<PageParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Response, ApiError> {
-    Ok(response(page_data(&app, &caller, params).await?.content()))
+    Ok(response(page_data(&app, &caller, params, deadline).await?.content()))
 }
 
 /// Serves the stylesheet.
@@ -150,8 +151,9 @@ async fn page_data(
     app: &App,
     caller: &Caller,
     PageParams { node, key }: PageParams,
+    deadline: Instant,
 ) -> Result<Page, ApiError> {
-    let mut cluster = cluster_info(app).await?;
+    let mut cluster = cluster_info(app, deadline).await?;
     // All viewers share the cached description, so key names are redacted in a clone.
     if caller.require(Permission::Read(b"")).is_err() {
         let Cluster { hot_keys: keys, overloading_key, .. } = Arc::make_mut(&mut cluster);
@@ -177,30 +179,30 @@ async fn page_data(
 
 /// Returns the cached description of the cluster, and refreshes it if it has expired. Concurrent
 /// viewers wait for a single refresh.
-async fn cluster_info(app: &App) -> Result<Arc<Cluster>, ApiError> {
+async fn cluster_info(app: &App, deadline: Instant) -> Result<Arc<Cluster>, ApiError> {
     let mut last = app.cluster_cache.0.lock().await;
     if let Some((at, cluster)) = &*last
         && at.elapsed() < CACHE_TTL
     {
         return Ok(Arc::clone(cluster));
     }
-    let cluster = Arc::new(collect_cluster_info(app).await?);
+    let cluster = Arc::new(collect_cluster_info(app, deadline).await?);
     *last = Some((Instant::now(), Arc::clone(&cluster)));
     Ok(cluster)
 }
 
-async fn collect_cluster_info(app: &App) -> Result<Cluster, ApiError> {
+async fn collect_cluster_info(app: &App, deadline: Instant) -> Result<Cluster, ApiError> {
     let service = app.admin();
-    let deadline = Instant::now() + REPORT_TIMEOUT;
+    let survey_deadline = survey::deadline(service, deadline);
     let (page_data, hot_keys, traffic, history) = tokio::join!(
-        view_and_reports(service),
-        service.hot_keys(true, deadline),
-        service.recent_traffic(deadline),
+        view_and_reports(service, deadline),
+        service.hot_keys(true, survey_deadline),
+        service.recent_traffic(survey_deadline),
         events::timeline(service, EVENTS_MAX),
     );
     let (view, reports) = page_data?;
 
-    let status = status_of(service, &view, &reports, false).await;
+    let status = status_of(service, &view, &reports, false, deadline).await;
     let draft = match view.state.draft.is_empty() {
         true => None,
         false => commands::draft_in(Arc::clone(&view), reports.clone()).await.ok(),
