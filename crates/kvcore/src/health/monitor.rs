@@ -14,9 +14,14 @@ use crate::time::Time;
 pub(crate) struct Monitor {
     pub peers: Peers,
     pub stall: Option<Stall>,
+    /// How much longer than usual the heartbeat interval is, because the cluster is large.
+    pub heartbeat_stretch: Duration,
     window: Window,
+    /// Since when every comparison has shown this node as an outlier.
+    slow_since: Option<Time>,
     /// Always [`Sickness::Slow`].
     outlier: Option<Sickness>,
+    last_spell: Option<Time>,
     has_spell: bool,
     /// The probation after steady slowness.
     recovery: Probation,
@@ -36,12 +41,31 @@ impl Monitor {
         self.window.record(measured, link);
 
         let peers = self.peers.figures(is_comparable);
-        self.has_spell = self.window.has_spell(&peers);
-        self.outlier = Signal::ALL.into_iter().find_map(|signal| self.compare(signal, &peers));
+        self.update_spell(&peers, now);
+        self.update_outlier(&peers, now);
 
         if self.outlier.is_some() {
             self.recovery.extend(now);
         }
+    }
+
+    /// Keeps a spell until a heartbeat has carried it. If all nodes have a spell and only some report
+    /// it, those look flaky.
+    fn update_spell(&mut self, peers: &[Figures], now: Time) {
+        if self.window.has_spell(peers) {
+            self.last_spell = Some(now);
+        }
+        self.has_spell = self.last_spell.is_some_and(|at| now.since(at) <= self.heartbeat_stretch);
+    }
+
+    /// Delays the verdict until the peers' figures can show whether they have slowed down too.
+    fn update_outlier(&mut self, peers: &[Figures], now: Time) {
+        let slow = Signal::ALL.into_iter().find_map(|signal| self.compare(signal, peers));
+        self.slow_since = slow.and(self.slow_since.or(Some(now)));
+
+        let is_confirmed =
+            self.slow_since.is_some_and(|at| now.since(at) >= self.heartbeat_stretch);
+        self.outlier = slow.filter(|_| is_confirmed);
     }
 
     fn compare(&self, signal: Signal, peers: &[Figures]) -> Option<Sickness> {

@@ -17,6 +17,8 @@ struct Nodes {
     /// The pairs of nodes that cannot reach each other.
     cuts: Vec<[usize; 2]>,
     in_maintenance: Option<usize>,
+    /// Each node sends its heartbeats in another second of this interval.
+    heartbeat_seconds: u64,
 }
 
 impl Nodes {
@@ -26,8 +28,20 @@ impl Nodes {
             now: Time::ZERO,
             cuts: Vec::new(),
             in_maintenance: None,
+            heartbeat_seconds: 1,
         };
         assert_eq!(nodes.run(10, [1, 1, 1].map(syncs)), [0; 3]);
+        nodes
+    }
+
+    /// Returns nodes that send heartbeats as rarely as those of a large cluster.
+    fn with_rare_heartbeats() -> Self {
+        let mut nodes = Self { heartbeat_seconds: 5, ..Self::new() };
+        for monitor in &mut nodes.monitors {
+            monitor.heartbeat_stretch = Duration::from_millis(4500);
+        }
+
+        nodes.send_all();
         nodes
     }
 
@@ -44,10 +58,23 @@ impl Nodes {
                 self.monitors[from].measure(measured[from], None, |_| true, self.now);
                 self.monitors[from].note_maintenance(self.in_maintenance == Some(from));
                 sick[from] += u32::from(self.sickness(from).is_some());
-                self.send(from, false);
+                if self.is_heartbeat_due(from) {
+                    self.send(from, false);
+                }
             }
         }
         sick
+    }
+
+    fn is_heartbeat_due(&self, from: usize) -> bool {
+        let second = self.now.since(Time::ZERO).as_secs();
+        (second + from as u64).is_multiple_of(self.heartbeat_seconds)
+    }
+
+    fn send_all(&mut self) {
+        for from in 0..3 {
+            self.send(from, false);
+        }
     }
 
     fn send(&mut self, from: usize, is_stopping: bool) {
@@ -60,8 +87,8 @@ impl Nodes {
 
             let report =
                 self.monitors[from].report(id(to), self.sickness(from), is_stopping, self.now);
-            let received =
-                Received { report, disk_ok: true, at: self.now, overdue_at: self.now + SECOND };
+            let overdue_at = self.now + Duration::from_secs(self.heartbeat_seconds);
+            let received = Received { report, disk_ok: true, at: self.now, overdue_at };
             self.monitors[to].peers.note_heartbeat(id(from), received);
         }
     }
@@ -117,6 +144,38 @@ impl Nodes {
         self.monitors[..2].iter_mut().for_each(|it| it.peers.note_restart(id(2), self.now));
         self.run(400, [1, 1, 1].map(syncs))[2].next_multiple_of(10)
     }
+}
+
+#[test]
+fn with_rare_heartbeats_a_common_slowdown_makes_no_node_sick() {
+    for offset in 0..5 {
+        let mut nodes = Nodes::with_rare_heartbeats();
+        nodes.run_healthy(offset);
+        assert_eq!(nodes.run(30, [50, 50, 50].map(syncs)), [0; 3], "offset {offset}");
+    }
+}
+
+#[test]
+fn with_rare_heartbeats_common_spells_make_no_node_flaky() {
+    let mut nodes = Nodes::with_rare_heartbeats();
+    for _ in 0..5 {
+        nodes.run(1, [500, 500, 500].map(syncs));
+        assert_eq!(nodes.run_healthy(19), [0; 3]);
+    }
+}
+
+#[test]
+fn with_rare_heartbeats_slow_and_flaky_nodes_are_still_found() {
+    let mut nodes = Nodes::with_rare_heartbeats();
+    assert_eq!(nodes.run(15, [100, 1, 1].map(syncs)), [5, 0, 0]);
+
+    let mut nodes = Nodes::with_rare_heartbeats();
+    for _ in 0..3 {
+        nodes.run_healthy(19);
+        nodes.run(1, [500, 1, 1].map(syncs));
+    }
+    nodes.run_healthy(10);
+    assert_eq!(nodes.faults(), [Some(Fault::Spell), None, None]);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use migration::{Stage, Step};
 use placement::NodeId;
 
 use super::Control;
+use super::heartbeats::heartbeat_stretch;
 use crate::cluster::ClusterState;
 use crate::event::Effect;
 use crate::group::Turn;
@@ -36,6 +37,7 @@ impl<R> Control<R> {
                 && self.host.peers.is_live(node, turn.now)
         };
         self.monitor.peers.retain(|node| view.nodes.contains_key(&node));
+        self.monitor.heartbeat_stretch = heartbeat_stretch(view, turn);
         self.monitor.measure(measured, delay, is_comparable, turn.now);
         self.publish_health(turn);
     }

@@ -51,7 +51,7 @@ impl<R> Control<R> {
             self.publish_health(turn);
         }
 
-        let stretch = heartbeat_interval(&view, turn).saturating_sub(turn.settings.node_heartbeat);
+        let stretch = heartbeat_stretch(&view, turn);
         turn.flow.record_peer(from, heartbeat.load, turn.now + stretch);
         turn.flow.log_space.record_peer(from, heartbeat.log_pressure);
         turn.clocks.record_sample(from, &heartbeat.clock, turn.now);
@@ -182,6 +182,11 @@ impl<R> Control<R> {
             self.propose(ClusterCommand::SetHealth(changes), turn);
         }
     }
+}
+
+/// Returns how much longer the heartbeat interval is than in a small cluster.
+pub(super) fn heartbeat_stretch<R>(view: &ClusterState, turn: &Turn<'_, R>) -> Duration {
+    heartbeat_interval(view, turn).saturating_sub(turn.settings.node_heartbeat)
 }
 
 fn heartbeat_interval<R>(view: &ClusterState, turn: &Turn<'_, R>) -> Duration {
