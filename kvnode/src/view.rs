@@ -5,12 +5,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use kvcore::cluster::{ClusterState, NodeRecord};
 use kvcore::{GroupId, Revision, Time, settings};
 use migration::{Estimate, Meter, Plan};
+use parking_lot::Mutex;
 use placement::{Epoch, NodeId, NodeName, PartitionId, Ring};
 use tokio::sync::watch;
 
@@ -97,6 +98,8 @@ struct Shared {
     current: ArcSwapOption<View>,
     epoch: AtomicU64,
     verified_at: AtomicU64,
+    /// When the core first asked a peer for a newer view than the current one.
+    requested_at: Mutex<Option<Instant>>,
     /// 0 means the default election timeout.
     election_timeout_ms: AtomicU64,
     changes: watch::Sender<Revision>,
@@ -116,6 +119,7 @@ impl ViewHandle {
             current: ArcSwapOption::empty(),
             epoch: AtomicU64::new(0),
             verified_at: AtomicU64::new(0),
+            requested_at: Mutex::new(None),
             election_timeout_ms: AtomicU64::new(0),
             changes: watch::Sender::new(Revision(0)),
         };
@@ -186,6 +190,16 @@ impl ViewHandle {
         (verified_at != 0).then(|| clock::now().since(Time::from_nanos(verified_at)))
     }
 
+    /// Returns how long the core has been waiting for a newer view, if it is.
+    pub(crate) fn awaited_for(&self) -> Option<Duration> {
+        self.shared.requested_at.lock().map(|at| at.elapsed())
+    }
+
+    /// Records that the core has asked a peer for a newer view.
+    pub(crate) fn note_requested(&self) {
+        self.shared.requested_at.lock().get_or_insert_with(Instant::now);
+    }
+
     /// Waits until the current view satisfies `condition`.
     pub async fn wait_until(&self, mut condition: impl FnMut(&View) -> bool) -> Arc<View> {
         let mut changes = self.shared.changes.subscribe();
@@ -219,6 +233,7 @@ impl ViewHandle {
         let epoch = view.epoch();
         self.shared.current.store(Some(Arc::new(view)));
         self.shared.epoch.store(epoch.get(), Ordering::Release);
+        *self.shared.requested_at.lock() = None;
         self.note_verified();
         self.shared.changes.send_replace(revision);
     }

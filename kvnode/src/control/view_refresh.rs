@@ -22,6 +22,7 @@ use crate::identity::local::LocalNode;
 use crate::router::Router;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::transport::Peers;
+use crate::view::ViewHandle;
 
 /// Interval for confirming the view.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -88,9 +89,14 @@ impl ViewRefresher {
     pub async fn run(mut self) {
         join(self.source.query_all(), self.source.query_seeds()).await;
         for round in 0.. {
+            let before = self.source.local.view().revision();
+
             match timeout(INTERVAL, self.hints.recv()).await {
                 Ok(Some(hint)) => self.source.fetch(hint).await,
                 Ok(None) => return,
+                Err(_elapsed) if receives_deltas(self.source.local.view(), before) => {
+                    self.source.query_next_seed(round).await;
+                }
                 Err(_elapsed) => {
                     self.source.confirm().await;
                     join(self.source.query_next_node(round), self.source.query_next_seed(round))
@@ -99,6 +105,15 @@ impl ViewRefresher {
             }
         }
     }
+}
+
+/// Whether the core has received a view since the revision `before`, or is about to.
+///
+/// A query would then fetch the full state, where the core needs only a delta. In a large cluster,
+/// these queries would slow down the nodes, so that still more of them fall behind.
+fn receives_deltas(view: &ViewHandle, before: Revision) -> bool {
+    let is_awaited = view.awaited_for().is_some_and(|time| time < view.scaled(INTERVAL));
+    view.revision() > before || is_awaited
 }
 
 impl ViewSource {
@@ -260,5 +275,39 @@ impl ViewSource {
             // The core may have rejected the view.
             let _ = timeout(QUERY_TIMEOUT, adopted).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use test_clock::TestClock;
+
+    use super::*;
+    use crate::transport::tests::support::{CLUSTER, registration, state};
+
+    #[tokio::test]
+    async fn queries_pause_only_while_the_core_receives_views() {
+        let _clock = TestClock::fast_forward();
+        let mut state = state(CLUSTER, vec![registration(1, "127.0.0.1:1")]);
+        let view = ViewHandle::new();
+        view.publish(Arc::new(state.clone()));
+        let first = view.revision();
+        assert!(!receives_deltas(&view, first));
+
+        view.note_requested();
+        assert!(receives_deltas(&view, first));
+
+        // Repeated requests that bring no view do not prolong the pause.
+        tokio::time::sleep(INTERVAL).await;
+        view.note_requested();
+        assert!(!receives_deltas(&view, first));
+
+        state.revision = Revision(first.get() + 1);
+        view.publish(Arc::new(state));
+        assert!(receives_deltas(&view, first));
+        assert!(!receives_deltas(&view, view.revision()));
+
+        view.note_requested();
+        assert!(receives_deltas(&view, view.revision()));
     }
 }

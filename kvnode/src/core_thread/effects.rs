@@ -126,7 +126,12 @@ impl Executor {
         cut_point: &mut Option<Arc<ReadPoint>>,
     ) {
         match effect {
-            Effect::Send { to, message } => self.outgoing.entry(to).or_default().push(message),
+            Effect::Send { to, message } => {
+                if matches!(message, PeerMessage::ViewRequest { .. }) {
+                    self.view.note_requested();
+                }
+                self.outgoing.entry(to).or_default().push(message);
+            }
             Effect::ShardMessage { shard, message } => self.core.send_to_shard(shard, message),
             Effect::Reply { to, reply, commit_times } => {
                 if let Reply::Rejected(Rejection::Throttled(limit)) = reply {
