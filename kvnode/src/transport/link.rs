@@ -11,11 +11,12 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::frame::FrameError;
-use super::hello::{AdmittedConnection, Channel, ConnectError, dial};
+use super::hello::{AdmittedConnection, Channel, ConnectError, HelloRejection, dial};
 use super::reachability::Reachability;
 use super::relay;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
+use crate::view::View;
 
 /// The delays between connection attempts stay short, so that a restarted peer is found soon. An
 /// attempt costs only one refused connection.
@@ -123,7 +124,9 @@ impl Link {
                     self.relay_attempt = JoinSet::new();
                 }
                 counter!("ringkv_peer_connects_total", "result" => error.label()).increment(1);
-                self.reachability.note_failure(node, error.to_string());
+                if !self.is_registering(&error) {
+                    self.reachability.note_failure(node, error.to_string());
+                }
                 // A peer that connects to this node ends the pause, so a long one does not delay
                 // its return.
                 Err(self.local.view().scaled(self.backoff.next_delay()))
@@ -153,6 +156,14 @@ impl Link {
             self.reachability.note_relay(self.node, relay);
             sleep(self.local.view().scaled(DIRECT_INTERVAL)).await;
         }
+    }
+
+    /// Whether the peer is a new spare, which learns of its registration later than other nodes.
+    fn is_registering(&self, error: &ConnectError) -> bool {
+        let is_spare = |view: &View| view.state.ring.topology().get(self.node).is_none();
+
+        matches!(error, ConnectError::Rejected { rejection: HelloRejection::NoCluster, .. })
+            && self.local.view().with(|view| view.is_some_and(is_spare))
     }
 
     fn start_relay_attempt(&mut self, channel: Channel) {

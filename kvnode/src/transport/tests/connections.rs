@@ -15,6 +15,8 @@ use crate::identity::local::LocalNode;
 use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::transport::frame::{FrameKind, Sender, append_frame};
 use crate::transport::hello::{Channel, Hello, handshake_frame};
+use crate::transport::link::Link;
+use crate::transport::reachability::Reachability;
 use crate::transport::{AddressCallError, CallError, ConnectError, Listener, NotSent, Peers};
 use crate::view::ViewHandle;
 
@@ -168,6 +170,28 @@ async fn a_node_of_another_cluster_is_rejected_and_reported() {
     let reason = peers.unreachable().remove(&two.id).unwrap();
     assert!(reason.contains(&peer_state.cluster.to_string()), "{reason}");
     assert_eq!(recorder.message_count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_cluster_is_reported_only_if_it_is_in_the_ring() {
+    let (socket, address) = socket().await;
+    let one = registration(1, "127.0.0.1:1");
+    let two = registration(2, &address);
+    let without_cluster = LocalNode::new(two.clone(), None, ViewHandle::new());
+    let _listener = Recorder::new(without_cluster, Behavior::Silent).listen(socket);
+
+    let as_member = state(CLUSTER, vec![one.clone(), two.clone()]);
+    let mut as_spare = state(CLUSTER, vec![one.clone()]);
+    as_spare.nodes = as_member.nodes.clone();
+
+    for (state, is_reported) in [(as_member, true), (as_spare, false)] {
+        let local = member(one.clone(), &state);
+        let reachability = Reachability::default();
+        let [mut link, ..] = Link::all(&local, two.id, &reachability);
+
+        assert!(link.connect(Channel::Messages).await.is_err());
+        assert_eq!(reachability.unreachable().contains_key(&two.id), is_reported);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
