@@ -68,7 +68,7 @@ pub fn can_drain(view: &View, node: NodeId) -> bool {
         members.filter(|member| member.id != node && !evicted.contains(&member.id)).collect();
     let zones: BTreeSet<_> = remaining.iter().map(|member| &member.zone).collect();
 
-    let replicas = usize::from(view.ring.redundancy().replication_factor);
+    let replicas = view.state.ring.replication_factor().as_usize();
     remaining.len() >= replicas && (zones.contains(&leaving.zone) || zones.len() >= replicas)
 }
 

@@ -376,11 +376,11 @@ impl ClusterState {
             "a group has a handful of members",
         )?;
 
-        let mut seen = std::collections::BTreeSet::new();
-        for member in self.all_voting_members() {
-            rule(seen.insert(member.replica), "a replica id is given out once")?;
-            rule(member.replica < self.next_replica, "replica ids come from the counter")?;
-        }
+        let mut ids: Vec<_> = self.all_voting_members().map(|member| member.replica).collect();
+        ids.sort();
+        rule(ids.windows(2).all(|pair| pair[0] != pair[1]), "a replica id is given out once")?;
+        rule(ids.last() < Some(&self.next_replica), "replica ids come from the counter")?;
+
         for member in self.replicas.iter().flatten().chain(&self.group0) {
             rule(self.nodes.contains_key(&member.node), "replicas are on nodes of the directory")?;
         }

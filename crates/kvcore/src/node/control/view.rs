@@ -144,7 +144,7 @@ impl<R> Control<R> {
             next.revision > self.host.view_revision(),
             "an older view must not replace a newer view"
         );
-        if self.view_record.is_due(&next, turn.now) {
+        if self.view_record.is_due(&next, turn) || self.view_record.is_urgent(&next) {
             self.view_record.write(&next, turn);
         }
         turn.clocks.mark_departed(|node| !next.nodes.contains_key(&node) || next.is_evicted(node));
@@ -156,7 +156,7 @@ impl<R> Control<R> {
     /// Writes the current view to disk, if a deferred write is due.
     pub fn persist_view(&mut self, turn: &mut Turn<'_, R>) {
         if let Some(view) =
-            self.host.view.as_ref().filter(|view| self.view_record.is_due(view, turn.now))
+            self.host.view.as_ref().filter(|view| self.view_record.is_due(view, turn))
         {
             self.view_record.write(view, turn);
         }

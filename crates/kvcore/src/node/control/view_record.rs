@@ -10,7 +10,7 @@ use crate::storage::WriteOp;
 use crate::time::Time;
 
 /// The minimum interval between writes of views that differ only in the progress of plans and the
-/// state of nodes.
+/// state of nodes. Scaled with the election timeout.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Tracks the view on disk. During a plan, views change faster than they need to be written.
 #[derive(Debug, Default)]
@@ -26,12 +26,18 @@ impl ViewRecord {
         self.written = Some((Arc::clone(view), Time::ZERO));
     }
 
-    /// Whether `view` must be written now. A write can be deferred briefly if the node could safely
-    /// restart with the view on disk.
-    pub fn is_due(&self, view: &ClusterState, now: Time) -> bool {
+    /// Whether a new view must be written at once, because the node could not safely restart with
+    /// the view on disk. This compares all partitions.
+    pub fn is_urgent(&self, view: &ClusterState) -> bool {
+        self.written.as_ref().is_none_or(|(written, _)| !written.can_substitute_for(view))
+    }
+
+    /// Whether the write of `view` has been deferred for long enough.
+    pub fn is_due<R>(&self, view: &ClusterState, turn: &Turn<'_, R>) -> bool {
+        let interval = turn.settings.scaled(WRITE_INTERVAL);
+
         self.written.as_ref().is_none_or(|(written, at)| {
-            written.revision < view.revision
-                && (now.since(*at) >= WRITE_INTERVAL || !written.can_substitute_for(view))
+            written.revision < view.revision && turn.now.since(*at) >= interval
         })
     }
 
