@@ -421,9 +421,7 @@ impl Cluster {
             let panic = log.lines().find(|line| line.contains("panicked at"));
             ensure!(panic.is_none(), "{} panicked: {}", node.name, panic.unwrap_or_default());
         }
-        for node in &self.nodes {
-            node.kill_quietly();
-        }
+        Node::kill_all(self.nodes.iter());
         if let Some(directory) = self.directory.take() {
             directory.close().context("cannot remove the cluster's directory")?;
         }
@@ -449,9 +447,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for node in &self.nodes {
-            node.kill_quietly();
-        }
+        Node::kill_all(self.nodes.iter());
         let Some(directory) = self.directory.take() else { return };
         self.show_logs();
         let directory = directory.keep();

@@ -3,7 +3,7 @@
 //! linearizability checker meanwhile.
 //!
 //! Durations are only reported. The run fails on a lost write, a history that is not linearizable,
-//! a node that exits, or a false or missing alarm.
+//! a node that exits, a false or missing alarm before the restart, or an alarm that stays after it.
 
 mod alarms;
 
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvapi::plans::{PlanPhase, PlanRecord};
 use kvapi::{Client, ClientOptions, GetOptions, InitRequest, PutOptions};
@@ -86,16 +86,21 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
     let lost = || cluster.nodes().iter().filter(|node| node.zone == LOST_ZONE);
     for node in lost() {
         alarms.expect_loss_of(&node.name);
-        node.kill()?;
     }
+    Node::kill_all(lost());
     write_everywhere(&client, options.partitions, "second").await?;
     stages.end("a zone is killed, and every partition is written again", &cluster);
+
+    // The starting nodes take the CPU from the others, so alarms about those may now be true.
+    let alarms_verdict = alarms.finish();
 
     lost().try_for_each(Node::start)?;
     wait_ready(&cluster).await?;
     stages.end("the zone is ready again", &cluster);
     wait_check(&cluster, STAGE_TIMEOUT).await?;
     stages.end("`kvctl check` passes", &cluster);
+    alarms::wait_cleared(cluster.node(0).client_address(), STAGE_TIMEOUT).await?;
+    stages.end("no alarm is left", &cluster);
 
     stages.checked.stop.store(true, Ordering::Relaxed);
     for prefix in ["first", "second"] {
@@ -105,23 +110,30 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
 
     let histories = checked.join_all().await.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
     println!("linearizable: {:?}", checker::check(&histories.concat(), cluster.directory())?);
-    alarms.finish()?;
+    alarms_verdict?;
     cluster.finish()
 }
 
 async fn start(options: &Options) -> anyhow::Result<Cluster> {
     let &Options { nodes, partitions, election_timeout } = options;
-    let arguments = vec!["--nodes-per-machine".to_owned(), nodes.to_string()];
+    let arguments = vec![
+        format!("--nodes-per-machine={nodes}"),
+        // The default is shorter than this election timeout, and limits the wait for busy nodes.
+        format!("--request-timeout={}s", 5 * election_timeout),
+    ];
     let cluster_options = ClusterOptions { nodes, partitions, arguments, ..Default::default() };
     let cluster = Cluster::start_without_bootstrap(cluster_options).await?;
     let mut request = InitRequest::new(cluster.nodes().iter().map(Node::peer_address).collect());
     request.partitions = partitions;
     request.election_timeout_ms = Some(election_timeout * 1000);
     let client_options = ClientOptions { deadline: STAGE_TIMEOUT, ..Default::default() };
-    Client::new(cluster.client().endpoints(), client_options)
-        .init(&request)
-        .await
-        .context("cannot initialise the cluster")?;
+    let client = Client::new(cluster.client().endpoints(), client_options);
+
+    // While all nodes connect to each other, some may accept the cluster too late. Repeating the
+    // request is safe.
+    let init = async || client.init(&request).await.map_err(|error| error.to_string());
+    wait_for("the cluster to be initialized", STAGE_TIMEOUT, init).await?;
+
     wait_ready(&cluster).await?;
     Ok(cluster)
 }

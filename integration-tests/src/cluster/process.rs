@@ -240,6 +240,17 @@ impl Node {
         Ok(())
     }
 
+    /// Kills those of the nodes that are running, all at once. On a busy machine, waiting for each
+    /// exit in turn would take minutes.
+    pub fn kill_all<'a>(nodes: impl Iterator<Item = &'a Self> + Clone) {
+        for node in nodes.clone().filter(|node| !matches!(node.location, Location::Container(_))) {
+            // This fails only if the node is not running.
+            let _ = node.signal(Signal::KILL);
+        }
+
+        nodes.for_each(Self::kill_quietly);
+    }
+
     /// Pauses the process with SIGSTOP, and waits until it has stopped. The signal is asynchronous:
     /// on a busy machine, other threads can serve requests before one thread handles it.
     pub fn pause(&self) -> anyhow::Result<()> {

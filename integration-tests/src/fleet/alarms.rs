@@ -11,12 +11,12 @@ use kvapi::overview::{OVERVIEW_PATH, Overview};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use crate::wait::hold;
+use crate::wait::{hold, wait_for};
 use crate::wire::{Exchange, Request, Wire};
 
 /// Each poll queries all nodes, so frequent polls would be a load of their own.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Collects alarms until it is dropped.
 pub(super) struct AlarmMonitor {
@@ -80,6 +80,20 @@ impl Seen {
         ensure!(missed.is_empty(), "these killed nodes were never reported as down: {missed:?}");
         Ok(())
     }
+}
+
+/// Waits until the node with this client address shows no alarm.
+pub(super) async fn wait_cleared(address: String, timeout: Duration) -> anyhow::Result<()> {
+    let are_cleared = async || {
+        hold(POLL_INTERVAL).await;
+
+        let alarms = poll(&mut Wire::new(address.clone())).await.ok_or("no response")?;
+        match alarms.first() {
+            Some(alarm) => Err(format!("{}: {}", alarm.code, alarm.detail)),
+            None => Ok(()),
+        }
+    };
+    wait_for("all alarms to clear", timeout, are_cleared).await
 }
 
 async fn poll_forever(mut wire: Wire, seen: Arc<Mutex<Seen>>) {
