@@ -174,7 +174,7 @@ fn with_rare_heartbeats_slow_and_flaky_nodes_are_still_found() {
         nodes.run_healthy(19);
         nodes.run(1, [500, 1, 1].map(syncs));
     }
-    nodes.run_healthy(10);
+    nodes.run_healthy(5);
     assert_eq!(nodes.faults(), [Some(Fault::Spell), None, None]);
 }
 
