@@ -157,10 +157,14 @@ fn with_rare_heartbeats_a_common_slowdown_makes_no_node_sick() {
 
 #[test]
 fn with_rare_heartbeats_common_spells_make_no_node_flaky() {
-    let mut nodes = Nodes::with_rare_heartbeats();
-    for _ in 0..5 {
-        nodes.run(1, [500, 500, 500].map(syncs));
-        assert_eq!(nodes.run_healthy(19), [0; 3]);
+    for offset in 0..5 {
+        let mut nodes = Nodes::with_rare_heartbeats();
+        nodes.run_healthy(offset);
+
+        for _ in 0..5 {
+            nodes.run(1, [500, 500, 500].map(syncs));
+            assert_eq!(nodes.run_healthy(19), [0; 3], "offset {offset}");
+        }
     }
 }
 
