@@ -62,6 +62,9 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
     let mut stages = Stages { began: Instant::now(), cpu: Vec::new(), checked: Arc::default() };
     let mut cluster = start(options).await?;
     stages.end("all nodes are ready", &cluster);
+
+    // Starting all nodes saturates the machine, and leaves some of them on probation.
+    alarms::wait_cleared(cluster.node(0).client_address(), STAGE_TIMEOUT).await?;
     let alarms = AlarmMonitor::start(cluster.node(0).client_address());
 
     let client = cluster.routing_client(STAGE_TIMEOUT).await?;
