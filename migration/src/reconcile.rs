@@ -138,9 +138,9 @@ fn leave_joint(desired: &Desired, observed: &Observed) -> Next {
         desired.voters.iter().map(|member| member.replica).chain(observed.voters.iter().copied());
     let ready = |replica: &ReplicaId| {
         observed.voters.contains(replica)
-            && observed
-                .follower(*replica)
-                .is_some_and(|it| it.active && it.matched >= observed.conf_change_index)
+            && observed.follower(*replica).is_some_and(|it| {
+                it.active && !it.needs_snapshot && it.matched >= observed.conf_change_index
+            })
     };
     match in_order.into_iter().find(ready) {
         Some(successor) => Next::Step(GroupStep::TransferLeader(successor)),

@@ -228,6 +228,12 @@ impl RaftGroup {
         log.persisted == log.last_index()
     }
 
+    /// Returns whether this replica may accept a leadership transfer. A damaged replica would only
+    /// hand the leadership back, and cannot request its snapshot while it leads.
+    pub fn may_take_over(&self) -> bool {
+        self.is_log_durable() && !self.is_damaged()
+    }
+
     /// Returns the memory of a follower's entries while some of them wait to be synced or applied,
     /// and 0 otherwise.
     pub fn backlog_bytes(&self) -> u64 {
@@ -303,6 +309,26 @@ impl RaftGroup {
         }
     }
 
+    /// Treats a follower as lacking the snapshot that is being sent to it. A damaged follower may
+    /// have the whole log, and its transfer would then look complete before it has begun. Lowering
+    /// the match index is safe, because a snapshot holds only committed entries.
+    pub fn note_snapshot_sent(&mut self, offer: &Message) {
+        let index = offer.get_snapshot().get_metadata().index;
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(offer.to) {
+            progress.matched = progress.matched.min(index.saturating_sub(1));
+        }
+    }
+
+    /// Ends a follower's request for a snapshot once it acknowledges the requested index. raft-rs
+    /// would send another snapshot. A follower that still needs one repeats its request.
+    pub fn end_snapshot_request(&mut self, follower: ReplicaId, acknowledged: LogIndex) {
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(follower.get())
+            && progress.pending_request_snapshot <= acknowledged.get()
+        {
+            progress.pending_request_snapshot = INVALID_INDEX;
+        }
+    }
+
     /// Clears the damage after a snapshot has replaced all data.
     pub fn data_replaced<R>(&mut self, turn: &mut Turn<'_, R>) {
         if self.is_damaged() {
@@ -369,7 +395,13 @@ impl RaftGroup {
     /// Returns whether any follower is receiving or has requested a snapshot. Such a follower
     /// applies no entries.
     pub fn is_sending_snapshot(&self) -> bool {
-        self.raw.raft.prs().iter().any(|(_, progress)| {
+        self.raw.raft.prs().iter().any(|(id, _)| self.needs_snapshot(ReplicaId(*id)))
+    }
+
+    /// Returns whether a follower is receiving or has requested a snapshot. It cannot serve, even
+    /// if it has the whole log.
+    pub fn needs_snapshot(&self, replica: ReplicaId) -> bool {
+        self.raw.raft.prs().get(replica.get()).is_some_and(|progress| {
             progress.state == ProgressState::Snapshot
                 || progress.pending_request_snapshot != INVALID_INDEX
         })

@@ -1,6 +1,6 @@
 //! The `Ready` loop: handles raft-rs's output until there is none left.
 
-use raft::eraftpb::Entry;
+use raft::eraftpb::{Entry, MessageType};
 
 use super::Replica;
 use crate::event::Effect;
@@ -106,6 +106,9 @@ impl<R> Replica<R> {
         let must_sync = ready.must_sync();
         let mut immediate = ready.take_messages();
         let mut after_persist = ready.take_persisted_messages();
+        for offer in immediate.iter().filter(|it| it.get_msg_type() == MessageType::MsgSnapshot) {
+            self.raft.note_snapshot_sent(offer);
+        }
         if self.vote_sync.is_some() {
             after_persist.append(&mut immediate);
         }

@@ -43,7 +43,7 @@ impl<R> Replica<R> {
         if self.leadership.rejects(&message, turn) {
             return;
         }
-        if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.raft.is_log_durable() {
+        if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.raft.may_take_over() {
             return;
         }
         if self.raft.has_lost_entries(&message) {
@@ -110,6 +110,7 @@ impl<R> Replica<R> {
             if message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject {
                 let index = LogIndex(message.index);
                 self.leadership.note_acknowledged(&self.raft, ReplicaId(sender), index, turn);
+                self.raft.end_snapshot_request(ReplicaId(sender), index);
             }
         }
         self.proposer.proposals.note_contact();

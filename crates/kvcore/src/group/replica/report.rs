@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use migration::{Follower, Installation, Observed, ObservedTransfer, TransferProblem};
 use placement::NodeId;
-use raft::{ProgressState, StateRole};
+use raft::StateRole;
 
 use super::Replica;
 use crate::cluster::SurvivingReplica;
@@ -131,7 +131,7 @@ impl<R> Replica<R> {
             active: self.raft.is_alive(member.replica, now)
                 && is_healthy(member.node)
                 && !self.raft.is_far_behind(member.replica),
-            needs_snapshot: progress.is_some_and(|it| it.state == ProgressState::Snapshot),
+            needs_snapshot: self.raft.needs_snapshot(member.replica),
             transfer: self.transfer_to(member.replica, now),
         }
     }

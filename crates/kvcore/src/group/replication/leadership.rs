@@ -275,7 +275,7 @@ pub(crate) fn promise_in(message: &Message) -> Option<Duration> {
 }
 
 /// Returns the best target for a leadership transfer: the active, eligible voter with the highest
-/// matched index.
+/// matched index. Voters that need a snapshot come last.
 ///
 /// Ties are broken differently in each term, so that a voter that hands the leadership on is not
 /// chosen every time.
@@ -293,6 +293,6 @@ pub(crate) fn successor(
             hasher.write_u64(voter.get());
             hasher.write_u64(raft.raw.raft.term);
             let matched = raft.raw.raft.prs().get(voter.get()).map(|it| it.matched);
-            (matched, hasher.finish())
+            (!raft.needs_snapshot(*voter), matched, hasher.finish())
         })
 }

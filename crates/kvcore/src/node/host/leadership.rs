@@ -51,8 +51,11 @@ impl<R> Host<R> {
                 self.is_handing_over
                     || !(turn.is_disk_slow && self.peers.has_stalled(node, turn.now))
             };
-            let node_of = |id| replica.raft.node_of(id).filter(|node| is_better(*node));
-            let fitness_of = |id| self.peer_fitness(node_of(id)?, turn.now);
+            let fitness_of = |voter| {
+                let node = replica.raft.node_of(voter).filter(|node| is_better(*node))?;
+                let fitness = self.peer_fitness(node, turn.now)?;
+                Some(if replica.raft.needs_snapshot(voter) { Fitness::LastResort } else { fitness })
+            };
             let fittest_above = |floor| {
                 fittest_successor(replica, |id| fitness_of(id).filter(|it| Some(*it) > floor), turn)
             };
@@ -143,7 +146,9 @@ impl<R> Host<R> {
 }
 
 fn can_take_over<R>(leader: &Replica<R>, voter: ReplicaId, turn: &Turn<'_, R>) -> bool {
-    leader.raft.is_caught_up(voter) || leader.leadership.latencies.keeps_up(voter, turn)
+    let has_log =
+        leader.raft.is_caught_up(voter) || leader.leadership.latencies.keeps_up(voter, turn);
+    has_log && !leader.raft.needs_snapshot(voter)
 }
 
 /// Returns the fittest voter that can take over immediately, or else the voter with the longest log.
