@@ -158,6 +158,50 @@ fn a_recovery_on_a_clone_is_ignored_when_another_node_forwards_it() -> Result<()
     Ok(())
 }
 
+/// n0 recovers the cluster with n3, and a clone of n0 recovers it with n4. Then the clone stops, and
+/// the link between n3 and n4 returns without a new handshake.
+fn recover_on_a_node_and_its_clone(original_stops: bool) -> Result<Operator, Violation> {
+    let mut operator = Operator::new(copied_disks::setup(3));
+    operator.run_workload(5 * SECONDS)?;
+    for node in 0..3 {
+        operator.switch_off(node, LONG_DOWNTIME);
+    }
+
+    let clone = operator.clone_disk(0).expect("there is a machine");
+    operator.isolate(&[clone, 4], LONG_DOWNTIME);
+    for survivor in [0, clone] {
+        operator.switch_on(survivor)?;
+        operator.recover_at(survivor)?;
+    }
+
+    operator.switch_off(clone, LONG_DOWNTIME);
+    if original_stops {
+        operator.switch_off(0, LONG_DOWNTIME);
+    }
+    operator.run_workload(10 * SECONDS)?;
+
+    operator.world.network.heal();
+    operator.world.network.cut(0, 4, u64::MAX);
+    operator.world.network.cut(4, 0, u64::MAX);
+    assert!(operator.world.are_mutually_admitted(3, 4));
+    operator.run_workload(30 * SECONDS)?;
+    Ok(operator)
+}
+
+#[test]
+fn rivals_that_each_take_the_others_recovery_for_a_clones_do_not_both_run() -> Result<(), Violation>
+{
+    for original_stops in [true, false] {
+        let operator = recover_on_a_node_and_its_clone(original_stops)?;
+        operator.world.i15_one_process_and_one_history()?;
+
+        // A side whose survivor still runs is not stopped by the other.
+        let runs = |node: usize| operator.world.nodes[node].is_running();
+        assert!(original_stops || (runs(0) && runs(3)), "{}", operator.world.dump_state());
+    }
+    Ok(())
+}
+
 /// The other nodes are cloned while n5 is replacing n4, and the originals finish that plan. The
 /// clones cancel it, and restart a few times, so their terms are later. They run for `longer`
 /// besides. Then the clone of n2 is recovered alone, and n5, which has the writes of the originals,

@@ -45,8 +45,14 @@ impl<R> Control<R> {
         let added: Vec<&Recovery> = current.recoveries_added_by(next).collect();
         if let Some(divergence) = divergence {
             let is_overruled = self.identity.decisions.chosen_ms(&divergence) > 0;
-            let by_clone =
-                added.iter().find(|it| self.is_by_clone(it, from, turn.now)).map(|it| it.info());
+
+            // Each of two rivals may take the other's survivor for the clone. Only a survivor that
+            // still runs will meet the other side and stop it.
+            let is_ignored = |recovery: &Recovery| {
+                self.is_by_clone(recovery, from, turn.now)
+                    && (!divergence.is_rivalry() || self.is_survivor_running(recovery, turn.now))
+            };
+            let by_clone = added.iter().find(|it| is_ignored(it)).map(|it| it.info());
             if let Some(ignored) = by_clone.or(divergence.remote.clone().filter(|_| is_overruled)) {
                 turn.effects.push(Effect::RecoveryIgnored(ignored));
                 return false;
@@ -113,6 +119,13 @@ impl<R> Control<R> {
         survivor == self.host.node
             || (from != Some(survivor)
                 && self.identity.admitted.get(&survivor).is_some_and(is_other))
+    }
+
+    /// Whether the admitted incarnation of a recovery's survivor is running.
+    fn is_survivor_running(&self, recovery: &Recovery, now: Time) -> bool {
+        recovery.group0.is_some_and(|survivor| {
+            survivor == self.host.node || self.host.peers.is_healthy(survivor, now)
+        })
     }
 
     /// Returns the local replicas that may have writes that a recovery lacks.
