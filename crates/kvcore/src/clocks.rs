@@ -106,6 +106,19 @@ struct PeerClock {
     has_departed: bool,
 }
 
+impl PeerClock {
+    /// Returns the peer's wall clock, extrapolated from its last sample.
+    fn wall_ms(&self, now: Time) -> Option<i128> {
+        self.ahead_ms.map(|ahead_ms| ahead_ms + monotonic_ms(now))
+    }
+
+    /// Returns whether the peer is a member whose clock is known and whose heartbeats arrive.
+    fn is_live(&self, now: Time) -> bool {
+        let is_recent = self.last.is_some_and(|(_, received)| now.since(received) < STALE_AFTER);
+        is_recent && self.ahead_ms.is_some() && !self.has_departed
+    }
+}
+
 impl Clocks {
     pub fn new(unix_ms: u64, now: Time) -> Self {
         Self { own: (unix_ms, now), ..Self::default() }
@@ -250,10 +263,8 @@ impl Clocks {
     /// Returns the median wall clock of `nodes`, or `None` if too few clocks are known for a
     /// majority of them.
     ///
-    /// A silent node's clock is extrapolated from its last sample. If one of `nodes` was never
-    /// sampled, or if there are fewer than three, the median is taken over all known clocks, once
-    /// the peers have had time to respond. Departed and long-silent nodes then only break ties,
-    /// because their extrapolated clocks drift.
+    /// If one of `nodes` was never sampled, or if there are fewer than three, the median is taken
+    /// over all known clocks, once the peers have had time to respond.
     ///
     /// With an even number of clocks, the earlier of the two middle values is used, unless it is
     /// more than `BEHIND_MS` behind `before_ms`, the previously known time.
@@ -264,11 +275,10 @@ impl Clocks {
         before_ms: u64,
         now: Time,
     ) -> Option<u64> {
-        let ahead = |other: &PeerClock| other.ahead_ms.map(|ahead| ahead + monotonic_ms(now));
         let own = i128::from(self.own_ms(now));
         let clock = |node: NodeId| match node == local {
             true => Some(own),
-            false => self.others.get(&node).and_then(ahead),
+            false => self.vote_ms(self.others.get(&node)?, now),
         };
 
         let mut all = 0;
@@ -280,14 +290,8 @@ impl Clocks {
                 return None;
             }
 
-            let members = self.others.values().filter(|it| !it.has_departed);
-            let is_fresh =
-                |it: &PeerClock| it.last.is_some_and(|(_, at)| now.since(at) < STALE_AFTER);
-            let is_alone = !members.clone().any(|it| is_fresh(it) && it.ahead_ms.is_some());
-            let members = members.filter(|it| is_alone || is_fresh(it)).filter_map(ahead);
-            let (min, max) = members.fold((own, own), |(min, max), it| (min.min(it), max.max(it)));
-            let clocks = self.others.values().filter_map(ahead).chain([own]);
-            known = clocks.map(|it| it.clamp(min, max)).collect();
+            let votes = self.others.values().filter_map(|other| self.vote_ms(other, now));
+            known = votes.chain([own]).collect();
         }
 
         if known.len() <= all / 2 {
@@ -300,6 +304,26 @@ impl Clocks {
         let is_behind = earlier + BEHIND_MS < i128::from(before_ms);
         let median = if is_behind { later } else { earlier };
         Some(u64::try_from(median.max(0)).unwrap_or(u64::MAX))
+    }
+
+    /// Returns the time that a peer contributes to a median.
+    ///
+    /// An extrapolated clock drifts, so a departed or long-silent peer only supports the nearest live
+    /// clock. A node without live peers has to rely on the silent ones.
+    fn vote_ms(&self, peer: &PeerClock, now: Time) -> Option<i128> {
+        let peer_ms = peer.wall_ms(now)?;
+        if peer.is_live(now) {
+            return Some(peer_ms);
+        }
+
+        let is_alone = !self.others.values().any(|other| other.is_live(now));
+        let is_trusted =
+            |other: &&PeerClock| other.is_live(now) || (is_alone && !other.has_departed);
+        let trusted =
+            self.others.values().filter(is_trusted).filter_map(|other| other.wall_ms(now));
+
+        let own_ms = i128::from(self.own_ms(now));
+        trusted.chain([own_ms]).min_by_key(|trusted_ms| trusted_ms.abs_diff(peer_ms))
     }
 
     /// Returns the latest time on any known clock, including the local clock.
@@ -416,6 +440,17 @@ mod tests {
         let later = at(0, 30_000);
         clocks[0].others.get_mut(&node(1)).unwrap().last = Some((later, later));
         assert!(median(&clocks, 0, &[0, 1], later).abs_diff(NOON + 30_000) <= 1);
+    }
+
+    #[test]
+    fn a_drifted_clock_between_a_wrong_and_a_correct_one_is_not_the_median() {
+        let (mut clocks, at) = cluster(&[0, -(HOUR_MS as i64), -1700]);
+        let later = at(0, 30_000);
+        clocks[0].others.get_mut(&node(1)).unwrap().last = Some((later, later));
+
+        for voters in [&[0, 1, 2][..], &[0, 1]] {
+            assert_eq!(median(&clocks, 0, voters, later), NOON + 30_000, "{voters:?}");
+        }
     }
 
     #[test]
