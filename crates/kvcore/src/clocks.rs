@@ -137,8 +137,13 @@ impl Clocks {
             }
             _ if !is_step || by_ms < 0 => (StepOutcome::Accepted, now),
             Some((step, since)) if step.outcome == StepOutcome::Pending && near(step.by_ms) => {
-                let has_lasted = now.since(since) >= STEP_ACCEPTED_AFTER;
-                (if has_lasted { StepOutcome::Accepted } else { StepOutcome::Pending }, since)
+                if now.since(since) < STEP_ACCEPTED_AFTER {
+                    // Only the step is held back. The monotonic clock alone would drift.
+                    let drift_ms = by_ms - step.by_ms;
+                    self.set_own(self.own_ms(now).saturating_add_signed(drift_ms), now);
+                    return false;
+                }
+                (StepOutcome::Accepted, since)
             }
             // The clock is undoing a brief backward step.
             Some((step, since))
@@ -544,6 +549,19 @@ mod tests {
         assert_eq!(error_after(&[(-day, 5), (0, 1)]), (0, Some(Accepted)));
         assert_eq!(error_after(&[(-day, 90), (0, 1)]), (-day, Some(Pending)));
         assert_eq!(error_after(&[(day, 5), (0, 3600)]), (0, None));
+    }
+
+    #[test]
+    fn the_time_does_not_drift_while_a_step_is_pending() {
+        let mut clocks = Clocks::new(NOON, Time::ZERO);
+        clocks.record_wall_clock(NOON + HOUR_MS, Time::ZERO);
+
+        for second in 1..50 {
+            // The monotonic clock runs 5% fast.
+            let now = Time::ZERO + Duration::from_millis(1050 * second);
+            clocks.record_wall_clock(NOON + HOUR_MS + 1000 * second, now);
+            assert_eq!(clocks.own_ms(now), NOON + 1000 * second);
+        }
     }
 
     #[test]
