@@ -185,6 +185,12 @@ impl Database {
         replicas.iter().zip(tables).map(size).collect()
     }
 
+    /// Lets the next count start immediately, as if the pause after the last count had passed.
+    #[cfg(test)]
+    pub(super) fn skip_census_pause(&self) {
+        self.census().paid_at = None;
+    }
+
     fn census(&self) -> MutexGuard<'_, Census> {
         self.inner.census.lock()
     }

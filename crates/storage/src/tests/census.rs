@@ -81,6 +81,8 @@ fn await_live(fixture: &Fixture, partitions: u32, check: impl Fn(&[u64]) -> bool
 
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
+        // The pause grows with the time that a count takes, so it is minutes long in a slow build.
+        fixture.database.skip_census_pause();
         let sizes = fixture.database.replica_sizes(&replicas);
         let live: Vec<u64> = sizes.iter().map(|size| size.live_bytes).collect();
         if sizes.iter().all(|size| size.is_measured) && check(&live) {
