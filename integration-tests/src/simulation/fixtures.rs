@@ -11,6 +11,7 @@ use placement::{
     NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
 };
 
+use super::node::EPOCH_MS;
 use super::profile::Setup;
 
 /// A key that clients use.
@@ -66,10 +67,14 @@ pub fn bootstrap_cluster(setup: &Setup) -> Arc<ClusterState> {
         election_timeout_ms: None,
     };
     let state = accepted.map_or_else(
-        || bootstrap::initial_state(&candidates, &options, None, (ClusterId(7), 0)),
+        || bootstrap::initial_state(&candidates, &options, None, (ClusterId(7), EPOCH_MS)),
         Ok,
     );
-    Arc::new(state.expect("empty nodes can form a cluster"))
+    let mut state = state.expect("empty nodes can form a cluster");
+
+    // A new cluster would wait a whole interval for its first scheduled scrub.
+    state.history[0].activated_at_ms = 0;
+    Arc::new(state)
 }
 
 /// Returns `count` keys and one journal tag, each in the partition that its hash selects.

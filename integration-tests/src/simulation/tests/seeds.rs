@@ -99,6 +99,12 @@ pub fn run_all(
     (counters, failures)
 }
 
+/// A restarted leader knows only its own clock and a clock that is an hour behind, and its partition has no TTLs yet.
+#[test]
+fn a_first_ttl_ignores_a_clock_from_before_the_current_epoch() {
+    assert_eq!(run(Setup::of_seed(25_386_571_339)).violation, None);
+}
+
 #[test]
 fn every_invariant_holds_in_every_profile() {
     let seeds = seeds(SEEDS);

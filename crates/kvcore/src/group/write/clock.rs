@@ -53,7 +53,12 @@ impl RaftGroup {
         let node = |id: &ReplicaId| configuration.node_of(*id);
         let local_node = node(&self.id)?;
         let voters = configuration.voters.iter().filter_map(node);
-        let before_ms = before_ms.max(self.log().progress.state.wall_ms());
+
+        let before_ms = match before_ms.max(self.log().progress.state.wall_ms()) {
+            // The partition has never logged a time, so a bound that is too high expires nothing.
+            0 => turn.view.as_ref().map_or(0, |view| view.ring.activated_at_ms()),
+            logged_ms => logged_ms,
+        };
         turn.clocks.median_ms(local_node, voters, before_ms, turn.now)
     }
 
