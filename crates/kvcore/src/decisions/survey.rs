@@ -8,7 +8,7 @@ use placement::{Availability, Group, NodeId, PartitionId, Ring, Voter, VoterStat
 use super::links::Links;
 use crate::cluster::ClusterState;
 use crate::health::Stall;
-use crate::ids::GroupId;
+use crate::ids::{GroupId, ReplicaId};
 use crate::report::{NodeReport, RaftReport, RaftRole, Reports};
 use crate::settings::BEHIND_BYTES;
 
@@ -228,6 +228,14 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         self.state.nodes.get(&node).map(|record| &record.registration.zone)
     }
 
+    /// Returns whether a recovery has continued the partition without this replica. Its term may
+    /// still be higher than the survivor's.
+    fn is_superseded(&self, group: GroupId, raft: &RaftReport) -> bool {
+        let Some(partition) = group.partition() else { return false };
+        let replica = ReplicaId(raft.replica);
+        self.state.recoveries.iter().any(|recovery| recovery.supersedes(partition, replica))
+    }
+
     /// Describes a group using the newest reported configuration, or else the cluster state.
     fn group(&self, group: GroupId, replicas: &[Reported<'_>], lag: &Lag) -> Group {
         // A replica that was set aside does not reflect the group's state.
@@ -264,7 +272,8 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         };
         let voters = |nodes: &[NodeId]| nodes.iter().map(voter).collect::<Vec<_>>();
 
-        let with_voters = in_history().filter(|(_, raft)| !raft.voters.is_empty());
+        let with_voters = in_history()
+            .filter(|(_, raft)| !raft.voters.is_empty() && !self.is_superseded(group, raft));
         let Some((_, newest)) = with_voters.max_by_key(|(_, raft)| (raft.applied, raft.term))
         else {
             let state = self.state;
