@@ -4,4 +4,4 @@ kind: Kustomization
 namespace: ringkv
 resources: [zone-a, zone-b, zone-c, clients.yml]
 images:
-  - { name: ringkv, newName: registry.example/ringkv, newTag: 0.5.0 }
+  - { name: ringkv, newName: registry.example/ringkv, newTag: 0.6.0 }

@@ -2,7 +2,7 @@
 # Follows deploy/kubernetes/README.md under load. Sourced by scripts/kubernetes, after cluster.sh.
 
 url=https://ringkv.ringkv.svc.cluster.local:7400
-image=registry.example/ringkv:0.5.0
+image=registry.example/ringkv:0.6.0
 
 step() { echo "kubernetes: ${SECONDS}s: $1"; }
 

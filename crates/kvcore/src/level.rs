@@ -210,7 +210,7 @@ impl Level {
     pub const DIAGNOSTICS: Self = Self(17);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::OVERLOAD_CAUSES;
+    pub const NEWEST: Self = Self(18);
 
     #[must_use]
     pub const fn get(self) -> u8 {
