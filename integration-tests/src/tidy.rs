@@ -57,8 +57,8 @@ mod tests {
 
     #[test]
     fn new_wire_types_can_grow() {
-        let released = read("integration-tests/fixtures/ba342b4/kvapi.rs");
-        let mut checked = 0;
+        let released = read("integration-tests/fixtures/232a3e8/kvapi.rs");
+        let mut wire_types = 0;
 
         visit(&crate_dir("kvapi").join("src"), &["rs"], &mut |_, text| {
             for item in text.split("\n#[derive(").skip(1) {
@@ -69,11 +69,15 @@ mod tests {
                 let ["pub", keyword, name, ..] = words[..] else { continue };
 
                 let derives = item.split(")]").next().unwrap();
-                if !derives.contains("Deserialize") || released.contains(&format!("::{name}\n")) {
+                if !derives.contains("Deserialize") {
                     continue;
                 }
 
-                checked += 1;
+                wire_types += 1;
+                if released.contains(&format!("::{name}\n")) {
+                    continue;
+                }
+
                 assert!(item.contains("#[non_exhaustive]"), "{name} is exhaustive");
                 assert!(
                     keyword != "enum" || item.contains("#[serde(other)]"),
@@ -84,7 +88,7 @@ mod tests {
                 assert!(!is_strict || name.ends_with("Request"), "{name} rejects new fields");
             }
         });
-        assert!(checked > 0);
+        assert!(wire_types > 0);
     }
 
     #[test]

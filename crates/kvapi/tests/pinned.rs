@@ -5,8 +5,8 @@
 //! new method or a new `#[non_exhaustive]` type instead of changing an existing one.
 
 #[rustfmt::skip]
-#[path = "../../../integration-tests/fixtures/ba342b4/kvapi.rs"]
-mod ba342b4;
+#[path = "../../../integration-tests/fixtures/232a3e8/kvapi.rs"]
+mod v232a3e8;
 
 use std::path::Path;
 use std::{fs, io};

@@ -61,6 +61,41 @@ macro_rules! release_tests {
     };
 }
 
+/// Declares the tests that apply to 0.4.0 and later releases.
+macro_rules! tests_since_0_4 {
+    () => {
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn redis_commands_still_exist() -> anyhow::Result<()> {
+            Box::pin(surface::check_redis_commands(RELEASE)).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn the_ring_keeps_its_balance_and_replication_factor() -> anyhow::Result<()> {
+            Box::pin(data::ring::check_placement(RELEASE)).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn every_node_still_lists_the_events() -> anyhow::Result<()> {
+            Box::pin(data::history::check_history(RELEASE)).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn a_backup_with_pages_is_restored() -> anyhow::Result<()> {
+            Box::pin(data::targets::check_paged_backup(RELEASE)).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn each_point_of_an_encrypted_target_is_restored() -> anyhow::Result<()> {
+            Box::pin(data::targets::check_recovery_points(RELEASE)).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn undo_plans_are_applied_and_reverted() -> anyhow::Result<()> {
+            Box::pin(data::undo::check_plans(RELEASE)).await
+        }
+    };
+}
+
 /// Release 0.1.0, with feature level 6.
 mod b1dad7d {
     release_tests!("b1dad7d");
@@ -89,35 +124,27 @@ mod f6fbd81 {
 /// Release 0.4.0, with feature level 16.
 mod ba342b4 {
     release_tests!("ba342b4");
+    tests_since_0_4!();
+}
+
+/// Release 0.5.0, with feature level 17.
+mod v232a3e8 {
+    release_tests!("232a3e8");
+    tests_since_0_4!();
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn redis_commands_still_exist() -> anyhow::Result<()> {
-        Box::pin(surface::check_redis_commands(RELEASE)).await
+    async fn retries_find_their_hashed_idempotency_rows() -> anyhow::Result<()> {
+        Box::pin(data::idempotency::check_hashed_rows(RELEASE)).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_ring_keeps_its_balance_and_replication_factor() -> anyhow::Result<()> {
-        Box::pin(data::ring::check_placement(RELEASE)).await
+    async fn a_lagging_replica_applies_the_hash_patches_in_the_log() -> anyhow::Result<()> {
+        Box::pin(data::log::check_missed_entries(RELEASE)).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn every_node_still_lists_the_events() -> anyhow::Result<()> {
-        Box::pin(data::history::check_history(RELEASE)).await
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_backup_with_pages_is_restored() -> anyhow::Result<()> {
-        Box::pin(data::targets::check_paged_backup(RELEASE)).await
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn each_point_of_an_encrypted_target_is_restored() -> anyhow::Result<()> {
-        Box::pin(data::targets::check_recovery_points(RELEASE)).await
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn undo_plans_are_applied_and_reverted() -> anyhow::Result<()> {
-        Box::pin(data::undo::check_plans(RELEASE)).await
+    async fn a_repair_that_went_around_a_node_stays_in_effect() -> anyhow::Result<()> {
+        Box::pin(data::repair::check_detour(RELEASE)).await
     }
 }
 

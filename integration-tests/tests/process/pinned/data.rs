@@ -1,12 +1,16 @@
 //! The data directories, the backup and the export of a pinned release can still be used.
 
 pub(super) mod history;
+pub(super) mod idempotency;
+pub(super) mod log;
+pub(super) mod repair;
 pub(super) mod ring;
 pub(super) mod targets;
 pub(super) mod undo;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -25,6 +29,7 @@ use kvapi::plans::{MoveStage, PlanPhase, PlanRecord};
 use kvapi::{ScanOptions, WatchOptions, Watched};
 use serde::Deserialize;
 use serde_json::Value;
+use storage::StoppedStore;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
@@ -97,7 +102,8 @@ pub(super) async fn check_restore(release: Release) -> anyhow::Result<()> {
 /// Runs `kvnode backup` on the release's data directories and restores the result.
 pub(super) async fn check_offline_backup(release: Release) -> anyhow::Result<()> {
     let fixture = Fixture::unpack(release)?.at_kill();
-    let directories = ["n4", "n3", "n2", "n1"].map(|name| fixture.path(name).into());
+    let mut directories = fixture.data_directories();
+    directories.reverse();
     let cluster = restored(&backup(&directories, &[])?).await?;
     check_keys(&cluster, &fixture.expected.keys, now_ms()?, Versions::Higher).await?;
     cluster.finish()
@@ -144,6 +150,14 @@ struct Expected {
     #[serde(default)]
     recovery_points: Vec<targets::RecoveryPoint>,
     undo: Option<undo::Outcomes>,
+    /// Releases before 0.5.0 lack this field and the following fields.
+    repair: Option<repair::Repair>,
+    /// The idempotency keys of writes to long keys.
+    #[serde(default)]
+    hashed_idempotency_keys: Vec<String>,
+    /// Written after the backup, while n3 was down.
+    #[serde(default)]
+    keys_in_log: Vec<Key>,
 }
 
 #[derive(Deserialize)]
@@ -200,6 +214,7 @@ impl Fixture {
     /// Expects the keys of the data directories, which are newer than the backup and the export.
     fn at_kill(mut self) -> Self {
         self.expected.keys.append(&mut self.expected.keys_after_backup);
+        self.expected.keys.append(&mut self.expected.keys_in_log);
         self
     }
 
@@ -207,10 +222,22 @@ impl Fixture {
         self.directory.path().join(name).display().to_string()
     }
 
+    /// Returns the data directories of n1, n2 and so on.
+    fn data_directories(&self) -> Vec<PathBuf> {
+        let paths = (1..).map(|number| self.directory.path().join(format!("n{number}")));
+        paths.take_while(|path| path.exists()).collect()
+    }
+
+    /// Opens a node's data directory for reading.
+    fn open(&self, node: &str) -> anyhow::Result<StoppedStore> {
+        Ok(StoppedStore::open(&self.directory.path().join(node))?)
+    }
+
     /// Returns a stopped cluster with the fixture's data directories. Its nodes have new ports, and
     /// find each other as seeds.
     async fn install(&self) -> anyhow::Result<Cluster> {
-        let options = ClusterOptions { nodes: 4, is_secure: false, ..ClusterOptions::default() };
+        let nodes = self.data_directories().len();
+        let options = ClusterOptions { nodes, is_secure: false, ..ClusterOptions::default() };
         let cluster = Cluster::start_without_bootstrap(options).await?;
         for node in cluster.nodes() {
             node.kill()?;
@@ -288,6 +315,9 @@ async fn finish_join(cluster: &Cluster) -> anyhow::Result<()> {
     wait_plan(cluster, "a plan that serves", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
 
     finish(cluster, 0).await?;
+
+    // From 0.5.0, the fixture has a staged change, of which `kvctl check` warns.
+    kvctl_ok(cluster, &["plan", "clear"]).await?;
     wait_check(cluster, PLAN_DEADLINE).await
 }
 
