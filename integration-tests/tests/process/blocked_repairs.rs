@@ -1,9 +1,10 @@
 //! Repairs while other nodes cannot receive replicas.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::ensure;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{HoldFile, PLAN_DEADLINE, wait_check, wait_plan};
@@ -182,33 +183,44 @@ async fn a_lowering_waits_for_a_node_in_maintenance_and_counts_its_replicas() ->
     cluster.finish()
 }
 
-mod from_ba342b4 {
-    use integration_tests::cluster::{find_binary, released_binary};
-
-    use super::*;
+mod from_232a3e8 {
+    use integration_tests::cluster::released_binary;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn digests_match_after_a_repair_under_load_in_a_mixed_cluster() -> anyhow::Result<()> {
-        let binary = Some(released_binary("kvnode", "ba342b4")?);
-        let cluster =
-            with_three_in_a_zone(ClusterOptions { binary, ..ClusterOptions::default() }).await?;
-        for node in [0, 1] {
-            cluster.node(node).terminate(READY_DEADLINE).await?;
-            cluster.node(node).set_binary(&find_binary("kvnode", "KVNODE")?);
-            cluster.restart(node).await?;
-        }
-
-        let ledger = Arc::new(Ledger::default());
-        let load = Load::start(&cluster.addresses()[..3], &LoadOptions::light(), &ledger);
-        ledger.wait_acknowledged(200).await?;
-
-        cluster.node(N4).kill()?;
-        wait_plan(&cluster, "the repair", 1, PLAN_DEADLINE, PlanRecord::is_serving).await?;
-        wait_check(&cluster, PLAN_DEADLINE).await?;
-        expect(&cluster, "scrub", 0, "").await?;
-
-        load.stop().await?;
-        ledger.check_through(&cluster.addresses(), 0).await?;
-        cluster.finish()
+        Box::pin(super::check_mixed_repair(released_binary("kvnode", "232a3e8")?)).await
     }
+}
+
+mod from_ba342b4 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn digests_match_after_a_repair_under_load_in_a_mixed_cluster() -> anyhow::Result<()> {
+        Box::pin(super::check_mixed_repair(released_binary("kvnode", "ba342b4")?)).await
+    }
+}
+
+async fn check_mixed_repair(old: PathBuf) -> anyhow::Result<()> {
+    let binary = Some(old);
+    let cluster =
+        with_three_in_a_zone(ClusterOptions { binary, ..ClusterOptions::default() }).await?;
+    for node in [0, 1] {
+        cluster.node(node).terminate(READY_DEADLINE).await?;
+        cluster.node(node).set_binary(&find_binary("kvnode", "KVNODE")?);
+        cluster.restart(node).await?;
+    }
+
+    let ledger = Arc::new(Ledger::default());
+    let load = Load::start(&cluster.addresses()[..3], &LoadOptions::light(), &ledger);
+    ledger.wait_acknowledged(200).await?;
+
+    cluster.node(N4).kill()?;
+    wait_plan(&cluster, "the repair", 1, PLAN_DEADLINE, PlanRecord::is_serving).await?;
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    expect(&cluster, "scrub", 0, "").await?;
+
+    load.stop().await?;
+    ledger.check_through(&cluster.addresses(), 0).await?;
+    cluster.finish()
 }

@@ -54,6 +54,15 @@ async fn concurrent_calls_share_a_connection_and_are_counted_individually() -> a
     Box::pin(check_shared_connection(find_binary("kvnode", "KVNODE")?)).await
 }
 
+mod from_232a3e8 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn calls_to_an_older_node_share_a_connection() -> anyhow::Result<()> {
+        Box::pin(super::check_shared_connection(released_binary("kvnode", "232a3e8")?)).await
+    }
+}
+
 mod from_ba342b4 {
     use integration_tests::cluster::released_binary;
 

@@ -1,6 +1,7 @@
 //! Pipelined commands that are executed together keep their order, replies, events and failures.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::pin::pin;
 
 use anyhow::{Context, bail, ensure};
@@ -8,6 +9,7 @@ use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, ports};
 use integration_tests::measure::key_in;
+use integration_tests::plans::{kvctl_ok, wait_check};
 use integration_tests::redis::Redis;
 use integration_tests::wait::wait_for;
 use kvapi::{WatchOptions, Watched};
@@ -207,55 +209,62 @@ async fn a_partition_that_dies_during_a_pipeline_leaves_no_other_key_locked() ->
     cluster.finish()
 }
 
-mod from_ba342b4 {
+mod from_232a3e8 {
     use integration_tests::cluster::released_binary;
-    use integration_tests::plans::{kvctl_ok, wait_check};
-
-    use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn pipelines_and_large_hashes_keep_replicas_equal_through_an_upgrade()
     -> anyhow::Result<()> {
-        let options = ClusterOptions { is_secure: false, ..ClusterOptions::default() };
-        let cluster = Cluster::start_without_bootstrap(options).await?;
-        let older = cluster.node(2);
-        older.terminate(READY_DEADLINE).await?;
-        older.set_binary(&released_binary("kvnode", "ba342b4")?);
-        older.start()?;
-        cluster.wait_status(2, "/livez", 200).await?;
-        cluster.bootstrap().await?;
-        cluster.wait_ready().await?;
+        Box::pin(super::check_upgrade(released_binary("kvnode", "232a3e8")?)).await
+    }
+}
 
-        let Setup { cluster, mut redis, .. } = Setup::add_to(cluster).await?;
-        write_and_compare(&cluster, &mut redis, 1).await?;
+mod from_ba342b4 {
+    use integration_tests::cluster::released_binary;
 
-        // After a kill, the new version replays what the old version has logged.
-        cluster.node(2).kill()?;
-        cluster.node(2).set_binary(cluster.initial_binary());
-        cluster.restart(2).await?;
-        wait_check(&cluster, READY_DEADLINE).await?;
-        kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn pipelines_and_large_hashes_keep_replicas_equal_through_an_upgrade()
+    -> anyhow::Result<()> {
+        Box::pin(super::check_upgrade(released_binary("kvnode", "ba342b4")?)).await
+    }
+}
 
-        write_and_compare(&cluster, &mut redis, 2).await?;
-        cluster.finish()
+async fn check_upgrade(old: PathBuf) -> anyhow::Result<()> {
+    let options = ClusterOptions { is_secure: false, ..ClusterOptions::default() };
+    let cluster = Cluster::start_without_bootstrap(options).await?;
+    let older = cluster.node(2);
+    older.terminate(READY_DEADLINE).await?;
+    older.set_binary(&old);
+    older.start()?;
+    cluster.wait_status(2, "/livez", 200).await?;
+    cluster.bootstrap().await?;
+    cluster.wait_ready().await?;
+
+    let Setup { cluster, mut redis, .. } = Setup::add_to(cluster).await?;
+    write_and_compare(&cluster, &mut redis, 1).await?;
+
+    // After a kill, the new version replays what the old version has logged.
+    cluster.node(2).kill()?;
+    cluster.node(2).set_binary(cluster.initial_binary());
+    cluster.restart(2).await?;
+    wait_check(&cluster, READY_DEADLINE).await?;
+    kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
+
+    write_and_compare(&cluster, &mut redis, 2).await?;
+    cluster.finish()
+}
+
+async fn write_and_compare(cluster: &Cluster, redis: &mut Redis, round: u32) -> anyhow::Result<()> {
+    let padding = format!("HSET h# padding {}", "v".repeat(30_000));
+    pipeline(redis, &numbered(&padding, 20)).await?;
+
+    for pattern in ["INCR n#", "INCR {t}#", "HINCRBY h# count 1", "APPEND a# v", "STRLEN a#"] {
+        let replies = pipeline(redis, &numbered(pattern, 20)).await?;
+        ensure!(replies == vec![format!(":{round}"); 20], "{pattern}: {replies:?}");
+    }
+    for line in numbered("HINCRBY h# alone 1", 20) {
+        redis.expect(&format!("{line} -> :{round}")).await?;
     }
 
-    async fn write_and_compare(
-        cluster: &Cluster,
-        redis: &mut Redis,
-        round: u32,
-    ) -> anyhow::Result<()> {
-        let padding = format!("HSET h# padding {}", "v".repeat(30_000));
-        pipeline(redis, &numbered(&padding, 20)).await?;
-
-        for pattern in ["INCR n#", "INCR {t}#", "HINCRBY h# count 1", "APPEND a# v", "STRLEN a#"] {
-            let replies = pipeline(redis, &numbered(pattern, 20)).await?;
-            ensure!(replies == vec![format!(":{round}"); 20], "{pattern}: {replies:?}");
-        }
-        for line in numbered("HINCRBY h# alone 1", 20) {
-            redis.expect(&format!("{line} -> :{round}")).await?;
-        }
-
-        kvctl_ok(cluster, &["scrub"]).await.map(drop)
-    }
+    kvctl_ok(cluster, &["scrub"]).await.map(drop)
 }

@@ -338,6 +338,15 @@ async fn healthy_nodes_stay_ready_while_two_of_five_hang() -> anyhow::Result<()>
     cluster.finish()
 }
 
+mod from_232a3e8 {
+    use integration_tests::cluster::released_binary;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_stalled_node_is_no_redundancy_during_an_upgrade() -> anyhow::Result<()> {
+        Box::pin(super::check_stall_during_upgrade(released_binary("kvnode", "232a3e8")?)).await
+    }
+}
+
 mod from_ba342b4 {
     use integration_tests::cluster::released_binary;
 

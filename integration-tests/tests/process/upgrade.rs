@@ -59,6 +59,10 @@ macro_rules! upgrade_tests {
     };
 }
 
+mod from_232a3e8 {
+    upgrade_tests!("232a3e8");
+}
+
 mod from_ba342b4 {
     upgrade_tests!("ba342b4");
 }

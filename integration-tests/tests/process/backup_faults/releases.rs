@@ -1,68 +1,48 @@
 //! This `kvctl` and that of an earlier release share a target, or a restore.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use integration_tests::cluster::find_binary;
+use integration_tests::shim::Calls;
 
-use super::site::{Site, flip, name_of};
+use super::site::{PRUNE, Site, flip, name_of};
 
-mod from_ba342b4 {
-    use anyhow::ensure;
-    use integration_tests::cluster::{find_binary, released_binary};
-    use integration_tests::shim::Calls;
-
-    use crate::backup_faults::site::{PRUNE, Site};
+mod from_232a3e8 {
+    use integration_tests::cluster::released_binary;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn either_version_finishes_the_restore_of_the_other() -> anyhow::Result<()> {
-        let old = released_binary("kvctl", "ba342b4")?;
-        let site = Site::start().await?;
-        super::check_resumed_restores(&site, &old).await?;
-
-        let other = site.other().await?;
-        other.run("restore T --part 1/2").await?;
-        other.invoke(&old, "restore T --part 2/2").exits(0, "").await?;
-        ensure!(other.contents().await? == site.contents().await?);
-        site.cluster.finish()
+        Box::pin(super::check_shared_restores(released_binary("kvctl", "232a3e8")?)).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_old_prune_keeps_a_backup_until_its_reader_ends() -> anyhow::Result<()> {
-        let old = released_binary("kvctl", "ba342b4")?;
-        let site = Site::start().await?;
-        let first = site.back_up("1").await?;
-        site.back_up("2").await?;
-
-        let export = site.kvctl(&format!("backup export T {first}"));
-        let reader = export.held_at("T/chunks", Calls::Reads).await?;
-        site.invoke(&old, PRUNE).exits(0, "").await?;
-        ensure!(site.files("T/backups").len() == 2);
-        reader.resume().await?.check(0, "")?;
-
-        site.invoke(&old, PRUNE).exits(0, "").await?;
-        ensure!(site.files("T/backups").len() == 1);
-        site.run("backup verify T").await?;
-        site.cluster.finish()
+        Box::pin(super::check_prune_beside_a_reader(released_binary("kvctl", "232a3e8")?)).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn either_version_restores_the_encrypted_points_of_the_other() -> anyhow::Result<()> {
-        let old = released_binary("kvctl", "ba342b4")?;
-        let new = find_binary("kvctl", "KVCTL")?;
-        let site = Site::start().await?;
-        site.run("backup init T --key-file K").await?;
+        Box::pin(super::check_encrypted_points(released_binary("kvctl", "232a3e8")?)).await
+    }
+}
 
-        for (value, writer, reader) in [("1", &new, &old), ("2", &old, &new), ("3", &new, &old)] {
-            site.fill("k/", 200, value).await?;
-            site.invoke(writer, "backup follow T --once --key-file K").exits(0, "").await?;
-            site.invoke(reader, &format!("{PRUNE} --key-file K")).exits(0, "").await?;
+mod from_ba342b4 {
+    use integration_tests::cluster::released_binary;
 
-            let other = site.other().await?;
-            other.invoke(reader, "restore T --at now --key-file K").exits(0, "").await?;
-            ensure!(other.contents().await? == site.contents().await?);
-        }
-        site.cluster.finish()
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn either_version_finishes_the_restore_of_the_other() -> anyhow::Result<()> {
+        Box::pin(super::check_shared_restores(released_binary("kvctl", "ba342b4")?)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_old_prune_keeps_a_backup_until_its_reader_ends() -> anyhow::Result<()> {
+        Box::pin(super::check_prune_beside_a_reader(released_binary("kvctl", "ba342b4")?)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn either_version_restores_the_encrypted_points_of_the_other() -> anyhow::Result<()> {
+        Box::pin(super::check_encrypted_points(released_binary("kvctl", "ba342b4")?)).await
     }
 }
 
@@ -148,6 +128,51 @@ mod from_f6fbd81 {
         ensure!(site.exported("backup export T --at now").await? == site.contents().await?);
         site.cluster.finish()
     }
+}
+
+async fn check_shared_restores(old: PathBuf) -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    check_resumed_restores(&site, &old).await?;
+
+    let other = site.other().await?;
+    other.run("restore T --part 1/2").await?;
+    other.invoke(&old, "restore T --part 2/2").exits(0, "").await?;
+    ensure!(other.contents().await? == site.contents().await?);
+    site.cluster.finish()
+}
+
+async fn check_prune_beside_a_reader(old: PathBuf) -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    let first = site.back_up("1").await?;
+    site.back_up("2").await?;
+
+    let export = site.kvctl(&format!("backup export T {first}"));
+    let reader = export.held_at("T/chunks", Calls::Reads).await?;
+    site.invoke(&old, PRUNE).exits(0, "").await?;
+    ensure!(site.files("T/backups").len() == 2);
+    reader.resume().await?.check(0, "")?;
+
+    site.invoke(&old, PRUNE).exits(0, "").await?;
+    ensure!(site.files("T/backups").len() == 1);
+    site.run("backup verify T").await?;
+    site.cluster.finish()
+}
+
+async fn check_encrypted_points(old: PathBuf) -> anyhow::Result<()> {
+    let new = find_binary("kvctl", "KVCTL")?;
+    let site = Site::start().await?;
+    site.run("backup init T --key-file K").await?;
+
+    for (value, writer, reader) in [("1", &new, &old), ("2", &old, &new), ("3", &new, &old)] {
+        site.fill("k/", 200, value).await?;
+        site.invoke(writer, "backup follow T --once --key-file K").exits(0, "").await?;
+        site.invoke(reader, &format!("{PRUNE} --key-file K")).exits(0, "").await?;
+
+        let other = site.other().await?;
+        other.invoke(reader, "restore T --at now --key-file K").exits(0, "").await?;
+        ensure!(other.contents().await? == site.contents().await?);
+    }
+    site.cluster.finish()
 }
 
 /// Takes a backup in `T`. Each version then resumes a restore that the other version left unfinished.
