@@ -3,10 +3,15 @@
 //! RocksDB's own estimate includes index rows, old versions and tombstones, and an exact counter
 //! would add a read to each put. So replicas are [counted](count) in turn, within a bounded share of the
 //! time. Between two counts, a size follows its [`trend`], or is reported as a guess.
+//!
+//! A long count pauses, and then sees the [`writes`] ahead of it, but not those behind it. Only the
+//! writes that it has not seen are added to its result.
 
 mod count;
+mod sketch;
 mod tally;
 mod trend;
+mod writes;
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -17,8 +22,9 @@ use placement::PartitionId;
 
 use self::count::{Count, Progress, RUN_BYTES};
 use self::tally::Tally;
-pub(crate) use self::trend::WriteCounters;
-use self::trend::{Measurement, Writes};
+use self::trend::Measurement;
+pub(crate) use self::writes::WriteRecorder;
+use self::writes::{WriteCounters, Writes};
 use super::database::Database;
 use super::keys::{self, Family, KeyRange};
 
@@ -76,6 +82,8 @@ struct Counted {
     /// `None` if the count has failed. Reads and scrubs report the corruption.
     measurement: Option<Measurement>,
     at: Instant,
+    /// The partition's counters when the count began.
+    writes_before: Writes,
     is_sampled: bool,
     /// How often the allowance was doubled to find missed blobs.
     doublings: u32,
@@ -85,7 +93,9 @@ struct Counted {
 struct Counting {
     replica: CountedReplica,
     count: Count,
-    writes: Writes,
+    writes_before: Writes,
+    /// The earlier writes, and the later writes to ranges that were read afterwards.
+    writes_seen: Writes,
     doublings: u32,
 }
 
@@ -127,9 +137,7 @@ impl Database {
         let measurement = self.census().measurement(replica);
 
         match measurement {
-            Some(measurement) => {
-                measurement.estimate(self.written_by_partition().of(replica.partition)).bytes
-            }
+            Some(measurement) => measurement.estimate(self.written_to(replica.partition)).bytes,
             None => self.bytes_on_disk(replica.partition, replica.generation),
         }
     }
@@ -191,6 +199,26 @@ impl Database {
         self.census().paid_at = None;
     }
 
+    /// Counts a few rows of a replica, and then pauses the census. Returns whether the count has ended.
+    #[cfg(test)]
+    pub(super) fn count_briefly(&self, replica: CountedReplica, allowance: u64) -> bool {
+        let mut census = self.census();
+        let paused = census.counting.take();
+        let counting = paused.unwrap_or_else(|| census.begin(self, replica, allowance));
+
+        census.resume(self, counting, Instant::now());
+        census.paid_at = Some(Instant::now() + Duration::from_secs(3600));
+        census.counting.is_none()
+    }
+
+    fn written_by_partition(&self) -> WriteCounters {
+        self.write_recorder().counters().clone()
+    }
+
+    fn written_to(&self, partition: PartitionId) -> Writes {
+        self.write_recorder().counters().of(partition)
+    }
+
     fn census(&self) -> MutexGuard<'_, Census> {
         self.inner.census.lock()
     }
@@ -219,7 +247,7 @@ impl Census {
 
     /// Counts the replicas that are due, until the time is used up.
     fn count(&mut self, database: &Database, replicas: &[CountedReplica], occasion: Occasion) {
-        self.forget_others(replicas);
+        self.forget_others(database, replicas);
 
         let started = Instant::now();
         let paid_at_max =
@@ -232,23 +260,24 @@ impl Census {
         let mut due = self.due(replicas, &counters, occasion).into_iter();
         let allowance = (ALLOWANCE_BYTES / replicas.len().max(1) as u64).max(REPLICA_ALLOWANCE_MIN);
         while started.elapsed() < CALL_MAX
-            && let Some(counting) = self
-                .counting
-                .take()
-                .or_else(|| Some(self.begin(database, due.next()?, &counters, allowance)))
+            && let Some(counting) =
+                self.counting.take().or_else(|| Some(self.begin(database, due.next()?, allowance)))
         {
             self.resume(database, counting, started + CALL_MAX);
         }
 
         // Garbage that no compaction has met yet explains a smaller difference.
-        let total = self.total(&counters);
+        let total = self.total(&database.written_by_partition());
         let missed_bytes = database.blob_bytes().live().saturating_sub(total.in_blobs);
         self.has_missed_blobs =
             self.counts.len() == replicas.len() && missed_bytes > total.stored / 2;
     }
 
-    fn forget_others(&mut self, replicas: &[CountedReplica]) {
-        self.counting.take_if(|counting| !replicas.contains(&counting.replica));
+    fn forget_others(&mut self, database: &Database, replicas: &[CountedReplica]) {
+        let abandoned = self.counting.take_if(|counting| !replicas.contains(&counting.replica));
+        if abandoned.is_some() {
+            database.write_recorder().clear_unread();
+        }
 
         let kept =
             replicas.iter().filter_map(|replica| Some((*replica, *self.counts.get(replica)?)));
@@ -272,7 +301,7 @@ impl Census {
                 || occasion == Occasion::Request || counted.at.elapsed() >= REFRESH_AFTER;
 
             match counted.measurement {
-                Some(last) if last.writes == counters.of(replica.partition) => {
+                Some(_) if counted.writes_before == counters.of(replica.partition) => {
                     self.needs_larger_sample(replica)
                 }
                 Some(_) => !is_valid(replica) || may_refresh(),
@@ -292,23 +321,18 @@ impl Census {
         due
     }
 
-    fn begin(
-        &self,
-        database: &Database,
-        replica: CountedReplica,
-        counters: &WriteCounters,
-        allowance: u64,
-    ) -> Counting {
+    fn begin(&self, database: &Database, replica: CountedReplica, allowance: u64) -> Counting {
         let doublings = self.counts.get(&replica).map_or(0, |counted| counted.doublings);
         let doublings = doublings + u32::from(self.needs_larger_sample(&replica));
 
         let range = keys::data_range(replica.partition, replica.generation);
         let count = Count::new(database, range, allowance << doublings);
-        Counting { replica, count, writes: counters.of(replica.partition), doublings }
+        let writes = database.written_to(replica.partition);
+        Counting { replica, count, writes_before: writes, writes_seen: writes, doublings }
     }
 
     fn resume(&mut self, database: &Database, mut counting: Counting, until: Instant) {
-        let Counting { replica, writes, doublings, .. } = counting;
+        let Counting { replica, writes_before, doublings, .. } = counting;
         let share = if self.counts.contains_key(&replica) { TIME_SHARE } else { FIRST_TIME_SHARE };
 
         let started = Instant::now();
@@ -317,9 +341,13 @@ impl Census {
         let cost = started.elapsed().min(10 * CALL_MAX) * share;
         self.paid_at = Some(self.paid_at.unwrap_or(started).max(started) + cost);
 
+        let unread = counting.count.unread();
+        counting.writes_seen += database.write_recorder().set_unread(replica.partition, unread);
+
         let measurement = match progress {
             Progress::Finished(tally) => {
-                Some(self.measurement(&replica).unwrap_or_default().updated(tally, writes))
+                let last = self.measurement(&replica).unwrap_or_default();
+                Some(last.updated(tally, counting.writes_seen))
             }
             Progress::Failed => None,
             Progress::OutOfTime => {
@@ -327,9 +355,14 @@ impl Census {
                 return;
             }
         };
+
+        database.write_recorder().clear_unread();
+        database.write_recorder().add_known_keys(replica.partition, &counting.count.keys);
+
         let is_sampled = counting.count.is_sampled();
+        let at = Instant::now();
         self.counts
-            .insert(replica, Counted { measurement, at: Instant::now(), is_sampled, doublings });
+            .insert(replica, Counted { measurement, at, writes_before, is_sampled, doublings });
     }
 }
 

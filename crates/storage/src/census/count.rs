@@ -10,6 +10,7 @@ use std::time::Instant;
 use rocksdb::ReadOptions;
 
 use super::scale;
+use super::sketch::KeySketch;
 use super::tally::{Tallier, Tally};
 use crate::compaction::inspect::{DeletedRanges, KeyVersion, visit_versions};
 use crate::database::Database;
@@ -38,6 +39,8 @@ pub(super) struct Count {
     gaps: Vec<Gap>,
     splits_left: u64,
     blobs: BlobSample,
+    /// The keys that were read.
+    pub keys: KeySketch,
 }
 
 #[derive(Debug)]
@@ -84,6 +87,7 @@ impl Count {
             gaps: Vec::new(),
             splits_left: allowance / (2 * RUN_BYTES),
             blobs: BlobSample { stored_max: allowance / 4, ..BlobSample::default() },
+            keys: KeySketch::default(),
         }
     }
 
@@ -92,10 +96,17 @@ impl Count {
         !self.gaps.is_empty()
     }
 
+    /// Returns the ranges that the count has not read.
+    pub fn unread(&self) -> Vec<KeyRange> {
+        let of_runs = self.runs.iter().map(|run| &run.rest);
+        let of_gaps = self.gaps.iter().map(|gap| &gap.range);
+        of_runs.chain(of_gaps).cloned().collect()
+    }
+
     /// Continues the count until `until`.
     pub fn resume(&mut self, database: &Database, until: Instant) -> Progress {
         while let Some(mut run) = self.runs.pop() {
-            match run.resume(database, &mut self.blobs, until) {
+            match run.resume(database, &mut self.blobs, &mut self.keys, until) {
                 RunEnd::RangeEnded => self.read = self.read.plus(run.tallier.finish()),
                 RunEnd::LongEnough(run_bytes) => self.add_gap(database, run, run_bytes),
                 RunEnd::OutOfTime => {
@@ -149,7 +160,13 @@ impl Run {
         Self { start: range.from.clone(), rest: range, is_sample, tallier: Tallier::default() }
     }
 
-    fn resume(&mut self, database: &Database, blobs: &mut BlobSample, until: Instant) -> RunEnd {
+    fn resume(
+        &mut self,
+        database: &Database,
+        blobs: &mut BlobSample,
+        keys: &mut KeySketch,
+        until: Instant,
+    ) -> RunEnd {
         let from = self.rest.from.clone();
         let mut end = RunEnd::RangeEnded;
         let mut unchecked_bytes = 0;
@@ -174,14 +191,19 @@ impl Run {
             }
             unchecked_bytes += version.table_bytes;
 
+            if version.is_tombstone {
+                return true;
+            }
+
             let key = &version.key[DATA_PREFIX_BYTES..];
+            keys.add(key);
             if version.blob_bytes > 0 {
                 self.tallier.add_blob(
                     key,
                     blobs.uncompressed_bytes(database, version),
                     version.blob_bytes,
                 );
-            } else if !version.is_tombstone {
+            } else {
                 self.tallier.add(key, version.value);
             }
             true

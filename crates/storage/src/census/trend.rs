@@ -1,9 +1,8 @@
 //! Decides for how long a count stays valid, by the writes that have followed it.
 
-use kvcore::storage::WriteOp;
-use placement::PartitionId;
-
+use super::sketch::KeySketch;
 use super::tally::Tally;
+use super::writes::Writes;
 
 /// A size may be wrong by one part in this many, or by a few rows.
 const TOLERANCE: u64 = 20;
@@ -12,24 +11,12 @@ const BYTES_TOLERATED: u64 = 16 << 10;
 /// A confirmed trend holds for this many times the writes over which it was observed.
 const TREND_REACH: u64 = 3;
 
-/// The writes to each partition's user keys since the store was opened.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct WriteCounters(Vec<Writes>);
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Writes {
-    pub puts: u64,
-    pub deletes: u64,
-    /// The keys and records of the puts.
-    pub bytes: u64,
-}
-
 /// A replica's last count, and how earlier writes have changed its size.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Measurement {
     tally: Tally,
-    /// The partition's counters when the count began.
-    pub writes: Writes,
+    /// The partition's writes that the count has seen.
+    writes: Writes,
     trend: Trend,
 }
 
@@ -41,48 +28,8 @@ struct Trend {
     is_confirmed: bool,
 }
 
-impl WriteCounters {
-    pub fn record(&mut self, op: &WriteOp) {
-        let (WriteOp::PutRecord { partition, generation, .. }
-        | WriteOp::DeleteRecord { partition, generation, .. }) = op
-        else {
-            return;
-        };
-        if *generation != generation.without_system() {
-            return;
-        }
-
-        let index = partition.as_usize();
-        if index >= self.0.len() {
-            self.0.resize(index + 1, Writes::default());
-        }
-
-        let writes = &mut self.0[index];
-        if let WriteOp::PutRecord { key, record, .. } = op {
-            writes.puts += 1;
-            writes.bytes += (key.len() + record.len()) as u64;
-        } else {
-            writes.deletes += 1;
-        }
-    }
-
-    pub(super) fn of(&self, partition: PartitionId) -> Writes {
-        self.0.get(partition.as_usize()).copied().unwrap_or_default()
-    }
-}
-
-impl Writes {
-    fn since(self, earlier: Self) -> Self {
-        Self {
-            puts: self.puts - earlier.puts,
-            deletes: self.deletes - earlier.deletes,
-            bytes: self.bytes - earlier.bytes,
-        }
-    }
-}
-
 impl Measurement {
-    /// Returns the measurement after another count, which began at `writes`.
+    /// Returns the measurement after another count, which has seen `writes`.
     pub fn updated(self, tally: Tally, writes: Writes) -> Self {
         let error = self.estimate(writes).stored.abs_diff(tally.stored);
         let is_confirmed = error <= tally.stored / TOLERANCE + BYTES_TOLERATED;
@@ -102,6 +49,21 @@ impl Measurement {
     /// Returns the likely size when the partition's counters have reached `writes`.
     pub fn estimate(self, writes: Writes) -> Tally {
         let new = writes.since(self.writes);
+        let growth = self.predict_growth(new);
+        let grown = self.tally.plus(growth);
+
+        // A put adds a key only if the key is new, or was deleted.
+        let overwrites = growth.keys.saturating_sub(new.first_puts + writes.deletes);
+        if overwrites <= KeySketch::error_max(growth.keys, grown.keys) {
+            return grown;
+        }
+
+        let overwritten = grown.scaled(overwrites, grown.keys);
+        self.tally.plus(growth.minus(overwritten))
+    }
+
+    /// Returns what these writes add if they are like the earlier writes.
+    fn predict_growth(self, new: Writes) -> Tally {
         if self.tally.keys == 0 {
             return Tally { keys: new.puts, bytes: new.bytes, stored: new.bytes, in_blobs: 0 };
         }
@@ -109,7 +71,7 @@ impl Measurement {
         // A replica grows by no more than is written to it.
         let Trend { writes: observed, growth, .. } = self.trend;
         let growth = growth.scaled(new.bytes, observed.bytes.max(growth.bytes));
-        self.tally.plus(Tally { keys: growth.keys.min(new.puts), ..growth })
+        Tally { keys: growth.keys.min(new.puts), ..growth }
     }
 
     /// Returns whether [`Measurement::estimate`] is still reliable.
@@ -134,7 +96,7 @@ mod tests {
     }
 
     fn puts(count: u64) -> Writes {
-        Writes { puts: count, deletes: 0, bytes: 100 * count }
+        Writes { puts: count, first_puts: count, deletes: 0, bytes: 100 * count }
     }
 
     #[test]
@@ -164,5 +126,28 @@ mod tests {
                 "deletes are new"
             );
         }
+    }
+
+    /// Returns the measurement after a load of 100,000 keys, with a confirmed trend.
+    fn loaded() -> Measurement {
+        let recount = |last: Measurement, keys| last.updated(rows(keys), puts(keys));
+        [0, 50_000, 100_000].into_iter().fold(Measurement::default(), recount)
+    }
+
+    #[test]
+    fn overwrites_after_a_load_are_not_taken_for_more_of_the_load() {
+        let overwritten = Writes { first_puts: 100_000, ..puts(200_000) };
+        let estimate = loaded().estimate(overwritten);
+
+        assert_eq!((estimate.keys, estimate.bytes), (100_000, rows(100_000).bytes));
+    }
+
+    #[test]
+    fn deleted_keys_that_are_written_again_count_as_growth() {
+        let deleted = Writes { deletes: 100_000, ..puts(100_000) };
+        let emptied = loaded().updated(rows(0), deleted);
+        let reloaded = Writes { puts: 200_000, bytes: 2 * deleted.bytes, ..deleted };
+
+        assert_eq!(emptied.estimate(reloaded).keys, 100_000);
     }
 }

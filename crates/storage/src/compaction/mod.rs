@@ -21,10 +21,10 @@ use std::time::Instant;
 
 use kvcore::storage::{WriteBatch, WriteOp};
 use librocksdb_sys as ffi;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, BottommostLevelCompaction};
 
-use super::census::WriteCounters;
+use super::census::WriteRecorder;
 use super::database::Database;
 use super::keys::{Family, KeyRange};
 use super::options::BLOB_BYTES_MIN;
@@ -75,7 +75,7 @@ struct Work {
     uncompacted: Deletions,
     unflushed: Deletions,
     written: Written,
-    written_by_partition: WriteCounters,
+    write_recorder: WriteRecorder,
     /// Blob files hold garbage of which RocksDB has no record.
     has_hidden_garbage: bool,
     requested: CompactionProgress,
@@ -141,7 +141,7 @@ impl Database {
         let mut work = self.compaction_work();
         let mut deleted = 0;
         for op in &batch.ops {
-            work.written_by_partition.record(op);
+            work.write_recorder.record(op);
             match op {
                 WriteOp::PutRecord { record, .. } => {
                     let bytes = record.len() as u64;
@@ -245,8 +245,8 @@ impl Database {
         self.compaction_work().written
     }
 
-    pub(crate) fn written_by_partition(&self) -> WriteCounters {
-        self.compaction_work().written_by_partition.clone()
+    pub(crate) fn write_recorder(&self) -> MappedMutexGuard<'_, WriteRecorder> {
+        MutexGuard::map(self.compaction_work(), |work| &mut work.write_recorder)
     }
 
     fn is_stopping(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Counts of keys and bytes.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use kvcore::storage::WriteOp;
@@ -148,4 +149,124 @@ fn large_values_count_for_their_own_partition_after_a_start_until_they_are_overw
     // No compaction has seen the garbage.
     fixture.write((0..64).map(|key| put_in(1, key, b"small")).collect());
     await_live(&fixture, 2, |live| live[0] < MIB && live[1] < MIB);
+}
+
+/// Maps the number of a write to its key.
+type KeyOrder = fn(u32) -> u32;
+
+const ORDERS: [(&str, KeyOrder); 5] = [
+    ("ascending", |number| number),
+    ("descending", |number| u32::MAX - number),
+    ("interleaved", |number| ((number % 5) << 29) + number / 5),
+    ("random", |number| number.wrapping_mul(0x9e37_79b1)),
+    ("overwrites", |number| number % 5000),
+];
+const LOADED: CountedReplica =
+    CountedReplica { partition: PartitionId::new(0), generation: Generation(1) };
+const UNSAMPLED: u64 = 1 << 40;
+
+/// Writes keys to one replica, and compares its reported size with the true size.
+struct Load {
+    fixture: Fixture,
+    order: KeyOrder,
+    /// The number of the next write.
+    next: u32,
+    keys: BTreeSet<u32>,
+}
+
+impl Load {
+    const VALUE_BYTES: usize = 200;
+
+    fn new(order: KeyOrder) -> Self {
+        Self { fixture: with_blob_files(), order, next: 0, keys: BTreeSet::new() }
+    }
+
+    fn write(&mut self, count: u32) {
+        let keys: Vec<u32> = (self.next..self.next + count).map(self.order).collect();
+        let row = |key: &u32| put_in(0, *key, &varied_bytes((*key).into(), Self::VALUE_BYTES));
+        self.fixture.write(keys.iter().map(row).collect());
+
+        self.next += count;
+        self.keys.extend(keys);
+    }
+
+    /// Runs one count, and calls `pause` in each of its pauses.
+    fn count(&mut self, allowance: u64, mut pause: impl FnMut(&mut Self)) {
+        while !self.fixture.database.count_briefly(LOADED, allowance) {
+            pause(self);
+        }
+    }
+
+    #[track_caller]
+    fn assert_size(&self, percent: u64, case: &str) {
+        let size = self.fixture.database.replica_sizes(&[LOADED])[0];
+        let keys = self.keys.len() as u64;
+        let bytes = keys * (size_of::<u32>() + record(1, &[0; Self::VALUE_BYTES]).len()) as u64;
+
+        for (reported, actual) in [(size.keys, keys), (size.bytes, bytes)] {
+            let is_close = reported.abs_diff(actual) <= actual * percent / 100;
+            assert!(is_close, "{case}: {size:?} for {keys} keys and {bytes} bytes");
+        }
+    }
+}
+
+#[test]
+fn writes_during_a_count_are_counted_once_in_any_order() {
+    for (name, order) in ORDERS {
+        let mut load = Load::new(order);
+        load.write(5000);
+
+        for round in 0..3 {
+            let before = load.next;
+            load.count(UNSAMPLED, |load| load.write(80));
+            assert!(load.next - before >= 2000, "{name}: the count has hardly paused");
+            load.assert_size(1, &format!("{name}, after count {round}"));
+
+            load.write(3000);
+            load.assert_size(1, &format!("{name}, following the trend of count {round}"));
+        }
+    }
+}
+
+#[test]
+fn writes_during_a_sampled_count_are_counted_once_in_any_order() {
+    // The versions of an overwritten key are not spread evenly over the files.
+    for (name, order) in &ORDERS[..4] {
+        let mut load = Load::new(*order);
+        load.write(30_000);
+        load.fixture.flush();
+
+        let mut pauses = 0;
+        load.count(2 * MIB, |load| {
+            pauses += 1;
+            if pauses % 8 == 0 {
+                load.write(4000);
+                load.fixture.flush();
+            }
+        });
+
+        assert!(load.next >= 50_000, "{name}: the count has hardly paused");
+        load.assert_size(10, name);
+    }
+}
+
+#[test]
+fn a_repeated_load_does_not_change_the_size_even_after_a_restart() {
+    for (name, order) in ORDERS {
+        let mut load = Load::new(order);
+        for _ in 0..3 {
+            load.count(UNSAMPLED, |_| {});
+            load.write(10_000);
+        }
+
+        load.next = 0;
+        load.write(30_000);
+        load.assert_size(5, name);
+
+        load.fixture = load.fixture.reopen().0;
+        load.count(UNSAMPLED, |_| {});
+        load.next = 0;
+        load.write(30_000);
+        load.assert_size(1, &format!("{name}, after a restart"));
+    }
 }
