@@ -4,15 +4,16 @@ use placement::PartitionBits;
 
 use crate::output::{bytes, count};
 
-/// With fewer partitions per node, data and leaders spread unevenly.
+/// A new cluster gets this many partitions per node, which keeps the busiest node about 3 % above the mean.
 const PARTITIONS_PER_NODE: u32 = 30;
 /// Recommended size limit, because a replica is moved and repaired as a whole.
 const PARTITION_BYTES_MAX: u64 = 10 << 30;
-/// Up to this many nodes, imbalance does not justify moving to another cluster, as long as each
-/// node can lead a partition.
+/// Up to this many nodes, any partition count suits, as long as each node can lead a partition.
 const SMALL_CLUSTER: u32 = 8;
 /// Even a single partition uses this many nodes.
 const REPLICAS: u32 = 3;
+/// A node with more than this many times the mean load is worth a warning.
+pub const SKEW_MAX: f64 = 1.25;
 
 /// The default number of partitions, and the fewest that [`choose`] returns.
 pub const PARTITIONS_DEFAULT: u32 = PartitionBits::DEFAULT.count();
@@ -64,18 +65,47 @@ pub fn describe(partitions: u32) -> String {
     )
 }
 
-/// Returns a warning if a cluster has more nodes or data than its partition count supports.
-/// `data_bytes` is the size before replication.
+/// Returns whether a new cluster with this many nodes should have more partitions.
+pub fn is_crowded(partitions: u32, nodes: usize) -> bool {
+    let (nodes_max, _) = limits(partitions);
+    nodes > nodes_max as usize
+}
+
+/// Returns a warning if a running cluster suffers from its partition count. Only a move to another
+/// cluster helps, so this tolerates far more nodes than [`choose`] plans for. `data_bytes` is the
+/// size before replication.
 pub fn outgrown(partitions: u32, nodes: usize, data_bytes: u64) -> Option<String> {
-    let (nodes_max, bytes_max) = limits(partitions);
-    (nodes > nodes_max as usize || data_bytes > bytes_max).then(|| {
+    let mut symptoms = Vec::new();
+
+    let skew = skew_min(partitions, nodes);
+    if is_crowded(partitions, nodes) && skew > SKEW_MAX {
+        symptoms.push(format!("the busiest of {nodes} nodes leads {skew:.2} times its share"));
+    }
+
+    let (_, bytes_max) = limits(partitions);
+    if data_bytes > bytes_max {
+        symptoms.push(format!(
+            "a partition holds {} on average, more than the recommended {} GiB",
+            bytes(data_bytes / u64::from(partitions.max(1))),
+            PARTITION_BYTES_MAX >> 30
+        ));
+    }
+
+    (!symptoms.is_empty()).then(|| {
         format!(
-            "{}, but the cluster has {nodes} nodes and {}: move to a cluster with more partitions \
-             with `kvctl mirror`, and size that cluster with {PLANNING_FLAGS}",
-            describe(partitions),
-            bytes(data_bytes)
+            "with only {}, {}: move to a cluster with more partitions with `kvctl mirror`, and size \
+             that cluster with {PLANNING_FLAGS}",
+            count(partitions, "partition"),
+            symptoms.join(", and ")
         )
     })
+}
+
+/// Returns the busiest node's primaries over the mean, in the best ring of equal nodes. Replicas are
+/// more numerous, so they spread at least as evenly.
+fn skew_min(partitions: u32, nodes: usize) -> f64 {
+    let mean = f64::from(partitions) / nodes.max(1) as f64;
+    mean.ceil() / mean
 }
 
 #[cfg(test)]
@@ -105,17 +135,36 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_outgrows_its_partitions_by_nodes_or_by_data() {
+    fn a_new_cluster_is_planned_generously() {
         assert_eq!(
             describe(4096),
             "a partition count of 4096 suits up to 136 nodes and 40.00 TiB of data"
         );
-        assert_eq!(outgrown(256, 8, 2560 << 30), None);
-        assert_eq!(outgrown(16, 6, 0), None);
-        for (partitions, nodes, data) in [(256, 9, 0), (256, 3, 2561 << 30), (2, 6, 0)] {
-            assert!(
-                outgrown(partitions, nodes, data).is_some_and(|it| it.contains("`kvctl mirror`"))
-            );
+        assert!(!is_crowded(256, 8) && is_crowded(256, 9));
+    }
+
+    #[test]
+    fn a_running_cluster_with_a_good_balance_has_not_outgrown_its_partitions() {
+        for nodes in 0..=80 {
+            assert_eq!(outgrown(256, nodes, 2560 << 30), None, "{nodes} nodes");
+        }
+        for (partitions, nodes) in [(1, 3), (4, 3), (16, 6), (16, 9), (1024, 300)] {
+            assert_eq!(outgrown(partitions, nodes, 0), None, "{partitions} on {nodes} nodes");
+        }
+    }
+
+    #[test]
+    fn a_cluster_outgrows_its_partitions_by_its_balance_or_by_their_size() {
+        for (partitions, nodes, data, symptom) in [
+            (256, 81, 0, "the busiest of 81 nodes leads 1.27 times its share"),
+            (16, 12, 0, "the busiest of 12 nodes leads 1.50 times its share"),
+            (2, 6, 0, "the busiest of 6 nodes leads 3.00 times its share"),
+            (256, 9, 3072 << 30, "a partition holds 12.00 GiB on average"),
+        ] {
+            let warning = outgrown(partitions, nodes, data).expect(symptom);
+            let expected = format!("with only {partitions} partitions, {symptom}");
+            assert!(warning.starts_with(&expected), "{warning}");
+            assert!(warning.contains("`kvctl mirror`"), "{warning}");
         }
     }
 }

@@ -20,7 +20,7 @@ use kvapi::{
 use placement::{NodeId, NodeName, NodeState, PartitionId, Ring};
 use serde::Serialize;
 
-use crate::capacity;
+use crate::capacity::{self, SKEW_MAX};
 use crate::commands::plan::bytes;
 use crate::commands::status::{balance_with_key, catching_up, zones_achieved};
 use crate::exit::{Exit, Failure};
@@ -31,8 +31,6 @@ use plans::{digests, is_open, plans};
 
 /// A disk with less free space than this causes a warning.
 const DISK_FREE_PERCENT_MIN: u64 = 10;
-/// A node with this many times the mean load causes a warning, if a rebalance would help.
-const SKEW_MAX: f64 = 1.25;
 /// Maximum number of partitions listed in one message.
 const PARTITIONS_NAMED_MAX: usize = 8;
 /// Maximum number of status polls. Elections and epoch changes finish within a second or two.

@@ -269,9 +269,9 @@ fn zone_warning(redundancy: &RedundancyStatus, replicas: usize) -> Option<String
 /// Says how far the cluster can grow, or warns that it already has too many nodes.
 fn capacity_note(partitions: u32, nodes: usize) -> String {
     let suits = capacity::describe(partitions);
-    match capacity::outgrown(partitions, nodes, 0) {
-        None => format!("note: {suits}"),
-        Some(_) => format!(
+    match capacity::is_crowded(partitions, nodes) {
+        false => format!("note: {suits}"),
+        true => format!(
             "warning: {suits}, but the cluster has {nodes} nodes. The partition count cannot be \
              changed: before you write data, restart the nodes with empty data directories and \
              use {}",
@@ -374,7 +374,7 @@ mod tests {
         assert!(capacity_note(256, 8).starts_with("note: "));
         let warning = capacity_note(256, 9);
         assert!(warning.starts_with("warning: "), "{warning}");
-        for text in [warning, capacity::outgrown(256, 9, 0).unwrap()] {
+        for text in [warning, capacity::outgrown(256, 120, 0).unwrap()] {
             assert!(
                 text.contains("--planned-nodes") && text.contains("--planned-data-size"),
                 "{text}"

@@ -186,7 +186,7 @@ async fn bootstrap_if_needed(
     match client.init(&request).await {
         Ok(response) => {
             note(&format!("initialised cluster {}, epoch {}", response.cluster_id, response.epoch));
-            if capacity::outgrown(manifest.partitions, initial_nodes.len(), 0).is_some() {
+            if capacity::is_crowded(manifest.partitions, initial_nodes.len()) {
                 let suits = capacity::describe(manifest.partitions);
                 note(&format!("note: {suits}; use --partitions for a larger cluster"));
             }
