@@ -210,15 +210,28 @@ impl StreamElement {
             let sum = Sum(end.get_u128_le());
             return Ok(Some(Self::End(ContentDigest { records, bytes, sum })));
         }
-        let Some(length) = item_length(head, key_length as usize)? else { return Ok(None) };
+        let length = item_length(head, key_length as usize)?;
+        let Some(length) = length.filter(|length| *length <= head.len()) else { return Ok(None) };
         let item = bytes.split_to(2 + length);
         let position = Position::of(&item[2..2 + key_length as usize]);
         Ok(Some(Self::Item(Item { position, bytes: item })))
     }
 }
 
-/// Returns the length of an item, excluding its key length field. Returns `None` if the item is
-/// still incomplete.
+/// Returns the key and the encoded length of the item at the start of `bytes`, whose value may be
+/// incomplete. Returns `None` if the fields before the value are incomplete.
+pub(crate) fn peek(mut bytes: &[u8]) -> Result<Option<(&[u8], usize)>, MalformedItem> {
+    let key_length = match get(&mut bytes, 2) {
+        None => return Ok(None),
+        Some(0) => return Err(MalformedItem),
+        Some(key_length) => key_length as usize,
+    };
+    let length = item_length(bytes, key_length)?;
+    Ok(length.map(|length| (&bytes[..key_length], 2 + length)))
+}
+
+/// Returns the length of an item, excluding its key length field. Returns `None` if the fields
+/// before its value are still incomplete.
 fn item_length(bytes: &[u8], key_length: usize) -> Result<Option<usize>, MalformedItem> {
     if key_length > KEY_BYTES_MAX {
         return Err(MalformedItem);
@@ -246,7 +259,7 @@ fn item_length(bytes: &[u8], key_length: usize) -> Result<Option<usize>, Malform
         return Err(MalformedItem);
     }
     let value_starts = bytes.len() - rest.len();
-    Ok((rest.len() >= length as usize).then_some(value_starts + length as usize))
+    Ok(Some(value_starts + length as usize))
 }
 
 /// Consumes a little-endian integer of `count` bytes, at most eight. Returns `None` if too few

@@ -1,22 +1,28 @@
 //! External sort for the records of a partition, which may not fit in memory.
+//!
+//! A merge holds a small buffer and one key for each run. It reads a large value only when its turn
+//! has come, so its memory does not depend on the sizes of the values.
+
+mod run;
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
-use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use bytes::Bytes;
-
-use crate::item::{Item, StreamElement};
+use crate::item::Item;
 use crate::position::BITS_MAX;
+
+use run::{Head, Run};
 
 /// The memory overhead of an item beyond its encoded bytes.
 const OVERHEAD_BYTES: usize = 64;
-/// How much of a run is read at a time.
-const READ_BYTES: usize = 64 << 10;
+/// The bounds on how much of a run is read at a time.
+const READ_BYTES_MIN: usize = 4 << 10;
+const READ_BYTES_MAX: usize = 64 << 10;
+/// Within those bounds, the buffers of all runs share the memory limit divided by this.
+const BUFFERS_DIVISOR: usize = 8;
 
 /// Accepts records in any order. Records beyond the memory limit spill to an unnamed temporary
 /// file, which disappears with the process.
@@ -46,13 +52,6 @@ impl Order {
     }
 }
 
-/// A sorted part of the temporary file.
-#[derive(Debug)]
-struct Run {
-    buffered: Bytes,
-    unread: Range<u64>,
-}
-
 /// An iterator over the sorted records.
 #[derive(Debug)]
 pub struct Sorted {
@@ -60,6 +59,7 @@ pub struct Sorted {
     in_memory: std::vec::IntoIter<Item>,
     file: Option<File>,
     runs: Vec<Run>,
+    read_bytes: usize,
     /// The next item of each run. The in-memory items count as the last run.
     next: BinaryHeap<Reverse<Next>>,
 }
@@ -67,13 +67,15 @@ pub struct Sorted {
 #[derive(Debug, PartialEq, Eq)]
 struct Next {
     order: Order,
-    item: Item,
+    head: Head,
     run: usize,
 }
 
 impl Ord for Next {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.order.compare(&self.item, &other.item).then(self.run.cmp(&other.run))
+        self.order
+            .compare(self.head.sort_item(), other.head.sort_item())
+            .then(self.run.cmp(&other.run))
     }
 }
 
@@ -122,9 +124,7 @@ impl Sorter {
     /// # Errors
     /// When a temporary file cannot be written. [`Sorter::finish`] then still returns all records, but add no more.
     pub fn extend(&mut self, items: impl IntoIterator<Item = Item>) -> io::Result<()> {
-        self.items.extend(
-            items.into_iter().inspect(|item| self.bytes += item.as_bytes().len() + OVERHEAD_BYTES),
-        );
+        self.items.extend(items.into_iter().inspect(|item| self.bytes += memory_bytes(item)));
         if self.bytes > self.memory_bytes_max {
             self.write_run()?;
         }
@@ -134,7 +134,14 @@ impl Sorter {
     /// Returns the size of the temporary file.
     #[must_use]
     pub fn spilled_bytes(&self) -> u64 {
-        self.runs.last().map_or(0, |run| run.unread.end)
+        self.runs.last().map_or(0, Run::end)
+    }
+
+    /// Returns an upper bound on the size of the temporary file after `item` is added.
+    #[must_use]
+    pub fn spilled_bytes_with(&self, item: &Item) -> u64 {
+        let bytes = self.bytes + memory_bytes(item);
+        self.spilled_bytes() + if bytes > self.memory_bytes_max { bytes as u64 } else { 0 }
     }
 
     /// Returns an iterator over the records in sorted order.
@@ -147,8 +154,10 @@ impl Sorter {
         let file = self.file;
         let runs = self.runs;
         let in_memory = self.items.into_iter();
-        let mut sorted =
-            Sorted { order: self.order, in_memory, file, runs, next: BinaryHeap::new() };
+        let read_bytes = self.memory_bytes_max / BUFFERS_DIVISOR / count.max(1);
+        let read_bytes = read_bytes.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+        let next = BinaryHeap::new();
+        let mut sorted = Sorted { order: self.order, in_memory, file, runs, read_bytes, next };
         for run in 0..=count {
             sorted.advance(run)?;
         }
@@ -179,19 +188,25 @@ impl Sorter {
         writer.flush()?;
         self.items.clear();
         self.bytes = 0;
-        self.runs.push(Run { buffered: Bytes::new(), unread });
+        self.runs.push(Run::new(unread));
         Ok(())
     }
 }
 
 impl Sorted {
+    /// Returns the size of the temporary file.
+    #[must_use]
+    pub fn spilled_bytes(&self) -> u64 {
+        self.runs.last().map_or(0, Run::end)
+    }
+
     /// Pushes the next item of a run onto the merge heap.
     fn advance(&mut self, run: usize) -> io::Result<()> {
-        let item = match self.runs.get_mut(run).zip(self.file.as_ref()) {
-            Some((run, file)) => run.next(file)?,
-            None => self.in_memory.next(),
+        let head = match self.runs.get_mut(run).zip(self.file.as_ref()) {
+            Some((run, file)) => run.next(file, self.read_bytes)?,
+            None => self.in_memory.next().map(Head::Loaded),
         };
-        self.next.extend(item.map(|item| Reverse(Next { order: self.order, item, run })));
+        self.next.extend(head.map(|head| Reverse(Next { order: self.order, head, run })));
         Ok(())
     }
 }
@@ -200,34 +215,46 @@ impl Iterator for Sorted {
     type Item = io::Result<Item>;
 
     fn next(&mut self) -> Option<io::Result<Item>> {
-        let Reverse(Next { item, run, .. }) = self.next.pop()?;
-        Some(self.advance(run).map(|()| item))
+        let Reverse(Next { head, run, .. }) = self.next.pop()?;
+        Some(self.advance(run).and_then(|()| head.load(self.file.as_ref())))
     }
 }
 
-impl Run {
-    fn next(&mut self, file: &File) -> io::Result<Option<Item>> {
-        let corrupt = || {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                "a temporary file was modified or is corrupt",
-            )
+fn memory_bytes(item: &Item) -> usize {
+    item.as_bytes().len() + OVERHEAD_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Content;
+
+    fn held_bytes(sorted: &Sorted) -> usize {
+        let heads = sorted.next.iter().map(|it| it.0.head.sort_item().as_bytes().len());
+        let buffers = sorted.runs.iter().map(Run::buffered_bytes);
+        heads.chain(buffers).sum()
+    }
+
+    #[test]
+    fn a_merge_of_many_runs_of_large_values_stays_within_the_memory_limit() {
+        const MEMORY_BYTES: usize = 1 << 20;
+        let record = |number: usize| {
+            let value = vec![number as u8; [10, READ_BYTES_MIN, MEMORY_BYTES / 2][number % 3]];
+            let content = Content { value: &value, content_type: Some("a/b"), expires_at_ms: None };
+            Item::new(number.to_string().as_bytes(), Some(content))
         };
-        loop {
-            match StreamElement::take(&mut self.buffered) {
-                Ok(Some(StreamElement::Item(item))) => return Ok(Some(item)),
-                Ok(None) if !self.unread.is_empty() => {}
-                Ok(None) if self.buffered.is_empty() => return Ok(None),
-                Ok(Some(StreamElement::End(_)) | None) | Err(_) => return Err(corrupt()),
-            }
-            // Doubling keeps a large item from being copied many times.
-            let kept = self.buffered.len();
-            let left = self.unread.end - self.unread.start;
-            let count = left.min(READ_BYTES.max(kept) as u64);
-            let mut bytes = vec![0; kept + count as usize];
-            bytes[..kept].copy_from_slice(&self.buffered);
-            file.read_exact_at(&mut bytes[kept..], self.unread.start)?;
-            (self.buffered, self.unread.start) = (bytes.into(), self.unread.start + count);
+        let mut items: Vec<_> = (0..240).map(record).collect();
+
+        let mut sorter = Sorter::new(MEMORY_BYTES, std::env::temp_dir());
+        items.iter().for_each(|item| sorter.push(item.clone()).unwrap());
+        let mut sorted = sorter.finish().unwrap();
+        assert_eq!(sorted.runs.len(), 40);
+
+        items.sort_by(Item::order);
+        for item in items {
+            assert!(held_bytes(&sorted) < MEMORY_BYTES, "{} bytes", held_bytes(&sorted));
+            assert!(sorted.next().unwrap().unwrap() == item);
         }
+        assert!(sorted.next().is_none());
     }
 }
