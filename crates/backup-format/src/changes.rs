@@ -134,7 +134,7 @@ pub struct Run {
 }
 
 /// Encodes runs.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct RunBuffer {
     bytes: Vec<u8>,
     partitions: Vec<u32>,

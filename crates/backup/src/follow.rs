@@ -114,7 +114,7 @@ impl Archiver<'_> {
                     self.observer
                         .note(&format!("warning: cannot save a recovery point, retrying: {error}"));
                     self.cuts.release().await;
-                    session.iter_mut().for_each(Session::discard_draft);
+                    session.iter_mut().for_each(Session::recover);
                     sleep(backoff.next_delay()).await;
                     continue;
                 }

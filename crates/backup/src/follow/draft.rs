@@ -1,4 +1,4 @@
-//! Collects the changes for the next point. After an error, a draft may lack changes that its cursors have passed.
+//! Collects the changes for the next point. A draft outlives a failed point, because a busy partition soon drops those events.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,6 +59,19 @@ impl Draft {
                 collector.add(head, stream).await
             })
             .await
+    }
+
+    /// Returns whether a part could not be written. The draft then lacks changes that its cursors have passed.
+    pub fn has_gap(&self) -> bool {
+        self.parts.iter().any(Option::is_none)
+    }
+
+    /// Returns to the progress of the last point. The images stay, because they may have taken hours to read.
+    pub fn rewind(&mut self, saved: Vec<PartitionProgress>) {
+        let Self { images, .. } = std::mem::replace(self, Self::new(self.number, saved));
+        for image in images {
+            self.add_image(image);
+        }
     }
 
     /// Adds an image, unless changes were lost again after it was requested.

@@ -113,9 +113,22 @@ impl Session {
         Ok(session)
     }
 
-    /// Returns to the last point. No partition is read before the next point, in case the target is down.
-    pub fn discard_draft(&mut self) {
+    /// Prepares the next attempt after an error, and keeps as much of the draft as possible.
+    pub fn recover(&mut self) {
+        if self.draft.has_gap() {
+            self.draft.rewind(self.saved.clone());
+        }
+        self.make_point_due();
+    }
+
+    /// Returns to the last point.
+    fn discard_draft(&mut self) {
         self.draft = Draft::new(self.draft.number, self.saved.clone());
+        self.make_point_due();
+    }
+
+    /// No partition is read before the next point, in case the target is down.
+    fn make_point_due(&mut self) {
         self.reader.pause();
         self.due = self.due.min(Instant::now());
     }
@@ -229,20 +242,20 @@ impl Session {
         Ok(chain.target.modified_ms(&chain.path(number)).await?.is_none())
     }
 
-    /// Moves the draft's parts and images into the point, and adds its base and what it lacks.
+    /// Copies the draft's parts and images into the point, and adds its base and what it lacks.
     async fn describe(&mut self, point: &mut Point, observer: &dyn Observer) -> Result<(), Error> {
-        let draft = &mut self.draft;
+        let draft = &self.draft;
         // The clock may have stepped back.
         self.history.began_ms = self.history.began_ms.min(point.began_ms);
 
         point.cluster.clone_from(&self.chain.cluster);
         point.number = draft.number;
         point.history = self.history;
-        point.images = std::mem::take(&mut draft.images);
+        point.images.clone_from(&draft.images);
         point.parts = draft
             .parts
-            .drain(..)
-            .map(|part| part.expect("a failed write discards the draft"))
+            .iter()
+            .map(|part| part.clone().expect("a failed write rewinds the draft"))
             .collect();
 
         self.bases.advance(&self.source, &self.chain, point, &draft.progress).await?;
@@ -289,7 +302,7 @@ impl Session {
     /// Writes the point's change file, and starts the next draft. Returns false if another archiver has continued the chain.
     async fn write(&mut self, point: &Point, archiver: &Archiver<'_>) -> Result<bool, Error> {
         let encode = {
-            let runs = std::mem::take(&mut self.draft.runs);
+            let runs = self.draft.runs.clone();
             let progress = self.draft.progress.clone();
             let point = point.clone();
             move || runs.into_change_file(&point, &progress)

@@ -293,6 +293,11 @@ impl Running {
             .context("no matching line")?
     }
 
+    /// Replaces the fault of a command that was started with one.
+    pub fn inject(&self, path: &Path, fault: Fault) -> anyhow::Result<()> {
+        self.shim.arm(&self.id, path, fault, 0)
+    }
+
     /// Ends the fault.
     pub fn release(&self) -> anyhow::Result<()> {
         self.shim.disarm(&self.id).map(drop)

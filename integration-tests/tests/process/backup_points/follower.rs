@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
-use integration_tests::shim::Calls;
+use integration_tests::shim::{Calls, Fault};
 use integration_tests::wait::hold;
 use kvapi::PutOptions;
 use kvapi::moment::now_ms;
@@ -34,6 +34,29 @@ async fn a_partition_that_outruns_its_events_is_read_again() -> anyhow::Result<(
     ensure!(site.exported("backup export T --at now --prefix {hot}").await?.len() == 1000);
     ensure!(site.exported(&format!("backup export T --at {first}")).await? == before);
     ensure!(periods(&site).await? == "complete incomplete complete");
+    site.cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_point_that_cannot_be_written_keeps_the_changes_that_it_has_read() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    std::fs::create_dir(site.path("unused"))?;
+    let mut follower = site.kvctl(FOLLOW).faulty("unused", Fault::NoSpace, 0)?.spawn()?;
+    next_point(&mut follower).await?;
+
+    follower.inject(&site.path("T/unfinished"), Fault::NoSpace)?;
+    follower.wait_note("cannot save a recovery point").await?;
+    // The margin lets an attempt fail after the history has overflowed.
+    for round in 0..EVENTS_MAX * 3 / 2 / 1000 {
+        site.fill("{hot}", 1000, round.to_string()).await?;
+    }
+    follower.release()?;
+
+    next_point(&mut follower).await?;
+    follower.signal(Signal::TERM)?;
+    let ended = follower.wait().await?;
+    ensure!(!ended.stderr.contains("is read again"), "{ended:?}");
+    check_newest(&site).await?;
     site.cluster.finish()
 }
 
