@@ -283,6 +283,7 @@ async fn compare(
 ) -> Result<ContentDigest, Error> {
     let Loader { clock, horizons, observer, .. } = loader;
     let began_ms = clock.now_ms();
+    let expected = &marker.marker.progress.expected;
     let mut clock_ms = 0;
 
     let (actual, alive_at_ms) = loop {
@@ -296,15 +297,12 @@ async fn compare(
             .total_digest(alive_at_ms, &observer.start(loader.partitions, "partitions compared"))
             .await?;
 
-        // If a partition's clock has passed `alive_at_ms`, a record that should count may have
-        // expired.
-        if clock_ms <= alive_at_ms {
+        if !expected.may_have_expired(alive_at_ms, clock_ms) {
             break (actual, alive_at_ms);
         }
         observer.note("verification took longer than expected; starting it again");
     };
 
-    let expected = &marker.marker.progress.expected;
     let records = loader.backup.manifest.content.records;
     if expected.records_read != records
         && expected.records_lost == 0

@@ -75,6 +75,11 @@ impl Expected {
         }
     }
 
+    /// Returns whether a record that outlives a horizon may have expired by `clock_ms`.
+    pub(super) fn may_have_expired(&self, horizon: u64, clock_ms: u64) -> bool {
+        self.expiring.range(horizon..).next().is_some_and(|(outlived, _)| *outlived < clock_ms)
+    }
+
     /// Returns the digest of the records that outlive a horizon.
     pub(super) fn alive_at(&self, horizon: u64) -> ContentDigest {
         let mut alive = self.lasting;
@@ -88,6 +93,21 @@ mod tests {
     use backup_format::Content;
 
     use super::*;
+
+    #[test]
+    fn a_slow_comparison_counts_unless_a_record_may_have_expired_during_it() {
+        let horizons = Horizons::after(0);
+        let record = |expires_at_ms| {
+            Item::new(b"k", Some(Content { value: b"v", content_type: None, expires_at_ms }))
+        };
+        let [early, chosen, late] = [0, 5, 20].map(|index| horizons.0[index]);
+        let expected =
+            Expected::of(&[None, Some(early + 1), Some(late + 1)].map(record), &horizons);
+
+        assert!(!expected.may_have_expired(chosen, late));
+        assert!(expected.may_have_expired(chosen, late + 1));
+        assert!(!expected.may_have_expired(horizons.0[21], u64::MAX));
+    }
 
     #[test]
     fn the_digest_at_any_horizon_has_exactly_the_records_that_expire_later() {
