@@ -6,24 +6,31 @@
 //!    is copied with its value at that time ([`copy`]), so a hot key does not delay the others.
 //! 3. The source becomes read-only and the remaining changes are copied ([`cut_over`]).
 //!
-//! A marker key in the destination records the source and the resume token ([`claim`]). Without a
-//! token, both clusters are compared again. No state is kept on the machine that runs the mirror.
+//! A [`marker`] key in the destination records the source, the compared partitions and the resume
+//! token. Without a valid token, both clusters are compared again. No state is kept on the machine
+//! that runs the mirror.
 
 mod changes;
 mod claim;
 mod compare;
 mod copy;
 mod cut_over;
+mod differences;
 mod frozen;
+mod keys;
 mod lag;
+mod lanes;
+mod marker;
+mod partition_set;
 
 use std::convert::Infallible;
 use std::future::{Future, pending};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kvapi::{Client, ErrorKind};
+use tokio::time::sleep;
 
 use crate::restore::{VERSION_HEADROOM, encode_records};
 use crate::source::Source;
@@ -32,7 +39,10 @@ use crate::{Error, Observer};
 use changes::Changes;
 use claim::Claim;
 pub use cut_over::{CutOver, Snapshots};
-use lag::Lag;
+use lag::{Lag, UP_TO_DATE_AGE_MAX};
+
+/// How often the freshness of a lagging watch is checked.
+const FRESHNESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The source or destination cluster of a mirror.
 #[derive(Clone, Debug)]
@@ -125,17 +135,10 @@ impl Mirror {
         let mut claim = Claim::acquire(self).await?;
         loop {
             let followed = async {
-                let changes = Changes::listen(self.from.client(), claim.token()).await?;
-                if claim.token().is_none() {
-                    claim.start_over(changes.seen()).await?;
-                    self.raise_versions().await?;
-                    self.compare(&changes, &mut claim).await?;
-                    self.observer.note(&format!(
-                        "initial sync of {} is complete; following it",
-                        self.from.name
-                    ));
+                let changes = Arc::new(Changes::listen(&self.from, claim.marker()).await?);
+                if !claim.marker().is_synced() {
+                    Box::pin(self.initial_sync(&changes, &mut claim)).await?;
                 }
-
                 then(&changes, &mut claim, &mut Lag::new()).await
             };
 
@@ -158,6 +161,26 @@ impl Mirror {
                 }
             }
         }
+    }
+
+    /// Compares both clusters, and reports when the destination has caught up.
+    async fn initial_sync(&self, changes: &Arc<Changes>, claim: &mut Claim) -> Result<(), Stop> {
+        self.compare(changes, claim).await?;
+
+        // A watch that lags may still turn out to have lost events.
+        let is_fresh = async {
+            while changes.status().age().is_some_and(|age| age >= UP_TO_DATE_AGE_MAX) {
+                sleep(FRESHNESS_POLL_INTERVAL).await;
+            }
+        };
+        let mut lag = Lag::new();
+        self.copy_while(changes, claim, &mut lag, is_fresh).await?;
+        self.copy_changes(changes, claim, &mut lag).await?;
+        changes.check()?;
+
+        let name = &self.from.name;
+        self.observer.note(&format!("initial sync of {name} is complete; following it"));
+        Ok(())
     }
 
     /// Replicates changes until `other` completes.
@@ -196,14 +219,13 @@ impl Mirror {
     ) -> Result<(), Stop> {
         let complete_at = changes.status().age().and_then(|age| Instant::now().checked_sub(age));
         let batch = changes.take()?;
-        let count = batch.keys.len();
         let copy = async {
-            if count > 0 {
+            if !batch.keys.is_empty() {
                 claim.record_seen(changes.seen()).await?;
             }
-            self.copy(batch.keys).await
+            self.copy(&mut batch.keys.into_keys()?, usize::MAX).await
         };
-        lag.report_during(Box::pin(copy), self.observer.as_ref()).await?;
+        let count = lag.report_during(Box::pin(copy), self.observer.as_ref()).await?;
         lag.record(count, batch.since, complete_at);
         if let Some(token) = batch.token {
             lag.report_during(Box::pin(claim.advance(token)), self.observer.as_ref()).await?;

@@ -217,23 +217,37 @@ impl Source {
         self.client.routes().map_or(1, |routes| routes.ring().owners(PartitionId::new(0)).len())
     }
 
-    /// Reads all records of a partition.
-    pub(crate) async fn fetch(self, partition: PartitionId) -> Result<Fetched, ReadError> {
-        self.fetch_within(partition, None).await
+    /// Reads all records of a partition, once `space` admits another reader. Keep the share for as
+    /// long as the records.
+    pub(crate) async fn fetch(
+        &self,
+        partition: PartitionId,
+        space: &Arc<TempSpace>,
+    ) -> Result<(Fetched, TempShare), ReadError> {
+        loop {
+            let share = space.share().await;
+            match self.fetch_within(partition, &share, 0).await {
+                // Too many partitions are being sorted, so continue with one fewer.
+                Err(_) if share.was_denied() => {}
+                fetched => return Ok((fetched?, share)),
+            }
+        }
     }
 
-    /// Like [`Source::fetch`], but fails if `space` cannot grow to the size of the temporary file.
+    /// Like [`Source::fetch`], but fails if `share` cannot grow to hold the temporary file beside
+    /// `other_bytes`.
     pub(crate) async fn fetch_within(
         &self,
         partition: PartitionId,
-        space: Option<&TempShare>,
+        share: &TempShare,
+        other_bytes: u64,
     ) -> Result<Fetched, ReadError> {
-        let take = |sorter: &mut Sorter, item| {
-            sorter.push(item)?;
-            match space.is_none_or(|space| space.resize(sorter.spilled_bytes())) {
-                true => Ok(()),
-                false => Err(std::io::ErrorKind::QuotaExceeded.into()),
+        let take = |sorter: &mut Sorter, item: Item| {
+            if !share.resize(other_bytes + sorter.spilled_bytes_with(&item)) {
+                return Err(std::io::ErrorKind::QuotaExceeded.into());
             }
+            // The response's buffers can be much larger than the records in them.
+            sorter.push(item.detached())
         };
         let params = self.params(partition);
         let sorter = || Sorter::new(SORTED_BYTES_MAX, temp_dir());
@@ -300,6 +314,13 @@ impl Source {
                     Ok(contents) => {
                         let began = Instant::now();
                         let read = self.read_all(contents, params.digest, begin(), &take).await?;
+                        if let Err(error) = &read {
+                            let partition = params.partition;
+                            self.observer.note(&format!(
+                                "the read of partition {partition} broke off, and must start \
+                                 over: {error}"
+                            ));
+                        }
                         transfers += 1;
                         if transfers <= BROKEN_TRANSFERS_MAX {
                             deadline += began.elapsed();

@@ -1,6 +1,10 @@
 //! A cluster under load is mirrored into another cluster, which then replaces it.
 
+mod interrupted;
+mod slow;
+
 use std::fmt::Write as _;
+use std::path::Path;
 use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures_util::TryStreamExt;
+use integration_tests::background::Background;
 use integration_tests::cluster::{Cluster, ClusterOptions, find_binary};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
@@ -28,6 +33,8 @@ const COPY_DEADLINE: Duration = Duration::from_secs(90);
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
 /// The longest write pause allowed during the cutover.
 const PAUSE_MAX_MS: u64 = 1000;
+const THROTTLE: [&str; 2] = ["--bytes-per-second", "1MiB"];
+const SYNCED: &str = "is complete; following it";
 
 /// Returns the `kvctl mirror` argument that identifies a cluster.
 fn cluster_argument(cluster: &Cluster) -> String {
@@ -49,6 +56,16 @@ fn mirror(from: &Cluster, to: &Cluster, arguments: &[&str]) -> anyhow::Result<Co
 fn spawn_mirror(from: &Cluster, to: &Cluster) -> anyhow::Result<Child> {
     let mut command = mirror(from, to, &[])?;
     command.stdout(Stdio::null()).spawn().context("cannot start kvctl")
+}
+
+fn start_mirror(
+    kvctl: &Path,
+    from: &Cluster,
+    to: &Cluster,
+    flags: &[&str],
+) -> anyhow::Result<Background> {
+    let [from, to] = [from, to].map(cluster_argument);
+    Background::start(kvctl, &[&["mirror", &from, &to], flags].concat())
 }
 
 fn output_text(output: &Output) -> String {
@@ -78,6 +95,18 @@ async fn contents(cluster: &Cluster) -> anyhow::Result<Vec<ListedKey>> {
     let client = cluster.routing_client(CALL_DEADLINE).await?;
     let keys: Vec<ListedKey> = client.scan(ScanOptions::default()).try_collect().await?;
     Ok(keys.into_iter().map(|key| ListedKey { version: 0, ..key }).collect())
+}
+
+/// Waits until the destination has exactly the source's keys, and the marker.
+async fn wait_equal(from: &Cluster, to: &Cluster) -> anyhow::Result<()> {
+    wait_for("the clusters to match", CALL_DEADLINE, async || {
+        let both = tokio::try_join!(contents(from), contents(to));
+        let (wanted, mut copy) = both.map_err(|error| error.to_string())?;
+        copy.retain(|it| it.key != "ringkv/mirror");
+        let counts = || format!("{} and {} keys", wanted.len(), copy.len());
+        (copy == wanted).then_some(()).ok_or_else(counts)
+    })
+    .await
 }
 
 /// Repeatedly puts, touches, appends to and deletes a few keys, until the cluster stops accepting

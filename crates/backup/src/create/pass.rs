@@ -10,7 +10,6 @@ use backup_format::{Cutter, Item, Manifest, PartitionPoint, Range, RangeContent,
 use futures_util::{StreamExt, stream};
 use kvapi::moment::RemoteClock;
 use placement::PartitionId;
-use tokio::sync::Semaphore;
 
 use super::writer::Writer;
 use crate::source::{Fetched, ReadError, Source, TempSpace, temp_read_error};
@@ -43,8 +42,7 @@ pub(super) struct Pass {
 struct Readers {
     source: Source,
     writer: Arc<Writer>,
-    /// Each partition in progress holds a permit.
-    permits: Semaphore,
+    /// Each partition in progress holds a share.
     temp_space: Arc<TempSpace>,
 }
 
@@ -67,8 +65,7 @@ impl Pass {
         let readers = Arc::new(Readers {
             source: self.source.clone(),
             writer: Arc::clone(writer),
-            permits: Semaphore::new(self.concurrency),
-            temp_space: TempSpace::in_directory(&std::env::temp_dir()),
+            temp_space: TempSpace::for_readers(self.concurrency),
         });
         let own = self.part.of(self.partitions);
         let range_of = |index| Range::part(index, self.partitions);
@@ -143,16 +140,7 @@ impl Readers {
         partition: PartitionId,
         range: Range,
     ) -> Result<Read, ReadError> {
-        let (fetched, _space, _permit) = loop {
-            let permit = self.permits.acquire().await.expect("the semaphore is never closed");
-            let space = self.temp_space.share();
-            match self.source.fetch_within(partition, Some(&space)).await {
-                // Too many partitions are being sorted, so continue with one fewer.
-                Err(_) if space.was_denied() => permit.forget(),
-                fetched => break (fetched?, space, permit),
-            }
-        };
-
+        let (fetched, _share) = self.source.fetch(partition, &self.temp_space).await?;
         let Fetched { head, cursor, may_be_old, needs_cut, content, records } = fetched;
         self.writer.choose_bases(&head.cluster).await?;
         let records = if content.bytes > self.writer.destination.sizes.range_bytes as u64

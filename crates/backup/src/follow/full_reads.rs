@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 
 use super::draft::RUN_BYTES_MAX;
 use crate::chain::Chain;
-use crate::source::{Fetched, temp_read_error};
+use crate::source::{Fetched, TempSpace, temp_read_error};
 use crate::tasks::{run_blocking, unless_cancelled};
 use crate::{Consistency, CreateOptions, Error, Observer, Source};
 
@@ -196,9 +196,10 @@ async fn read_images(
     number: u64,
     wanted: Vec<WantedImage>,
 ) -> Result<Vec<Image>, Error> {
+    let temp_space = TempSpace::for_readers(IMAGES_MAX);
     let read = async |WantedImage { partition, since }| {
-        let Fetched { head, mut records, .. } =
-            source.clone().fetch(PartitionId::new(partition)).await?;
+        let (fetched, _share) = source.fetch(PartitionId::new(partition), &temp_space).await?;
+        let Fetched { head, mut records, .. } = fetched;
         let version = head.version;
 
         let mut parts = Vec::new();

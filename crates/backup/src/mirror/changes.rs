@@ -1,25 +1,26 @@
 //! Collects the changed keys of the source. A task watches continuously, and the mirror takes the
 //! keys in batches.
+//!
+//! The source keeps only seconds of events for a busy partition. So the task does not wait for the
+//! mirror, unless the keys fit neither in memory nor in `TMPDIR`.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use backup_format::Position;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use kvapi::watch::with_anchor;
-use kvapi::{Client, ClientError, Watch, WatchOptions, WatchStatus, Watched};
+use kvapi::{ClientError, Watch, WatchOptions, WatchStatus, Watched};
 use parking_lot::{Mutex, MutexGuard};
-use placement::key_hash;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
-use super::Stop;
+use super::keys::KeySet;
+use super::marker::Marker;
+use super::{Side, Stop};
 use crate::Error;
-
-/// Maximum number of pending keys. At the limit, the task stops reading the watch until keys are
-/// taken, and the cluster retains the events meanwhile.
-const KEYS_MAX: usize = 1 << 20;
 
 /// A watch event and its anchor.
 type Item = (Watched, Option<Arc<str>>);
@@ -44,9 +45,8 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     pending: ChangeBatch,
-    /// Keys with a higher hash are ignored, because the comparison reads them later. `None` ignores
-    /// all keys.
-    last_hash: Option<u64>,
+    /// One for each partition of the source.
+    stages: Vec<Stage>,
     /// The version at which each partition last became read-only.
     read_only: BTreeMap<u32, u64>,
     /// The newest resume token, whether or not it has been taken.
@@ -56,10 +56,21 @@ struct State {
     stop: Option<Stop>,
 }
 
+/// What happens to the changed keys of a partition.
+#[derive(Debug)]
+enum Stage {
+    /// They are ignored, because the comparison reads them later.
+    Unread,
+    /// They are held back, because the comparison may still write older values.
+    Comparing(Box<KeySet>),
+    /// They are added to the next batch.
+    Followed,
+}
+
 /// The changes since the last [`Changes::take`].
 #[derive(Debug, Default)]
 pub struct ChangeBatch {
-    pub keys: HashSet<Bytes>,
+    pub keys: KeySet,
     /// A lower bound on when these changes were acknowledged. `None` if the source has not
     /// confirmed its freshness yet.
     pub since: Option<Instant>,
@@ -74,16 +85,21 @@ impl Drop for Changes {
 }
 
 impl Changes {
-    /// Starts watching from `token`, or from now. Without a token, all keys are ignored until
-    /// [`Changes::include`] is called.
-    pub async fn listen(client: &Client, token: Option<&str>) -> Result<Self, Stop> {
-        let from = token.map(str::to_owned);
+    /// Starts watching from the marker's token, or from now. The keys of a partition that is not
+    /// compared yet are ignored until [`Changes::hold_back`] is called.
+    pub async fn listen(source: &Side, marker: &Marker) -> Result<Self, Stop> {
+        let from = marker.resume_token().map(str::to_owned);
         let is_new = from.is_none();
-        let shared = Arc::new(Shared::default());
-        shared.state().token.clone_from(&from);
-        let events =
-            client.watch_with_status(WatchOptions { from, all: true, ..WatchOptions::default() });
-        shared.state().last_hash = (!is_new).then_some(u64::MAX);
+        let stage = |partition| match marker.is_compared(partition) {
+            true => Stage::Followed,
+            false => Stage::Unread,
+        };
+        let stages = (0..source.partitions).map(stage).collect();
+        let state = Mutex::new(State { token: from.clone(), stages, ..State::default() });
+        let shared = Arc::new(Shared { state, ..Shared::default() });
+
+        let options = WatchOptions { from, all: true, ..WatchOptions::default() };
+        let events = source.client().watch_with_status(options);
         let status = events.status();
         let task = tokio::spawn(listen(Arc::clone(&shared), events));
         let changes = Self { shared, status, task };
@@ -91,9 +107,14 @@ impl Changes {
             // Wait until the watch is established, so that it reports every change after any later
             // read.
             changes.caught_up().await;
-            changes.take()?;
+            changes.check()?;
         }
         Ok(changes)
+    }
+
+    /// Returns the newest resume token.
+    pub fn token(&self) -> Option<String> {
+        self.shared.state().token.clone()
     }
 
     /// Returns a resume token that is valid only while the source still has every change that the
@@ -107,9 +128,24 @@ impl Changes {
         &self.status
     }
 
-    /// Starts collecting the keys with hashes up to `last_hash`.
-    pub fn include(&self, last_hash: u64) {
-        self.shared.state().last_hash = Some(last_hash);
+    /// Starts to collect the changed keys of a partition, apart from the batches. Call it before
+    /// the partition is read.
+    pub fn hold_back(&self, partition: usize) {
+        self.shared.state().stages[partition] = Stage::Comparing(Box::default());
+    }
+
+    /// Adds a partition's later changes to the batches, and returns the keys that were held back.
+    /// Call it once the comparison's writes to the partition have ended.
+    pub fn follow(&self, partition: usize) -> KeySet {
+        match std::mem::replace(&mut self.shared.state().stages[partition], Stage::Followed) {
+            Stage::Comparing(keys) => *keys,
+            Stage::Unread | Stage::Followed => KeySet::default(),
+        }
+    }
+
+    /// Fails if the watch has stopped.
+    pub fn check(&self) -> Result<(), Stop> {
+        self.shared.state().stop.take().map_or(Ok(()), Err)
     }
 
     /// Takes the pending changes. Fails if the watch has stopped.
@@ -155,7 +191,7 @@ async fn listen(shared: Arc<Shared>, mut events: Watch) {
         if has_stopped {
             return;
         }
-        while shared.state().pending.keys.len() >= KEYS_MAX {
+        while shared.state().pending.keys.is_full() {
             shared.has_capacity.notified().await;
         }
     }
@@ -187,13 +223,7 @@ impl State {
 
         match watched {
             Watched::Put { key, .. } | Watched::Removed { key, .. } | Watched::Touched { key } => {
-                if self.last_hash.is_some_and(|last| key_hash(&key) <= last) {
-                    if self.pending.keys.is_empty() {
-                        self.pending.since =
-                            status.age().and_then(|age| Instant::now().checked_sub(age));
-                    }
-                    self.pending.keys.insert(key);
-                }
+                self.add(key, status);
             }
             Watched::Token(token) => {
                 self.token = Some(token.clone());
@@ -208,5 +238,22 @@ impl State {
         }
 
         self.stop.is_some()
+    }
+
+    fn add(&mut self, key: Bytes, status: &WatchStatus) {
+        let partition = Position::of(&key).partition(self.stages.len());
+        match &mut self.stages[partition] {
+            Stage::Unread => {}
+            // Waiting would lose events in every attempt, because a comparison takes long.
+            Stage::Comparing(keys) => self.stop = keys.insert(key).err().map(Stop::Failed),
+            Stage::Followed => {
+                if self.pending.keys.is_empty() {
+                    self.pending.since =
+                        status.age().and_then(|age| Instant::now().checked_sub(age));
+                }
+                // If the set is full, the task waits until it is taken.
+                let _ = self.pending.keys.insert(key);
+            }
+        }
     }
 }

@@ -1,58 +1,25 @@
-//! The marker key that identifies a cluster as a mirror.
+//! The right to write to a destination, which a run holds through the [marker](super::marker) key.
 //!
-//! It prevents a mirror from overwriting a cluster that holds unrelated data.
+//! The marker prevents a mirror from overwriting a cluster that holds unrelated data.
 
 use std::future::pending;
 use std::time::Duration;
 
 use backup_format::{Content, Item};
-use bytes::Bytes;
-use kvapi::{Client, ClientError, ErrorKind, GetOptions, Precondition, ProblemCode, PutOptions};
+use kvapi::{Client, ClientError, ErrorKind, Precondition, ProblemCode, PutOptions};
 use retry::Backoff;
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::marker::{KEY, Marker};
 use super::{Mirror, Side};
 use crate::Error;
 use crate::restore::{reject_unfinished_restore, require_empty};
 
-pub const KEY: &str = kvapi::claim::MIRROR_KEY;
 /// Minimum interval between saves of the resume token.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// Causes of lost writes in the source, for error messages.
 const RECOVERED: &str = "recovered from a lost majority";
 const RESTORED: &str = "restored from disk snapshots";
-
-/// The value of the marker key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Marker {
-    /// ID of the source cluster.
-    of: String,
-    /// ID of the run that may write.
-    run: u64,
-    /// The watch's resume token. `None` until a comparison of both clusters has completed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    token: Option<String>,
-    /// A token that covers every change that may have been copied. Used to detect that the source
-    /// was restored from disk snapshots.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    seen: Option<String>,
-    /// The recovery counts of the source and the destination when the claim was acquired.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    source_recoveries: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    own_recoveries: Option<u64>,
-}
-
-impl Marker {
-    /// Returns whether the source has lost writes that the mirror has seen.
-    async fn is_ahead_of(&self, source: &Side) -> Result<bool, Error> {
-        match self.seen.as_ref().or(self.token.as_ref()) {
-            Some(token) => Ok(source.client().is_rolled_back(Bytes::new(), token).await?),
-            None => Ok(false),
-        }
-    }
-}
 
 /// The exclusive right to write to a mirror's destination.
 #[derive(Debug)]
@@ -66,13 +33,19 @@ pub struct Claim {
     unsaved: Option<String>,
 }
 
+/// What a run keeps of the previous run's marker.
+#[derive(Clone, Copy, Debug)]
+enum Kept {
+    Progress,
+    /// Only the evidence of what may have been copied.
+    Evidence,
+    Nothing,
+}
+
 impl Claim {
     /// Claims the destination, which must be empty or already a mirror of the same source.
     pub async fn acquire(mirror: &Mirror) -> Result<Self, Error> {
-        let &Mirror { ref from, ref to, run, after_recovery, .. } = mirror;
-        let source_recoveries = from.recoveries();
-        let own_recoveries = to.recoveries();
-
+        let Mirror { from, to, .. } = mirror;
         let of = from.client().status().await?.cluster_id;
         if to.client().status().await?.cluster_id == of {
             return Err(Error::invalid(format!(
@@ -81,56 +54,75 @@ impl Claim {
             )));
         }
         reject_unfinished_restore(from.client()).await?;
-        if read_marker(from.client()).await?.is_some() {
+        if Marker::read(from.client()).await?.is_some() {
             let message = format!("{} is itself a mirror that has not been cut over", from.name);
             return Err(Error::conflict(message));
         }
 
-        let (marker, precondition) = match read_marker(to.client()).await? {
-            Some((marker, _)) if marker.of != of => {
-                let message = format!("{} is a mirror of another cluster, {}", to.name, marker.of);
+        let mut claim = Self {
+            client: to.client().clone(),
+            name: to.name.clone(),
+            marker: Marker::new(of),
+            version: 0,
+            saved_at: Instant::now(),
+            unsaved: None,
+        };
+        match Marker::read(to.client()).await? {
+            Some((found, _)) if found.of != claim.marker.of => {
+                let message = format!("{} is a mirror of another cluster, {}", to.name, found.of);
                 return Err(Error::conflict(message).with_hint(format!("mirror into a new cluster; if the old source is lost, run `kvctl del {KEY}` on the destination and use it instead")));
             }
-            Some((marker, version)) => {
-                let loss = match has_changed(marker.source_recoveries, source_recoveries) {
-                    true => Some(RECOVERED),
-                    false => marker.is_ahead_of(from).await?.then_some(RESTORED),
-                };
-                let (token, seen) = match loss {
-                    Some(cause) if !after_recovery => {
-                        return Err(source_lost_writes(&from.name, &to.name, cause));
-                    }
-                    Some(_) => (None, None),
-                    // After a recovery on either side, all keys are compared again.
-                    None if has_changed(marker.own_recoveries, own_recoveries) => {
-                        (None, marker.seen.or(marker.token))
-                    }
-                    None => (marker.token, marker.seen),
-                };
-                (
-                    Marker { of, run, token, seen, source_recoveries, own_recoveries },
-                    Precondition::Version(version),
-                )
+            Some((found, _)) => {
+                let kept = what_to_keep(mirror, &found).await?;
+                claim.take_over(mirror, found.run, kept).await?;
             }
             None => {
                 let hint = "if the cutover has already completed, there is nothing to do; \
                     otherwise mirror into a new cluster";
                 require_empty(to.client(), hint).await?;
-                (
-                    Marker { of, run, token: None, seen: None, source_recoveries, own_recoveries },
-                    Precondition::Absent,
-                )
+                let written = claim.put_first(mirror, Precondition::Absent).await;
+                written.map_err(|error| claim.map_error(error))?;
             }
-        };
-
-        let client = to.client().clone();
-        let name = to.name.clone();
-        let mut claim =
-            Self { client, name, marker, version: 0, saved_at: Instant::now(), unsaved: None };
-
-        // Nothing reports progress yet, so waiting through an outage would look like a hang.
-        claim.put_once(precondition).await.map_err(|error| claim.map_error(error))?;
+        }
         Ok(claim)
+    }
+
+    /// Replaces the marker of an earlier run. That run may still be active, and then changes its
+    /// marker many times a second.
+    async fn take_over(&mut self, mirror: &Mirror, run: u64, kept: Kept) -> Result<(), Error> {
+        let deadline = Instant::now() + self.client.deadline();
+        while Instant::now() < deadline {
+            let found = Marker::read(&self.client).await?.filter(|(found, _)| found.run == run);
+            let (found, version) = found.ok_or_else(|| self.taken_over_error())?;
+
+            self.marker = found;
+            match kept {
+                Kept::Progress => {}
+                Kept::Evidence => self.marker.start_over(),
+                Kept::Nothing => self.marker = Marker::new(self.marker.of.clone()),
+            }
+
+            match self.put_first(mirror, Precondition::Version(version)).await {
+                Err(error) if is_precondition_failed(&error) => {}
+                written => return Ok(written?),
+            }
+        }
+
+        let message = format!("another `kvctl mirror` keeps writing to {}", self.name);
+        Err(Error::conflict(message).with_hint("stop it, and run this command again"))
+    }
+
+    /// Writes the first marker of this run. Nothing reports progress yet, so waiting through an
+    /// outage would look like a hang.
+    async fn put_first(
+        &mut self,
+        mirror: &Mirror,
+        precondition: Precondition,
+    ) -> Result<(), ClientError> {
+        self.marker.run = mirror.run;
+        self.marker.source_recoveries = mirror.from.recoveries();
+        self.marker.own_recoveries = mirror.to.recoveries();
+        self.put_once(precondition).await
     }
 
     /// Fails if the source has lost writes, or another cluster has taken over its addresses. The
@@ -151,9 +143,9 @@ impl Claim {
         }
     }
 
-    /// Returns the watch's resume token, or `None` if the clusters must be compared first.
-    pub fn token(&self) -> Option<&str> {
-        self.marker.token.as_deref()
+    /// Returns the marker as it is stored.
+    pub fn marker(&self) -> &Marker {
+        &self.marker
     }
 
     /// Records that all changes before `token` are copied, and saves the token if a checkpoint is
@@ -171,9 +163,11 @@ impl Claim {
         }
     }
 
-    /// Writes the newest token to the marker key.
+    /// Writes the marker key, with the newest token.
     pub async fn save(&mut self) -> Result<(), Error> {
-        self.marker.token = self.unsaved.take();
+        if let Some(token) = self.unsaved.take() {
+            self.marker.advance(token);
+        }
         self.saved_at = Instant::now();
         self.put(Precondition::Version(self.version)).await
     }
@@ -184,20 +178,43 @@ impl Claim {
             return Ok(());
         }
         self.marker.seen = seen;
-        self.put(Precondition::Version(self.version)).await
+        self.save().await
+    }
+
+    /// Records that a comparison begins after `token`.
+    pub async fn begin_comparison(&mut self, token: String) -> Result<(), Error> {
+        self.marker.start_over();
+        self.marker.seen = Some(token.clone());
+        self.unsaved = Some(token);
+        self.save().await
+    }
+
+    /// Records that a partition of the source is compared, and that the keys that changed meanwhile
+    /// are copied.
+    pub async fn record_compared(&mut self, partition: usize) -> Result<(), Error> {
+        self.marker.add_compared(partition);
+        self.save().await
+    }
+
+    pub async fn finish_comparison(&mut self) -> Result<(), Error> {
+        self.marker.finish_comparison();
+        self.save().await
     }
 
     /// Records that both clusters must be compared again. `seen` is the last token that the watch
     /// received.
     pub async fn start_over(&mut self, seen: Option<String>) -> Result<(), Error> {
-        self.marker.seen = seen.or(self.marker.seen.take()).or(self.marker.token.take());
+        self.marker.start_over();
         self.unsaved = None;
-        self.put(Precondition::Version(self.version)).await
+        if seen.is_some() {
+            self.marker.seen = seen;
+        }
+        self.save().await
     }
 
     /// Fails if another process has taken over, or the destination is not a mirror anymore.
     pub async fn check(&self) -> Result<(), Error> {
-        match read_marker(&self.client).await? {
+        match Marker::read(&self.client).await? {
             Some((marker, _)) if marker.run == self.marker.run => Ok(()),
             Some(_) | None => Err(self.taken_over_error()),
         }
@@ -205,7 +222,8 @@ impl Claim {
 
     /// Returns the marker key and its current value as a record.
     pub fn record(&self) -> Item {
-        let content = Content { value: &self.value(), content_type: None, expires_at_ms: None };
+        let content =
+            Content { value: &self.marker.encode(), content_type: None, expires_at_ms: None };
         Item::new(KEY.as_bytes(), Some(content))
     }
 
@@ -222,10 +240,6 @@ impl Claim {
         ))
     }
 
-    fn value(&self) -> Bytes {
-        serde_json::to_vec(&self.marker).expect("a marker has only strings and numbers").into()
-    }
-
     /// Writes the marker key, and retries for as long as the cluster is unavailable.
     async fn put(&mut self, precondition: Precondition) -> Result<(), Error> {
         let mut may_be_applied = false;
@@ -234,7 +248,7 @@ impl Claim {
             let Err(error) = self.put_once(precondition).await else { return Ok(()) };
             let error = match error.problem().map(|problem| problem.code) {
                 Some(ProblemCode::PreconditionFailed) if may_be_applied => {
-                    match read_marker(&self.client).await {
+                    match Marker::read(&self.client).await {
                         Ok(Some((marker, version))) if marker.run == self.marker.run => {
                             self.version = version;
                             return Ok(());
@@ -256,17 +270,35 @@ impl Claim {
 
     async fn put_once(&mut self, precondition: Precondition) -> Result<(), ClientError> {
         let options = PutOptions { precondition, ..PutOptions::default() };
-        let response = self.client.put(KEY.as_bytes(), self.value(), &options).await?;
+        let response = self.client.put(KEY.as_bytes(), self.marker.encode(), &options).await?;
         self.version = response.version.unwrap_or_default();
         Ok(())
     }
 
     fn map_error(&self, error: ClientError) -> Error {
-        match error.problem().map(|problem| problem.code) {
-            Some(ProblemCode::PreconditionFailed) => self.taken_over_error(),
-            _ => error.into(),
-        }
+        if is_precondition_failed(&error) { self.taken_over_error() } else { error.into() }
     }
+}
+
+/// Decides whether the progress in a marker still holds. Fails if the source has lost writes, unless
+/// the operator accepts that.
+async fn what_to_keep(mirror: &Mirror, found: &Marker) -> Result<Kept, Error> {
+    let Mirror { from, to, .. } = mirror;
+    let loss = match has_changed(found.source_recoveries, from.recoveries()) {
+        true => Some(RECOVERED),
+        false => found.is_ahead_of(from).await?.then_some(RESTORED),
+    };
+    match loss {
+        Some(_) if mirror.after_recovery => Ok(Kept::Nothing),
+        Some(cause) => Err(source_lost_writes(&from.name, &to.name, cause)),
+        // After a recovery on either side, all keys are compared again.
+        None if has_changed(found.own_recoveries, to.recoveries()) => Ok(Kept::Evidence),
+        None => Ok(Kept::Progress),
+    }
+}
+
+fn is_precondition_failed(error: &ClientError) -> bool {
+    error.problem().is_some_and(|problem| problem.code == ProblemCode::PreconditionFailed)
 }
 
 fn source_lost_writes(source: &str, mirror: &str, cause: &str) -> Error {
@@ -283,15 +315,4 @@ fn has_changed(before: Option<u64>, now: Option<u64>) -> bool {
 /// Returns a client whose writes are accepted only while the marker key names this run.
 pub fn fenced(client: &Client, run: u64) -> Client {
     client.with_claim(kvapi::claim::Claim { key: KEY, run })
-}
-
-async fn read_marker(client: &Client) -> Result<Option<(Marker, u64)>, Error> {
-    let found = client.get(KEY.as_bytes(), GetOptions::default()).await?;
-    let Some(value) = found.into_value() else { return Ok(None) };
-    match serde_json::from_slice(&value.bytes) {
-        Ok(marker) => Ok(Some((marker, value.version))),
-        Err(_) => {
-            Err(Error::conflict(format!("the key {KEY} does not contain a valid mirror marker")))
-        }
-    }
 }

@@ -1,16 +1,16 @@
 //! Copies individual keys with their current values.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{self, TryStreamExt};
+use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use kvapi::batch::{BatchOp, BatchRequest, OpKind, OpResult, TtlField};
 use kvapi::paths::encode_key64;
 use kvapi::{ErrorKind, GetOptions, Ttl, bulk};
 use retry::Backoff;
 use tokio::time::sleep;
 
+use super::keys::Keys;
 use super::{Mirror, Side};
 use crate::{Error, Observer};
 
@@ -18,57 +18,93 @@ use crate::{Error, Observer};
 const KEYS_PER_BATCH: usize = 200;
 /// Number of batches that are copied concurrently.
 const CONCURRENT_BATCHES: usize = 8;
+/// Approximate size in bytes of the records in one write to the destination.
+pub const WRITE_BATCH_BYTES: usize = 1 << 20;
 /// The shortest window of a write's idempotency key.
 const IDEMPOTENCY_WINDOW_MIN: Duration = Duration::from_secs(60);
 
+/// The result of reading a batch of keys.
+struct Read {
+    /// The puts and deletes that reproduce the keys in the destination.
+    ops: Vec<BatchOp>,
+    /// The keys whose values did not fit in the response.
+    omitted: Vec<Bytes>,
+}
+
 impl Mirror {
-    /// Copies the current state of these keys from the source to the destination.
-    pub(super) async fn copy(&self, keys: HashSet<Bytes>) -> Result<(), Error> {
-        let keys: Vec<Bytes> = keys.into_iter().collect();
-        stream::iter(keys.chunks(KEYS_PER_BATCH).map(Ok))
-            .try_for_each_concurrent(CONCURRENT_BATCHES, async |keys| {
-                let read = async || self.read(keys).await;
-                let ops = with_retries(&self.from, self.observer.as_ref(), read).await?;
-                self.write(ops).await
-            })
-            .await
+    /// Copies the current state of the next keys, about `count_max` at most, from the source to the
+    /// destination. Returns their number.
+    pub(super) async fn copy(&self, keys: &mut Keys, count_max: usize) -> Result<usize, Error> {
+        let mut count = 0;
+        let mut copies = FuturesUnordered::new();
+        while count < count_max && !keys.is_exhausted() {
+            let batch = keys.next_batch(KEYS_PER_BATCH)?;
+            count += batch.len();
+            copies.push(self.copy_batch(batch));
+            if copies.len() == CONCURRENT_BATCHES {
+                copies.try_next().await?;
+            }
+        }
+        copies.try_collect::<()>().await?;
+        Ok(count)
     }
 
     /// Writes to the destination, and retries through any outage.
     pub(super) async fn write(&self, ops: Vec<BatchOp>) -> Result<(), Error> {
-        let write = async || Ok(bulk::execute(&self.writer(), ops.clone()).await?);
+        let write = || async { Ok(bulk::execute(&self.writer(), ops.clone()).await?) };
         with_retries(&self.to, self.observer.as_ref(), write).await
     }
 
-    /// Reads these keys from the source, and returns the puts and deletes that reproduce them in
-    /// the destination.
-    async fn read(&self, keys: &[Bytes]) -> Result<Vec<BatchOp>, Error> {
-        let client = self.from.client();
+    async fn copy_batch(&self, keys: Vec<Bytes>) -> Result<(), Error> {
+        let observer = self.observer.as_ref();
+        let Read { ops, omitted } = with_retries(&self.from, observer, || self.read(&keys)).await?;
+        self.write(ops).await?;
+
+        // Together, these values may take gigabytes.
+        let mut ops = Vec::new();
+        let mut bytes = 0;
+        for key in &omitted {
+            let op = with_retries(&self.from, observer, || self.read_one(key)).await?;
+            bytes += op.value_b64.as_ref().map_or(0, String::len);
+            ops.push(op);
+            if bytes >= WRITE_BATCH_BYTES {
+                self.write(std::mem::take(&mut ops)).await?;
+                bytes = 0;
+            }
+        }
+        self.write(ops).await
+    }
+
+    async fn read(&self, keys: &[Bytes]) -> Result<Read, Error> {
         let ops = keys.iter().map(|key| bulk::op(OpKind::Get, key)).collect();
-        let response = client.batch(&BatchRequest { ops, atomic: false }).await?;
-        let mut ops = Vec::with_capacity(keys.len());
+        let response = self.from.client().batch(&BatchRequest { ops, atomic: false }).await?;
+
+        let mut read = Read { ops: Vec::with_capacity(keys.len()), omitted: Vec::new() };
         for (key, found) in keys.iter().zip(response.results) {
-            ops.push(match found.status {
-                200 => put(key, found),
-                404 => bulk::op(OpKind::Delete, key),
-                // The value did not fit in the batch response, so read it separately.
-                413 => match client.get(key, GetOptions::default()).await?.into_value() {
-                    None => bulk::op(OpKind::Delete, key),
-                    Some(value) => BatchOp {
-                        value_b64: Some(encode_key64(&value.bytes)),
-                        content_type: Some(value.content_type),
-                        ttl: ttl_until(value.expires_at_ms),
-                        ..bulk::op(OpKind::Put, key)
-                    },
-                },
+            match found.status {
+                200 => read.ops.push(put(key, found)),
+                404 => read.ops.push(bulk::op(OpKind::Delete, key)),
+                413 => read.omitted.push(key.clone()),
                 _ => {
                     bulk::succeeded(found)?;
                     let message = "unexpected response to a read from the source cluster";
                     return Err(Error::other(message));
                 }
-            });
+            }
         }
-        Ok(ops)
+        Ok(read)
+    }
+
+    /// Returns the put or delete that reproduces a key in the destination.
+    async fn read_one(&self, key: &[u8]) -> Result<BatchOp, Error> {
+        let found = self.from.client().get(key, GetOptions::default()).await?;
+        let Some(value) = found.into_value() else { return Ok(bulk::op(OpKind::Delete, key)) };
+        Ok(BatchOp {
+            value_b64: Some(encode_key64(&value.bytes)),
+            content_type: Some(value.content_type),
+            ttl: ttl_until(value.expires_at_ms),
+            ..bulk::op(OpKind::Put, key)
+        })
     }
 }
 
@@ -86,10 +122,10 @@ pub fn ttl_until(expires_at_ms: Option<u64>) -> Option<TtlField> {
 
 /// Retries transient failures indefinitely. A mirror can run for days, during which nodes fail and
 /// restart.
-async fn with_retries<T>(
+async fn with_retries<T, F: Future<Output = Result<T, Error>>>(
     side: &Side,
     observer: &dyn Observer,
-    attempt: impl AsyncFn() -> Result<T, Error>,
+    attempt: impl Fn() -> F,
 ) -> Result<T, Error> {
     let cluster = &side.name;
     let mut is_reported = false;

@@ -19,6 +19,7 @@ use super::frozen::Frozen;
 use super::lag::Lag;
 use super::{Mirror, Stop};
 use crate::Error;
+use crate::tasks::spawned;
 
 /// Maximum duration of a write pause. After that, the cutover fails and the source accepts writes
 /// again.
@@ -29,6 +30,10 @@ const READ_ONLY_FOR_MS: u64 = 20_000;
 const CATCH_UP_ROUND_MAX: Duration = Duration::from_millis(300);
 /// How far the partitions' clocks may get ahead of the cluster time at the start of a pause.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
+
+/// How often the snapshots are taken if nodes fail while they compute the digests.
+const COMPARISON_ATTEMPTS_MAX: usize = 3;
+const RESUME_HINT: &str = "run the same command again; it resumes the mirror";
 
 /// The write mode of the source, ordered from least to most strict. The mirror never sets a less
 /// strict mode than the operator has set.
@@ -71,9 +76,23 @@ pub struct Snapshots {
     alive_at_ms: u64,
 }
 
+/// The result of a comparison that could read both clusters.
+#[derive(Debug)]
+enum Verdict {
+    Same(ContentDigest),
+    Different(Error),
+}
+
 impl Snapshots {
     /// Compares the snapshots, and returns their common digest.
     pub async fn compare(self) -> Result<ContentDigest, Error> {
+        match self.verdict().await? {
+            Verdict::Same(digest) => Ok(digest),
+            Verdict::Different(error) => Err(error),
+        }
+    }
+
+    async fn verdict(self) -> Result<Verdict, Error> {
         let Self { mirror, from, to, claim, alive_at_ms } = self;
         let first = &mirror.from;
         let second = &mirror.to;
@@ -91,14 +110,14 @@ impl Snapshots {
         let mut want = from;
         want.add(claim.as_bytes());
         if to == want {
-            return Ok(from);
+            return Ok(Verdict::Same(from));
         }
         let message = format!(
             "the clusters differ: {} has {} records with digest {}, but {} has {} records with \
              digest {} (expected {})",
             first.name, from.records, from.sum, second.name, to.records, to.sum, want.sum
         );
-        Err(Error::other(message))
+        Ok(Verdict::Different(Error::other(message)))
     }
 }
 
@@ -116,22 +135,7 @@ impl Mirror {
             ));
         }
 
-        let (snapshots, paused_before) = self.pause(changes, claim, lag).await?;
-        let compared = tokio::spawn(snapshots.compare());
-        let compared = match self.copy_while(changes, claim, lag, compared).await? {
-            Ok(Ok(compared)) => compared,
-            Ok(Err(error)) => {
-                // The next attempt compares all keys and writes the differences.
-                claim.start_over(changes.seen()).await?;
-                let hint = "another client may have written to the destination. Save the \
-                    destination with `kvctl export`, then run the same command again, which \
-                    deletes keys that the source lacks";
-                return Err(error.with_hint(hint).into());
-            }
-            Err(interrupted) => {
-                return Err(Error::other(interrupted.to_string()).into());
-            }
-        };
+        let (compared, paused_before) = Box::pin(self.verify(changes, claim, lag)).await?;
         self.observer.note(&format!(
             "both clusters had the same {} while writes were paused for {} ms",
             words::count(compared.records, "record"),
@@ -140,6 +144,40 @@ impl Mirror {
 
         let (last, paused) = self.stop(changes, claim, lag).await?;
         Ok(CutOver { paused, paused_before, compared, last })
+    }
+
+    /// Compares snapshots of both clusters. Returns their common digest, and the duration of the
+    /// pause in which they were taken.
+    async fn verify(
+        &self,
+        changes: &Changes,
+        claim: &mut Claim,
+        lag: &mut Lag,
+    ) -> Result<(ContentDigest, Duration), Stop> {
+        let mut attempts = 0;
+        loop {
+            let (snapshots, paused) = self.pause(changes, claim, lag).await?;
+            attempts += 1;
+
+            let verdict = spawned(snapshots.verdict());
+            match self.copy_while(changes, claim, lag, verdict).await? {
+                Ok(Verdict::Same(digest)) => return Ok((digest, paused)),
+                Ok(Verdict::Different(error)) => {
+                    // The next attempt compares all keys and writes the differences.
+                    claim.start_over(changes.seen()).await?;
+                    let hint = "another client may have written to the destination. Save the \
+                        destination with `kvctl export`, then run the same command again, which \
+                        deletes keys that the source lacks";
+                    return Err(error.with_hint(hint).into());
+                }
+                Err(error) if is_failed_read(&error) && attempts < COMPARISON_ATTEMPTS_MAX => {
+                    self.observer.note(&format!(
+                        "cannot compare the snapshots, so new ones are taken: {error}"
+                    ));
+                }
+                Err(error) => return Err(error.or_hint(RESUME_HINT).into()),
+            }
+        }
     }
 
     /// Pauses writes until the destination has caught up, and takes snapshots of both clusters.
@@ -320,6 +358,10 @@ impl Mirror {
         let response: ReadOnlyAnswer = self.from.client().order(READ_ONLY_PATH, &request).await?;
         Ok(response.versions)
     }
+}
+
+fn is_failed_read(error: &Error) -> bool {
+    error.cause.is_some() || error.kind == ErrorKind::Unavailable
 }
 
 async fn with_pause_timeout<T>(paused: impl Future<Output = Result<T, Stop>>) -> Result<T, Stop> {

@@ -13,7 +13,7 @@ use crate::Observer;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The mirror reports itself as up to date only if the last confirmation is more recent than this.
-const UP_TO_DATE_AGE_MAX: Duration = Duration::from_secs(6);
+pub const UP_TO_DATE_AGE_MAX: Duration = Duration::from_secs(6);
 
 /// How long a due report waits for the changes that are being copied.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
@@ -21,6 +21,8 @@ const STALLED_AFTER: Duration = Duration::from_secs(2);
 /// The replication lag since the last report.
 #[derive(Debug)]
 pub struct Lag {
+    /// What the reports are about.
+    subject: &'static str,
     copied: u64,
     /// The longest delay of a copied change. `None` if any delay has no known bound.
     longest: Option<Duration>,
@@ -32,11 +34,17 @@ pub struct Lag {
 impl Lag {
     pub fn new() -> Self {
         Self {
+            subject: "following",
             copied: 0,
             longest: Some(Duration::ZERO),
             complete_at: None,
             report_at: Instant::now() + REPORT_INTERVAL,
         }
+    }
+
+    /// Tracks the lag of a part of the data, which says nothing about the whole destination.
+    pub fn during_comparison() -> Self {
+        Self { subject: "new changes during the comparison", ..Self::new() }
     }
 
     /// Records copied changes. None of them was acknowledged before `since`, and all writes
@@ -75,7 +83,7 @@ impl Lag {
                 Some(at) => format!("up to {:.1} s behind", at.elapsed().as_secs_f64()),
                 None => "lag unknown".to_owned(),
             };
-            observer.note(&format!("following: {lag}, still copying"));
+            observer.note(&format!("{}: {lag}, still copying", self.subject));
             self.report_at = Instant::now() + REPORT_INTERVAL;
         }
     }
@@ -83,12 +91,12 @@ impl Lag {
     /// Describes the lag, and starts a new interval. `age` and `problem` come from the watch, whose
     /// changes must all have been copied.
     pub fn take_report(&mut self, age: Option<Duration>, problem: Option<String>) -> String {
-        let next = Self { complete_at: self.complete_at, ..Self::new() };
-        let Self { copied, longest, .. } = std::mem::replace(self, next);
+        let next = Self { subject: self.subject, complete_at: self.complete_at, ..Self::new() };
+        let Self { subject, copied, longest, .. } = std::mem::replace(self, next);
         let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
         let lag = match (age, longest) {
             (Some(age), _) if problem.is_none() && copied == 0 && age < UP_TO_DATE_AGE_MAX => {
-                return format!("following: up to date as of {} ago", seconds(age));
+                return format!("{subject}: up to date as of {} ago", seconds(age));
             }
             (Some(age), Some(longest)) => format!("up to {} behind", seconds(age.max(longest))),
             (Some(age), None) => format!("catching up, now up to {} behind", seconds(age)),
@@ -101,7 +109,7 @@ impl Lag {
             }
             (None, Some(_)) => String::new(),
         };
-        format!("following: {lag}, {} replicated{cause}", words::count(copied, "change"))
+        format!("{subject}: {lag}, {} replicated{cause}", words::count(copied, "change"))
     }
 }
 

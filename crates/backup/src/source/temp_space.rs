@@ -5,17 +5,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Semaphore;
 
 use crate::Error;
 
-/// A limit on the total size of temporary files.
+/// A limit on the total size of temporary files, and on the number of readers that share it.
 #[derive(Debug)]
 pub struct TempSpace {
     bytes_max: u64,
     used: Mutex<u64>,
+    /// Each share holds a permit.
+    permits: Semaphore,
 }
 
-/// One partition's part of a [`TempSpace`]. Released when dropped.
+/// One reader's part of a [`TempSpace`]. Released when dropped.
 #[derive(Debug)]
 pub struct TempShare {
     space: Arc<TempSpace>,
@@ -24,17 +27,20 @@ pub struct TempShare {
 }
 
 impl TempSpace {
-    /// Allows half of the directory's free space. If that is unknown, only one partition at a time
-    /// may use temporary files.
-    pub fn in_directory(directory: &Path) -> Arc<Self> {
-        Self::new(free_bytes(directory).unwrap_or(0) / 2)
+    /// Allows half of the free space in `TMPDIR`, for up to `readers` at a time. If the free space
+    /// is unknown, only one reader at a time may use temporary files.
+    pub fn for_readers(readers: usize) -> Arc<Self> {
+        Self::new(free_bytes(&std::env::temp_dir()).unwrap_or(0) / 2, readers)
     }
 
-    fn new(bytes_max: u64) -> Arc<Self> {
-        Arc::new(Self { bytes_max, used: Mutex::default() })
+    fn new(bytes_max: u64, readers: usize) -> Arc<Self> {
+        Arc::new(Self { bytes_max, used: Mutex::default(), permits: Semaphore::new(readers) })
     }
 
-    pub fn share(self: &Arc<Self>) -> TempShare {
+    /// Waits until another reader may start. Each denied share lowers the number of readers by one,
+    /// so that reads are not abandoned again and again.
+    pub async fn share(self: &Arc<Self>) -> TempShare {
+        self.permits.acquire().await.expect("the semaphore is never closed").forget();
         let (bytes, was_denied) = Default::default();
         TempShare { space: Arc::clone(self), bytes, was_denied }
     }
@@ -69,6 +75,9 @@ impl TempShare {
 impl Drop for TempShare {
     fn drop(&mut self) {
         self.resize(0);
+        if !self.was_denied() {
+            self.space.permits.add_permits(1);
+        }
     }
 }
 
@@ -91,15 +100,17 @@ pub fn temp_read_error(error: std::io::Error) -> Error {
 mod tests {
     use super::*;
 
-    #[test]
-    fn shares_are_denied_beyond_the_limit_except_for_the_last_one() {
-        let space = TempSpace::new(100);
-        let first = space.share();
-        let second = space.share();
+    #[tokio::test]
+    async fn shares_are_denied_beyond_the_limit_except_for_the_last_one() {
+        let space = TempSpace::new(100, 2);
+        let first = space.share().await;
+        let second = space.share().await;
         assert!(first.resize(50) && second.resize(50));
         assert!(!first.resize(60) && first.was_denied());
         assert!(second.resize(500) && !second.was_denied());
         drop(second);
         assert_eq!(*space.used(), 0);
+        drop(first);
+        assert_eq!(space.permits.available_permits(), 1);
     }
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::plain_http;
 use integration_tests::wait::hold;
@@ -100,6 +100,24 @@ async fn changes_that_cannot_be_sorted_in_tmpdir_leave_the_cluster_empty() -> an
 
     other.kvctl("get ringkv/restore").exits(3, "").await?;
     site.cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_sorts_fewer_partitions_at_a_time_if_tmpdir_is_small() -> anyhow::Result<()> {
+    let site = Site::start().await?;
+    let other = site.other().await?;
+    for partition in 0..2 {
+        let mut tags = (0..100).map(|number| format!("{{{number}}}"));
+        let tag = tags.find(|tag| placement::key_hash(tag.as_bytes()) >> 62 == partition);
+        site.fill(&tag.context("no tag")?, 66, vec![b'x'; 1 << 19]).await?;
+    }
+
+    // Each partition spills 32 MiB.
+    let _disk = Mount::tmpfs(&site.path("tmp"), 50 << 20)?;
+    let [from, to] = [&site, &other].map(|it| it.cluster.addresses().remove(0));
+    let mirror = site.kvctl(&format!("mirror {from} {to} --cut-over")).env("TMPDIR", "tmp");
+    mirror.exits(0, "the same 132 records").await?;
+    site.cluster.finish().and(other.cluster.finish())
 }
 
 /// Starts a node on a disk of the recommended size.
