@@ -261,6 +261,10 @@ fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Fa
 }
 
 fn block_on_all_cores(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    // Their buffers pass between threads, so each arena would grow to hold all of them.
+    allocator::tune();
+    allocator::limit_arenas(1);
+
     // These commands open many connections. They adapt if the limit cannot be raised.
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });

@@ -1,7 +1,7 @@
 //! The ringkv storage node. `kvnode --help` lists its settings and exit codes.
 
 #[global_allocator]
-static ALLOCATOR: kvnode::runtime::allocator::Allocator = kvnode::runtime::allocator::Allocator;
+static ALLOCATOR: allocator::NodeAllocator = allocator::Allocator;
 
 fn main() {
     kvnode::program::run()

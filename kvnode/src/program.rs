@@ -32,7 +32,7 @@ use crate::observability::logging::FilterError;
 use crate::observability::metrics::{Metrics, UPKEEP_INTERVAL};
 use crate::offline;
 use crate::redis::{self, RedisServer};
-use crate::runtime::{allocator, listen};
+use crate::runtime::listen;
 use crate::tls::{Credentials, CredentialsError};
 
 /// Maximum duration of a graceful shutdown.

@@ -14,7 +14,7 @@ use kvcore::Faults;
 use kvnode::program::TestHooks;
 
 #[global_allocator]
-static ALLOCATOR: kvnode::runtime::allocator::Allocator = kvnode::runtime::allocator::Allocator;
+static ALLOCATOR: allocator::NodeAllocator = allocator::Allocator;
 
 fn main() -> ExitCode {
     let mut faults = Faults::NONE;

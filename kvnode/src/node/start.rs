@@ -31,7 +31,7 @@ pub(super) async fn open_store(
     let opened = log_if_slow(step, opening).await??;
 
     // Replaying the write-ahead log has filled memtables, which are flushed now.
-    crate::runtime::allocator::trim();
+    allocator::trim();
     Ok(opened)
 }
 

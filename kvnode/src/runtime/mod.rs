@@ -1,6 +1,5 @@
 //! The process and its machine: memory, clocks, threads, sockets and panics.
 
-pub mod allocator;
 pub mod clock;
 pub mod fatal;
 pub mod listen;

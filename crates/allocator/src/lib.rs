@@ -2,25 +2,38 @@
 //! library, Rust code mostly with mimalloc.
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::ops::RangeInclusive;
 
 use mimalloc::MiMalloc;
 
-/// For these sizes, mimalloc gives each thread a page of 4 MiB for each size class. Dozens of threads
-/// read values from disk, and their pages would take hundreds of MiB.
-const SYSTEM_SIZES: RangeInclusive<usize> = (80 << 10) + 1..=512 << 10;
+/// From this size up to 512 KiB, mimalloc gives each thread a page of 4 MiB for each size class. Dozens
+/// of threads read values from disk, and their pages would take hundreds of MiB.
+const SYSTEM_BYTES_MIN: usize = (80 << 10) + 1;
 
-/// The node's global allocator: mimalloc, and the C library for `SYSTEM_SIZES`.
+/// A global allocator: the C library from 80 KiB up to `SYSTEM_BYTES_MAX`, and mimalloc for other sizes.
 #[derive(Debug)]
-pub struct Allocator;
+pub struct Allocator<const SYSTEM_BYTES_MAX: usize>;
+
+/// The allocator of a node.
+pub type NodeAllocator = Allocator<{ 512 << 10 }>;
+
+/// The allocator of `kvctl`. mimalloc keeps freed buffers for a second, in which a backup allocates
+/// several times as much as it holds.
+pub type ToolAllocator = Allocator<{ usize::MAX }>;
+
+impl<const SYSTEM_BYTES_MAX: usize> Allocator<SYSTEM_BYTES_MAX> {
+    #[inline]
+    fn is_for_system(size: usize) -> bool {
+        (SYSTEM_BYTES_MIN..=SYSTEM_BYTES_MAX).contains(&size)
+    }
+}
 
 // SAFETY: the size alone chooses the allocator, and callers pass a block's current size. So each block
 // returns to the allocator that it came from, whose requirements are the same.
 #[expect(unsafe_code, reason = "the trait is unsafe")]
-unsafe impl GlobalAlloc for Allocator {
+unsafe impl<const SYSTEM_BYTES_MAX: usize> GlobalAlloc for Allocator<SYSTEM_BYTES_MAX> {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        match SYSTEM_SIZES.contains(&layout.size()) {
+        match Self::is_for_system(layout.size()) {
             true => unsafe { System.alloc(layout) },
             false => unsafe { MiMalloc.alloc(layout) },
         }
@@ -28,7 +41,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        match SYSTEM_SIZES.contains(&layout.size()) {
+        match Self::is_for_system(layout.size()) {
             true => unsafe { System.alloc_zeroed(layout) },
             false => unsafe { MiMalloc.alloc_zeroed(layout) },
         }
@@ -36,7 +49,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        match SYSTEM_SIZES.contains(&layout.size()) {
+        match Self::is_for_system(layout.size()) {
             true => unsafe { System.dealloc(block, layout) },
             false => unsafe { MiMalloc.dealloc(block, layout) },
         }
@@ -44,7 +57,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        match (SYSTEM_SIZES.contains(&layout.size()), SYSTEM_SIZES.contains(&size)) {
+        match (Self::is_for_system(layout.size()), Self::is_for_system(size)) {
             (true, true) => unsafe { System.realloc(block, layout, size) },
             (false, false) => unsafe { MiMalloc.realloc(block, layout, size) },
             // SAFETY: the caller guarantees that `size` is valid for this alignment. The blocks are
@@ -62,7 +75,7 @@ unsafe impl GlobalAlloc for Allocator {
 }
 
 /// Applies the settings that do not depend on the configuration. Call it first.
-pub(crate) fn tune() {
+pub fn tune() {
     #[cfg(target_os = "linux")]
     disable_huge_pages();
 }
@@ -73,7 +86,7 @@ pub(crate) fn tune() {
     all(target_os = "linux", target_env = "gnu"),
     expect(unsafe_code, reason = "no safe wrapper exists for malloc_trim")
 )]
-pub(crate) fn trim() {
+pub fn trim() {
     // SAFETY: the call takes an integer, and is safe on any thread.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     unsafe {
@@ -101,7 +114,7 @@ fn disable_huge_pages() {
 /// process would grow to several times the cache.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "no safe wrapper exists for mallopt")]
-pub(crate) fn limit_arenas(arenas: usize) {
+pub fn limit_arenas(arenas: usize) {
     if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
         // SAFETY: the call takes two integers, and no other thread is running yet.
         unsafe { libc::mallopt(libc::M_ARENA_MAX, i32::try_from(arenas).unwrap_or(1)) };
@@ -110,7 +123,7 @@ pub(crate) fn limit_arenas(arenas: usize) {
 
 /// Other C libraries have no arenas to limit.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-pub(crate) fn limit_arenas(_: usize) {}
+pub fn limit_arenas(_: usize) {}
 
 #[cfg(test)]
 mod tests {
@@ -119,20 +132,22 @@ mod tests {
     #[test]
     #[expect(unsafe_code, reason = "the trait is unsafe")]
     fn a_block_keeps_its_contents_when_it_moves_between_the_allocators() {
-        let (first, last) = SYSTEM_SIZES.into_inner();
+        const LAST: usize = 512 << 10;
+        let allocator = Allocator::<LAST>;
+        let first = SYSTEM_BYTES_MIN;
         let layout = |size| Layout::array::<u8>(size).unwrap();
         // SAFETY: the block always has `size` bytes, and only initialized bytes are read.
         unsafe {
-            let mut block = Allocator.alloc_zeroed(layout(1));
+            let mut block = allocator.alloc_zeroed(layout(1));
             let mut size = 1;
-            for (fill, next) in (1..).zip([first - 1, first, last, last + 1, last, 1]) {
+            for (fill, next) in (1..).zip([first - 1, first, LAST, LAST + 1, LAST, 1]) {
                 block.write_bytes(fill, size);
-                block = Allocator.realloc(block, layout(size), next);
+                block = allocator.realloc(block, layout(size), next);
                 let kept = std::slice::from_raw_parts(block, size.min(next));
                 assert!(kept.iter().all(|byte| *byte == fill), "from {size} to {next}");
                 size = next;
             }
-            Allocator.dealloc(block, layout(size));
+            allocator.dealloc(block, layout(size));
         }
     }
 }
