@@ -34,7 +34,7 @@ mod stall;
 mod why;
 
 pub use advance::{Advance, AdvanceContext, Progress, next_advance, verification_wanted};
-pub use budget::{Budget, admit};
+pub use budget::{BYTES_AHEAD_MAX, Budget, admit};
 pub use comparison::ComparisonRoles;
 pub use estimate::{Estimate, Meter, transferred_bytes};
 pub use gate::{Gate, PublishObstacle, RetireObstacle, may_publish, may_retire};

@@ -56,7 +56,8 @@ impl Durations {
     pub fn of(view: &View, prepared: &Prepared) -> Option<Self> {
         let settings = &view.state.settings;
         let throttle = settings.transfer_rate(&prepared.plan.changes);
-        let budget = Budget { moves_per_node: settings.transfer.moves_per_node };
+        let moves_per_node = settings.transfer.moves_per_node;
+        let budget = Budget { moves_per_node, bytes_per_second: throttle };
         let largest = prepared.sizes.snapshots.values().max().copied().unwrap_or(0);
         let budget =
             if settings.transfer.is_throttled() { budget } else { budget.for_size(largest) };

@@ -124,7 +124,10 @@ impl Harness {
     /// state.
     pub fn advance_moves(&mut self) {
         self.now_ms += 1000;
-        let admitted = admit(&self.plan, Budget { moves_per_node: 1 }, |_| vec![node(1)]);
+        let admitted =
+            admit(&self.plan, Budget { moves_per_node: 1, bytes_per_second: u64::MAX }, |_| {
+                vec![node(1)]
+            });
         for (id, transition) in admitted {
             let it = self.plan.move_mut(id.number).unwrap();
             it.advance(&Advance::to(transition), self.now_ms).unwrap();

@@ -43,7 +43,11 @@ impl MoveModel {
                 moves.insert(0, abort);
                 continue;
             }
-            let admitted = admit(plan, Budget { moves_per_node: 1 }, |_| Vec::new()).into_iter();
+            let admitted =
+                admit(plan, Budget { moves_per_node: 1, bytes_per_second: u64::MAX }, |_| {
+                    Vec::new()
+                })
+                .into_iter();
             moves.extend(admitted.map(|(id, admit)| (id, Some(Step::Pending), Advance::to(admit))));
             for (id, mv, advance) in advances(cluster, plan, &unavailable, now_ms, reports) {
                 let advance = self.unchecked_advance(plan, mv, advance);

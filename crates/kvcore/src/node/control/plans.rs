@@ -167,21 +167,28 @@ impl<R> Evaluation<'_, R> {
     }
 
     fn admissions(&self, state: &ClusterState, plan: &Plan) -> Advances {
-        let is_paused = state.settings.transfer_rate(&plan.changes) == 0;
-        if self.host.hold == Some(Hold::At(Step::Pending)) || is_paused {
+        let bytes_per_second = state.settings.transfer_rate(&plan.changes);
+        if self.host.hold == Some(Hold::At(Step::Pending)) || bytes_per_second == 0 {
             return Vec::new();
         }
-        let budget = Budget { moves_per_node: state.settings.transfer.moves_per_node };
+        let moves_per_node = state.settings.transfer.moves_per_node;
+        let budget = Budget { moves_per_node, bytes_per_second };
         let budget =
             if state.settings.transfer.is_throttled() { budget } else { budget.shared(plan) };
-        let holders = |it: &Move| {
-            let nodes = state.replicas_of(it.partition).iter().map(|member| member.node);
-            nodes.filter(|node| !state.is_down(*node)).collect()
-        };
+        let holders = |it: &Move| self.holders(state, it.partition);
         admit(plan, budget, holders)
             .into_iter()
             .map(|(id, transition)| (id, Some(Step::Pending), Advance::to(transition)))
             .collect()
+    }
+
+    /// Returns the nodes with a live replica of a partition. The last known leader comes first.
+    fn holders(&self, state: &ClusterState, partition: PartitionId) -> Vec<NodeId> {
+        let leader = self.plans.reports.get(&partition).map(|it| it.report.observed.leader);
+        let mut members = state.replicas_of(partition).to_vec();
+        members.retain(|member| !state.is_down(member.node));
+        members.sort_by_key(|member| Some(member.replica) != leader);
+        members.into_iter().map(|member| member.node).collect()
     }
 
     /// Derives the progress of a plan's moves from fresh reports.
