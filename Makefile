@@ -252,9 +252,9 @@ bench: setup
 	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --bin bench --locked
 	@"$(CARGO_TARGET_DIR)/release/bench" $(BENCH)
 
-## make capacity: run three nodes with 1 GiB of memory each through a join and a crash (CASE=join, 10 GiB of data), and
-## through an outage and a disk replacement (CASE=outage, 4 GiB). It needs root for memory cgroups and loop devices, and
-## 50 GiB free in TMPDIR (default: /var/tmp); CAPACITY=--help lists the options.
+## make capacity: run nodes with far more data than memory through a join and a crash (CASE=join), an outage and a disk
+## replacement (CASE=outage), and the move, backup and mirror of one large partition (CASE=large). It needs root for memory
+## cgroups and loop devices, and 51 GiB free in TMPDIR (default: /var/tmp); CAPACITY=--help lists the options.
 capacity: setup
 	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --bin capacity --features integration-tests/long-runs --locked
 	@TMPDIR="$${TMPDIR:-/var/tmp}" "$(CARGO_TARGET_DIR)/release/capacity" $(if $(CASE),--case $(CASE)) $(CAPACITY)

@@ -1,4 +1,5 @@
-//! Clusters with far more data than memory, in two cases. The module `outage` has the second.
+//! Clusters with far more data than memory, in three cases. The modules `outage` and `large` have the
+//! others.
 //!
 //! In the first case, the cluster is loaded, a node joins, a node is killed and restarted, and
 //! every key is read back. The clients of [hot keys](crate::hot_keys) run under the linearizability
@@ -9,7 +10,9 @@
 
 mod cgroup;
 mod clients;
+mod costs;
 mod data;
+mod large;
 mod meter;
 mod monitor;
 mod outage;
@@ -43,6 +46,9 @@ const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
 /// The node that is killed. It holds all partitions.
 const KILLED: usize = 1;
 const GIBIBYTES_DEFAULT: f64 = 10.0;
+const MEMORY_MEBIBYTES_DEFAULT: u64 = 1024;
+const SMALL_KEYS_DEFAULT: u64 = 1_000_000;
+const RATE_DEFAULT: u32 = 1000;
 /// Disk space for each GiB of data: three and a half replicas, and a quarter more for compactions.
 const DISK_PER_GIB: f64 = 3.5 * 1.25;
 /// GiB for the WAL, Raft log and disk reserve of all nodes.
@@ -58,7 +64,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECKED_CLIENTS: u32 = 4;
 const CHECKED_PACE: Duration = Duration::from_millis(100);
 
-/// Runs three nodes with more data than memory through a join, a crash and an outage.
+/// Runs three nodes with more data than memory through a join, a crash, an outage and the move of a
+/// large partition.
 ///
 /// Data is stored in TMPDIR. Set KVNODE and KVCTL to use other binaries than those in this binary's
 /// directory.
@@ -68,25 +75,25 @@ pub struct Options {
     #[arg(long, value_enum)]
     pub case: Option<Case>,
     /// GiB of values on each of the three initial nodes, such as 0.25 (default: 10 for join, 4 for
-    /// outage).
+    /// outage, 6 for large).
     #[arg(long)]
     pub gibibytes: Option<f64>,
-    /// Memory limit of each node, page cache included.
-    #[arg(long, default_value_t = 1024)]
-    pub memory_mebibytes: u64,
-    /// Number of partitions.
+    /// Memory limit of each node, page cache included (default: 1024, and 512 for large).
+    #[arg(long)]
+    pub memory_mebibytes: Option<u64>,
+    /// For join and outage: number of partitions.
     #[arg(long, default_value_t = 256)]
     pub partitions: u32,
-    /// For join: keys with values of 32 to 512 bytes. The rest of the data is in values of 4 to 256
-    /// KiB.
-    #[arg(long, default_value_t = 1_000_000)]
-    pub small_keys: u64,
-    /// For join: length in seconds of each timed phase.
+    /// Keys with values of 32 to 512 bytes (default: a million for join, ten million for large). The
+    /// rest of the data is in values of 4 to 256 KiB.
+    #[arg(long)]
+    pub small_keys: Option<u64>,
+    /// For join and large: length in seconds of each timed phase.
     #[arg(long, default_value_t = 30)]
     pub seconds: u64,
-    /// For join: operations per second in the paced phases.
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
-    pub rate: u32,
+    /// Operations per second in the paced phases (default: 1000 for join, 2000 for large).
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    pub rate: Option<u32>,
     /// For join: throttle of snapshot transfers, in bytes per second.
     #[arg(long, default_value = "128MiB")]
     pub throttle: String,
@@ -103,9 +110,18 @@ pub enum Case {
     /// On disks of the recommended size, a node is down while all data is overwritten. Later its
     /// disk is replaced.
     Outage,
+    /// Under steady writes, one large partition goes through a move with leader changes, an outage, a
+    /// scrub, a backup and a mirror.
+    Large,
 }
 
-/// Runs the chosen case, or both.
+impl Options {
+    fn memory_mebibytes(&self) -> u64 {
+        self.memory_mebibytes.unwrap_or(MEMORY_MEBIBYTES_DEFAULT)
+    }
+}
+
+/// Runs the chosen case, or all.
 pub async fn run(options: &Options) -> anyhow::Result<()> {
     let is_chosen = |case: Case| options.case.is_none_or(|chosen| chosen == case);
     if is_chosen(Case::Join) {
@@ -116,6 +132,10 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
         println!("==== outage");
         Box::pin(outage::run(options)).await?;
     }
+    if is_chosen(Case::Large) {
+        println!("==== large");
+        Box::pin(large::run(options)).await?;
+    }
     Ok(())
 }
 
@@ -124,9 +144,10 @@ async fn run_join(options: &Options) -> anyhow::Result<()> {
     let started = Instant::now();
     let gibibytes = options.gibibytes.unwrap_or(GIBIBYTES_DEFAULT);
     check_disk(gibibytes * DISK_PER_GIB + DISK_FIXED_GIB)?;
-    let data = Data::new(options.small_keys, (gibibytes * GIB) as u64)?;
-    println!("{data}; {} MiB of memory for each node", options.memory_mebibytes);
-    let cgroups = Cgroups::create(&NODES, options.memory_mebibytes << 20)?;
+    let small_keys = options.small_keys.unwrap_or(SMALL_KEYS_DEFAULT);
+    let data = Data::new(small_keys, (gibibytes * GIB) as u64)?;
+    println!("{data}; {} MiB of memory for each node", options.memory_mebibytes());
+    let cgroups = Cgroups::create(&NODES, options.memory_mebibytes() << 20)?;
     let binary = Some(cgroups.launcher(&find_binary("kvnode", "KVNODE")?)?);
     let cluster_options =
         ClusterOptions { partitions: options.partitions, binary, ..Default::default() };
@@ -193,7 +214,7 @@ async fn phases(
         hold(length).await;
         Ok(())
     };
-    let paced = Some(options.rate);
+    let paced = Some(options.rate.unwrap_or(RATE_DEFAULT));
     meter.phase("mix, unpaced", clients.mix_during(None, timed())).await?;
     meter.phase("mix, paced", clients.mix_during(paced, timed())).await?;
     meter.phase("n4 joins", clients.mix_during(paced, join(cluster, options))).await?;

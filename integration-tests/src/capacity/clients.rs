@@ -52,6 +52,13 @@ enum Pass {
     ReadBack,
 }
 
+/// What the workers do during a phase.
+#[derive(Clone, Copy)]
+enum Workload {
+    Mix,
+    SmallWrites,
+}
+
 impl Clients {
     pub fn new(client: Client, data: Data) -> Self {
         let (meter, uncertain, wrong, read_back) = Default::default();
@@ -74,12 +81,32 @@ impl Clients {
         rate: Option<u32>,
         work: impl Future<Output = Result<()>>,
     ) -> Result<()> {
+        self.run_during(Workload::Mix, rate, work).await
+    }
+
+    /// Overwrites this many small values per second until `work` ends.
+    pub async fn write_during(
+        self: &Arc<Self>,
+        rate: u32,
+        work: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        self.run_during(Workload::SmallWrites, Some(rate), work).await
+    }
+
+    async fn run_during(
+        self: &Arc<Self>,
+        workload: Workload,
+        rate: Option<u32>,
+        work: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
         let is_over = Arc::new(AtomicBool::new(false));
         let mut workers = JoinSet::new();
         for worker in 0..WORKERS {
             let (clients, is_over) = (Arc::clone(self), Arc::clone(&is_over));
             let period = rate.map(|rate| Duration::from_secs(WORKERS) / rate);
-            workers.spawn(async move { Box::pin(clients.mix(worker, period, &is_over)).await });
+            workers.spawn(async move {
+                Box::pin(clients.run_worker(workload, worker, period, &is_over)).await
+            });
         }
         let result = work.await;
         is_over.store(true, Ordering::Relaxed);
@@ -196,25 +223,37 @@ impl Clients {
         Ok(())
     }
 
-    /// Runs one worker of the mix. Workers have disjoint keys, so that the result of each condition
+    /// Runs one worker. Workers have disjoint keys, so that the result of each condition
     /// is predictable.
-    async fn mix(&self, worker: u64, period: Option<Duration>, is_over: &AtomicBool) {
+    async fn run_worker(
+        &self,
+        workload: Workload,
+        worker: u64,
+        period: Option<Duration>,
+        is_over: &AtomicBool,
+    ) {
         let mut random = SmallRng::from_rng(&mut rand::rng());
         hold(period.unwrap_or_default().mul_f64(worker as f64 / WORKERS as f64)).await;
         let mut pace = period.map(interval);
-        while !is_over.load(Ordering::Relaxed) && worker < self.data.keys() {
+        let keys = match workload {
+            Workload::Mix => self.data.keys(),
+            Workload::SmallWrites => self.data.small_keys,
+        };
+        while !is_over.load(Ordering::Relaxed) && worker < keys {
             if let Some(pace) = &mut pace {
                 pace.set_missed_tick_behavior(MissedTickBehavior::Skip);
                 pace.tick().await;
             }
-            let own_keys = (self.data.keys() - worker).div_ceil(WORKERS);
+            let own_keys = (keys - worker).div_ceil(WORKERS);
             let number = random.random_range(0..own_keys) * WORKERS + worker;
-            let done = match random.random_range(0..100_u8) {
-                0..60 => self.get(number).await.map(drop),
-                60..75 => self.put(number, Precondition::None).await,
-                75..85 => self.swap(number).await,
-                85..90 => self.put(number, Precondition::Absent).await,
-                90.. => self.put_expiring(random.random()).await,
+            let done = match (workload, random.random_range(0..100_u8)) {
+                (Workload::Mix, 0..60) => self.get(number).await.map(drop),
+                (Workload::Mix, 60..75) | (Workload::SmallWrites, _) => {
+                    self.put(number, Precondition::None).await
+                }
+                (Workload::Mix, 75..85) => self.swap(number).await,
+                (Workload::Mix, 85..90) => self.put(number, Precondition::Absent).await,
+                (Workload::Mix, 90..) => self.put_expiring(random.random()).await,
             };
             if let Err(error) = done {
                 self.meter.record_error(describe(&error));

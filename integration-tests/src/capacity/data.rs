@@ -13,6 +13,8 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Lengths of values. Within each range they are log-uniform.
 const SMALL_BYTES: Range<f64> = 32.0..512.0;
 const LARGE_BYTES: Range<f64> = 4096.0..262_144.0;
+/// A key's name, the header of its record, and two lengths.
+const ROW_OVERHEAD_BYTES: u64 = 40;
 /// One key in ten has a TTL, which is longer than any run.
 const TTL_EVERY: u64 = 10;
 const TTL: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -46,6 +48,16 @@ impl Data {
 
     pub fn keys(&self) -> u64 {
         self.small_keys + self.large_keys
+    }
+
+    /// Returns the bytes of all values.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns the bytes of all keys and records, as a snapshot holds them.
+    pub fn snapshot_bytes(&self) -> u64 {
+        self.bytes + self.keys() * ROW_OVERHEAD_BYTES
     }
 
     /// Returns a key's name. The hash makes keys arrive out of order, with both sizes mixed.

@@ -60,20 +60,20 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
     let bytes = (options.gibibytes.unwrap_or(GIBIBYTES_DEFAULT) * GIB) as u64;
     ensure!(bytes > 0, "--gibibytes must be positive");
     let bulk = Bulk::mixed(bytes).with_workers(options.writers);
-    let default = |setting: &str| default_bytes(&kvnode, options.memory_mebibytes, setting);
+    let default = |setting: &str| default_bytes(&kvnode, options.memory_mebibytes(), setting);
     let used_bytes_max = bulk.live_bytes() * 3 / 2 + default("wal_bytes_max")?;
     let disk_bytes = used_bytes_max + default("disk_reserve_bytes")?;
     // One more GiB for the file systems' own data and the logs.
     check_disk(NODES.len() as f64 * disk_bytes as f64 / GIB + 1.0)?;
 
-    let cgroups = Cgroups::create(&NODES, options.memory_mebibytes << 20)?;
+    let cgroups = Cgroups::create(&NODES, options.memory_mebibytes() << 20)?;
     let mut volumes =
         NODES.iter().map(|_| Volume::ext4(disk_bytes)).collect::<anyhow::Result<Vec<_>>>()?;
     println!(
         "{} MiB in {} values; {} MiB of memory and {} MiB of disk for each node",
         bulk.live_bytes() >> 20,
         bulk.keys(),
-        options.memory_mebibytes,
+        options.memory_mebibytes(),
         volumes[ABSENT].available_bytes()? >> 20,
     );
     let binary = Some(cgroups.launcher(&kvnode)?);
