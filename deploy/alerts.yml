@@ -316,6 +316,15 @@ groups:
           summary: A plan waits for a node that is up but makes no progress.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvmovestalled
 
+      # Five minutes covers a burst of writes.
+      - alert: RingkvReplicaOutpaced
+        expr: max by (cluster, job) (ringkv_alarms_active{code="replica-outpaced"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A partition lacks a replica, and writes outpace its transfer.
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvreplicaoutpaced
+
       # Nodes adopt a ring within seconds. Ten minutes covers a node that is restarting.
       - alert: RingkvEpochNotAdopted
         expr: max by (cluster, job) (ringkv_ring_epoch) - min by (cluster, job) (ringkv_ring_epoch) > 0

@@ -124,6 +124,7 @@ tests:
       - { series: 'ringkv_alarms_active{job="ringkv", code="history-differs"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="unreadable-data"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="move-stalled"}', values: '0 1x2 0x40' }
+      - { series: 'ringkv_alarms_active{job="ringkv", code="replica-outpaced"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="disk-full"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="node-stalled"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="credentials-unusable"}', values: '0 1x2 0x40' }

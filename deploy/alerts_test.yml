@@ -174,6 +174,7 @@ tests:
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="duplicate-node"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="unreadable-data"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="move-stalled"}', values: '0 1x1600' }
+      - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="replica-outpaced"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="node-degraded"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="disk-full"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="credentials-unusable"}', values: '0 1x1600' }
@@ -212,6 +213,7 @@ tests:
           - { labels: '{alertname="RingkvNodeSick"}', value: 1 }
           - { labels: '{alertname="RingkvNotRepaired"}', value: 1 }
           - { labels: '{alertname="RingkvPlanBlocked"}', value: 1 }
+          - { labels: '{alertname="RingkvReplicaOutpaced"}', value: 1 }
           - { labels: '{alertname="RingkvTlsOptional"}', value: 1 }
           - { labels: '{alertname="RingkvUnderReplicated"}', value: 1 }
           - { labels: '{alertname="RingkvUnreadableData"}', value: 1 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use kvcore::cluster::{ClusterState, NodeRecord};
 use kvcore::{GroupId, Revision, Time, settings};
-use migration::{Estimate, Meter, Plan};
+use migration::{Estimate, Meter, Move, Plan};
 use parking_lot::Mutex;
 use placement::{Epoch, NodeId, NodeName, PartitionId, Ring};
 use tokio::sync::watch;
@@ -170,16 +170,30 @@ impl ViewHandle {
     /// voter, or it replaces an evicted node.
     #[must_use]
     pub fn restores_redundancy(&self, node: NodeId, group: GroupId) -> bool {
+        let is_to_node = |mv: &Move| mv.gain.is_some_and(|gain| gain.node == node);
+        self.is_member(node, group) || self.has_repair(group, is_to_node)
+    }
+
+    /// Returns whether a node is an owner of a partition, or a voter of group 0.
+    #[must_use]
+    pub fn is_member(&self, node: NodeId, group: GroupId) -> bool {
         let is_member = |view: &View| view.state.members(group).iter().any(|it| it.node == node);
-        let replaces_evicted_node = |view: &View| {
+        self.with(|view| view.is_some_and(is_member))
+    }
+
+    /// Returns whether a plan that evicts a node is moving the partition.
+    #[must_use]
+    pub fn is_being_repaired(&self, group: GroupId) -> bool {
+        self.has_repair(group, |_| true)
+    }
+
+    fn has_repair(&self, group: GroupId, is_match: impl Fn(&Move) -> bool) -> bool {
+        let has_repair = |view: &View| {
             let repairs = view.state.plans.iter().filter(|plan| plan.lost().next().is_some());
             let mut moves = repairs.flat_map(|plan| &plan.moves).filter(|it| !it.is_over());
-            moves.any(|moved| {
-                Some(moved.partition) == group.partition()
-                    && moved.gain.is_some_and(|gain| gain.node == node)
-            })
+            moves.any(|mv| Some(mv.partition) == group.partition() && is_match(mv))
         };
-        self.with(|view| view.is_some_and(|view| is_member(view) || replaces_evicted_node(view)))
+        self.with(|view| view.is_some_and(has_repair))
     }
 
     /// Returns the time since the view was last confirmed to be group 0's latest, or `None` without

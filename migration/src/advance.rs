@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::gate::{Gate, may_retire};
 use crate::ids::{LogIndex, Member, ReplicaId};
 use crate::moves::Move;
-use crate::observed::{Follower, Observed, TransferProblem, Verification};
+use crate::observed::{Observed, TransferProblem, Verification};
 use crate::reconcile::LAG_MAX;
 use crate::rollback::{Reuse, is_reused_gate_refuted, reuse};
 use crate::since::Since;
@@ -232,18 +232,27 @@ pub fn verification_wanted(
     }
 }
 
+/// Returns the lowest index at which a comparison can help this move, or `None` if the move needs no
+/// further comparison. The record may be a step behind that of the previous leader, which started it.
+#[must_use]
+pub fn comparison_useful_from(mv: &Move, observed: &Observed) -> Option<LogIndex> {
+    let watermark = match mv.stage.step()? {
+        Step::Copying | Step::CatchingUp => mv.watermark,
+        Step::Swapping | Step::Serving if mv.after_swap.is_none() => None,
+        Step::Pending | Step::Verified | Step::Swapping | Step::Serving | Step::Retiring => {
+            return None;
+        }
+    };
+    watermark.max(Some(observed.conf_change_index))
+}
+
 fn verified(mv: &Move, observed: &Observed) -> Advance {
     if needs_new_snapshot(mv, observed) {
         return Advance::to(Transition::Lost);
     }
-    // A replica that is briefly unreachable stays verified. Liveness is checked separately before
-    // publication.
-    let lags = |it: &Follower| {
-        it.matched > LogIndex(0)
-            && it.matched.get().saturating_add(LAG_MAX) < observed.last_index.get()
-    };
-    let behind = mv.gain.is_some_and(|it| observed.follower(it.replica).is_some_and(lags));
-    match behind || is_reused_gate_refuted(mv, observed) {
+    // A replica that lags or is unreachable stays verified, because it applies the same log as the
+    // others. Publication waits separately until it has caught up.
+    match is_reused_gate_refuted(mv, observed) {
         true => {
             Advance { watermark: Some(observed.committed), ..Advance::to(Transition::FellBehind) }
         }
@@ -425,12 +434,16 @@ fn progress(mv: &Move, observed: &Observed, advance: &Advance, now_ms: u64) -> O
         (total, true) => (total, total),
     };
 
+    // The leader clears the problem once a later attempt makes steady progress.
+    let earlier_error = known.last_error.clone().filter(|_| transfer.failures > 0);
+    let last_error = transfer.last_problem.as_ref().map(ToString::to_string).or(earlier_error);
+
     let next = Progress {
         bytes_done: bytes_done.min(bytes_total),
         bytes_total,
         bytes_per_second: bytes_transferred.saturating_mul(1000) / since.max(1),
         failures: transfer.failures,
-        last_error: transfer.last_problem.as_ref().map(ToString::to_string),
+        last_error,
         retry_at_ms: transfer.retry_in_ms.map(|wait| now_ms.saturating_add(wait)),
         at_ms: known.at_ms,
     };

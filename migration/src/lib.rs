@@ -33,7 +33,9 @@ mod stage;
 mod stall;
 mod why;
 
-pub use advance::{Advance, AdvanceContext, Progress, next_advance, verification_wanted};
+pub use advance::{
+    Advance, AdvanceContext, Progress, comparison_useful_from, next_advance, verification_wanted,
+};
 pub use budget::{BYTES_AHEAD_MAX, Budget, admit};
 pub use comparison::ComparisonRoles;
 pub use estimate::{Estimate, Meter, transferred_bytes};

@@ -68,7 +68,7 @@ pub struct ObservedTransfer {
     pub bytes_total: u64,
     /// The number of failed attempts.
     pub failures: u32,
-    /// The cause of the last failure.
+    /// The cause of the last failure, until a later attempt makes steady progress.
     pub last_problem: Option<TransferProblem>,
     /// Milliseconds until the next retry, if one is scheduled.
     pub retry_in_ms: Option<u64>,
@@ -79,8 +79,7 @@ pub struct ObservedTransfer {
 pub enum TransferProblem {
     /// The target's disk is full.
     DiskFull,
-    /// The log entries that the target needs next were truncated, and log retention cannot grow any
-    /// further.
+    /// The log entries that the target needs next were truncated.
     LogTruncated,
     /// Any other failure, with its message.
     Other(String),

@@ -85,7 +85,7 @@ pub enum Obstacle {
     OldOwnerDown(NodeId),
     #[error("the disk of the target {0} is full")]
     TargetDiskFull(NodeId),
-    /// The log was repeatedly truncated past the snapshot being transferred.
+    /// The log was truncated past the snapshot being transferred, and no later attempt has progressed.
     #[error("the transfer to {0} fell behind new writes {1} times")]
     TransferTooSlow(NodeId, u32),
     /// The transfer keeps failing for another reason.
@@ -155,7 +155,7 @@ pub enum Transition {
     Installed,
     /// The new replica fell so far behind that it needs another snapshot.
     Lost,
-    /// The new replica is lagging again, or a mismatch has refuted its reused gate.
+    /// A mismatch has refuted the move's reused gate. Before version 0.6.0, lag caused this too.
     FellBehind,
     /// The checksum gate is passed.
     Verified,

@@ -118,15 +118,13 @@ fn blocked(
             )
         }
         Obstacle::TransferTooSlow(node, times) => {
+            let node = name(*node);
             let reason = format!(
-                "the transfer to {0} fell behind new writes and restarted {times} times: {0} was \
-                 unreachable, or the throttle or its disk is too slow",
-                name(*node),
+                "the transfer to {node} fell behind the retained log, and starts over (failed \
+                 attempts: {times})"
             );
-            let command = format!(
-                "check that {} is up, then kvctl migrate throttle --bytes-per-second N",
-                name(*node)
-            );
+            let command =
+                format!("check that {node} is up, and that its source nodes have free disk space");
             (reason, Some(command))
         }
         Obstacle::TransferFailing(node, message) => {

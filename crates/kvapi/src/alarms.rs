@@ -198,6 +198,9 @@ table! {
         RecoveryIgnored = "recovery-ignored", Warning, Hour, "alarms",
             "A node had a recovery that the cluster does not follow",
             "choose a history", "recovery.md#choose-a-history";
+        ReplicaOutpaced = "replica-outpaced", Warning, Ongoing, "alarms",
+            "Writes outpace a voter that is receiving a snapshot",
+            "write less to the partition", "runbooks.md#ringkvreplicaoutpaced";
     }
 
     /// A likely mistake or an approaching deadline. These are not alarms, because `kvctl check` up to

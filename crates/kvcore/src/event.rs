@@ -117,6 +117,8 @@ pub enum Event<R> {
         /// `None` if the data is unreadable.
         digest: Option<PartitionDigest>,
     },
+    /// The result of [`Effect::EstimateSize`].
+    SizeEstimated { group: GroupId, bytes: u64 },
     /// The result of [`Effect::FindExpired`].
     ExpiredFound {
         group: GroupId,
@@ -250,7 +252,8 @@ pub enum Effect<R> {
         rows_max: usize,
     },
     /// Computes the digest of a partition, then reports [`Event::DigestComputed`]. The digest must
-    /// cover the store's current state, before any later effect or turn.
+    /// cover the store's current state, before any later effect or turn. Cancels any other digest of
+    /// the group.
     ComputeDigest {
         group: GroupId,
         /// The applied index.
@@ -261,6 +264,15 @@ pub enum Effect<R> {
         state: PartitionState,
         /// Whether nothing waits for the digest, so that the data may be read slowly.
         is_background: bool,
+    },
+    /// Cancels the group's digest, which nothing waits for. It may still be reported.
+    CancelDigest { group: GroupId },
+    /// Estimates the size of a snapshot of a partition without reading it, then reports
+    /// [`Event::SizeEstimated`].
+    EstimateSize {
+        partition: PartitionId,
+        /// The partition's current generation.
+        generation: Generation,
     },
     /// A replica was created or started on this node.
     ReplicaCreated {

@@ -209,8 +209,14 @@ impl Level {
     /// Nodes answer operators' diagnostic queries.
     pub const DIAGNOSTICS: Self = Self(17);
 
+    /// A comparison of digests resumes after a pause or a leader change, and followers stop the digests
+    /// that their leader does not want.
+    pub const RESUMED_COMPARISONS: Self = Self(18);
+    /// Leaders report the transfers that writes outpace.
+    pub const OUTPACED_TRANSFERS: Self = Self(18);
+
     /// The newest level that this binary supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self(18);
+    pub const NEWEST: Self = Self::RESUMED_COMPARISONS;
 
     #[must_use]
     pub const fn get(self) -> u8 {

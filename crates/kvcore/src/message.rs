@@ -87,7 +87,8 @@ pub enum PeerMessage {
     /// include it.
     Orphan { group: GroupId, replica: ReplicaId },
     /// A keepalive to the leader from a replica that is receiving a snapshot, or waiting for its
-    /// transfer budget. Sent when the transfer starts, and periodically until it ends.
+    /// transfer budget. Sent when the transfer starts, and periodically until it ends. A source that
+    /// has lost its leadership gets it too.
     ReceivingSnapshot {
         group: GroupId,
         /// The receiving replica.
@@ -115,6 +116,17 @@ pub enum PeerMessage {
     InstallationRequest { group: GroupId },
     /// The response to `InstallationRequest`. Since feature level 14.
     Installation { group: GroupId, installation: Installation },
+    /// A query about the digest at `index`. A leader asks for a follower's digest, and a follower
+    /// asks whether its own is still wanted. Since feature level 18.
+    DigestQuery { group: GroupId, index: LogIndex },
+    /// The response to `DigestQuery` if the sender neither has nor computes the digest at `index`.
+    /// Since feature level 18.
+    DigestGone {
+        group: GroupId,
+        /// The sender's replica.
+        replica: ReplicaId,
+        index: LogIndex,
+    },
 }
 
 /// The generation from which a digest was computed. `None` below feature level 14.

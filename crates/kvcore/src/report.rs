@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::clocks::{ClockStep, StepOutcome};
 use crate::cluster::SurvivingReplica;
 use crate::codec::Since;
-use crate::group::{Difference, GroupSummary, Role};
+use crate::group::{Difference, GroupSummary, Outpaced, Role};
 use crate::health::{Sickness, Stall};
 use crate::partition::ClockOffset;
 use crate::{Level, LogIndex, LogPosition, ReplicaId, Term};
@@ -106,6 +106,13 @@ impl NodeReport {
     #[must_use]
     pub fn free_bytes(&self) -> Option<u64> {
         (self.disk_total > 0).then(|| self.disk_available.saturating_sub(self.disk_reserve))
+    }
+
+    /// Returns the report on the node's replica of a partition.
+    #[must_use]
+    pub fn replica(&self, partition: PartitionId) -> Option<&ReplicaReport> {
+        let index = self.replicas.binary_search_by_key(&partition, |it| it.partition).ok()?;
+        Some(&self.replicas[index])
     }
 
     /// Returns what is stalled. The state of the replicas may then be outdated.
@@ -230,6 +237,9 @@ pub struct RaftReport {
     /// Until when the partition records its changes for a continuous backup, in unix milliseconds.
     #[serde(with = "Since::<17>")]
     pub recording_until_ms: Option<u64>,
+    /// The transfers that the partition's writes outpace. Only a leader reports them.
+    #[serde(with = "Since::<18>")]
+    pub outpaced: Vec<Outpaced>,
 }
 
 impl RaftReport {
@@ -276,6 +286,10 @@ impl RaftReport {
             clock_offset: summary.state.offset,
             stalled_on: summary.stalled_on.filter(|_| level >= Level::STALL_REPORTS),
             recording_until_ms: recording_until_ms.map(|time| summary.state.offset.to_wall(time)),
+            outpaced: match level >= Level::OUTPACED_TRANSFERS {
+                true => summary.outpaced.clone(),
+                false => Vec::new(),
+            },
         }
     }
 }

@@ -83,27 +83,27 @@ pub struct Settings {
     /// small, so that most entries are deleted in the memtables and never reach an SST file. With
     /// large commands, an eighth of this triggers truncation.
     pub log_truncate_bytes: u64,
-    /// A log larger than this is truncated without waiting for lagging voters, which then need a
-    /// snapshot.
+    /// The log that a partition of any size keeps for a lagging replica. A replica that needs more
+    /// gets a snapshot.
     pub log_retain_bytes_max: u64,
-    /// The maximum log retained for a snapshot transfer. Retention starts at twice
-    /// [`Settings::log_retain_bytes_max`]. If writes outpace the transfer and overrun the log, the
-    /// transfer restarts with twice the retention, up to this limit. After that it waits for
-    /// [`Settings::snapshot_retry_blocked`].
+    /// Whether a larger partition keeps as much log as a snapshot of it would have.
+    pub log_retention_follows_size: bool,
+    /// The log that a partition of any size keeps for a running snapshot transfer. A larger partition
+    /// keeps as much as its snapshot has.
     pub log_transfer_bytes_max: u64,
     /// A snapshot transfer has stalled if its receiver is silent for this long. The receiver
     /// reports progress four times per such period, even while it waits for its budget. Scaled.
     pub snapshot_stall: Duration,
-    /// A digest comparison that takes longer is aborted and retried, since a response was lost or
-    /// the partition is large. Doubles with each consecutive timeout. Scaled.
+    /// No digest counts as late before this time. Below feature level 18, a comparison that takes
+    /// longer is retried, with twice the timeout, because a response may be lost. Scaled.
     pub verify_timeout: Duration,
     /// The backoff after the first failure of a snapshot transfer. Doubles with each further
     /// failure.
     pub snapshot_retry_min: Duration,
     /// The maximum backoff after a failed snapshot transfer.
     pub snapshot_retry_max: Duration,
-    /// The backoff after a snapshot transfer overran the maximum log retention. It gives an
-    /// operator time to adjust the throttle, disk or load.
+    /// The longest backoff after writes have outpaced a snapshot transfer. It ends early when the
+    /// writes slow down.
     pub snapshot_retry_blocked: Duration,
     /// How long both sides keep the data of a failed snapshot transfer that has not resumed. Longer
     /// than a restart, and no longer than a dead node is treated as temporarily absent.
@@ -147,6 +147,7 @@ impl Default for Settings {
             log_cache_bytes: 64 << 10,
             log_truncate_bytes: 64 << 10,
             log_retain_bytes_max: 16 << 20,
+            log_retention_follows_size: true,
             log_transfer_bytes_max: 512 << 20,
             snapshot_stall: Duration::from_secs(5),
             verify_timeout: Duration::from_secs(5),

@@ -62,6 +62,13 @@ impl Cores {
         self.threads.iter().find_map(|it| it.core.transfer_to(group, replica))
     }
 
+    /// Returns the states of all snapshot transfers that this node leads.
+    #[must_use]
+    pub fn transfers(&self) -> Vec<TransferState> {
+        let all = self.threads.iter().flat_map(|it| it.core.transfers());
+        all.map(|(.., transfer)| transfer).collect()
+    }
+
     /// Returns the node's statistics, combined across shards.
     #[must_use]
     pub fn stats(&self, now: Time) -> NodeStats {

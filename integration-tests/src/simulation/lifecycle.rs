@@ -107,6 +107,7 @@ impl World {
             sync_ends: self.now,
             syncs: Default::default(),
             incoming_snapshots: BTreeMap::new(),
+            digests: Vec::new(),
             epoch: 0,
             observed: BTreeMap::new(),
             transactions: ProcessTransactions::default(),

@@ -224,6 +224,8 @@ fn raft_type(message: &PeerMessage) -> Option<MessageType> {
         | PeerMessage::LogSummaryRequest { .. }
         | PeerMessage::LogSummary { .. }
         | PeerMessage::Digest { .. }
+        | PeerMessage::DigestQuery { .. }
+        | PeerMessage::DigestGone { .. }
         | PeerMessage::Destroy { .. }
         | PeerMessage::Destroyed { .. }
         | PeerMessage::InstallationRequest { .. }

@@ -12,6 +12,7 @@ use kvcore::{ClusterClock, Generation, GroupId, LogIndex, ReplicaId, SyncId, Ter
 use placement::NodeId;
 
 use super::cores::Cores;
+use super::digests::WantedDigest;
 use super::disk::Disk;
 use super::profile::MILLIS;
 use super::slowness::Slowness;
@@ -56,6 +57,8 @@ pub struct IncomingSnapshot {
     pub chunks: u32,
     /// The number of failed attempts to fetch a chunk.
     pub failures: u32,
+    /// When the core requested it.
+    pub since: u64,
 }
 
 /// A replica's state at the last audit. The next audit checks the changes since then.
@@ -93,6 +96,8 @@ pub struct Process {
     /// The syncs that have not completed, oldest first.
     pub syncs: VecDeque<SyncId>,
     pub incoming_snapshots: BTreeMap<(GroupId, Generation), IncomingSnapshot>,
+    /// The digests in progress, oldest first.
+    pub digests: Vec<WantedDigest>,
     /// The epoch of the view at the last audit.
     pub epoch: u64,
     /// The state of each replica at the last audit.

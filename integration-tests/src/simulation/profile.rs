@@ -432,6 +432,17 @@ pub struct Setup {
     pub factor: Option<u8>,
     /// Whether dead nodes are evicted even without an operator.
     pub has_repairs: bool,
+    /// Set if every partition counts as large, whatever records it has.
+    pub large: Option<LargePartitions>,
+}
+
+/// The costs of a large partition. A node receives one snapshot and computes one digest at a time.
+#[derive(Clone, Copy, Debug)]
+pub struct LargePartitions {
+    /// The size that estimates and manifests report.
+    pub bytes: u64,
+    pub chunks: usize,
+    pub digest_seconds: u64,
 }
 
 impl Setup {
@@ -459,6 +470,7 @@ impl Setup {
             has_policy_plans: false,
             factor: None,
             has_repairs: false,
+            large: None,
         }
     }
 

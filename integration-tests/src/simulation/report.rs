@@ -51,6 +51,10 @@ macro_rules! counters {
 counters! {
     /// Events handled.
     events,
+    /// Snapshot chunks received.
+    chunks_fetched,
+    /// Seconds that nodes spent on the digests of large partitions.
+    digest_seconds,
     /// Processes admitted as the successor of an earlier incarnation.
     successors_admitted,
     /// Processes fenced because another process has their identity.

@@ -7,6 +7,7 @@ use kvcore::message::{FreeSpace, TransferFailure};
 use kvcore::partition::RecordMap;
 use kvcore::snapshot::{BuiltSnapshot, SnapshotManifest};
 use kvcore::{Event, Generation, GroupId, SnapshotId};
+use placement::PartitionId;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::node::IncomingSnapshot;
@@ -23,10 +24,22 @@ const CHUNKS_MIN: usize = 8;
 const CHUNK_FAILURES_MAX: u32 = 5;
 
 impl World {
+    pub(super) fn estimate_size(&mut self, number: usize, partition: PartitionId) {
+        let rows = self.nodes[number].disk.visible().current(partition).map(|(_, rows)| rows);
+        let records = rows.iter().flat_map(|rows| &rows.records);
+        let stored = records.map(|(key, row)| (key.len() + row.len()) as u64).sum();
+        let bytes = self.setup.large.map_or(stored, |large| large.bytes);
+
+        let event = Event::SizeEstimated { group: GroupId::of_partition(partition), bytes };
+        let incarnation = self.nodes[number].incarnation;
+        self.after(MILLIS, SimEvent::Deliver { node: number, incarnation, event });
+    }
+
     pub(super) fn build_snapshot(&mut self, number: usize, group: GroupId) {
         self.snapshots += 1;
         let id = SnapshotId(self.snapshots);
         let source = self.nodes[number].id;
+        let large = self.setup.large;
 
         let tables = self.nodes[number].disk.visible();
         let is_damaged = group
@@ -42,14 +55,15 @@ impl World {
                 content.extend_from_slice(key);
                 content.extend_from_slice(row);
             }
-            let chunks = rows.len().div_ceil(CHUNK_RECORDS).max(CHUNKS_MIN);
+            let chunks_min = large.map_or(CHUNKS_MIN, |large| large.chunks);
+            let chunks = rows.len().div_ceil(CHUNK_RECORDS).max(chunks_min);
             let manifest = SnapshotManifest {
                 id,
                 source,
                 configuration: table.record.configuration.clone(),
                 state: table.progress.state,
                 chunks: u32::try_from(chunks).expect("few records"),
-                bytes: content.len() as u64,
+                bytes: large.map_or(content.len() as u64, |large| large.bytes),
                 checksum: xxh3_128(&content),
                 system_chunks: 0,
                 term_ranges: table.record.term_ranges.clone(),
@@ -92,7 +106,7 @@ impl World {
         let source = manifest.source;
         if let Some(process) = &mut node.process {
             process.incoming_snapshots.retain(|(of, _), _| *of != group);
-            let incoming = IncomingSnapshot { manifest, chunks, failures: 0 };
+            let incoming = IncomingSnapshot { manifest, chunks, failures: 0, since: self.now };
             process.incoming_snapshots.insert((group, generation), incoming);
         }
         self.on_transfer_started(number, source);
@@ -108,8 +122,27 @@ impl World {
         self.after(delay, SimEvent::Chunk { node: number, incarnation, group, generation });
     }
 
+    /// Returns whether the transfer of a large partition is paused, or waits for an earlier one.
+    fn must_wait(&self, number: usize, group: GroupId, generation: Generation) -> bool {
+        let process = self.nodes[number].process.as_ref().filter(|_| self.setup.large.is_some());
+        let Some(running) = process.map(|process| &process.incoming_snapshots) else {
+            return false;
+        };
+
+        let first = running.iter().min_by_key(|(_, incoming)| incoming.since);
+        let is_first = first.is_some_and(|(key, _)| *key == (group, generation));
+        let is_paused =
+            self.oracle.cluster().is_some_and(|it| it.settings.transfer.bytes_per_second == 0);
+        running.contains_key(&(group, generation)) && (is_paused || !is_first)
+    }
+
     /// Fetches the next chunk of a snapshot, if its source is reachable.
     pub(super) fn chunk(&mut self, number: usize, group: GroupId, generation: Generation) {
+        if self.must_wait(number, group, generation) {
+            self.next_chunk(number, group, generation);
+            return;
+        }
+
         let Some(process) = &mut self.nodes[number].process else { return };
         let Some(mut incoming) = process.incoming_snapshots.remove(&(group, generation)) else {
             return;
@@ -146,6 +179,7 @@ impl World {
                 self.nodes[number].disk.ingest(partition, generation, &rows);
 
                 incoming.chunks += 1;
+                self.counters.chunks_fetched += 1;
                 let partial = &mut self.nodes[number].disk.partial;
                 if let Some((_, chunks)) = partial.get_mut(&(group, generation)) {
                     *chunks = incoming.chunks;

@@ -6,6 +6,7 @@ mod disks;
 mod faults;
 mod histories;
 mod isolation;
+mod large_moves;
 mod leadership;
 mod membership;
 mod policy;

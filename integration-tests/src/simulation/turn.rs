@@ -8,7 +8,7 @@ use kvcore::event::Alarm;
 use kvcore::message::PeerMessage;
 use kvcore::storage::Prefetch;
 use kvcore::{Effect, Event, GroupId, Reply, ShardId, Shards, SyncId};
-use placement::{NodeId, PartitionBits, PartitionId};
+use placement::{NodeId, PartitionId};
 
 use super::clients::Response;
 use super::fixtures::allocated_replicas;
@@ -186,35 +186,13 @@ impl World {
                 let event = Event::ExpiredFound { group, due, next_ms };
                 self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
             }
-            Effect::ComputeDigest {
-                group,
-                index,
-                generation,
-                state,
-                is_background: is_deferred,
-            } => {
-                self.counters.scrubs += u64::from(is_deferred);
-                let partition = group.partition().expect("group 0 has no digest");
-                let bits = PartitionBits::new(self.setup.partition_bits).expect("few partitions");
-                let disk = &self.nodes[number].disk;
-                let mut digest = disk.partition_digest(partition, generation, &state, bits);
-
-                if self.setup.faults.corrupt_digest {
-                    // Each node corrupts a different range, so that no two digests match.
-                    digest = digest.with_a_difference_in(number);
-                }
-                let is_damaged = disk.is_damaged(partition);
-                if is_damaged {
-                    let reason = "checksum mismatch".to_owned();
-                    self.deliver(number, Event::DataUnreadable { group, reason });
-                }
-
-                let digest = (!is_damaged).then_some(digest);
-                let delay =
-                    self.rng.within(&(MILLIS..20 * MILLIS)) + self.nodes[number].slowness.read;
-                let incarnation = self.nodes[number].incarnation;
-                let event = Event::DigestComputed { group, index, digest };
-                self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
+            Effect::ComputeDigest { group, index, generation, state, is_background } => {
+                self.counters.scrubs += u64::from(is_background);
+                self.compute_digest(number, (group, index), generation, &state);
+            }
+            Effect::CancelDigest { group } => self.cancel_digest(number, group),
+            Effect::EstimateSize { partition, generation: _ } => {
+                self.estimate_size(number, partition);
             }
             Effect::ReplicaCreated { group, gate } => {
                 if let Some(process) = &mut self.nodes[number].process {

@@ -90,6 +90,9 @@ fn level_of(message: &PeerMessage) -> u8 {
         PeerMessage::Digest { group, replica, index, digest, generation } => {
             of(&(group, replica, index, digest, generation))
         }
+        PeerMessage::DigestQuery { .. } | PeerMessage::DigestGone { .. } => {
+            Level::RESUMED_COMPARISONS.get()
+        }
         PeerMessage::InstallationRequest { .. } | PeerMessage::Installation { .. } => {
             Level::FAILURE_ISOLATION.get()
         }

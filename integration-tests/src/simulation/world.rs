@@ -52,6 +52,8 @@ pub(crate) enum SimEvent {
     Fetch { node: usize, incarnation: u64, group: GroupId, range: (LogIndex, LogIndex), bytes: u64 },
     /// The next chunk of a snapshot is due.
     Chunk { node: usize, incarnation: u64, group: GroupId, generation: Generation },
+    /// The next step of a digest is due.
+    Digest { node: usize, incarnation: u64, group: GroupId, index: LogIndex },
     /// The driver reads the wall clock, once a second.
     WallClock { node: usize, incarnation: u64 },
     /// A client starts its next request.
@@ -384,6 +386,11 @@ impl World {
                     self.chunk(node, group, generation);
                 }
             }
+            SimEvent::Digest { node, incarnation, group, index } => {
+                if self.process(node, incarnation).is_some() {
+                    self.continue_digest(node, group, index);
+                }
+            }
             SimEvent::WallClock { node, incarnation } => {
                 if self.process(node, incarnation).is_some() {
                     self.read_wall_clock(node);
@@ -429,6 +436,7 @@ impl World {
             | SimEvent::Deliver { node, .. }
             | SimEvent::Fetch { node, .. }
             | SimEvent::Chunk { node, .. }
+            | SimEvent::Digest { node, .. }
             | SimEvent::WallClock { node, .. }
             | SimEvent::RequestArrives { node, .. }
             | SimEvent::GateRead { node, .. }

@@ -24,6 +24,7 @@ mod blocked_repairs;
 mod bootstrap;
 mod bulk_delete;
 mod busy_drain;
+mod busy_moves;
 mod clock;
 mod compaction;
 mod corrupt_replicas;

@@ -221,10 +221,10 @@ settings! {
     /// Size at which a partition's Raft log is truncated. A batch of writes that reaches an eighth of this size
     /// triggers truncation early. Entries that a replica still needs are kept, up to log_retain_bytes_max.
     log_truncate_bytes: ByteSize = ByteSize::of_u64(Settings::default().log_truncate_bytes);
-    /// Maximum size of Raft log that a partition retains for lagging replicas. Replicas that are further behind receive
-    /// a snapshot. Eight times as much is retained while one of the partition's nodes is in maintenance, and less if a
-    /// disk is short of space.
-    log_retain_bytes_max: ByteSize = ByteSize::of_u64(Settings::default().log_retain_bytes_max);
+    /// Maximum size of Raft log that a partition retains for lagging replicas; defaults to the partition's size, and at
+    /// least 16MiB. Replicas that are further behind receive a snapshot. Eight times the setting is retained while one of
+    /// the partition's nodes is in maintenance, and less if a disk is short of space.
+    log_retain_bytes_max: Option<ByteSize> = None;
     /// Memory per partition for log entries that followers may still need. All partitions together get at most 1/64 of
     /// memory_bytes.
     log_cache_bytes: ByteSize = ByteSize::of(Settings::default().log_cache_bytes);
@@ -333,7 +333,7 @@ impl Config {
         if self.answers_bytes_max < self.value_bytes_max {
             return rule("response_buffer_bytes must be at least value_bytes_max");
         }
-        if self.log_retain_bytes_max < self.log_truncate_bytes && !self.is_log_retention_tiny() {
+        if self.log_retained() < self.log_truncate_bytes && !self.is_log_retention_tiny() {
             return rule("log_retain_bytes_max must be at least log_truncate_bytes");
         }
         if self.shards > Shards::MAX.get() {
@@ -424,13 +424,20 @@ impl Config {
             turn_bytes_max: defaults.turn_bytes_max.min(memory / 64),
             prefetch_bytes_max: defaults.prefetch_bytes_max.min(memory / 64),
             log_truncate_bytes: self.log_truncate_bytes.get() as u64,
-            log_retain_bytes_max: self.log_retain_bytes_max.get() as u64,
+            log_retain_bytes_max: self.log_retained().get() as u64,
+            log_retention_follows_size: self.log_retain_bytes_max.is_none(),
             log_cache_bytes: self.log_cache_bytes.get(),
             proposals_per_group_max: self.proposals_per_group_max,
             reads_per_group_max: self.reads_per_group_max,
             compares_latencies: self.compare_latencies,
             ..defaults
         }
+    }
+
+    /// Returns the log that a partition of any size retains for lagging replicas.
+    pub(super) fn log_retained(&self) -> ByteSize {
+        let default = ByteSize::of_u64(Settings::default().log_retain_bytes_max);
+        self.log_retain_bytes_max.unwrap_or(default.max(self.log_truncate_bytes))
     }
 
     #[must_use]

@@ -13,7 +13,7 @@ const LOG_BYTES_MIN: usize = KIB;
 impl Config {
     /// Whether [`Config::raise_tiny_sizes`] will raise `log_retain_bytes_max`.
     pub(super) fn is_log_retention_tiny(&self) -> bool {
-        (1..LOG_BYTES_MIN).contains(&self.log_retain_bytes_max.get())
+        (1..LOG_BYTES_MIN).contains(&self.log_retained().get())
     }
 
     /// Raises the settings that are below their minimum. Returns a warning for each.
@@ -39,8 +39,10 @@ impl Config {
         raise("wal_bytes_max", &mut self.wal_bytes_max, 64 * KIB, 64 * MIB);
         raise("block_cache_bytes", &mut self.block_cache_bytes, KIB, 32 * MIB);
         let retain = self.log_truncate_bytes.get().max(16 * MIB);
-        raise("log_retain_bytes_max", &mut self.log_retain_bytes_max, LOG_BYTES_MIN, retain);
-        let truncate = self.log_retain_bytes_max.get().min(64 * KIB);
+        if let Some(retained) = &mut self.log_retain_bytes_max {
+            raise("log_retain_bytes_max", retained, LOG_BYTES_MIN, retain);
+        }
+        let truncate = self.log_retained().get().min(64 * KIB);
         raise("log_truncate_bytes", &mut self.log_truncate_bytes, LOG_BYTES_MIN, truncate);
         warnings
     }

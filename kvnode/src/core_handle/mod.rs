@@ -380,6 +380,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::SnapshotReceived { .. }
         | Event::RetryTransfers
         | Event::DigestComputed { .. }
+        | Event::SizeEstimated { .. }
         | Event::ExpiredFound { .. }
         | Event::AdoptView(_)
         | Event::PeerAdmitted { .. }

@@ -5,7 +5,8 @@
 //!
 //! - `log-reader`: short reads.
 //! - `bulk`: measuring snapshots, sweeping old generations and reclaiming space.
-//! - `verify`: digests that something is waiting for.
+//! - `repair`: digests that a repair is waiting for. The other digests pause meanwhile.
+//! - `verify`: digests that other moves are waiting for.
 //! - `scrub`: deferred digests.
 //! - `compactor` and `log-compactor`: the compactions of data and of Raft logs that RocksDB does
 //!   not start automatically.
@@ -15,7 +16,6 @@
 //! The job queues need no bound. The core has at most one fetch and one snapshot build in progress
 //! per group, and one sweep per obsolete generation. Only each group's newest digest is computed.
 
-use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,11 +26,11 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use kvcore::partition::PartitionState;
 use kvcore::snapshot::BuiltSnapshot;
 use kvcore::{Event, Generation, GroupId, LogIndex, SnapshotId};
-use parking_lot::Mutex;
 use placement::{NodeId, PartitionBits, PartitionId};
 use storage::snapshot::{BuildError, Snapshots};
 use storage::{Compactor, Database, DiskGuard, LogCompactor, ReadPoint, chain, store_failed};
 
+use super::digests::{Priority, WantedDigests};
 use crate::core_handle::CoreHandle;
 use crate::observability::log_once::LogOnce;
 use crate::runtime::fatal::AbortOnPanic;
@@ -42,6 +42,7 @@ pub(super) enum Job {
     FindExpired { group: GroupId, generation: Generation, times_ms: (u64, u64), rows_max: usize },
     BuildSnapshot { group: GroupId, is_streamed: bool },
     DropSnapshot { id: SnapshotId },
+    EstimateSize { partition: PartitionId, generation: Generation },
     SweepGeneration { partition: PartitionId, generation: Generation },
     ReclaimLog { group: GroupId },
     ComputeDigest(Box<DigestRequest>),
@@ -58,8 +59,7 @@ pub(super) struct DigestRequest {
     /// `None` if the node has no view. No digest is computed then.
     pub bits: Option<PartitionBits>,
     pub point: ReadPoint,
-    /// Whether the digest is low priority, because nothing is waiting for it.
-    pub is_deferred: bool,
+    pub priority: Priority,
 }
 
 /// The background threads. Dropping this cancels the work that can be canceled, and waits for the
@@ -69,16 +69,14 @@ pub(super) struct Background {
     stopping: Arc<AtomicBool>,
     log: Worker,
     bulk: Worker,
+    repair: Worker,
     verify: Worker,
     scrub: Worker,
     /// These workers take no jobs.
     _compactors: [Worker; 2],
     database: Database,
-    newest_digests: NewestDigests,
+    digests: WantedDigests,
 }
-
-/// The index of the last digest requested for each group. Earlier requests are obsolete.
-type NewestDigests = Arc<Mutex<HashMap<GroupId, LogIndex>>>;
 
 /// State shared by the background threads.
 #[derive(Clone, Debug)]
@@ -91,7 +89,7 @@ pub(super) struct WorkerContext {
     /// Fault injection for tests: corrupts one sub-range of each digest.
     pub corrupt_digest: bool,
     pub stopping: Arc<AtomicBool>,
-    pub newest_digests: NewestDigests,
+    pub digests: WantedDigests,
     /// Deduplicates the log lines of failed snapshot builds.
     pub build_failures: LogOnce<()>,
 }
@@ -111,6 +109,9 @@ const LOW_SPACE_RECLAIM_WITHIN: Duration = Duration::from_secs(1);
 const COMPACTOR_POLL: Duration = Duration::from_millis(250);
 const IDLE_POLL: Duration = Duration::from_secs(1);
 
+/// How often a digest that yields to a repair checks whether it may continue.
+const YIELD_POLL: Duration = Duration::from_millis(50);
+
 /// The sub-range in which a corrupted digest differs.
 const CORRUPTED_SUB_RANGE: usize = 7;
 
@@ -123,9 +124,11 @@ struct Worker {
 impl Background {
     pub fn spawn(context: WorkerContext) -> std::io::Result<Self> {
         let stopping = Arc::clone(&context.stopping);
-        let newest_digests = Arc::clone(&context.newest_digests);
+        let digests = context.digests.clone();
         let readers = context.clone();
         let log = Worker::spawn("log-reader", move |jobs| readers.work(jobs))?;
+        let repairers = context.clone();
+        let repair = Worker::spawn("repair", move |jobs| repairers.work(jobs))?;
         let verifiers = context.clone();
         let verify = Worker::spawn("verify", move |jobs| verifiers.work(jobs))?;
         let scrubbers = context.clone();
@@ -138,7 +141,11 @@ impl Background {
         ];
         let database = context.database.clone();
         let bulk = Worker::spawn("bulk", move |jobs| context.work_and_reclaim(jobs))?;
-        Ok(Self { stopping, log, bulk, verify, scrub, _compactors, database, newest_digests })
+        Ok(Self { stopping, log, bulk, repair, verify, scrub, _compactors, database, digests })
+    }
+
+    pub fn cancel_digest(&self, group: GroupId) {
+        self.digests.cancel(group);
     }
 
     pub fn start(&self, job: Job) {
@@ -146,12 +153,15 @@ impl Background {
             Job::FetchEntries { .. }
             | Job::FindExpired { .. }
             | Job::BuildSnapshot { is_streamed: true, .. }
+            | Job::EstimateSize { .. }
             | Job::DropSnapshot { .. } => self.log.start(job),
             Job::ComputeDigest(request) => {
-                let mut newest = self.newest_digests.lock();
-                newest.insert(request.group, request.index);
-                drop(newest);
-                if request.is_deferred { &self.scrub } else { &self.verify }.start(job);
+                self.digests.request(request.group, request.index, request.priority);
+                match request.priority {
+                    Priority::Repair => self.repair.start(job),
+                    Priority::Move => self.verify.start(job),
+                    Priority::Scrub => self.scrub.start(job),
+                }
             }
             Job::BuildSnapshot { is_streamed: false, .. }
             | Job::SweepGeneration { .. }
@@ -288,7 +298,15 @@ impl WorkerContext {
                 self.core.deliver_blocking(Event::SnapshotBuilt { group, snapshot });
             }
             Job::DropSnapshot { id } => self.snapshots.discard(id),
-            Job::ComputeDigest(request) => self.digest(&request),
+            Job::EstimateSize { partition, generation } => {
+                let group = GroupId::of_partition(partition);
+                let bytes = self.snapshots.estimate_bytes(partition, generation);
+                self.core.deliver_blocking(Event::SizeEstimated { group, bytes });
+            }
+            Job::ComputeDigest(request) => {
+                self.digest(&request);
+                self.digests.finish(request.group, request.index);
+            }
             Job::ReclaimLog { group } => self.database.reclaim_log(group),
             Job::SweepGeneration { partition, generation } => {
                 if let Err(error) = self.database.delete_generation(partition, generation) {
@@ -321,14 +339,19 @@ impl WorkerContext {
     fn digest(&self, request: &DigestRequest) {
         let DigestRequest { group, index, partition, generation, ref state, bits, .. } = *request;
         let digest = match bits {
-            // A newer request has superseded this digest.
+            // The digest was cancelled or replaced.
             Some(_) if !self.is_digest_wanted(request) => return,
             Some(bits) => {
                 let is_wanted = || !self.is_stopping() && self.is_digest_wanted(request);
                 let pace = |bytes: usize| {
-                    match request.is_deferred {
-                        true => self.core.pacer().pace_thread(bytes as u64, is_wanted),
-                        false => self.core.pacer().pace_digest(bytes as u64, is_wanted),
+                    match request.priority {
+                        Priority::Scrub => self.core.pacer().pace_thread(bytes as u64, is_wanted),
+                        Priority::Repair | Priority::Move => {
+                            self.core.pacer().pace_digest(bytes as u64, is_wanted);
+                        }
+                    }
+                    while self.digests.must_yield(request.priority) && is_wanted() {
+                        std::thread::sleep(YIELD_POLL);
                     }
                     if is_wanted() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 };
@@ -355,7 +378,7 @@ impl WorkerContext {
     }
 
     fn is_digest_wanted(&self, request: &DigestRequest) -> bool {
-        self.newest_digests.lock().get(&request.group) == Some(&request.index)
+        self.digests.contains(request.group, request.index)
     }
 
     fn build(&self, group: GroupId, is_streamed: bool) -> Option<BuiltSnapshot> {

@@ -16,6 +16,7 @@ use placement::NodeId;
 use storage::{Database, ReadPoint, StoreHandle, SyncThread};
 
 use super::background::{Background, DigestRequest, Job};
+use super::digests::Priority;
 use super::load::LoadReport;
 use super::prefetch::Prefetcher;
 use super::replies::Replies;
@@ -170,17 +171,16 @@ impl Executor {
                 let times_ms = (from_ms, through_ms);
                 self.background.start(Job::FindExpired { group, generation, times_ms, rows_max });
             }
-            Effect::ComputeDigest {
-                group,
-                index,
-                generation,
-                state,
-                is_background: is_deferred,
-            } => {
+            Effect::ComputeDigest { group, index, generation, state, is_background } => {
                 // Take the read point on this thread, while the store is at exactly this index.
                 let point = self.database.read_point();
                 let bits = self.view.load().map(|view| view.state.ring.partition_bits());
                 let partition = group.partition().expect("group 0 is not verified this way");
+                let priority = match is_background {
+                    true => Priority::Scrub,
+                    false if self.view.is_being_repaired(group) => Priority::Repair,
+                    false => Priority::Move,
+                };
                 let digest_request = Box::new(DigestRequest {
                     group,
                     index,
@@ -189,9 +189,13 @@ impl Executor {
                     state,
                     bits,
                     point,
-                    is_deferred,
+                    priority,
                 });
                 self.background.start(Job::ComputeDigest(digest_request));
+            }
+            Effect::CancelDigest { group } => self.background.cancel_digest(group),
+            Effect::EstimateSize { partition, generation } => {
+                self.background.start(Job::EstimateSize { partition, generation });
             }
             Effect::ReplicaCreated { group, gate } => {
                 self.groups.replica_created(group, gate);

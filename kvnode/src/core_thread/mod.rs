@@ -4,6 +4,7 @@
 //! store, the sync thread and the background threads.
 
 mod background;
+mod digests;
 mod effects;
 mod load;
 mod prefetch;
@@ -106,7 +107,7 @@ impl CoreThread {
                 disk: Arc::clone(&disk),
                 corrupt_digest: config.faults.corrupt_digest(),
                 stopping: Arc::default(),
-                newest_digests: Arc::default(),
+                digests: Default::default(),
                 build_failures: LogOnce::default(),
             })?),
             prefetcher: Prefetcher::new(database.clone(), handle.clone())?,

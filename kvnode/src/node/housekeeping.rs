@@ -26,7 +26,7 @@ use crate::runtime::clock::next_second;
 use crate::runtime::memory::{Memory, Purpose};
 use crate::snapshot::SnapshotSource;
 use crate::status::node_report::{Reporter, ReporterParts};
-use crate::status::stalls;
+use crate::status::{outpaced, stalls};
 use crate::view::ViewHandle;
 
 /// Interval for checking the store and the replicas.
@@ -232,6 +232,9 @@ pub(super) async fn run_housekeeping(
             let stalled =
                 router.view().and_then(|view| stalls::alarm(&view, &reporter.summaries()));
             alarms.set_and_log(AlarmKind::MoveStalled, stalled);
+            let outpaced =
+                router.view().and_then(|view| outpaced::alarm(&view, &reporter.summaries()));
+            alarms.set_and_log(AlarmKind::ReplicaOutpaced, outpaced);
         }
         alarms.set_and_log(AlarmKind::LeaderChurn, churn_alarm(&router.store().groups));
         reporter.note_requests();

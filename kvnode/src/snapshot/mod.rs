@@ -9,6 +9,7 @@
 mod disk;
 mod limits;
 mod memory;
+mod queues;
 mod receive;
 mod serve;
 mod stalled;

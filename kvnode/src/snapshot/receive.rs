@@ -30,6 +30,7 @@ use tokio::task::AbortHandle;
 use super::disk::{DiskClaims, disk_bytes_left};
 use super::limits::{Slots, voter_limits};
 use super::memory::chunk_memory;
+use super::queues::SourceQueues;
 use super::stalled::StalledSources;
 use super::throttle::{Direction, Throttle};
 use crate::core_handle::CoreHandle;
@@ -85,6 +86,8 @@ struct Fetcher {
     moves: Budget,
     /// The budget for restoring voters that are behind or lost.
     voters: Budget,
+    /// The transfers to replicas that no plan has admitted.
+    queues: SourceQueues,
     claims: DiskClaims,
     failures: LogOnce<NodeId>,
 }
@@ -136,7 +139,7 @@ struct Forecast {
 #[derive(Debug, Error)]
 pub(super) enum ReceiveError {
     #[error("the snapshot is no longer available on the source node")]
-    NoSnapshot,
+    NoSnapshot { is_started: bool },
     #[error("no chunk received for {} s; last attempt: {last}", CHUNK_TIMEOUT.as_secs())]
     Stalled { last: String },
     #[error("the source node is down")]
@@ -156,7 +159,7 @@ pub(super) enum ReceiveError {
 impl ReceiveError {
     fn into_failure(self) -> TransferFailure {
         match self {
-            Self::NoSnapshot => TransferFailure::SnapshotMissing,
+            Self::NoSnapshot { .. } => TransferFailure::SnapshotMissing,
             // A node that is stopping deals with its transfers after the restart.
             Self::Stalled { .. } | Self::SourceDown | Self::Stopping(_) => TransferFailure::Stalled,
             Self::DiskFull => TransferFailure::DiskFull,
@@ -190,6 +193,7 @@ impl SnapshotReceiver {
         let fetcher = Fetcher {
             moves: Budget::new(limits, &parts.core),
             voters: Budget::new(voter_limits(), &parts.core),
+            queues: SourceQueues::default(),
             claims: DiskClaims::new(parts.database.clone(), Arc::clone(&parts.disk)),
             failures: LogOnce::default(),
             parts,
@@ -268,6 +272,10 @@ impl Fetcher {
         let partition: PartitionId = group.partition().ok_or(ReceiveError::NotAPartition)?;
         let restores = self.parts.views.restores_redundancy(self.parts.node, group);
         let budget = if restores { &self.voters } else { &self.moves };
+        let _turn = match self.parts.views.is_member(self.parts.node, group) {
+            true => Some(self.queues.admit(manifest.source, manifest.bytes).await),
+            false => None,
+        };
         let (_slot, probe) = budget.stalled.admit(manifest.source, &budget.slots).await;
         let _running = Running::new();
 
@@ -388,8 +396,10 @@ impl Fetcher {
         };
         let partition = group.label();
         let from = self.parts.peers.name_of(source);
+        // A leader releases the snapshot of a transfer that waits for its turn.
+        let is_expected = matches!(error, ReceiveError::NoSnapshot { is_started: false });
         let error = chain(error);
-        if self.failures.failed(source, &error) {
+        if !is_expected && self.failures.failed(source, &error) {
             tracing::warn!(%partition, %from, "snapshot transfer failed: {error}");
         } else {
             tracing::debug!(%partition, %from, "snapshot transfer failed: {error}");
@@ -480,7 +490,8 @@ impl Fetcher {
                     return Ok(Some(bytes));
                 }
                 Ok(PeerResponse::Rejected(Rejection::NoSnapshot)) => {
-                    return Err(ReceiveError::NoSnapshot);
+                    throttle.refund(chunk_bytes);
+                    return Err(ReceiveError::NoSnapshot { is_started: number > 0 });
                 }
                 Ok(PeerResponse::Rejected(Rejection::TransferLimit)) => {
                     throttle.refund(chunk_bytes);

@@ -91,6 +91,7 @@ pub fn next_step(
         .or_else(|| free_space(nodes))
         .or_else(|| alarm_advice(nodes, AlarmKind::HistoryDiffers.code()))
         .or_else(|| read_only_partitions(reports).next().map(enable_writes))
+        .or_else(|| alarm(AlarmKind::ReplicaOutpaced.code()))
         .or_else(|| alarm(AlarmKind::MoveStalled.code()))
         .or_else(|| plan.and_then(|plan| plan_step(view, plan)))
         .or_else(|| is_evicting.then(evict))

@@ -61,7 +61,12 @@ fn node_down(view: &View, node: &NodeStatus, reports: &Reports) -> ActiveAlarm {
 fn raised_by(node: &NodeStatus, alarm: Alarm) -> ActiveAlarm {
     let is_about_others = matches!(
         AlarmKind::of(&alarm.code),
-        Some(AlarmKind::NotRepaired | AlarmKind::MoveStalled | AlarmKind::LeaderChurn)
+        Some(
+            AlarmKind::NotRepaired
+                | AlarmKind::MoveStalled
+                | AlarmKind::ReplicaOutpaced
+                | AlarmKind::LeaderChurn
+        )
     );
     if is_about_others {
         return ActiveAlarm::new(alarm, None);

@@ -15,6 +15,7 @@ mod health_summary;
 pub mod measurements;
 pub(crate) mod node_report;
 pub mod nodes;
+pub(crate) mod outpaced;
 pub mod page;
 pub mod partitions;
 pub mod plans;

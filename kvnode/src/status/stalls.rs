@@ -19,10 +19,7 @@ pub fn alarm(view: &View, summaries: &[GroupSummary]) -> Option<String> {
 }
 
 pub(super) fn explain(view: &View, mv: &Move, reports: &Reports) -> Option<Explanation> {
-    let mut replicas = reports.values().filter_map(|report| {
-        let index = report.replicas.binary_search_by_key(&mv.partition, |it| it.partition);
-        Some(&report.replicas[index.ok()?])
-    });
+    let mut replicas = reports.values().filter_map(|report| report.replica(mv.partition));
     let awaited = replicas.find_map(|it| it.raft.stalled_on)?;
     matches!(mv.stage, Stage::Running(_)).then(|| Explanation {
         reason: format!("stalled: {}", with_names(&awaited, view)),

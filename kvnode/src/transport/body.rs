@@ -53,6 +53,8 @@ const TAG_SLEEP_HEARTBEAT: u8 = 17;
 const TAG_SLEEP_RESPONSE: u8 = 18;
 const TAG_INSTALLATION_REQUEST: u8 = 19;
 const TAG_INSTALLATION: u8 = 20;
+const TAG_DIGEST_QUERY: u8 = 21;
+const TAG_DIGEST_GONE: u8 = 22;
 
 /// The reason why a frame body is invalid.
 #[derive(Debug, Error)]
@@ -93,6 +95,8 @@ pub fn message_size(message: &PeerMessage) -> usize {
             | PeerMessage::LogSummaryRequest { .. }
             | PeerMessage::InstallationRequest { .. }
             | PeerMessage::Installation { .. }
+            | PeerMessage::DigestQuery { .. }
+            | PeerMessage::DigestGone { .. }
             | PeerMessage::Orphan { .. } => 0,
             PeerMessage::LogSummary { log_summary: summary, .. } => {
                 size_of_val(&summary.term_ranges[..])
@@ -145,6 +149,8 @@ pub fn message_items(message: &PeerMessage) -> usize {
         | PeerMessage::SleepResponse(_)
         | PeerMessage::InstallationRequest { .. }
         | PeerMessage::Installation { .. }
+        | PeerMessage::DigestQuery { .. }
+        | PeerMessage::DigestGone { .. }
         | PeerMessage::Orphan { .. } => 1,
         PeerMessage::SleepHeartbeat(beat) => 1 + beat.asleep.len(),
         PeerMessage::Report(reports) => 1 + reports.len(),
@@ -191,6 +197,12 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
         PeerMessage::Report(reports) => append_value(body, TAG_REPORT, reports),
         PeerMessage::Digest { group, replica, index, digest, generation } => {
             append_value(body, TAG_DIGEST, &(group, replica, index, digest, generation));
+        }
+        PeerMessage::DigestQuery { group, index } => {
+            append_value(body, TAG_DIGEST_QUERY, &(group, index));
+        }
+        PeerMessage::DigestGone { group, replica, index } => {
+            append_value(body, TAG_DIGEST_GONE, &(group, replica, index));
         }
         PeerMessage::InstallationRequest { group } => {
             append_value(body, TAG_INSTALLATION_REQUEST, group)
@@ -284,6 +296,14 @@ fn parse_message(tag: u8, group: GroupId, bytes: &[u8]) -> Result<PeerMessage, B
         TAG_DIGEST => {
             let (group, replica, index, digest, generation) = codec::decode(bytes)?;
             Ok(PeerMessage::Digest { group, replica, index, digest, generation })
+        }
+        TAG_DIGEST_QUERY => {
+            let (group, index) = codec::decode(bytes)?;
+            Ok(PeerMessage::DigestQuery { group, index })
+        }
+        TAG_DIGEST_GONE => {
+            let (group, replica, index) = codec::decode(bytes)?;
+            Ok(PeerMessage::DigestGone { group, replica, index })
         }
         TAG_INSTALLATION_REQUEST => {
             Ok(PeerMessage::InstallationRequest { group: codec::decode(bytes)? })

@@ -29,7 +29,7 @@ pub(crate) use replica::{LastContact, Replica};
 pub(crate) use replication::heartbeats::Heartbeats;
 pub(crate) use replication::leadership::successor;
 pub(crate) use replication::learner_batches::LearnerBatches;
-pub use snapshot::TransferState;
+pub use snapshot::{Outpaced, TransferState};
 pub(crate) use turn::{ClusterFreeSpace, CompletedSyncs, HeartbeatsDue, Turn};
 pub use write::expiry::EXPIRED_BYTES_MAX;
 #[cfg(test)]

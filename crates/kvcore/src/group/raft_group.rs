@@ -407,6 +407,12 @@ impl RaftGroup {
         })
     }
 
+    /// Returns whether the entries that this leader would send to a follower next are truncated.
+    pub fn is_cut_off(&self, replica: ReplicaId) -> bool {
+        let truncated = self.log().record.truncated.index.get();
+        self.raw.raft.prs().get(replica.get()).is_some_and(|it| it.next_idx <= truncated)
+    }
+
     /// Returns whether `receiver` is a partition's learner in the `Replicate` state. It counts
     /// toward no quorum, and raft-rs pipelines its appends.
     pub fn is_replicating_learner(&self, receiver: ReplicaId) -> bool {

@@ -83,7 +83,7 @@ impl<R> Parts<R> {
             }
             Event::SnapshotChunkReceived { group, generation, bytes } => {
                 if let Some(replica) = self.touch(group) {
-                    replica.incoming.note_progress(generation, bytes);
+                    replica.incoming.note_progress(generation, bytes, turn.now);
                 }
             }
             Event::SnapshotReceived { group, generation, outcome } => {
@@ -110,6 +110,11 @@ impl<R> Parts<R> {
                         digest,
                         turn,
                     );
+                }
+            }
+            Event::SizeEstimated { group, bytes } => {
+                if let Some(replica) = self.touch(group) {
+                    replica.proposer.log_retention.note_size(bytes);
                 }
             }
             Event::ExpiredFound { group, due, next_ms } => {
@@ -279,6 +284,18 @@ impl<R> Parts<R> {
                     );
                 }
             }
+            PeerMessage::DigestQuery { group, index } => {
+                if let Some(it) = self.host(group).replicas.get(group) {
+                    it.verifier.digest_queried(&it.raft, from, index, turn);
+                }
+            }
+            PeerMessage::DigestGone { group, replica, index } => {
+                if let Some(it) = self.touch(group)
+                    && it.raft.configuration().node_of(replica) == Some(from)
+                {
+                    it.verifier.digest_gone(&it.raft, replica, index, turn);
+                }
+            }
             PeerMessage::Destroy { group, replica, .. } => {
                 self.host(group).handle_destroy(from, group, replica, turn)
             }
@@ -295,6 +312,9 @@ impl<R> Parts<R> {
             }
             PeerMessage::ReceivingSnapshot { group, replica, progress } => {
                 if let Some(it) = self.touch(group) {
+                    if progress.bytes_done > 0 {
+                        it.offers.note_awaited(progress.index, turn.now);
+                    }
                     it.transfers.progress_reported(&mut it.raft, replica, progress, turn);
                 }
             }

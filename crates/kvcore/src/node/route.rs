@@ -42,6 +42,7 @@ impl Shards {
             | Event::SnapshotChunkReceived { group, .. }
             | Event::SnapshotReceived { group, .. }
             | Event::DigestComputed { group, .. }
+            | Event::SizeEstimated { group, .. }
             | Event::ExpiredFound { group, .. }
             | Event::TransferLeadership { group, .. }
             | Event::DataUnreadable { group, .. }
@@ -89,6 +90,8 @@ impl Shards {
             | PeerMessage::SnapshotFailed { group, .. }
             | PeerMessage::ReceivingSnapshot { group, .. }
             | PeerMessage::Digest { group, .. }
+            | PeerMessage::DigestQuery { group, .. }
+            | PeerMessage::DigestGone { group, .. }
             | PeerMessage::Destroy { group, .. }
             | PeerMessage::Destroyed { group, .. }
             | PeerMessage::Orphan { group, .. }

@@ -121,12 +121,15 @@ impl Snapshots {
     /// Offers a partition's current state as a streamed snapshot. Reads no records.
     pub fn open(&self, group: GroupId, node: NodeId) -> Result<BuiltSnapshot, BuildError> {
         let (source, mut built) = self.source(group, node, true)?;
-        let partition = source.partition;
-        let generation = source.generation;
-        let replica = CountedReplica { partition, generation };
-        built.manifest.bytes = self.database.estimated_bytes(&replica);
+        built.manifest.bytes = self.estimate_bytes(source.partition, source.generation);
         self.open.lock().insert(source.id, Arc::new(Mutex::new(source)));
         Ok(built)
+    }
+
+    /// Estimates the size of a snapshot of a replica. Reads no records.
+    #[must_use]
+    pub fn estimate_bytes(&self, partition: PartitionId, generation: Generation) -> u64 {
+        self.database.estimated_bytes(&CountedReplica { partition, generation })
     }
 
     /// Offers a partition's current state to receivers below feature level 10, which need its size

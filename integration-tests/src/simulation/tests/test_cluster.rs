@@ -177,7 +177,12 @@ impl TestCluster {
         let state = self.cluster_state();
         let plan = state.compute_plan(changes);
         let plan = plan.unwrap_or_else(|rejection| panic!("{rejection}"));
-        ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, self.world.now / MILLIS)))
+        let mut proposal = PlanProposal::of(&plan, self.world.now / MILLIS);
+        if let Some(large) = self.world.setup.large {
+            let partitions = state.ring.partition_bits().partitions();
+            proposal.snapshot_bytes = partitions.map(|it| (it, large.bytes)).collect();
+        }
+        ClusterCommand::Apply(Box::new(proposal))
     }
 
     /// Stages changes, after waiting until the nodes that they evict are marked down.

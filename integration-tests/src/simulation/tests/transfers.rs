@@ -9,9 +9,6 @@ use super::test_cluster::*;
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::{Profile, Setup, World};
 
-/// The initial and the maximum log retention for a transfer, in bytes. See `small_limits`.
-const LOG_KEPT: [u64; 2] = [40 << 10, 80 << 10];
-
 /// Sets up a follower that restarts after the entries it needs were truncated. `chunk` is the time
 /// per snapshot chunk.
 fn with_an_absent_follower(chunk: std::ops::Range<u64>) -> (TestCluster, usize, ReplicaId) {
@@ -55,7 +52,7 @@ fn a_slow_transfer_is_not_treated_as_stalled() {
         is_caught_up(world, absent)
     });
     seen.dedup();
-    assert!(seen.iter().all(|transfer| transfer.attempts == 1), "{seen:?}");
+    assert!(seen.iter().all(|transfer| transfer.failures == 0), "{seen:?}");
     assert!(seen.iter().all(|transfer| transfer.last_failure.is_none()), "{seen:?}");
     assert!(
         seen.iter()
@@ -114,11 +111,12 @@ fn a_transfer_resumes_after_a_restart_of_its_target_and_starts_over_after_one_of
 }
 
 #[test]
-fn a_transfer_outpaced_by_writes_retains_more_log_and_then_backs_off() {
-    let (mut cluster, absent, replica) = with_an_absent_follower(3 * SECONDS..4 * SECONDS);
+fn a_transfer_outpaced_by_writes_retains_its_limit_of_log_and_then_backs_off() {
+    // The first chunk arrives before the log has reached its limit, and the last long after that.
+    let (mut cluster, absent, replica) = with_an_absent_follower(400 * MILLIS..500 * MILLIS);
     let leader = cluster.leader();
     let mut kept = Vec::new();
-    let mut attempts = 0;
+    let mut failures = 0;
     let mut blocked = false;
     for number in 0..1500 {
         cluster.write(leader, &format!("k{}", number % 4), &"v".repeat(1000));
@@ -128,14 +126,16 @@ fn a_transfer_outpaced_by_writes_retains_more_log_and_then_backs_off() {
             kept.push(kept_bytes);
             let now = cluster.world.nodes[leader].clock.local(cluster.world.now);
             let pause = transfer.next_attempt.map(|at| at.since(now));
-            blocked |= pause.is_some_and(|pause| pause.as_secs() >= 2);
+            // The first backoff after any other failure is 200 ms.
+            blocked |=
+                transfer.failures == 1 && pause.is_some_and(|pause| pause.as_millis() >= 600);
         }
-        attempts = attempts.max(transfer.attempts);
+        failures = failures.max(transfer.failures);
     }
     kept.dedup();
-    assert_eq!(kept, LOG_KEPT, "the bound doubles up to its limit");
-    assert!(blocked, "after the limit it waits");
-    assert!((3..12).contains(&attempts), "{attempts} attempts");
+    assert_eq!(kept, [cluster.world.setup.settings.log_transfer_bytes_max]);
+    assert!(blocked, "it waits for as long as the attempt took");
+    assert!((2..11).contains(&failures), "{failures} failures");
     // The transfer completes once the writes stop.
     cluster
         .wait_within(90 * SECONDS, "the transfer to complete", |world| is_caught_up(world, absent));

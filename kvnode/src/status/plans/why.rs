@@ -10,8 +10,8 @@ use super::{grace_ends_at, move_record, phase, stage};
 use crate::status::preconditions::{
     can_cancel, can_remove, can_replace, can_roll_back, can_undo_join, must_join_again,
 };
-use crate::status::stalls;
 use crate::status::words::all_of;
+use crate::status::{outpaced, stalls};
 use crate::view::View;
 
 /// Maximum number of partitions listed per cause.
@@ -94,6 +94,7 @@ fn explain(view: &View, plan: &Plan, it: &Move, reports: &Reports) -> migration:
         return explanation;
     }
     set_aside(view, it, reports)
+        .or_else(|| outpaced::explain(view, plan, it, reports))
         .or_else(|| stalls::explain(view, it, reports))
         .unwrap_or_else(|| why_move(view, plan, it))
 }

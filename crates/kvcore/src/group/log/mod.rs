@@ -45,6 +45,8 @@ pub(crate) struct GroupLog {
     /// The size in bytes and the index of the largest recent entry.
     largest: (u64, LogIndex),
     last: LogIndex,
+    /// The bytes of all entries that were appended since the replica started.
+    appended_bytes: u64,
     fetched: Option<(LogIndex, Vec<Entry>)>,
     snapshots: Vec<Snapshot>,
     snapshot_choices: BTreeMap<ReplicaId, SnapshotChoice>,
@@ -60,6 +62,7 @@ impl GroupLog {
             tail: tail.into(),
             largest: (0, LogIndex(0)),
             last,
+            appended_bytes: 0,
             record,
             progress,
             fetched: None,
@@ -72,6 +75,21 @@ impl GroupLog {
 
     pub fn last(&self) -> LogIndex {
         self.last
+    }
+
+    pub fn appended_bytes(&self) -> u64 {
+        self.appended_bytes
+    }
+
+    /// Estimates the bytes of the entries after `index`. It assumes entries of equal size, because
+    /// their real sizes are unknown after a restart.
+    pub fn bytes_after(&self, index: LogIndex) -> u64 {
+        let truncated = self.record.truncated.index;
+        let all = self.last.get() - truncated.get();
+        let later = self.last.get().saturating_sub(index.max(truncated).get());
+        let bytes =
+            u128::from(self.progress.log_bytes) * u128::from(later) / u128::from(all.max(1));
+        u64::try_from(bytes).expect("it is a part of the log's size")
     }
 
     /// Appends entries, overwriting any conflicting suffix. Returns the old last index if stale
@@ -109,6 +127,7 @@ impl GroupLog {
                 self.largest = (bytes, LogIndex(entry.index));
             }
             self.tail_bytes += bytes;
+            self.appended_bytes += bytes;
             self.progress.log_bytes += bytes;
             self.tail.push_back(entry.clone());
         }
@@ -164,10 +183,7 @@ impl GroupLog {
             return None;
         }
         let term = self.term_of(through).expect("the log holds its applied entries");
-        let kept = self.last.get() - through.get();
-        let all = self.last.get() - self.record.truncated.index.get();
-        // Assume entries of equal size. Their real sizes are unknown after a restart.
-        self.progress.log_bytes = self.progress.log_bytes / all.max(1) * kept;
+        self.progress.log_bytes = self.bytes_after(through);
         self.record.truncated = LogPosition { index: through, term };
         while self.tail.front().is_some_and(|entry| entry.index <= through.get()) {
             self.tail_bytes -= entry_bytes(&self.tail.pop_front().expect("the tail is not empty"));

@@ -6,9 +6,11 @@ use std::time::Duration;
 use migration::{ComparisonRoles, Verification};
 use placement::NodeId;
 
+use super::own_digest::OwnDigest;
 use crate::configuration::Member;
 use crate::group::raft_group::RaftGroup;
 use crate::ids::{LogIndex, ReplicaId, Term};
+use crate::level::Level;
 use crate::partition::{Digest, PartitionDigest};
 use crate::time::Time;
 
@@ -38,12 +40,41 @@ impl PendingComparison {
         self.scrub_due_ms.is_some()
     }
 
+    /// Continues the comparison that the leader's own digest belongs to.
+    pub fn resume(&mut self, leader: ReplicaId, own: &OwnDigest, level: Level) {
+        self.index = own.index;
+        self.since = own.since;
+        let Some((digest, duration)) = &own.result else { return };
+
+        self.own_duration = Some(*duration);
+        self.slowest = Some(*duration);
+        self.digests.insert(leader, Some(digest.clone()));
+        self.generations.extend(own.generation(level).0.map(|it| (leader, it.get())));
+    }
+
     /// Returns the replicas whose digests have not arrived, with the departing ones last.
     pub fn missing(&self, leader: ReplicaId) -> Vec<ReplicaId> {
         let all = self.replicas.iter().map(|it| it.replica).chain([leader]);
         let mut missing: Vec<_> = all.filter(|it| !self.digests.contains_key(it)).collect();
         missing.sort_by_key(|it| self.roles.is_departing(*it));
         missing
+    }
+
+    /// Returns the nodes of the followers whose digests have not arrived.
+    pub fn missing_nodes(&self) -> Vec<NodeId> {
+        let missing = self.replicas.iter().filter(|it| !self.digests.contains_key(&it.replica));
+        missing.map(|member| member.node).collect()
+    }
+
+    /// Takes a follower out of the comparison, if the others suffice. Returns whether they do.
+    pub fn omit(&mut self, omitted: ReplicaId, leader: ReplicaId) -> bool {
+        let all = self.replicas.iter().map(|it| it.replica).chain([leader]);
+        let others: Vec<ReplicaId> = all.filter(|it| *it != omitted).collect();
+        let may_omit = self.roles.may_omit(&[omitted], &others);
+        if may_omit {
+            self.replicas.retain(|it| it.replica != omitted);
+        }
+        may_omit
     }
 
     /// Returns whether the comparison could end without the missing digests.

@@ -3,5 +3,6 @@
 pub(super) mod bootstrap;
 pub(super) mod conf_change;
 mod digests;
+mod own_digest;
 pub(super) mod stall;
 pub(super) mod verify;

@@ -3,7 +3,9 @@
 //! The leader proposes a command that ends the write batch in which it is applied. Every replica
 //! computes the digest of its state at that index, and the leader compares the digests with its
 //! own. A comparison runs for the checksum gate of a move, and periodically for all voters as the
-//! scrub.
+//! scrub. An interrupted comparison [resumes](resume) without reading the data again.
+
+mod resume;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::digests::{PendingComparison, compare, matching};
+use super::own_digest::{OwnDigest, Purpose};
 use crate::configuration::Member;
 use crate::event::{Alarm, Effect};
 use crate::group::raft_group::RaftGroup;
@@ -20,9 +23,9 @@ use crate::group::replication::leadership::Leadership;
 use crate::group::turn::Turn;
 use crate::group::write::proposals::{GroupCommand, Outcomes};
 use crate::group::write::propose::Proposer;
-use crate::ids::{Generation, LogIndex, ReplicaId};
+use crate::ids::{LogIndex, ReplicaId};
 use crate::level::Level;
-use crate::message::{DigestGeneration, PeerMessage};
+use crate::message::DigestGeneration;
 use crate::partition::{Command, EntryPayload, PartitionDigest, WriteOutcome};
 use crate::storage::Comparison;
 use crate::time::Time;
@@ -60,8 +63,8 @@ pub(crate) struct Verifier {
     scrubbed_ms: u64,
     /// The difference that this leader last found, and when to compare again.
     difference: Option<(Difference, Time)>,
-    /// The index and the generation of this replica's newest digest.
-    last_digest: Option<(LogIndex, Generation)>,
+    own: Option<OwnDigest>,
+    next_query: Time,
     /// The installations that followers have reported to this leader, for a rollback.
     installations: BTreeMap<ReplicaId, Installation>,
 }
@@ -70,7 +73,7 @@ pub(crate) struct Verifier {
 #[derive(Clone, Copy, Debug)]
 struct Boundary {
     index: LogIndex,
-    is_scrub: bool,
+    purpose: Purpose,
 }
 
 /// How the replicas of a partition differ.
@@ -156,7 +159,10 @@ impl Verifier {
 
     /// Returns whether no comparison is in progress and no difference is known.
     pub fn is_idle(&self) -> bool {
-        self.pending.is_none() && self.boundary.is_none() && self.difference.is_none()
+        self.pending.is_none()
+            && self.boundary.is_none()
+            && self.difference.is_none()
+            && !self.own.as_ref().is_some_and(OwnDigest::is_computing)
     }
 
     /// Returns whether a scrub is in progress.
@@ -170,9 +176,17 @@ impl Verifier {
     pub fn note_applied(&mut self, raft: &mut RaftGroup, index: LogIndex, outcomes: &Outcomes) {
         let Outcomes::Partition(outcomes) = outcomes else { return };
         for outcome in outcomes {
-            if matches!(outcome, WriteOutcome::Verify | WriteOutcome::Scrub) {
-                self.boundary = Some(Boundary { index, is_scrub: *outcome == WriteOutcome::Scrub });
+            if *outcome == WriteOutcome::Verify {
+                self.boundary = Some(Boundary { index, purpose: Purpose::Move });
+            } else if *outcome == WriteOutcome::Scrub {
+                self.boundary = Some(Boundary { index, purpose: Purpose::Scrub });
             } else if let WriteOutcome::Compared { differ } = *outcome {
+                // No later leader may pass this scrub off as a new one.
+                let scrub = self.own.as_mut().filter(|own| own.purpose == Purpose::Scrub);
+                if let Some(own) = scrub.filter(|own| !own.is_computing()) {
+                    own.is_compared = true;
+                }
+
                 let log = raft.raw.mut_store();
                 log.record.compared = Comparison { at_ms: log.progress.state.wall_ms(), differ };
                 raft.record_dirty = true;
@@ -182,19 +196,12 @@ impl Verifier {
 
     /// Requests from the driver the digest of the state after the turn's batch.
     pub fn request_digest<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
-        let Some(Boundary { index, is_scrub }) = self.boundary.take() else { return };
-        let log = raft.log();
-        self.last_digest = Some((index, log.record.generation));
-        turn.effects.push(Effect::ComputeDigest {
-            group: raft.group,
-            index,
-            generation: log.record.generation,
-            state: log.progress.state,
-            is_background: is_scrub,
-        });
+        let Some(Boundary { index, purpose }) = self.boundary.take() else { return };
+        self.own = Some(OwnDigest::request(raft, index, purpose, turn));
+        self.next_query = turn.now + turn.settings.node_heartbeat;
     }
 
-    /// Starts to compare `replicas` with this leader for a move, unless such a comparison is in
+    /// Starts or resumes a comparison of `replicas` with this leader for a move, unless one is in
     /// progress.
     pub fn start<R>(
         &mut self,
@@ -245,16 +252,9 @@ impl Verifier {
             return;
         }
 
-        let command = if scrub_due_ms.is_some() { Command::Scrub } else { Command::Verify };
-        let payload = EntryPayload { commands: vec![command], ..EntryPayload::default() };
-        if raft.raw.propose(Vec::new(), payload.encode()).is_err() {
-            return;
-        }
-
-        proposer.note_proposal(raft, vec![None], turn.now);
-        self.pending = Some(PendingComparison {
+        let mut pending = PendingComparison {
             term: raft.term(),
-            index: LogIndex(raft.raw.raft.raft_log.last_index()),
+            index: LogIndex(0),
             since: turn.now,
             own_duration: None,
             slowest: None,
@@ -263,7 +263,27 @@ impl Verifier {
             replicas,
             digests: BTreeMap::new(),
             generations: BTreeMap::new(),
-        });
+        };
+
+        let purpose = if pending.is_scrub() { Purpose::Scrub } else { Purpose::Move };
+        if let Some(own) = self.resumable(raft, purpose, turn) {
+            pending.resume(raft.id, own, turn.level);
+            self.pending = Some(pending);
+            self.next_query = turn.now;
+            self.send_queries(raft, turn);
+            return;
+        }
+
+        let command = if pending.is_scrub() { Command::Scrub } else { Command::Verify };
+        let payload = EntryPayload { commands: vec![command], ..EntryPayload::default() };
+        if raft.raw.propose(Vec::new(), payload.encode()).is_err() {
+            return;
+        }
+
+        proposer.note_proposal(raft, vec![None], turn.now);
+        pending.index = LogIndex(raft.raw.raft.raft_log.last_index());
+        self.pending = Some(pending);
+        self.next_query = turn.now + turn.settings.node_heartbeat;
     }
 
     /// Returns whether a scrub should start: all voters are available, and they were last compared
@@ -281,9 +301,11 @@ impl Verifier {
             // A previous leader may have found a difference.
             None => differ,
         };
+        let is_for_move = |own: &OwnDigest| own.purpose == Purpose::Move && own.is_computing();
         (at_ms < due_ms || needs_update)
-            // A new comparison would replace the pending one, which a move may be waiting for.
+            // A new comparison would replace the one in progress, which a move may be waiting for.
             && self.pending.is_none()
+            && !self.own.as_ref().is_some_and(is_for_move)
             && raft.is_established_leader()
             && !raft.is_damaged()
             && !raft.configuration().is_joint()
@@ -298,66 +320,102 @@ impl Verifier {
         Comparison { at_ms: compared.at_ms.max(self.scrubbed_ms), ..compared }
     }
 
-    /// Abandons a comparison after a leader change, the loss of a participant or a timeout. Ends
-    /// it if only departing replicas are late.
+    /// Drops a digest that has become invalid, and advances this leader's comparison.
     pub fn tick<R>(
         &mut self,
         raft: &RaftGroup,
         proposer: &mut Proposer<R>,
         turn: &mut Turn<'_, R>,
     ) {
-        if !raft.is_leader() {
-            self.late = None;
+        if self.own.as_ref().is_some_and(|own| !own.is_valid(raft, turn)) {
+            self.cancel(raft, turn);
+        }
+
+        if raft.is_leader() {
+            if let Some((_, recheck_at)) = &mut self.difference
+                && raft.is_sending_snapshot()
+            {
+                // The snapshot may resolve the difference.
+                *recheck_at = turn.now;
+            }
+            self.give_up_on_replaced_data(raft, turn);
+            self.check_pending(raft, proposer, turn);
+        } else {
+            self.step_down(raft, turn);
+        }
+
+        self.send_queries(raft, turn);
+    }
+
+    /// Forgets what only a leader knows.
+    fn step_down<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        self.late = None;
+        self.pending = None;
+        self.last = None;
+        self.installations.clear();
+        self.resolve_difference(raft, turn);
+
+        // Group 0 may not have recorded the result yet.
+        if let Some(own) = self.own.as_mut().filter(|own| own.purpose == Purpose::Move) {
+            own.is_compared = false;
+        }
+    }
+
+    /// A follower that needs a snapshot never applies the entry that requests its digest.
+    fn give_up_on_replaced_data<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        let Some(pending) = &self.pending else { return };
+        let index = pending.index;
+        for replica in pending.missing(raft.id) {
+            if raft.needs_snapshot(replica) {
+                self.digest_gone(raft, replica, index, turn);
+            }
+        }
+    }
+
+    /// Interrupts the comparison after a leader change, the silence of a participant or a timeout.
+    /// Ends it if only departing replicas are late.
+    fn check_pending<R>(
+        &mut self,
+        raft: &RaftGroup,
+        proposer: &mut Proposer<R>,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let Some(pending) = &self.pending else { return };
+        if pending.term != raft.term() {
             self.pending = None;
             self.last = None;
-            self.installations.clear();
-            self.resolve_difference(raft, turn);
-            return;
-        }
-        if self.pending.is_none() && self.difference.is_none() {
             return;
         }
 
-        let is_sending_snapshot = raft.is_sending_snapshot();
-        if let Some((_, recheck_at)) = &mut self.difference
-            && is_sending_snapshot
-        {
-            // The snapshot may resolve the difference.
-            *recheck_at = turn.now;
-        }
-
-        let Some(pending) = &self.pending else { return };
         let for_move = turn.settings.scaled(turn.settings.verify_timeout);
-        let first = if pending.is_scrub() { SCRUB_TIMEOUT } else { for_move };
-        let timeout = timeout(first, self.timeouts);
-        let configuration = raft.configuration();
-        let silent = |member: &Member| {
-            !configuration.contains(member.replica)
-                || (!pending.digests.contains_key(&member.replica)
-                    && !raft.is_alive(member.replica, turn.now))
-        };
-
         if !pending.is_scrub() && pending.is_late(SLOWDOWN_MAX, for_move, turn.now) {
             self.late = pending.missing(raft.id).first().copied();
         }
 
-        if pending.term == raft.term() && pending.is_sufficient(raft.id) {
-            if pending.is_late(DEPARTING_SLOWDOWN_MAX, for_move, turn.now)
-                || pending.replicas.iter().any(silent)
-            {
+        let is_silent = |member: &Member| {
+            !raft.configuration().contains(member.replica)
+                || (!pending.digests.contains_key(&member.replica)
+                    && !raft.is_alive(member.replica, turn.now))
+        };
+        let has_silent_replica = pending.replicas.iter().any(is_silent);
+
+        // With queries, a lost response needs no timeout.
+        let first = if pending.is_scrub() { SCRUB_TIMEOUT } else { for_move };
+        let timeout = timeout(first, self.timeouts);
+        let has_timed_out = turn.level < Level::RESUMED_COMPARISONS
+            && pending.own_duration.is_some_and(|duration| {
+                turn.now.since(pending.since) >= timeout.max(duration.saturating_mul(SLOWDOWN_MAX))
+            });
+
+        if pending.missing(raft.id).is_empty() {
+            self.conclude(raft, proposer, turn);
+        } else if pending.is_sufficient(raft.id) {
+            if has_silent_replica || pending.is_late(DEPARTING_SLOWDOWN_MAX, for_move, turn.now) {
                 self.conclude(raft, proposer, turn);
             }
-        } else if pending.replicas.iter().any(silent) || (pending.is_scrub() && is_sending_snapshot)
-        {
-            // A participant was removed, has failed or is receiving a snapshot, so its digest will
-            // not arrive.
+        } else if has_silent_replica || (pending.is_scrub() && raft.is_sending_snapshot()) {
             self.pending = None;
-        } else if pending.term != raft.term() {
-            self.pending = None;
-            self.last = None;
-        } else if pending.own_duration.is_some_and(|duration| {
-            turn.now.since(pending.since) >= timeout.max(duration.saturating_mul(SLOWDOWN_MAX))
-        }) {
+        } else if has_timed_out {
             self.pending = None;
             self.timeouts += 1;
         }
@@ -373,31 +431,26 @@ impl Verifier {
         digest: Option<PartitionDigest>,
         turn: &mut Turn<'_, R>,
     ) {
-        if digest.is_none() && raft.is_damaged() {
-            // The replica will receive a snapshot, and is compared again after that.
-            self.pending = None;
+        let Some(mut own) = self.own.take_if(|own| own.index == index) else { return };
+        if !own.is_valid(raft, turn) {
+            // A damaged replica will receive a snapshot, and is compared again after that.
+            self.pending.take_if(|pending| pending.index == index);
             return;
         }
 
-        let is_reported = turn.level >= Level::GATE_REUSE;
-        let last_digest = self.last_digest.filter(|(at, _)| *at == index && is_reported);
-        let generation = DigestGeneration(last_digest.map(|(_, generation)| generation));
-
-        if raft.is_leader() {
-            self.note_generation(raft.id, index, generation);
-            self.digest_arrived(raft, proposer, raft.id, index, digest, turn);
-        } else if let Some(to) = raft.leader_node() {
-            let group = raft.group;
-            let replica = raft.id;
-            let message = PeerMessage::Digest {
-                group,
-                replica,
-                index,
-                digest: digest.map(Box::new),
-                generation,
-            };
-            turn.effects.push(Effect::Send { to, message });
+        let generation = own.generation(turn.level);
+        if let Some(to) = raft.leader_node().filter(|_| !raft.is_leader()) {
+            own.send(raft, to, digest.as_ref(), turn);
         }
+
+        // The failure to read the data is reported only once.
+        if let Some(digest) = &digest {
+            own.result = Some((digest.clone(), turn.now.since(own.since)));
+            self.own = Some(own);
+        }
+
+        self.note_generation(raft.id, index, generation);
+        self.digest_arrived(raft, proposer, raft.id, index, digest, turn);
     }
 
     /// Records a replica's digest, and compares the digests once all have arrived. A difference
@@ -423,8 +476,15 @@ impl Verifier {
         if digest.is_none() && has_source && !pending.is_scrub() {
             // Unreadable data is not a difference here: the replica receives a snapshot, and the
             // move is compared again.
-            self.pending = None;
+            self.digest_gone(raft, replica, index, turn);
             return;
+        }
+
+        // A replica that was paused when the comparison resumed may still take part.
+        let members = &raft.configuration().members;
+        let is_absent = replica != own && pending.replicas.iter().all(|it| it.replica != replica);
+        if is_absent && !pending.is_scrub() {
+            pending.replicas.extend(members.iter().find(|it| it.replica == replica));
         }
 
         if replica == own {
@@ -449,6 +509,9 @@ impl Verifier {
     ) {
         let mut pending = self.pending.take().expect("a comparison is pending");
         pending.replicas.retain(|it| pending.digests.contains_key(&it.replica));
+        if let Some(own) = self.own.as_mut().filter(|own| own.index == pending.index) {
+            own.is_compared = true;
+        }
         self.late = None;
         self.timeouts = 0;
         self.scrubbed_ms = self.scrubbed_ms.max(pending.scrub_due_ms.unwrap_or_default());

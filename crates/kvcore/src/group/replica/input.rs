@@ -74,6 +74,9 @@ impl<R> Replica<R> {
         }
 
         self.step_raft(message, turn);
+
+        // The report precedes raft-rs's response, which would make a new leader offer another snapshot.
+        self.incoming.report_if_due(&self.raft, turn);
     }
 
     /// Steps an acknowledgement of entries that are already committed. Returns whether the group

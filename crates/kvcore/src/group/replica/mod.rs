@@ -176,7 +176,7 @@ impl<R> Replica<R> {
 
     /// Handles the result of building a snapshot. `built` is `None` if the build failed.
     pub fn snapshot_built(&mut self, built: Option<BuiltSnapshot>, turn: &mut Turn<'_, R>) {
-        let wanted = self.transfers.snapshots_in_use(turn.now, turn.settings.snapshot_retention);
+        let wanted = self.transfers.snapshots_in_use(turn.now, turn.settings);
         self.offers.built(&mut self.raft, built, &wanted, turn);
     }
 
@@ -211,14 +211,15 @@ impl<R> Replica<R> {
         self.proposer.submit(&self.raft, work, waiter, turn);
     }
 
-    /// Stops the replica's work: responds to all waiting clients, drops its snapshots and revokes
-    /// its lease.
+    /// Stops the replica's work: responds to all waiting clients, drops its snapshots and its
+    /// digest, and revokes its lease.
     pub fn abandon(&mut self, turn: &mut Turn<'_, R>) {
         self.proposer.reject_waiting(&self.raft, turn);
         self.reads.abandon(&self.raft, turn);
         self.proposer.proposals.abandon(turn);
         self.incoming.abandon(&self.raft, turn);
         self.offers.drop_all(&mut self.raft, turn);
+        self.verifier.cancel(&self.raft, turn);
         self.raft.gate.set_lease(Time::ZERO);
     }
 

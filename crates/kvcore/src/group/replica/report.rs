@@ -65,6 +65,7 @@ impl<R> Replica<R> {
             is_disputed: self.log_matcher.is_disputed(),
             expiry_lag: self.expiry.lag(),
             stalled_on: self.stall.stalled_on(),
+            outpaced: self.transfers.outpaced(&self.raft),
         }
     }
 
@@ -131,7 +132,9 @@ impl<R> Replica<R> {
             active: self.raft.is_alive(member.replica, now)
                 && is_healthy(member.node)
                 && !self.raft.is_far_behind(member.replica),
-            needs_snapshot: self.raft.needs_snapshot(member.replica),
+            // raft-rs knows only of the snapshots that this leader has sent.
+            needs_snapshot: self.raft.needs_snapshot(member.replica)
+                || self.raft.is_cut_off(member.replica),
             transfer: self.transfer_to(member.replica, now),
         }
     }
@@ -157,8 +160,7 @@ impl<R> Replica<R> {
         ObservedTransfer {
             bytes_done: transfer.bytes_done,
             bytes_total: transfer.bytes_total,
-            // The attempt in progress does not count as a failure.
-            failures: transfer.attempts.saturating_sub(u32::from(transfer.next_attempt.is_none())),
+            failures: transfer.failures,
             last_problem,
             retry_in_ms: transfer.next_attempt.map(wait),
         }

@@ -7,6 +7,7 @@ use placement::NodeId;
 use crate::cluster::SurvivingReplica;
 use crate::configuration::Configuration;
 use crate::group::membership::verify::Difference;
+use crate::group::snapshot::Outpaced;
 use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term};
 use crate::partition::PartitionState;
 use crate::storage::Comparison;
@@ -61,6 +62,8 @@ pub struct GroupSummary {
     pub expiry_lag: Duration,
     /// What this leader's moves have long been waiting for.
     pub stalled_on: Option<migration::Awaited>,
+    /// This leader's transfers that the partition's writes outpace.
+    pub outpaced: Vec<Outpaced>,
 }
 
 impl GroupSummary {

@@ -77,7 +77,7 @@ impl<R> Replica<R> {
         self.log_matcher.tick(turn.now);
         self.incoming.tick(&self.raft, turn);
         self.transfers.tick(&mut self.raft, &mut self.offers, turn);
-        let wanted = self.transfers.snapshots_in_use(turn.now, turn.settings.snapshot_retention);
+        let wanted = self.transfers.snapshots_in_use(turn.now, turn.settings);
         self.offers.tick(&mut self.raft, &wanted, turn);
         self.verifier.tick(&self.raft, &mut self.proposer, turn);
         self.proposer.propose_truncation(&self.raft, &mut self.transfers, turn);

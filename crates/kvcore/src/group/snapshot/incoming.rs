@@ -6,11 +6,14 @@
 //!
 //! A transfer can resume after an interruption. Its chunks stay on disk until the generation is
 //! swept. If any leader offers the same manifest again, the download continues in the same
-//! generation.
+//! generation. If the source falls silent, a download waits for it in proportion to the work done.
+
+use std::time::Duration;
 
 use placement::NodeId;
 use raft::eraftpb::Message;
 
+use super::offers::OFFER_STALLS_MAX;
 use crate::codec;
 use crate::event::Effect;
 use crate::group::raft_group::RaftGroup;
@@ -22,6 +25,9 @@ use crate::settings::Settings;
 use crate::snapshot::SnapshotManifest;
 use crate::storage::PartialTransfer;
 use crate::time::Time;
+
+/// A download waits for a silent source for the time that it has run, divided by this.
+const SOURCE_WAIT_DIVISOR: u32 = 4;
 
 /// The snapshots that a replica is receiving or has partly received.
 #[derive(Debug)]
@@ -49,6 +55,11 @@ struct Download {
     manifest: SnapshotManifest,
     generation: Generation,
     bytes: u64,
+    began: Time,
+    /// When the last new chunk arrived.
+    progressed: Time,
+    /// When to ask a silent source again. `None` while the driver is fetching chunks.
+    retry_at: Option<Time>,
     /// When progress was last reported, and to which leader.
     last_report: (Time, Option<ReplicaId>),
     /// Whether all data has arrived and the offer was passed to raft-rs. A complete download cannot
@@ -64,6 +75,22 @@ impl Download {
     /// The size of a streamed snapshot is known only at its end.
     fn bytes_total(&self) -> u64 {
         if self.complete { self.bytes } else { self.manifest.bytes.max(self.bytes) }
+    }
+
+    /// Returns whether waiting for a silent source is still cheaper than starting over. The source
+    /// does not keep an unused snapshot for long.
+    fn is_worth_waiting(&self, now: Time, settings: &Settings) -> bool {
+        let invested = self.progressed.since(self.began);
+        let kept_for = settings.scaled(settings.snapshot_stall) * OFFER_STALLS_MAX;
+        now.since(self.progressed) < (invested / SOURCE_WAIT_DIVISOR).min(kept_for * 2 / 3)
+    }
+
+    fn fetch<R>(&self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        turn.effects.push(Effect::ReceiveSnapshot {
+            group: raft.group,
+            manifest: self.manifest.clone(),
+            generation: self.generation,
+        });
     }
 
     /// Returns whether an offer from the current leader supersedes this download.
@@ -185,34 +212,38 @@ impl IncomingSnapshots {
             }
         };
 
-        turn.effects.push(Effect::ReceiveSnapshot {
-            group: raft.group,
-            manifest: manifest.clone(),
-            generation,
-        });
-        self.current = Some(Download {
+        let download = Download {
             offer: offer.clone(),
             manifest,
             generation,
             bytes: 0,
+            began: turn.now,
+            progressed: turn.now,
+            retry_at: None,
             last_report: (Time::ZERO, None),
             complete: false,
-        });
+        };
+        download.fetch(raft, turn);
+        self.current = Some(download);
 
         self.report_progress(raft, turn);
         generation
     }
 
     /// Records how many bytes of the current download have arrived.
-    pub fn note_progress(&mut self, generation: Generation, bytes: u64) {
+    pub fn note_progress(&mut self, generation: Generation, bytes: u64, now: Time) {
         if let Some(incoming) = &mut self.current
             && incoming.generation == generation
         {
+            if bytes > incoming.bytes {
+                incoming.progressed = now;
+            }
             incoming.bytes = bytes;
         }
     }
 
-    /// Reports the download's progress to the leader, whichever node serves the snapshot.
+    /// Reports the download's progress to the leader, which keeps the log, and to the source, which
+    /// keeps the snapshot.
     fn report_progress<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let leader = raft.leader();
         let offerer = self.current.as_ref().map(|incoming| ReplicaId(incoming.offer.from));
@@ -221,14 +252,27 @@ impl IncomingSnapshots {
         let replica = raft.id;
         let Some(incoming) = &mut self.current else { return };
         incoming.last_report = (turn.now, leader);
-        if let Some(to) = to {
-            let progress = TransferProgress {
-                index: LogIndex(incoming.index()),
-                bytes_done: incoming.bytes,
-                bytes_total: incoming.bytes_total(),
-            };
+
+        let progress = TransferProgress {
+            index: LogIndex(incoming.index()),
+            bytes_done: incoming.bytes,
+            bytes_total: incoming.bytes_total(),
+        };
+        let source = Some(incoming.manifest.source).filter(|source| Some(*source) != to);
+        for to in to.into_iter().chain(source) {
             let message = PeerMessage::ReceivingSnapshot { group, replica, progress };
             turn.effects.push(Effect::Send { to, message });
+        }
+    }
+
+    /// Reports the download's progress if the leader has changed, or the last report is old.
+    pub fn report_if_due<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        let is_due = self.current.as_ref().is_some_and(|incoming| {
+            let (at, reported_to) = incoming.last_report;
+            reported_to != raft.leader() || turn.now.since(at) >= progress_interval(turn.settings)
+        });
+        if is_due {
+            self.report_progress(raft, turn);
         }
     }
 
@@ -245,6 +289,14 @@ impl IncomingSnapshots {
             raft.sweep_generation(generation, turn);
             return None;
         };
+
+        if outcome == Err(TransferFailure::Stalled)
+            && incoming.is_worth_waiting(turn.now, turn.settings)
+        {
+            let retry_at = Some(turn.now + turn.settings.snapshot_retry_min);
+            self.current = Some(Download { retry_at, ..incoming });
+            return None;
+        }
 
         if let Err(reason) = outcome {
             let offerer = ReplicaId(incoming.offer.from);
@@ -299,17 +351,16 @@ impl IncomingSnapshots {
         }
     }
 
-    /// Reports progress to the leader, and deletes an interrupted download that was not resumed in
-    /// time.
+    /// Reports progress, asks a silent source again, and deletes an interrupted download that was not
+    /// resumed in time.
     pub fn tick<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
-        let leader = raft.leader();
-        let due = self.current.as_ref().is_some_and(|incoming| {
-            let (at, reported_to) = incoming.last_report;
-            reported_to != leader || turn.now.since(at) >= progress_interval(turn.settings)
-        });
-        if due {
-            self.report_progress(raft, turn);
+        self.report_if_due(raft, turn);
+        if let Some(incoming) = &mut self.current
+            && incoming.retry_at.take_if(|at| turn.now >= *at).is_some()
+        {
+            incoming.fetch(raft, turn);
         }
+
         let keep = turn.settings.snapshot_retention;
         let old = self.partial.take_if(|partial| turn.now.since(partial.since) >= keep);
         if let Some(partial) = old {
@@ -329,6 +380,6 @@ impl IncomingSnapshots {
 
 /// Returns the interval between progress reports. It is short enough that a few lost messages do
 /// not look like a stall.
-fn progress_interval(settings: &Settings) -> std::time::Duration {
+fn progress_interval(settings: &Settings) -> Duration {
     settings.snapshot_stall / 4
 }

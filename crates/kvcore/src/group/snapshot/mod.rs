@@ -3,9 +3,13 @@
 
 mod incoming;
 mod offers;
+mod rates;
+mod transfer;
 mod transfers;
 
 pub(crate) use incoming::{IncomingSnapshots, OfferResult};
 pub(crate) use offers::{ClusterSnapshot, Offers, decode_cluster_snapshot};
-pub use transfers::TransferState;
+pub use rates::Outpaced;
+pub use transfer::TransferState;
+pub(crate) use transfer::{LogLimit, LogNeed};
 pub(crate) use transfers::Transfers;

@@ -25,7 +25,7 @@ use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
 use crate::time::Time;
 
 /// An unused snapshot is dropped after this many times `snapshot_stall`.
-const OFFER_STALLS_MAX: u32 = 6;
+pub(super) const OFFER_STALLS_MAX: u32 = 6;
 
 /// A new leader waits this many Raft ticks for progress reports before it builds a snapshot.
 const REPORT_WAIT_TICKS: u32 = 3;
@@ -189,9 +189,17 @@ impl Offers {
         self.set_used(index, Some(now));
     }
 
-    /// Records that a replica has installed the snapshot at `index`. The snapshot is dropped unless
+    /// Records that a replica has a part of the snapshot at `index`. A late report does not revive a
+    /// snapshot that was released.
+    pub fn note_awaited(&mut self, index: LogIndex, now: Time) {
+        if self.offered.iter().any(|it| it.index() == index && it.last_used.is_some()) {
+            self.note_used(index, now);
+        }
+    }
+
+    /// Records that a replica is done with the snapshot at `index`. The snapshot is dropped unless
     /// another transfer needs it.
-    pub fn note_installed(&mut self, index: LogIndex) {
+    pub fn release(&mut self, index: LogIndex) {
         self.set_used(index, None);
     }
 

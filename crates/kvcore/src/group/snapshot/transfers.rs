@@ -1,22 +1,18 @@
-//! Tracks snapshot transfers on the leader: which replica receives which snapshot, its progress,
-//! failures and retries, and how much log is kept for it.
-//!
-//! A transfer starts with the offer. It ends when the replica has every entry that the log had when
-//! the snapshot was installed. Until then the log is kept for the replica, up to a limit that
-//! doubles each time the transfer fails because the log was truncated. The backoff after a failure
-//! doubles too, so that nothing is retried in a tight loop.
+//! Tracks the snapshot [transfers](super::transfer) of a leader, and keeps them in line with raft-rs's
+//! progress and the receivers' reports.
 //!
 //! A new leader starts with no transfers, and learns from progress reports which snapshots the
 //! replicas are receiving.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use placement::NodeId;
 use raft::{Progress, ProgressState, SnapshotStatus};
 
-use super::offers::{Offers, retry_backoff};
-use crate::group::log::SnapshotChoice;
+use super::offers::Offers;
+use super::rates::Outpaced;
+use super::transfer::{LogLimit, LogNeed, Phase, Transfer, TransferState};
+use crate::group::log::GroupLog;
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId};
@@ -24,19 +20,8 @@ use crate::message::{TransferFailure, TransferProgress};
 use crate::settings::Settings;
 use crate::time::Time;
 
-/// The state of the snapshot transfer to one replica, as seen by its leader.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TransferState {
-    /// The bytes of chunks that the replica has received.
-    pub bytes_done: u64,
-    /// The bytes of all chunks, or 0 until a snapshot is built.
-    pub bytes_total: u64,
-    /// The number of attempts, including resumptions.
-    pub attempts: u32,
-    pub last_failure: Option<TransferFailure>,
-    /// When the transfer is retried. `None` while an attempt is in progress.
-    pub next_attempt: Option<Time>,
-}
+/// A transfer ends when the replica lacks no more than the log of any lagging replica, divided by this.
+const CAUGHT_UP_DIVISOR: u64 = 4;
 
 /// The transfers to the other replicas of a group.
 #[derive(Debug, Default)]
@@ -45,38 +30,6 @@ pub(crate) struct Transfers {
     /// The sizes of completed transfers. A short transfer completes before its move has recorded
     /// any progress.
     completed_bytes: BTreeMap<ReplicaId, u64>,
-}
-
-#[derive(Clone, Debug)]
-struct Transfer {
-    phase: Phase,
-    /// The index of the snapshot that was last offered or reported.
-    index: LogIndex,
-    bytes_done: u64,
-    bytes_total: u64,
-    attempts: u32,
-    /// The number of consecutive failed attempts.
-    failures: u32,
-    last_failure: Option<TransferFailure>,
-    /// The limit on log bytes that are kept for this transfer.
-    log_bytes_max: u64,
-    /// The lower limit that disk pressure imposed, if it released the log that this attempt needs.
-    cut_at_bytes: Option<u64>,
-    /// Whether this attempt has received a chunk. Until then it waits in the receiver's queue.
-    is_started: bool,
-    /// The time of the transfer's last activity.
-    last_activity: Time,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    /// The replica is receiving a snapshot.
-    Receiving,
-    /// The snapshot is installed. The replica has the log up to `matched`, and is caught up at
-    /// `through`.
-    CatchingUp { matched: LogIndex, through: LogIndex },
-    /// The last attempt failed, and the next attempt does not start before `until`.
-    Waiting { until: Time },
 }
 
 /// raft-rs's progress for one follower.
@@ -94,131 +47,41 @@ impl Transfers {
         self.by_replica.is_empty()
     }
 
-    /// Returns the highest index through which the transfers allow truncating a log of `bytes`
-    /// bytes. `disks_allow` returns the disks' byte limit for a replica, given whether its transfer
-    /// has started.
-    pub fn log_floor(
+    /// Returns the highest index through which the transfers allow truncating the log. `limit_of`
+    /// returns how much log a replica's transfer may keep.
+    pub fn log_floor<R>(
         &mut self,
-        bytes: u64,
-        disks_allow: impl Fn(ReplicaId, bool) -> u64,
+        log: &GroupLog,
+        limit_of: impl Fn(ReplicaId, LogNeed) -> LogLimit,
+        turn: &Turn<'_, R>,
     ) -> Option<LogIndex> {
         let kept = self.by_replica.iter_mut().filter_map(|(replica, transfer)| {
-            let allowed = disks_allow(*replica, transfer.is_started);
-            if allowed < bytes.min(transfer.log_bytes_max) {
-                transfer.cut_at_bytes = Some(allowed);
+            let (after, need) = transfer.log_need(turn.now, turn.settings)?;
+            if after < log.record.truncated.index {
+                return None;
             }
-            (bytes <= allowed.min(transfer.log_bytes_max)).then_some(transfer)
+
+            let bytes = log.bytes_after(after);
+            let limit = limit_of(*replica, need);
+            if let LogNeed::Running { .. } = need {
+                transfer.note_limit(bytes, limit);
+            }
+            (bytes <= limit.bytes).then_some(after)
         });
-        kept.map(|transfer| match transfer.phase {
-            Phase::Receiving | Phase::Waiting { .. } => transfer.index,
-            Phase::CatchingUp { matched, .. } => matched,
-        })
-        .min()
+        kept.min()
     }
 
     /// Returns the indexes of the snapshots that replicas are receiving or may soon resume.
-    pub fn snapshots_in_use(&self, now: Time, keep: Duration) -> Vec<LogIndex> {
-        let wanted = self.by_replica.values().filter(|transfer| match transfer.phase {
-            Phase::Receiving => true,
-            Phase::Waiting { .. } => now.since(transfer.last_activity) < keep,
-            Phase::CatchingUp { .. } => false,
-        });
-        wanted.map(|transfer| transfer.index).collect()
+    pub fn snapshots_in_use(&self, now: Time, settings: &Settings) -> Vec<LogIndex> {
+        let in_use = self.by_replica.values().filter(|it| it.uses_snapshot(now, settings));
+        in_use.map(|transfer| transfer.index).collect()
     }
 
-    /// Returns the replicas that must not simply be offered the newest snapshot, and the choice for
-    /// each.
-    pub fn snapshot_choices(&self, now: Time) -> BTreeMap<ReplicaId, SnapshotChoice> {
-        let snapshot_choices =
-            self.by_replica.iter().filter_map(|(replica, transfer)| match transfer.phase {
-                Phase::Receiving => Some((*replica, SnapshotChoice::None)),
-                Phase::Waiting { until } if now < until => Some((*replica, SnapshotChoice::None)),
-                Phase::Waiting { .. } => Some((*replica, SnapshotChoice::At(transfer.index))),
-                Phase::CatchingUp { .. } => None,
-            });
-        snapshot_choices.collect()
-    }
-
-    fn state_of(&self, replica: ReplicaId) -> Option<TransferState> {
-        let transfer = self.by_replica.get(&replica)?;
-        Some(TransferState {
-            bytes_done: transfer.bytes_done,
-            bytes_total: transfer.bytes_total,
-            attempts: transfer.attempts,
-            last_failure: transfer.last_failure.clone(),
-            next_attempt: match transfer.phase {
-                Phase::Waiting { until } => Some(until),
-                Phase::Receiving | Phase::CatchingUp { .. } => None,
-            },
-        })
-    }
-
-    fn entry(&mut self, replica: ReplicaId, turn_now: Time, settings: &Settings) -> &mut Transfer {
-        self.by_replica.entry(replica).or_insert_with(|| Transfer {
-            phase: Phase::Waiting { until: Time::ZERO },
-            index: LogIndex(0),
-            bytes_done: 0,
-            bytes_total: 0,
-            attempts: 0,
-            failures: 0,
-            last_failure: None,
-            log_bytes_max: settings.log_retain_bytes_max.saturating_mul(2),
-            cut_at_bytes: None,
-            is_started: false,
-            last_activity: turn_now,
-        })
-    }
-}
-
-impl Transfer {
-    /// Records the progress of an attempt, which may be a new attempt.
-    fn note_receiving(&mut self, progress: TransferProgress, now: Time) {
-        if self.phase != Phase::Receiving || self.index != progress.index {
-            self.attempts = self.attempts.saturating_add(1);
-        }
-        self.phase = Phase::Receiving;
-        self.index = progress.index;
-        self.bytes_done = progress.bytes_done;
-        self.bytes_total = progress.bytes_total;
-        self.is_started |= progress.bytes_done > 0;
-        self.last_activity = now;
-    }
-
-    fn failed(&mut self, mut failure: TransferFailure, now: Time, settings: &Settings) {
-        let mut backoff = retry_backoff(self.failures, settings);
-        self.failures = self.failures.saturating_add(1);
-        self.is_started = false;
-        let cut_at_bytes = self.cut_at_bytes.take();
-        if let (TransferFailure::LogOverrun { kept_bytes }, Some(bytes)) =
-            (&mut failure, cut_at_bytes)
-        {
-            // Report the disk's limit. A higher limit for the transfer would not have helped, and
-            // the disk may have space again soon.
-            *kept_bytes = bytes;
-        } else if let TransferFailure::LogOverrun { .. } = failure {
-            if self.log_bytes_max >= settings.log_transfer_bytes_max {
-                backoff = settings.snapshot_retry_blocked;
-            }
-            let doubled = self.log_bytes_max.saturating_mul(2);
-            // Never lower a limit that started above the configured maximum.
-            self.log_bytes_max =
-                doubled.min(settings.log_transfer_bytes_max).max(self.log_bytes_max);
-        }
-        self.last_failure = Some(failure.bounded());
-        self.phase = Phase::Waiting { until: now + backoff };
-        self.last_activity = now;
-    }
-}
-
-impl Transfers {
     /// Returns the state of the transfer to a replica, or `None` if there is no transfer or this
     /// replica does not lead.
     #[must_use]
     pub fn state_for(&self, raft: &RaftGroup, replica: ReplicaId) -> Option<TransferState> {
-        if !raft.is_leader() {
-            return None;
-        }
-        self.state_of(replica)
+        self.by_replica.get(&replica).filter(|_| raft.is_leader()).map(Transfer::state)
     }
 
     /// Returns the size of the last snapshot that a replica has installed under this leader, or 0.
@@ -233,15 +96,25 @@ impl Transfers {
         known.filter_map(|replica| Some((*replica, self.state_for(raft, *replica)?))).collect()
     }
 
+    /// Returns the transfers that writes outpace.
+    pub fn outpaced(&self, raft: &RaftGroup) -> Vec<Outpaced> {
+        let describe = |(replica, transfer): (&ReplicaId, &Transfer)| {
+            let (write_rate, transfer_rate, limit) = transfer.outpaced()?;
+            Some(Outpaced {
+                node: raft.configuration().node_of(*replica)?,
+                is_voter: raft.configuration().is_voter(*replica),
+                write_rate,
+                transfer_rate,
+                is_disk_short: limit.is_disk_short,
+            })
+        };
+        self.by_replica.iter().filter_map(describe).collect()
+    }
+
     /// Resets the backoff of all waiting transfers, because the cause of their failure may be
-    /// resolved. Their attempt counts and last failures are kept.
+    /// resolved. Their failure counts and last failures are kept.
     pub fn retry(&mut self, raft: &mut RaftGroup, now: Time) {
-        for transfer in self.by_replica.values_mut() {
-            if let Phase::Waiting { until } = &mut transfer.phase {
-                *until = now.min(*until);
-                transfer.failures = 0;
-            }
-        }
+        self.by_replica.values_mut().for_each(|transfer| transfer.retry(now));
         self.publish_snapshot_choices(raft, now);
     }
 
@@ -253,10 +126,8 @@ impl Transfers {
         let transfers = &mut self.by_replica;
         match replica.and_then(|replica| transfers.get_mut(&replica)) {
             Some(transfer) if transfer.phase == Phase::Receiving => {
-                transfer.last_activity = now;
-                transfer.is_started = true;
-                let index = transfer.index;
-                offers.note_used(index, now);
+                transfer.note_started(now);
+                offers.note_used(transfer.index, now);
             }
             // This node serves a transfer that it does not track, so it keeps all of its snapshots
             // rather than identify the right one.
@@ -277,15 +148,23 @@ impl Transfers {
         turn: &Turn<'_, R>,
     ) {
         let Some(tracked) = raft.raw.raft.prs().get(replica.get()) else { return };
-        // A snapshot from before the start of the log is useless, so a newer one will be offered.
-        let useful = progress.index >= raft.log().record.truncated.index
-            && progress.index.get() > tracked.matched;
-        if !raft.is_leader() || !useful {
+        if !raft.is_leader() {
             return;
         }
-        let transfer = self.entry(replica, turn.now, turn.settings);
-        transfer.note_receiving(progress, turn.now);
-        self.publish_snapshot_choices(raft, turn.now);
+
+        let queued = self.by_replica.get_mut(&replica).filter(|it| it.phase == Phase::Queued);
+        if let Some(transfer) = queued.filter(|_| progress.bytes_done == 0) {
+            transfer.note_activity(turn.now);
+            return;
+        }
+
+        // A snapshot from before the start of the log is useless, so a newer one will be offered.
+        let is_useful = progress.index >= raft.log().record.truncated.index
+            && progress.index.get() > tracked.matched;
+        if is_useful {
+            self.entry(replica, raft.log(), turn.now).note_receiving(progress, turn.now);
+            self.publish_snapshot_choices(raft, turn.now);
+        }
     }
 
     /// Handles a failed transfer. The replica is offered a snapshot again after a backoff.
@@ -302,25 +181,30 @@ impl Transfers {
         }
 
         let truncated = raft.log().record.truncated.index;
-        let transfer = self.entry(replica, turn.now, turn.settings);
+        let transfer = self.entry(replica, raft.log(), turn.now);
         let index = transfer.index;
-        let reason = match reason {
-            // The source dropped the snapshot because the log was truncated past it.
-            TransferFailure::SnapshotMissing if index < truncated => {
-                TransferFailure::LogOverrun { kept_bytes: transfer.log_bytes_max }
+        let is_snapshot_bad = match (transfer.phase, reason) {
+            (Phase::Queued, TransferFailure::SnapshotMissing) => {
+                transfer.dequeue(turn.settings);
+                false
             }
-            reason => reason,
+            // The source dropped the snapshot because the log was truncated past it. The leader may
+            // have noticed that first.
+            (Phase::Waiting { .. }, TransferFailure::SnapshotMissing) if index < truncated => false,
+            (_, TransferFailure::SnapshotMissing) if index < truncated => {
+                transfer.fail(transfer.overrun(), raft.log(), turn.now, turn.settings);
+                false
+            }
+            (_, reason) => {
+                let is_bad = matches!(
+                    reason,
+                    TransferFailure::CorruptChunk { .. } | TransferFailure::SnapshotMissing
+                );
+                transfer.fail(reason, raft.log(), turn.now, turn.settings);
+                is_bad
+            }
         };
 
-        let is_snapshot_bad = match &reason {
-            TransferFailure::CorruptChunk { .. } | TransferFailure::SnapshotMissing => true,
-            TransferFailure::DiskFull
-            | TransferFailure::Stalled
-            | TransferFailure::LogOverrun { .. }
-            | TransferFailure::Storage(_) => false,
-        };
-
-        transfer.failed(reason, turn.now, turn.settings);
         if is_snapshot_bad {
             offers.drop_at(raft, index, turn);
         }
@@ -367,79 +251,76 @@ impl Transfers {
         turn: &Turn<'_, R>,
     ) -> Option<TransferFailure> {
         let FollowerProgress { replica, matched, pending } = tracked;
+        let Turn { now, settings, .. } = *turn;
         let truncated = raft.log().record.truncated.index;
-        let last = raft.log().last();
 
-        let offered = pending.map(|index| TransferProgress {
-            index,
-            bytes_done: 0,
-            bytes_total: offers.bytes_at(index).unwrap_or(0),
-        });
-        if let Some(offered) = offered {
-            let transfer = self.entry(replica, turn.now, turn.settings);
-            match transfer.phase {
-                Phase::Receiving => {}
-                Phase::Waiting { .. } => {
-                    let bytes_done =
-                        if transfer.index == offered.index { transfer.bytes_done } else { 0 };
-                    transfer.note_receiving(TransferProgress { bytes_done, ..offered }, turn.now);
-                }
-                Phase::CatchingUp { .. } => {
-                    transfer.note_receiving(offered, turn.now);
-                    return Some(TransferFailure::LogOverrun {
-                        kept_bytes: transfer.log_bytes_max,
-                    });
-                }
+        if let Some(index) = pending {
+            let transfer = self.entry(replica, raft.log(), now);
+            // A replica that was cut off while it caught up simply starts over.
+            if let Phase::Waiting { .. } | Phase::CatchingUp { .. } = transfer.phase {
+                transfer.note_offered(index, offers.bytes_at(index).unwrap_or(0), now);
             }
         }
 
         let transfer = self.by_replica.get_mut(&replica)?;
+        transfer.measure(raft.log(), now, settings);
         match transfer.phase {
-            Phase::Receiving if matched >= transfer.index => {
-                transfer.bytes_done = transfer.bytes_total;
-                transfer.is_started = true;
-                offers.note_installed(transfer.index);
-                transfer.phase = Phase::CatchingUp { matched, through: last };
+            Phase::Receiving | Phase::Queued if matched >= transfer.index => {
+                transfer.note_matched(matched, raft.log(), now);
+                offers.release(transfer.index);
                 if pending.is_some_and(|pending| pending > matched) {
                     // The replica installed an older snapshot than raft-rs sent. Reporting a
                     // failure makes raft-rs continue from `matched`.
                     raft.raw.report_snapshot(replica.get(), SnapshotStatus::Failure);
                 }
             }
-            Phase::Receiving if transfer.index < truncated => {
-                return Some(TransferFailure::LogOverrun { kept_bytes: transfer.log_bytes_max });
-            }
-            Phase::Receiving
-                if turn.now.since(transfer.last_activity)
-                    >= turn.settings.scaled(turn.settings.snapshot_stall) =>
-            {
+            Phase::Receiving | Phase::Queued if transfer.is_silent(now, settings) => {
                 return Some(TransferFailure::Stalled);
             }
-            Phase::Receiving => {}
-            Phase::CatchingUp { through, .. } if matched >= through => {
+            Phase::Receiving if transfer.is_offer_stale(truncated, now, settings) => {
+                transfer.phase = Phase::Queued;
+                offers.release(transfer.index);
+            }
+            Phase::Receiving if transfer.index < truncated => return Some(transfer.overrun()),
+            Phase::Receiving | Phase::Queued => {}
+            Phase::CatchingUp { .. } if raft.is_cut_off(replica) => {
+                return Some(transfer.overrun());
+            }
+            Phase::CatchingUp { .. } if is_caught_up(matched, raft.log(), settings) => {
                 let members = &raft.configuration().members;
                 self.completed_bytes
                     .retain(|ended, _| members.iter().any(|it| it.replica == *ended));
                 self.completed_bytes.insert(replica, transfer.bytes_total);
                 self.by_replica.remove(&replica);
             }
-            Phase::CatchingUp { through, .. } => {
-                transfer.phase = Phase::CatchingUp { matched, through };
-            }
-            // The replica caught up from the log after all.
-            Phase::Waiting { .. } if matched >= last => {
-                self.by_replica.remove(&replica);
+            Phase::CatchingUp { .. } => transfer.note_matched(matched, raft.log(), now),
+            // The replica has finished its download, or has caught up from the log after all.
+            Phase::Waiting { .. }
+                if matched >= transfer.index.max(truncated) && !raft.needs_snapshot(replica) =>
+            {
+                transfer.note_matched(matched, raft.log(), now);
             }
             Phase::Waiting { .. } => {}
         }
         None
     }
 
-    /// Passes the snapshot choices to the log, where raft-rs requests snapshots.
-    pub fn publish_snapshot_choices(&self, raft: &mut RaftGroup, now: Time) {
-        let snapshot_choices = self.snapshot_choices(now);
-        raft.raw.mut_store().set_snapshot_choices(snapshot_choices);
+    fn entry(&mut self, replica: ReplicaId, log: &GroupLog, now: Time) -> &mut Transfer {
+        self.by_replica.entry(replica).or_insert_with(|| Transfer::new(log, now))
     }
+
+    /// Passes the snapshot choices to the log, where raft-rs requests snapshots.
+    fn publish_snapshot_choices(&self, raft: &mut RaftGroup, now: Time) {
+        let choice =
+            |(replica, it): (&ReplicaId, &Transfer)| Some((*replica, it.snapshot_choice(now)?));
+        let choices = self.by_replica.iter().filter_map(choice).collect();
+        raft.raw.mut_store().set_snapshot_choices(choices);
+    }
+}
+
+/// Returns whether the log that any lagging replica gets is ample for the rest.
+fn is_caught_up(matched: LogIndex, log: &GroupLog, settings: &Settings) -> bool {
+    log.bytes_after(matched) <= settings.log_retain_bytes_max / CAUGHT_UP_DIVISOR
 }
 
 fn tracked(raft: &RaftGroup) -> Vec<FollowerProgress> {

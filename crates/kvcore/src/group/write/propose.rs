@@ -10,7 +10,7 @@ use super::throttle;
 use crate::cluster::ClusterCommand;
 use crate::codec;
 use crate::event::{Effect, Reply};
-use crate::group::log::truncation;
+use crate::group::log::truncation::LogRetention;
 use crate::group::raft_group::RaftGroup;
 use crate::group::replication::leadership::Leadership;
 use crate::group::snapshot::Transfers;
@@ -39,14 +39,14 @@ pub(crate) struct Proposer<R> {
     /// The index of the truncation in flight. Cleared whenever an internal command is dropped, so
     /// that the truncation is proposed again.
     pending_truncation: Option<LogIndex>,
-    lagging_since: truncation::LaggingSince,
+    pub(crate) log_retention: LogRetention,
 }
 
 impl<R> Default for Proposer<R> {
     fn default() -> Self {
         let waiting = Waiting { commands: VecDeque::new(), not_before: Time::ZERO };
-        let (proposals, lock_queue, lagging_since) = Default::default();
-        Self { waiting, proposals, lock_queue, pending_truncation: None, lagging_since }
+        let (proposals, lock_queue, log_retention) = Default::default();
+        Self { waiting, proposals, lock_queue, pending_truncation: None, log_retention }
     }
 }
 
@@ -376,7 +376,7 @@ impl<R> Proposer<R> {
         turn: &mut Turn<'_, R>,
     ) {
         if !raft.is_leader() || raft.log().progress.log_bytes < bytes_min {
-            self.lagging_since.clear();
+            self.log_retention.note_short_log(raft);
             return;
         }
         if self
@@ -385,7 +385,7 @@ impl<R> Proposer<R> {
         {
             return;
         }
-        let through = truncation::truncation_index(raft, transfers, &mut self.lagging_since, turn);
+        let through = self.log_retention.truncation_index(raft, transfers, turn);
         if through <= raft.log().record.truncated.index {
             return;
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use migration::{
     Awaited, ComparisonRoles, Desired, GroupStep, Move, Next, Observed, Stage, Step, WaitContext,
-    installation_wanted, reconcile,
+    comparison_useful_from, installation_wanted, reconcile,
 };
 use placement::NodeId;
 
@@ -82,6 +82,9 @@ impl<R> Host<R> {
                     reports.extend(self.reconcile_group(&view, group, resend, turn));
                     continue;
                 }
+            }
+            if replica.raft.is_leader() {
+                replica.verifier.cancel_unless_useful(&replica.raft, None, turn);
             }
             replica.stall = Default::default();
             replica.verifier.forget_late_node();
@@ -275,6 +278,11 @@ impl<R> Host<R> {
         for member in moves.iter().filter_map(|open| installation_wanted(&open.mv, observed)) {
             let message = PeerMessage::InstallationRequest { group };
             turn.effects.push(Effect::Send { to: member.node, message });
+        }
+
+        let useful_from = moves.iter().filter_map(|it| comparison_useful_from(&it.mv, observed));
+        if let Some(replica) = self.replicas.get_mut(group) {
+            replica.verifier.cancel_unless_useful(&replica.raft, useful_from.min(), turn);
         }
 
         let open = moves.iter().map(|open| (&open.mv, open.lost.as_slice()));

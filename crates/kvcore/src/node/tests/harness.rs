@@ -280,6 +280,7 @@ impl Trio {
             effect @ (Effect::Sync { .. }
             | Effect::FetchEntries { .. }
             | Effect::FindExpired { .. }
+            | Effect::EstimateSize { .. }
             | Effect::ComputeDigest { .. }) => {
                 in_flight.extend(node.store.execute(effect).map(|event| (number, event)));
             }
@@ -329,6 +330,7 @@ impl Trio {
                 self.rejected.push((from, group, reason))
             }
             Effect::DropSnapshot { .. }
+            | Effect::CancelDigest { .. }
             | Effect::SweepGeneration { .. }
             | Effect::LoadChanged(_)
             | Effect::HealthChanged(_)

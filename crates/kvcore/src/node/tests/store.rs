@@ -83,8 +83,8 @@ impl MemoryStore {
         self.records.get(&key).map(|bytes| Record::decode(bytes.clone()).expect("it was encoded"))
     }
 
-    /// Executes `Sync`, `FetchEntries`, `FindExpired` or `ComputeDigest`, and returns the
-    /// completion event. Returns `None` for any other effect.
+    /// Executes `Sync`, `FetchEntries`, `FindExpired`, `EstimateSize` or `ComputeDigest`, and returns
+    /// the completion event. Returns `None` for any other effect.
     #[must_use]
     pub fn execute<R>(&self, effect: Effect<R>) -> Option<Event<R>> {
         Some(match effect {
@@ -106,6 +106,11 @@ impl MemoryStore {
                 let rows = RecordMap { system, ..RecordMap::default() };
                 let (due, next_ms) = rows.expired(from_ms, through_ms, rows_max);
                 Event::ExpiredFound { group, due, next_ms }
+            }
+            Effect::EstimateSize { partition, generation } => {
+                let rows = self.rows(partition, generation);
+                let bytes = rows.iter().map(|(key, row)| (key.len() + row.len()) as u64).sum();
+                Event::SizeEstimated { group: GroupId::of_partition(partition), bytes }
             }
             Effect::ComputeDigest { group, index, generation, state, .. } => {
                 let digest = Some(self.digest(group, generation, &state));

@@ -45,6 +45,7 @@ fn replica(partition: u32, leader: Option<u128>, voters: &[u128]) -> GroupSummar
         is_set_aside: false,
         is_disputed: false,
         stalled_on: None,
+        outpaced: Vec::new(),
         expiry_lag: Default::default(),
     }
 }
