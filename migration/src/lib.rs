@@ -43,7 +43,7 @@ pub use gate::{Gate, PublishObstacle, RetireObstacle, may_publish, may_retire};
 pub use ids::{LogIndex, Member, PlanId, ReplicaId};
 pub use moves::{Move, MoveId};
 pub use observed::{
-    Follower, Installation, Observed, ObservedTransfer, TransferProblem, Verification,
+    Follower, Installation, Milestones, Observed, ObservedTransfer, TransferProblem, Verification,
 };
 pub use plan::{Phase, Plan, PlanKind, Policy, PolicyChange, Signals};
 pub use reconcile::{ChangeObstacle, Desired, GroupStep, LAG_MAX, Next, reconcile};

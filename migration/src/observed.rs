@@ -123,6 +123,13 @@ pub enum Verification {
 }
 
 impl Verification {
+    #[must_use]
+    pub fn index(&self) -> LogIndex {
+        match self {
+            Self::Agreed { index, .. } | Self::Differs { index, .. } => *index,
+        }
+    }
+
     /// Returns whether the result depends on this replica's data, so that replacing the data
     /// invalidates it.
     #[must_use]
@@ -134,7 +141,27 @@ impl Verification {
     }
 }
 
+/// The parts of a report that change only when a move can take its next step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Milestones {
+    pub conf_change_index: LogIndex,
+    /// The followers that have acknowledged entries, and need no snapshot.
+    pub installed: usize,
+    /// The index of the last comparison.
+    pub compared: Option<LogIndex>,
+}
+
 impl Observed {
+    #[must_use]
+    pub fn milestones(&self) -> Milestones {
+        let is_installed = |it: &&Follower| it.matched > LogIndex(0) && !it.needs_snapshot;
+        Milestones {
+            conf_change_index: self.conf_change_index,
+            installed: self.followers.iter().filter(is_installed).count(),
+            compared: self.verification.as_ref().map(Verification::index),
+        }
+    }
+
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()

@@ -14,6 +14,7 @@ use placement::NodeId;
 use super::control::Control;
 use super::disk::DiskMonitor;
 use super::election_timeout::ElectionTimeout;
+use super::follow_up::FollowUp;
 use super::gauges::Gauges;
 use super::host::{Host, Scope};
 use super::parts::{ControlLink, Parts};
@@ -146,7 +147,14 @@ impl<R> Core<R> {
         let disk = DiskMonitor::new(shard, shards, gauges.clone());
         let shard = Shard::new(host(Some(shard)), gauges.clone());
         Self {
-            parts: Parts { link, shard, disk, gauges, group0_response: None },
+            parts: Parts {
+                link,
+                shard,
+                disk,
+                gauges,
+                follow_up: FollowUp::default(),
+                group0_response: None,
+            },
             incarnation,
             ticker: Ticker::new(now + settings.tick),
             election_timeout: ElectionTimeout::new(settings.election_timeout),
@@ -173,6 +181,7 @@ impl<R> Core<R> {
             return self.last_turn;
         }
         let next = self.ticker.next.min(self.parts.shard.host.lock_deadline());
+        let next = next.min(self.parts.follow_up.due_at());
         if self.parts.hosts().any(Host::is_transferring_leadership) {
             // A leadership transfer can time out in less than a tick.
             return next.min(self.last_turn + self.settings.leader_transfer_timeout_min);
@@ -313,6 +322,7 @@ impl<R> Core<R> {
         }
         if self.parts.is_fenced() {
             self.parts.hosts_mut().for_each(Host::stop_serving);
+            self.parts.follow_up = FollowUp::default();
             self.ticker.next = now + self.settings.tick;
         }
         Ok(())
@@ -385,6 +395,9 @@ impl<R> Core<R> {
                 }
             } else {
                 parts.hosts_mut().for_each(|host| host.abort_overdue_leader_transfers(&mut turn));
+                if now >= parts.follow_up.due_at() {
+                    parts.follow_up(&mut turn);
+                }
             }
         }
 

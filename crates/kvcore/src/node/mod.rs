@@ -17,6 +17,7 @@ mod core;
 mod disk;
 mod dispatch;
 mod election_timeout;
+mod follow_up;
 mod gauges;
 mod host;
 mod parts;

@@ -1,9 +1,11 @@
 //! The parts of a core, and the delivery of messages between them.
 
+use migration::Plan;
 use placement::NodeId;
 
 use super::control::Control;
 use super::disk::DiskMonitor;
+use super::follow_up::FollowUp;
 use super::gauges::Gauges;
 use super::host::Host;
 use super::remote::{RemoteControl, RemoteShards, to_control};
@@ -21,6 +23,7 @@ pub(super) struct Parts<R> {
     pub shard: Shard<R>,
     pub disk: DiskMonitor<R>,
     pub gauges: Gauges,
+    pub follow_up: FollowUp,
     /// The response to group 0's heartbeat, held until the next heartbeat tick.
     pub group0_response: Option<Effect<R>>,
 }
@@ -191,6 +194,42 @@ impl<R> Parts<R> {
             }
         }
         self.exchange(turn);
+        self.note_moves_advanced(turn);
+    }
+
+    /// Does the part of a tick that moves wait for.
+    pub fn follow_up(&mut self, turn: &mut Turn<'_, R>) {
+        if let Some(report) = self.shard.advance_moves(turn) {
+            self.report(report, turn);
+        }
+
+        if let ControlLink::Local(control, _) = &mut self.link {
+            control.advance_plans(turn);
+            if control.has_unannounced_view() {
+                let led = self.gauges.add_others_led(self.shard.led_partitions(turn.now));
+                control.send_heartbeats(led, turn);
+            }
+        }
+        self.exchange(turn);
+        self.note_moves_advanced(turn);
+    }
+
+    fn note_moves_advanced(&mut self, turn: &Turn<'_, R>) {
+        let host = &self.shard.host;
+        let nodes = host.view.as_ref().map_or(0, |view| view.nodes.len());
+        self.follow_up.note_done(host.view_revision(), nodes, turn.now, turn.settings);
+    }
+
+    /// Requests a follow-up if a move or a plan can take its next step.
+    fn look_for_next_steps(&mut self) {
+        let host = &self.shard.host;
+        let has_new_plan_state = self.follow_up.is_behind(host.view_revision())
+            && host.view.as_ref().is_some_and(|view| view.plans.iter().any(Plan::is_in_progress));
+
+        let has_news = self.control().is_some_and(Control::has_unused_milestone);
+        if has_new_plan_state || has_news || host.has_unreported_milestone() {
+            self.follow_up.request();
+        }
     }
 
     /// Acts on what driving the groups has changed. Returns whether any group was driven.
@@ -210,6 +249,7 @@ impl<R> Parts<R> {
                 turn.effects.extend(self.shard.list_replicas().map(to_control));
             }
         }
+        self.look_for_next_steps();
         self.drop_messages_to_evicted(turn.effects);
         was_driven
     }

@@ -110,6 +110,11 @@ impl Verifier {
         self.pending.as_ref().is_some_and(|pending| !pending.is_scrub())
     }
 
+    /// Returns whether a move waits for the digests that the entry at `index` requests.
+    pub fn is_requested_at(&self, index: LogIndex) -> bool {
+        self.is_busy() && self.pending.as_ref().is_some_and(|pending| pending.index == index)
+    }
+
     /// Clears a mismatch, so that a move that it blocked requests another comparison.
     fn clear_mismatch(&mut self) {
         self.last.take_if(|last| matches!(last, Verification::Differs { .. }));

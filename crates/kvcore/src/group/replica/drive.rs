@@ -65,6 +65,11 @@ impl<R> Replica<R> {
 
         self.reads.release(&self.raft, turn);
         self.offers.build_snapshot_if_requested(&mut self.raft, &self.machine, turn);
+        if self.verifier.is_paused_for_digest() && self.verifier.is_busy() {
+            // The followers would start their digests only after the next heartbeat.
+            self.raft.flush_learner_batches(turn);
+            self.announce_commit();
+        }
         Ok((!self.machine.committed.is_empty() && !self.machine.is_parked()) || self.is_paused())
     }
 

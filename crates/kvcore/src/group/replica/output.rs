@@ -140,13 +140,18 @@ impl<R> Replica<R> {
                 // already held.
                 return;
             }
-            if is_learner && !message.entries.is_empty() {
+            let is_awaited = is_learner
+                && message
+                    .entries
+                    .iter()
+                    .any(|it| self.verifier.is_requested_at(LogIndex(it.index)));
+            if is_learner && !message.entries.is_empty() && !is_awaited {
                 let due = turn.now + self.learner_delay();
                 turn.learner_batches.hold(to, self.raft.group, message, due, turn.effects);
                 return;
             }
-            // The recipient was just promoted or is being probed. Send any held append first, to
-            // keep the order.
+            // The recipient was just promoted, is being probed, or must start its digest. Send any
+            // held append first, to keep the order.
             turn.learner_batches.release_group(to, self.raft.group, turn.effects);
         }
 

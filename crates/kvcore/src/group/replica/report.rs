@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use migration::{Follower, Installation, Observed, ObservedTransfer, TransferProblem};
+use migration::{
+    Follower, Installation, Milestones, Observed, ObservedTransfer, TransferProblem, Verification,
+};
 use placement::NodeId;
 use raft::StateRole;
 
@@ -118,6 +120,24 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Returns the milestones of [`Replica::observed`], without building the report.
+    pub fn milestones(&self) -> Milestones {
+        let followers =
+            self.raft.raw.raft.prs().iter().filter(|(id, _)| **id != self.raft.id.get());
+        let installed =
+            followers.filter(|(id, it)| it.matched > 0 && !self.lacks_data(ReplicaId(**id)));
+        Milestones {
+            conf_change_index: self.raft.configuration().conf_change_index,
+            installed: installed.count(),
+            compared: self.verifier.last().map(Verification::index),
+        }
+    }
+
+    /// raft-rs knows only of the snapshots that this leader has sent.
+    fn lacks_data(&self, follower: ReplicaId) -> bool {
+        self.raft.needs_snapshot(follower) || self.raft.is_cut_off(follower)
+    }
+
     fn follower(
         &self,
         member: Member,
@@ -132,9 +152,7 @@ impl<R> Replica<R> {
             active: self.raft.is_alive(member.replica, now)
                 && is_healthy(member.node)
                 && !self.raft.is_far_behind(member.replica),
-            // raft-rs knows only of the snapshots that this leader has sent.
-            needs_snapshot: self.raft.needs_snapshot(member.replica)
-                || self.raft.is_cut_off(member.replica),
+            needs_snapshot: self.lacks_data(member.replica),
             transfer: self.transfer_to(member.replica, now),
         }
     }

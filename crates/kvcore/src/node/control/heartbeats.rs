@@ -100,9 +100,13 @@ impl<R> Control<R> {
     /// Whether heartbeats are due. Group 0's leader announces a new view revision without waiting
     /// for the interval.
     pub fn is_heartbeat_due(&self, turn: &Turn<'_, R>) -> bool {
-        let Some(view) = &self.host.view else { return false };
         let now = if turn.is_heartbeat_tick() { turn.now + turn.settings.tick } else { turn.now };
-        now >= self.next_heartbeat || (self.leads_group0() && self.announced < view.revision)
+        self.host.view.is_some() && (now >= self.next_heartbeat || self.has_unannounced_view())
+    }
+
+    /// Whether this node leads group 0, and its peers have not heard of its view yet.
+    pub fn has_unannounced_view(&self) -> bool {
+        self.leads_group0() && self.announced < self.host.view_revision()
     }
 
     /// Sends a heartbeat to every peer. On group 0's leader, also evaluates the health of all

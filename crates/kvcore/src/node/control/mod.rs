@@ -133,11 +133,21 @@ impl<R> Control<R> {
 
     /// Runs the periodic work that uses the shard's latest reports.
     pub fn end_tick(&mut self, turn: &mut Turn<'_, R>) {
+        self.advance_plans(turn);
+        self.overtake_lost_views(turn);
+    }
+
+    /// Proposes the next steps of the plans, if this node leads group 0.
+    pub fn advance_plans(&mut self, turn: &mut Turn<'_, R>) {
         let cluster_ms = self.cluster_ms(turn.clocks, turn.now);
         for command in self.plans.tick(&self.host, cluster_ms, turn) {
             self.propose(command, turn);
         }
-        self.overtake_lost_views(turn);
+    }
+
+    /// Returns whether a move has reached a milestone since the plans were last evaluated.
+    pub fn has_unused_milestone(&self) -> bool {
+        self.plans.has_new_milestone
     }
 
     /// Returns the cluster time, in unix milliseconds: the median clock of group 0's voters. Until

@@ -41,6 +41,8 @@ pub(super) struct PlanController {
     /// The state's revision when the last command was proposed, and the time of the proposal.
     proposed: Option<(Revision, Time)>,
     signals_due: Time,
+    /// Whether a report since the last evaluation has shown a new milestone.
+    pub has_new_milestone: bool,
 }
 
 #[derive(Debug)]
@@ -56,19 +58,24 @@ impl PlanController {
         for report in reports {
             let known = self.reports.get(&report.partition);
             if known.is_none_or(|known| known.term <= report.term) {
+                let milestones = known.map(|known| known.report.observed.milestones());
+                self.has_new_milestone |= milestones != Some(report.observed.milestones());
+
                 let received = ReceivedReport { at: now, term: report.term, report };
                 self.reports.insert(received.report.partition, received);
             }
         }
     }
 
-    /// Evaluates all plans, and returns the commands to propose. Called once per tick.
+    /// Evaluates all plans, and returns the commands to propose. Called at least once per tick.
     pub fn tick<R>(
         &mut self,
         host: &Host<R>,
         at_ms: u64,
         turn: &Turn<'_, R>,
     ) -> Vec<ClusterCommand> {
+        self.has_new_milestone = false;
+
         // A leader's state is current only once it has applied everything that earlier leaders
         // committed.
         let leader =

@@ -96,6 +96,11 @@ impl DesiredReplicas {
             || !members.iter().all(|member| configuration.voters.contains(&member.replica))
     }
 
+    /// Iterates over the groups that have open moves.
+    pub fn moving_groups(&self) -> impl Iterator<Item = GroupId> {
+        self.moves.keys().map(|partition| GroupId::of_partition(*partition))
+    }
+
     pub fn moves_of(&self, group: GroupId) -> &[OpenMove] {
         let partition = group.partition();
         partition.and_then(|it| self.moves.get(&it)).map_or(&[], Vec::as_slice)

@@ -1,6 +1,6 @@
 //! Reconciles a host's groups, including group 0, with the view.
 //!
-//! On every tick, a group's leader compares its configuration with the view and takes the next
+//! On every tick, and soon after a move has advanced, a group's leader compares its configuration with the view and takes the next
 //! step. The decision depends on no state that a restart would lose. A leader whose view is older
 //! than its group's configuration takes no step.
 
@@ -92,6 +92,23 @@ impl<R> Host<R> {
         reports
     }
 
+    /// Reconciles the groups that have open moves, between two ticks.
+    pub fn reconcile_moving(&mut self, turn: &mut Turn<'_, R>) -> Vec<GroupReport> {
+        self.checked = self.desired.moving_groups().collect();
+        self.reconcile(turn)
+    }
+
+    /// Returns whether a group that was driven in this turn has reached a milestone since its last report.
+    pub fn has_unreported_milestone(&self) -> bool {
+        let has_changed = |group: &GroupId| {
+            let (reported, _) = self.desired.reported.get(&group.partition()?)?;
+            let leader = self.replicas.get(*group).filter(|it| it.raft.is_leader())?;
+            Some(leader.milestones() != reported.milestones())
+        };
+        !self.desired.reported.is_empty()
+            && self.driven.iter().any(|it| has_changed(it) == Some(true))
+    }
+
     fn create_wanted(&mut self, view: &ClusterState, turn: &mut Turn<'_, R>) {
         if !std::mem::take(&mut self.desired.may_be_missing) {
             return;
@@ -163,6 +180,7 @@ impl<R> Host<R> {
         // waits for them.
         let is_report_due = self.desired.reported.get(&partition).is_none_or(|(reported, at)| {
             (!is_deferrable && *reported != observed)
+                || reported.milestones() != observed.milestones()
                 || turn.now.since(*at) >= turn.settings.node_heartbeat
         });
         if moves.is_empty() || !is_report_due {

@@ -106,6 +106,14 @@ impl<R> Shard<R> {
         (!reports.is_empty()).then_some(ShardReport::Moves(reports))
     }
 
+    /// Like [`Shard::reconcile`], between two ticks and only for the partitions that are moving.
+    pub fn advance_moves(&mut self, turn: &mut Turn<'_, R>) -> Option<ShardReport> {
+        let view = self.host.view.clone()?;
+        self.survivors.recover(&mut self.host, &view, turn);
+        let reports = self.host.reconcile_moving(turn);
+        (!reports.is_empty()).then_some(ShardReport::Moves(reports))
+    }
+
     /// Returns the totals over the partitions that this shard leads.
     pub fn led_partitions(&self, now: Time) -> LedPartitions {
         // Sleeping groups only add to the count, because a group sleeps only while all of its
