@@ -194,6 +194,12 @@ impl SnapshotInstaller {
         complete + self.writer.as_ref().map_or(0, |writer| writer.file_size())
     }
 
+    /// Acts as if no chunk had arrived for `install_loss_max`.
+    #[cfg(test)]
+    pub(crate) fn stall(&mut self) {
+        self.saved_at -= self.database.settings().install_loss_max;
+    }
+
     /// Verifies the next chunk and writes its records. A rejected chunk changes nothing.
     pub fn add_chunk(&mut self, number: u32, bytes: &[u8]) -> Result<(), InstallError> {
         if self.failed {
@@ -292,14 +298,16 @@ impl SnapshotInstaller {
         let settings = self.database.settings();
         let bytes_max = settings.install_file_bytes;
         let loss_max = settings.install_loss_max;
-        let is_slow = !self.keeps_tail && self.saved_at.elapsed() >= loss_max;
+        let is_overdue = self.saved_at.elapsed() >= loss_max;
+        let is_slow = !self.keeps_tail && is_overdue;
         let is_large = chunk_bytes >= LARGE_CHUNK_BYTES
             || (self.keeps_tail && self.chunk_bytes >= TAIL_BYTES_MAX);
         let should_finish =
             |writer: &mut SstFileWriter<'_>| is_slow || is_large || writer.file_size() >= bytes_max;
         if !records.is_empty() && self.writer.as_mut().is_some_and(should_finish) {
             self.finish_file()?;
-            self.keeps_tail |= is_slow;
+            // One stall must not make the rest of a long transfer write every byte twice.
+            self.keeps_tail = is_overdue;
         }
 
         self.advance(records.is_empty());

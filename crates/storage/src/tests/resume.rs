@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvcore::Generation;
@@ -12,7 +13,7 @@ use tempfile::TempDir;
 use super::snapshots::{FRESH, build, digest, measure, small, small_chunks, source};
 use super::support::*;
 use crate::snapshot::{InstallError, SnapshotInstaller};
-use crate::{Database, StoreHandle};
+use crate::{Database, StorageSettings, StoreHandle};
 
 fn open_small(path: &Path) -> (Database, Boot) {
     let (database, boot, _) = Database::open(path, small_chunks()).unwrap();
@@ -86,6 +87,27 @@ fn an_abandoned_attempt_resumes_in_the_same_process() {
     assert_eq!(installer.resume_point() as usize, all.len());
     installer.finish().unwrap();
     assert_eq!(digest(&target.database, FRESH), digest(&source.database, Generation(1)));
+}
+
+#[test]
+fn chunks_are_written_twice_only_until_the_transfer_is_fast_again() {
+    let source = source(400);
+    let built = build(&source);
+    let all = built.chunks();
+    let directory = TempDir::new().unwrap();
+    let settings = StorageSettings { install_loss_max: Duration::from_secs(600), ..small_chunks() };
+    let (database, ..) = Database::open(directory.path(), settings).unwrap();
+    let mut installer = begin_in(&database, &built.manifest);
+
+    installer.stall();
+    let mut has_tail = Vec::new();
+    for until in 1..=24 {
+        add_until(&mut installer, &all, until);
+        has_tail.push(fs::metadata(incoming(directory.path()).join("TAIL")).unwrap().len() > 0);
+    }
+
+    has_tail.dedup();
+    assert_eq!(has_tail, [false, true, false]);
 }
 
 #[test]
