@@ -74,7 +74,10 @@ impl Durations {
                 longest_ms =
                     longest_ms.max(working_ms.saturating_add(rounds * TRANSFER_OVERHEAD_MS));
             }
-            Some(longest_ms.saturating_add(PUBLICATION_MS))
+
+            // Nothing overlaps the verification of the last partition.
+            let last_ms = largest.saturating_mul(1000) / rate;
+            Some(longest_ms.saturating_add(last_ms).saturating_add(PUBLICATION_MS))
         };
         let replicas = prepared.reports.values().flat_map(|report| &report.replicas);
         let is_loaded = replicas.fold(0_u64, |sum, it| {
