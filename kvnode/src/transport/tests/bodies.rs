@@ -73,6 +73,12 @@ fn messages() -> Vec<PeerMessage> {
             reason: TransferFailure::storage("x".repeat(TransferFailure::REASON_BYTES_MAX)),
         },
         snapshot_progress(),
+        PeerMessage::DigestQuery { group: GroupId::from_raw(9), index: LogIndex(7) },
+        PeerMessage::DigestGone {
+            group: GroupId::from_raw(9),
+            replica: ReplicaId(6),
+            index: LogIndex(7),
+        },
         PeerMessage::GroupHeartbeats {
             sent: Time::from_nanos(8),
             heartbeats: vec![group_heartbeat(3), group_heartbeat(4)],

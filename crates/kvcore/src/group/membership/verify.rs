@@ -6,6 +6,7 @@
 //! scrub. An interrupted comparison [resumes](resume) without reading the data again.
 
 mod resume;
+mod scrub;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -169,11 +170,6 @@ impl Verifier {
             && self.difference.is_none()
             && !self.own.as_ref().is_some_and(OwnDigest::is_computing)
     }
-
-    /// Returns whether a scrub is in progress.
-    pub fn is_scrubbing(&self) -> bool {
-        self.pending.as_ref().is_some_and(PendingComparison::is_scrub)
-    }
 }
 
 impl Verifier {
@@ -222,28 +218,6 @@ impl Verifier {
         }
     }
 
-    /// Starts a scrub that became due at `due_ms`. A scrub compares all voters, and no move waits
-    /// for it.
-    pub fn start_scrub<R>(
-        &mut self,
-        raft: &mut RaftGroup,
-        leadership: &Leadership<R>,
-        proposer: &mut Proposer<R>,
-        due_ms: u64,
-        turn: &mut Turn<'_, R>,
-    ) {
-        let configuration = raft.configuration();
-        let others = configuration.members.iter().filter(|member| member.replica != raft.id);
-        let voters = others.filter(|member| configuration.is_voter(member.replica)).copied();
-        let participants = (voters.collect(), ComparisonRoles::default());
-        self.compare_with(raft, leadership, proposer, participants, Some(due_ms), turn);
-    }
-
-    /// Stops waiting for the digests of a scrub. The partition stays due.
-    pub fn abandon_scrub(&mut self) {
-        self.pending.take_if(|pending| pending.is_scrub());
-    }
-
     fn compare_with<R>(
         &mut self,
         raft: &mut RaftGroup,
@@ -289,40 +263,6 @@ impl Verifier {
         pending.index = LogIndex(raft.raw.raft.raft_log.last_index());
         self.pending = Some(pending);
         self.next_query = turn.now + turn.settings.node_heartbeat;
-    }
-
-    /// Returns whether a scrub should start: all voters are available, and they were last compared
-    /// before `due_ms` or a difference needs to be checked again.
-    pub fn is_scrub_due<R>(
-        &self,
-        raft: &RaftGroup,
-        due_ms: u64,
-        is_healthy: impl Fn(NodeId) -> bool,
-        turn: &Turn<'_, R>,
-    ) -> bool {
-        let Comparison { at_ms, differ } = self.compared(raft);
-        let needs_update = match &self.difference {
-            Some((_, recheck_at)) => turn.now >= *recheck_at,
-            // A previous leader may have found a difference.
-            None => differ,
-        };
-        let is_for_move = |own: &OwnDigest| own.purpose == Purpose::Move && own.is_computing();
-        (at_ms < due_ms || needs_update)
-            // A new comparison would replace the one in progress, which a move may be waiting for.
-            && self.pending.is_none()
-            && !self.own.as_ref().is_some_and(is_for_move)
-            && raft.is_established_leader()
-            && !raft.is_damaged()
-            && !raft.configuration().is_joint()
-            && !raft.is_sending_snapshot()
-            && raft.voter_stats(is_healthy, turn.now).healthy
-                == raft.configuration().voters.len()
-    }
-
-    /// Returns the last comparison of all replicas that this replica has a record of.
-    pub fn compared(&self, raft: &RaftGroup) -> Comparison {
-        let compared = raft.log().record.compared;
-        Comparison { at_ms: compared.at_ms.max(self.scrubbed_ms), ..compared }
     }
 
     /// Drops a digest that has become invalid, and advances this leader's comparison.
