@@ -162,10 +162,14 @@ fn large_moves_finish_one_after_another() {
     let mut cluster = large_cluster(1, settings());
     let plan = cluster.replace_a_follower();
 
-    cluster.write_until("the first copy", 135, |world| has_step(world, plan, Step::CatchingUp));
+    cluster.write_steadily(100 * SECONDS);
+    assert!(has_step(&cluster.world, plan, Step::Pending));
+
+    cluster.write_until("the first copy", 35, |world| has_step(world, plan, Step::CatchingUp));
 
     let fetched = cluster.world.counters.chunks_fetched;
     assert!(fetched < LARGE.chunks as u64 + 15, "{fetched} chunks");
+    assert_eq!(cluster.world.snapshots, PARTITIONS, "a snapshot was taken before its turn");
 }
 
 #[test]
@@ -224,6 +228,23 @@ fn a_paused_plan_keeps_its_transfer_under_another_leader() {
     assert!(cluster.world.counters.chunks_fetched < 65, "the pause had no effect");
 
     cluster.throttle(THROTTLE);
+    cluster.write_until("the first copy", 75, |world| has_step(world, plan, Step::CatchingUp));
+    assert_eq!(cluster.world.counters.snapshots_broken_off, 0);
+}
+
+#[test]
+fn a_new_leader_keeps_the_log_of_a_transfer_that_it_has_not_heard_of() {
+    let mut cluster =
+        large_cluster(1, Settings { log_retention_follows_size: false, ..settings() });
+    let plan = cluster.replace_a_follower();
+    cluster.write_steadily(60 * SECONDS);
+
+    let source = cluster.leader();
+    cluster.world.pause(SPARE, STALL, false);
+    cluster.execute(ClusterCommand::SetMaintenance { node: cluster.id(source), on: true });
+    cluster.write_steadily(STALL - SECONDS);
+    assert_ne!(cluster.leader(), source);
+
     cluster.write_until("the first copy", 75, |world| has_step(world, plan, Step::CatchingUp));
     assert_eq!(cluster.world.counters.snapshots_broken_off, 0);
 }

@@ -207,3 +207,19 @@ fn small_transfers_do_not_wait_for_round_trips() {
     assert!(taken < (rounds + 2) * 500 * MILLIS, "{} ms", taken / MILLIS);
     cluster.heal_and_check();
 }
+
+#[test]
+fn a_small_move_waits_for_few_ticks() {
+    let mut cluster = TestCluster::with(Setup { spares: 1, ..Setup::scripted(3) });
+    let join = cluster.join(3);
+    cluster.plan(&[join]);
+    let began = cluster.world.now;
+
+    cluster.wait_until("the new ring", |world| {
+        world.oracle.cluster().is_some_and(|state| state.epoch().get() == 2)
+    });
+
+    let taken = cluster.world.now - began;
+    assert!(taken < 300 * MILLIS, "{} ms", taken / MILLIS);
+    cluster.heal_and_check();
+}
