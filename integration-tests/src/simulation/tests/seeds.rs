@@ -102,7 +102,8 @@ pub fn run_all(
 /// A restarted leader knows only its own clock and a clock that is an hour behind, and its partition has no TTLs yet.
 #[test]
 fn a_first_ttl_ignores_a_clock_from_before_the_current_epoch() {
-    assert_eq!(run(Setup::of_seed(25_386_571_339)).violation, None);
+    let setup = Setup { level: Level::INITIAL, ..Setup::of_seed(25_386_571_339) };
+    assert_eq!(run(setup).violation, None);
 }
 
 #[test]
