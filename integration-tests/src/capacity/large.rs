@@ -116,8 +116,8 @@ impl Run<'_> {
         kvctl_ok(cluster, &["replace", "n3", "n4"]).await?;
         let review = kvctl_ok(cluster, &["plan", "show", "-o", "json"]).await?;
         let review: serde_json::Value = serde_json::from_str(&review)?;
-        let expected =
-            review["seconds_at_throttle"].as_f64().context("the review has no duration")?;
+        let expected = review["preview"]["seconds_at_throttle"].as_f64();
+        let expected = expected.context("the review has no duration")?;
 
         let started = Instant::now();
         let costs = Costs::sample(cluster)?;
@@ -149,7 +149,8 @@ impl Run<'_> {
         println!(
             "the review said {expected} s, and it took {took:.0} s; {sent:.2} times the data was sent"
         );
-        ensure!(sent <= 1.1, "a part of the transfer was repeated");
+        // The snapshot also has the idempotency rows of the load's last batches.
+        ensure!(sent <= 1.1, "the move sent too much");
         ensure!((0.5..=2.0).contains(&(took / expected)), "the review misjudged the duration");
         Ok(())
     }
