@@ -138,7 +138,7 @@ tests:
       - expr: count by (alertstate) (max_over_time(ALERTS[10m]))
         eval_time: 10m
         exp_samples:
-          - { labels: '{alertstate="pending"}', value: 23 }
+          - { labels: '{alertstate="pending"}', value: 24 }
       - expr: max_over_time(ALERTS[9m])
         eval_time: 10m
         exp_samples: []
