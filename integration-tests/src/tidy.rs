@@ -119,6 +119,7 @@ mod tests {
                     "backup-format",
                     "storage",
                     "webui",
+                    "allocator",
                 ],
             ),
             ("backup", &["placement", "kvapi", "kvinput", "backup-format", "retry"]),
@@ -137,6 +138,7 @@ mod tests {
                     "backup",
                     "loadgen",
                     "studies",
+                    "allocator",
                 ],
             ),
             (
@@ -144,6 +146,7 @@ mod tests {
                 &["backup-format", "kvapi", "loadgen", "placement", "studies", "test-faults"],
             ),
             ("test-faults", &[]),
+            ("allocator", &[]),
         ];
         for (name, allowed) in allowed {
             let manifest = manifest(name);
