@@ -64,6 +64,8 @@ impl<R> Replica<R> {
         }
 
         self.reads.release(&self.raft, turn);
+        // A replica can be promoted and demoted again between two ticks.
+        self.transfers.forget_promoted(&self.raft);
         self.offers.build_snapshot_if_requested(&mut self.raft, &self.machine, turn);
         if self.verifier.is_paused_for_digest() && self.verifier.is_busy() {
             // The followers would start their digests only after the next heartbeat.

@@ -212,11 +212,14 @@ impl Transfers {
         self.publish_snapshot_choices(raft, turn.now);
     }
 
+    /// Drops the size of a completed transfer once its replica is a voter. A rollback may reuse
+    /// that replica without transferring anything.
+    pub fn forget_promoted(&mut self, raft: &RaftGroup) {
+        self.completed_bytes.retain(|replica, _| !raft.configuration().voters.contains(replica));
+    }
+
     /// Updates the transfers from raft-rs's progress.
     pub fn tick<R>(&mut self, raft: &mut RaftGroup, offers: &mut Offers, turn: &mut Turn<'_, R>) {
-        // Drop the size once the replica is a voter. A rollback may reuse that replica without
-        // transferring anything.
-        self.completed_bytes.retain(|replica, _| !raft.configuration().voters.contains(replica));
         let has_transfers = !self.by_replica.is_empty();
         if !raft.is_leader() {
             offers.note_role(false, turn.now);

@@ -1,8 +1,8 @@
 //! Reconciles a host's groups, including group 0, with the view.
 //!
-//! On every tick, and soon after a move has advanced, a group's leader compares its configuration with the view and takes the next
-//! step. The decision depends on no state that a restart would lose. A leader whose view is older
-//! than its group's configuration takes no step.
+//! On every tick, and soon after a move has advanced, a group's leader compares its configuration
+//! with the view and takes the next step. The decision depends on no state that a restart would
+//! lose. A leader whose view is older than its group's configuration takes no step.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
