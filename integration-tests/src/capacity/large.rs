@@ -230,7 +230,7 @@ impl Run<'_> {
             let mirror = Background::start(&find_binary("kvctl", "KVCTL")?, &arguments)?;
             wait_for("the initial sync", STAGE_TIMEOUT, async || {
                 let output = mirror.stdout() + &mirror.stderr();
-                if output.contains("initial sync is complete") { Ok(()) } else { Err(output) }
+                if output.contains("is complete; following it") { Ok(()) } else { Err(output) }
             })
             .await
         };
