@@ -37,6 +37,8 @@ const LEADER_PAUSE: Duration = Duration::from_secs(3);
 const OUTAGE: Duration = Duration::from_secs(30);
 /// Twice what the slowest stage takes at the pacer's lowest rate.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(1800);
+/// A mirror writes every key again as a client, like the load, and shares the machine with the writers.
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(5400);
 /// Only the pacer limits backups and mirrors.
 const READ_RATE: [&str; 2] = ["--bytes-per-second", "1GiB"];
 
@@ -228,7 +230,7 @@ impl Run<'_> {
 
         let sync = async {
             let mirror = Background::start(&find_binary("kvctl", "KVCTL")?, &arguments)?;
-            wait_for("the initial sync", STAGE_TIMEOUT, async || {
+            wait_for("the initial sync", MIRROR_TIMEOUT, async || {
                 let output = mirror.stdout() + &mirror.stderr();
                 if output.contains("is complete; following it") { Ok(()) } else { Err(output) }
             })
