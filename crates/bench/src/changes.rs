@@ -41,7 +41,7 @@ pub fn run(session: &mut Session) -> Result<()> {
         cluster.kvctl(&["dev", "add", "--zone", zone])?;
     }
     session.settle(&cluster)?;
-    let steady_duration = session.results.effort.calm;
+    let steady_duration = session.results.effort.steady_duration;
     let peak = session.load(&cluster, &load, Schedule::Closed(steady_duration))?;
     let rates = SHARES_OF_PEAK.map(|share| (peak.per_second * share).round());
     let [_, rate] = rates;
@@ -105,7 +105,7 @@ fn measure_change(
 ) -> Result<Change> {
     session.settle(cluster)?;
     eprintln!("{name}");
-    let steady_duration = session.results.effort.calm;
+    let steady_duration = session.results.effort.steady_duration;
     let should_stop = Arc::new(AtomicBool::new(false));
     let options = RunOptions {
         slot_width: Some(SLOT),

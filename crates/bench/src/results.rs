@@ -323,7 +323,8 @@ pub struct Effort {
     /// Number of keys with 1,000-byte values in the parts `changes` and `cache`.
     pub keys_of_data: u64,
     /// How long the load runs before and after a change.
-    pub calm: Duration,
+    #[serde(rename = "calm")] // The name in saved results.
+    pub steady_duration: Duration,
 }
 
 impl Effort {
@@ -334,7 +335,7 @@ impl Effort {
         duration: Duration::from_secs(3),
         keys: 100_000,
         keys_of_data: 400_000,
-        calm: Duration::from_secs(15),
+        steady_duration: Duration::from_secs(15),
     };
     /// Settings for a quick estimate.
     pub const QUICK: Self = Self {
@@ -343,7 +344,7 @@ impl Effort {
         duration: Duration::from_secs(1),
         keys: 10_000,
         keys_of_data: 60_000,
-        calm: Duration::from_secs(6),
+        steady_duration: Duration::from_secs(6),
     };
 
     /// Returns a closed loop that lasts `duration`.

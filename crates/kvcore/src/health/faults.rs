@@ -13,14 +13,14 @@ const SETTLING_TIME: Duration = Duration::from_secs(3);
 const SCORE_MEMORY: Duration = Duration::from_secs(180);
 /// Longer than the delay with which supervisors restart a crashing process.
 const CRASH_MEMORY: Duration = Duration::from_secs(600);
-/// The score of two faults, or of three spells.
+/// The score of three episodes of slowness, or of two episodes of any other fault.
 const SCORE_OF_REPETITION: u32 = 6;
 
 /// A fault that can come and go, from the least to the most specific. Variants are encoded by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Fault {
     /// The disk or the CPU was very slow for a moment.
-    Spell,
+    Slowness,
     /// The heartbeats were late by about an election timeout.
     Silence,
     Stall,
@@ -69,7 +69,7 @@ impl FaultHistory {
     pub fn score(&self, now: Time) -> u32 {
         let recent =
             self.episodes.iter().take_while(|episode| now.since(episode.last_seen) < SCORE_MEMORY);
-        let share = |episode: &Episode| if episode.fault == Fault::Spell { 3 } else { 2 };
+        let share = |episode: &Episode| if episode.fault == Fault::Slowness { 3 } else { 2 };
         recent.map(|episode| SCORE_OF_REPETITION / share(episode)).sum()
     }
 

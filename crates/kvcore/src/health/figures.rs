@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 const WINDOW: usize = 8;
 /// An outlier takes this many times as long as its peers, plus the signal's margin.
 const OUTLIER_FACTOR: u32 = 4;
-/// A single sample shows a spell only with this many times the margin.
-const SPELL_MARGINS: u32 = 10;
+/// A single sample counts as a latency spike only with this many times the margin.
+const SPIKE_MARGINS: u32 = 10;
 /// A smaller workload explains no slowness.
 const BUSY: Workload =
     Workload { cpu_percent: 20, disk_reads: 50, disk_kib: 16 << 10, led_kib: 1 << 10 };
@@ -168,13 +168,13 @@ impl Window {
     }
 
     /// Returns whether the disk's syncs or the CPU were far slower than the peers' in the last second.
-    pub fn has_spell(&self, peers: &[Figures]) -> bool {
+    pub fn has_latency_spike(&self, peers: &[Figures]) -> bool {
         let Some((latest, _)) = self.samples.front() else { return false };
 
         [Signal::Turn, Signal::Sync].into_iter().any(|signal| {
             let own = latest[signal as usize].unwrap_or_default();
             let comparison =
-                self.compare_latency(signal, own, SPELL_MARGINS * signal.margin(), peers);
+                self.compare_latency(signal, own, SPIKE_MARGINS * signal.margin(), peers);
             matches!(comparison, Comparison::Outlier { .. })
         })
     }

@@ -103,7 +103,7 @@ impl fmt::Display for Sickness {
             Self::Crashing { remaining } => ("it has crashed repeatedly", remaining),
             Self::Flaky { fault, remaining } => {
                 let cause = match fault {
-                    Fault::Spell => "it keeps having spells of a slow disk or CPU",
+                    Fault::Slowness => "it keeps having spells of a slow disk or CPU",
                     Fault::Silence | Fault::Crash => "it keeps pausing or losing its network",
                     Fault::Stall => "it keeps stalling",
                     Fault::PacketLoss => "it loses network packets",
@@ -155,7 +155,7 @@ pub struct HealthReport {
     pub accusation: Option<Accusation>,
     /// Whether the sender is much slower than its peers at the moment.
     #[serde(with = "Since::<17>")]
-    pub has_spell: bool,
+    pub is_slow: bool,
     /// The loss from the sender to the receiver.
     #[serde(with = "Since::<17>")]
     pub loss: LinkLoss,
@@ -174,7 +174,7 @@ impl HealthReport {
         if level >= Level::FLAKY_NODES {
             self
         } else if level >= Level::NODE_HEALTH {
-            Self { accusation: None, has_spell: false, loss: LinkLoss::default(), ..self }
+            Self { accusation: None, is_slow: false, loss: LinkLoss::default(), ..self }
         } else {
             Self::default()
         }
@@ -187,7 +187,7 @@ impl HealthReport {
         } else if self.fitness == Fitness::LastResort {
             Some(Fault::Stall)
         } else {
-            (self.has_spell || !disk_ok).then_some(Fault::Spell)
+            (self.is_slow || !disk_ok).then_some(Fault::Slowness)
         }
     }
 }

@@ -21,8 +21,9 @@ pub(crate) struct Monitor {
     slow_since: Option<Time>,
     /// Always [`Sickness::Slow`].
     outlier: Option<Sickness>,
-    last_spell: Option<Time>,
-    has_spell: bool,
+    /// When a single sample last showed a latency spike.
+    last_spike_at: Option<Time>,
+    has_recent_spike: bool,
     /// The probation after steady slowness.
     recovery: Probation,
     is_in_maintenance: bool,
@@ -41,7 +42,7 @@ impl Monitor {
         self.window.record(measured, link);
 
         let peers = self.peers.figures(is_comparable);
-        self.update_spell(&peers, now);
+        self.update_spike(&peers, now);
         self.update_outlier(&peers, now);
 
         if self.outlier.is_some() {
@@ -49,13 +50,14 @@ impl Monitor {
         }
     }
 
-    /// Keeps a spell until a heartbeat has carried it. If all nodes have a spell and only some report
-    /// it, those look flaky.
-    fn update_spell(&mut self, peers: &[Figures], now: Time) {
-        if self.window.has_spell(peers) {
-            self.last_spell = Some(now);
+    /// Remembers a latency spike until a heartbeat has reported it. If all nodes have a spike and
+    /// only some report it, those nodes look flaky.
+    fn update_spike(&mut self, peers: &[Figures], now: Time) {
+        if self.window.has_latency_spike(peers) {
+            self.last_spike_at = Some(now);
         }
-        self.has_spell = self.last_spell.is_some_and(|at| now.since(at) <= self.heartbeat_stretch);
+        self.has_recent_spike =
+            self.last_spike_at.is_some_and(|at| now.since(at) <= self.heartbeat_stretch);
     }
 
     /// Delays the verdict until the peers' figures can show whether they have slowed down too.
@@ -114,8 +116,8 @@ impl Monitor {
         HealthReport {
             figures: self.window.figures,
             fitness: own.map_or(Fitness::Fit, Sickness::fitness),
-            // Steady slowness is one long spell, however its samples vary.
-            has_spell: self.has_spell || self.outlier.is_some(),
+            // Steady slowness counts as one episode, however its samples vary.
+            is_slow: self.has_recent_spike || self.outlier.is_some(),
             ..report
         }
     }

@@ -156,7 +156,7 @@ fn with_rare_heartbeats_a_common_slowdown_makes_no_node_sick() {
 }
 
 #[test]
-fn with_rare_heartbeats_common_spells_make_no_node_flaky() {
+fn with_rare_heartbeats_common_latency_spikes_make_no_node_flaky() {
     for offset in 0..5 {
         let mut nodes = Nodes::with_rare_heartbeats();
         nodes.run_healthy(offset);
@@ -179,7 +179,7 @@ fn with_rare_heartbeats_slow_and_flaky_nodes_are_still_found() {
         nodes.run(1, [500, 1, 1].map(syncs));
     }
     nodes.run_healthy(5);
-    assert_eq!(nodes.faults(), [Some(Fault::Spell), None, None]);
+    assert_eq!(nodes.faults(), [Some(Fault::Slowness), None, None]);
 }
 
 #[test]
@@ -333,7 +333,7 @@ fn different_faults_add_up() {
 }
 
 #[test]
-fn the_third_spell_of_slow_syncs_starts_a_probation() {
+fn the_third_episode_of_slow_syncs_starts_a_probation() {
     let mut nodes = Nodes::new();
     let faults = [(); 3].map(|()| {
         nodes.run(2, [300, 1, 1].map(syncs));
@@ -341,7 +341,7 @@ fn the_third_spell_of_slow_syncs_starts_a_probation() {
         nodes.faults()
     });
 
-    assert_eq!(faults, [HEALTHY, HEALTHY, first_has(Fault::Spell)]);
+    assert_eq!(faults, [HEALTHY, HEALTHY, first_has(Fault::Slowness)]);
 }
 
 #[test]

@@ -121,15 +121,17 @@ impl<'a> Packing<'a> {
             while let Some(node) = self
                 .vacancies(partition)
                 .into_iter()
-                .min_by_key(|it| self.reluctance(*it, partition))
+                .min_by_key(|it| self.fullness_for(*it, partition))
             {
                 self.add(partition, node);
             }
         }
     }
 
-    /// Orders the nodes that could take a new unit. Among those with enough room, it evens out the counts.
-    fn reluctance(&self, node: Node, partition: usize) -> impl Ord + use<> {
+    /// Returns how full a node is for a new unit of this partition: whether its count is at the
+    /// maximum, how far the unit would put its load above its share, and its count relative to its
+    /// quota. The least full node takes the unit.
+    fn fullness_for(&self, node: Node, partition: usize) -> impl Ord + use<> {
         (
             self.count(node) >= self.count_max(node),
             scale(self.load[node] + self.sizes[partition], FULL, self.share[node]).max(FULL),
