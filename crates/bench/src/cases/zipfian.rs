@@ -1,5 +1,27 @@
 //! The part `zipfian`: commands and transactions that contend for popular keys.
 //!
+//! Each case runs on three nodes with 256 partitions. `--case` selects cases, and `--quick` shortens
+//! the loads. The part needs a C compiler, but no root privileges.
+//!
+//! - `cache`: 20 Redis clients send only `MGET`; then 80% `MGET`, 15% `MSET` and 5% `DEL`; then
+//!   that mix with ten keys. Three paced clients send `GET`, and four send `SET`. The baseline is
+//!   `--redis-cross-tag split`.
+//! - `cache-zones`: the same, with 5 ms between zones.
+//! - `many-readers`: 200 clients send `MGET` before, during and after four paced clients send
+//!   `SET`. The rate 7 to 10 s after the writes is compared with the rate before them. It also runs
+//!   with 5 ms between zones.
+//! - `wide`: one `/v1/txn` reads or writes 1,000 keys, while four paced clients transfer between
+//!   uniformly chosen pairs of them. The baseline is the write without transfers. It also runs with
+//!   5 ms between zones, and with 20 ms syncs.
+//!
+//! A Redis command on several keys draws 100 of 5,000 keys from a Zipf distribution with exponent
+//! 0.99, and drops duplicates. Values have 100 bytes. A paced client pauses for 10 ms after each
+//! response. No request is retried. Rates count only successful requests, and latencies include
+//! failed requests.
+//!
+//! Between zones, proxies delay the nodes' traffic by 5 ms in each direction, so a round trip takes
+//! 10 ms. Client connections are not delayed.
+//!
 //! This file has the clusters that the cases share, and [`clients`] runs their loads.
 
 pub mod cache;
