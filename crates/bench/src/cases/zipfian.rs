@@ -1,7 +1,7 @@
 //! The part `zipfian`: commands and transactions that contend for popular keys.
 //!
-//! Each case runs on three nodes with 256 partitions. `--case` selects cases, and `--quick` shortens
-//! the loads. The part needs a C compiler, but no root privileges.
+//! Each case runs on three nodes with 256 partitions. `--case` selects cases, and `--quick`
+//! shortens the loads. The part needs a C compiler, but no root privileges.
 //!
 //! - `cache`: 20 Redis clients send only `MGET`; then 80% `MGET`, 15% `MSET` and 5% `DEL`; then
 //!   that mix with ten keys. Three paced clients send `GET`, and four send `SET`. The baseline is
