@@ -24,6 +24,7 @@ use super::manifest;
 use super::options::{self, StorageSettings};
 use super::outdated;
 use super::read_point::{ReadPoint, Readers};
+use super::readahead;
 use super::snapshot::{self, Ingestions};
 use super::sweep::DeletedRange;
 use super::synced;
@@ -270,6 +271,8 @@ fn open_engine(
         let mut options = options::database(settings, directory.fresh)?;
         trash.install(&mut options);
         write_rate.install(&mut options);
+        // By default, the page cache has about as much memory as the block cache.
+        readahead::install(&mut options, settings.block_cache_bytes);
         let families = options::families(settings, auto_compactions, level)?;
         DB::open_cf_descriptors(&options, &store, families)
     };

@@ -38,6 +38,7 @@ mod page;
 mod periodic;
 mod pressure;
 mod read_point;
+mod readahead;
 mod sidecar;
 pub mod snapshot;
 mod stats;

@@ -125,9 +125,7 @@ pub(super) fn database(
     // RocksDB's default, which it would otherwise take from the rate limiter.
     options = options.get_options_from_string("delayed_write_rate=16777216")?;
 
-    // RocksDB never reads ahead in blob files, so a scan would wait for the disk once per large
-    // value. The kernel reads ahead on sequential access, unless it is advised that access is
-    // random.
+    // Scans of blob files need the kernel's readahead; see `readahead`.
     options.set_advise_random_on_open(false);
     options.set_max_open_files(settings.open_files_max);
     options.set_db_write_buffer_size(settings.memtable_bytes);
@@ -296,7 +294,10 @@ fn table(cache: Option<&Cache>, filter: bool) -> BlockBasedOptions {
 pub(super) static INSTALL_FILE: LazyLock<Options> = LazyLock::new(|| {
     let mut options = common(&table(None, true));
     options.set_compression_type(DBCompressionType::Lz4);
-    options
+    // These files hold large values inline. Give each its own block, so that reading a small
+    // neighbor does not read it too.
+    let own_blocks = "block_based_table_factory={block_size_deviation=99}";
+    options.get_options_from_string(own_blocks).expect("RocksDB knows this option")
 });
 
 /// Every batch is written to the WAL without an fsync; [`super::sync`] makes it durable.

@@ -1,5 +1,6 @@
 //! The cost of reads, in blocks and bytes, when the data does not fit in the cache.
 
+use std::fs;
 use std::time::Instant;
 
 use kvcore::Generation;
@@ -7,9 +8,11 @@ use kvcore::flow::Limit;
 use kvcore::partition::{Need, Record};
 use kvcore::storage::{ReadError, Store, WriteOp};
 use rocksdb::perf::PerfMetric;
+use rustix::fs::{Advice, fadvise};
 
 use super::support::*;
 use crate::keys::Family;
+use crate::readahead::STEP_BYTES;
 use crate::{Database, PageRequest, StorageSettings, StoreHandle};
 
 fn key(number: u32) -> Vec<u8> {
@@ -40,6 +43,45 @@ fn a_get_reads_a_few_small_blocks_although_the_filters_do_not_fit_into_the_cache
         }
     });
     assert!(bytes / 100 < 16 << 10, "{} bytes for each get", bytes / 100);
+}
+
+/// Returns the bytes that this thread has made the kernel read from disks, including readahead.
+fn disk_bytes_read() -> u64 {
+    let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+    let line = counters.lines().find_map(|line| line.strip_prefix("read_bytes: "));
+    line.unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_scan_of_many_blob_files_reads_only_a_little_ahead_in_each() {
+    const FILES: u32 = 20;
+    const VALUES_PER_FILE: u32 = 80;
+    const VALUE_BYTES: usize = 16 << 10;
+    const SCANNED: usize = 30 * FILES as usize;
+
+    let mut fixture = with_settings(StorageSettings { block_cache_bytes: 2 << 20, ..settings() });
+    fixture.write(vec![WriteOp::View { state: view(1) }]);
+    fixture.database.enable_blobs_if_supported();
+    let value = record(1, &varied_bytes(1, VALUE_BYTES));
+    for file in 0..FILES {
+        let keys = (0..VALUES_PER_FILE).map(|it| key(it * FILES + file));
+        fixture.write(keys.map(|key| put(1, &key, value.clone())).collect());
+        fixture.flush();
+    }
+    for path in files(fixture.directory.path(), "blob") {
+        fadvise(fs::File::open(path).unwrap(), 0, None, Advice::DontNeed).unwrap();
+    }
+
+    let before = disk_bytes_read();
+    let request = PageRequest { records_max: SCANNED, ..page_of(b"") };
+    let page = fixture.database.read_point().page(PARTITION, Generation(1), request).unwrap();
+    let read = disk_bytes_read() - before;
+
+    assert_eq!(page.records.len(), SCANNED);
+    let ahead = read.saturating_sub((SCANNED * VALUE_BYTES) as u64) / u64::from(FILES);
+    assert!(ahead <= 3 * STEP_BYTES, "{ahead} bytes were read ahead in each file");
+    // A file system in memory reads nothing.
+    assert!(read == 0 || ahead >= STEP_BYTES, "only {ahead} bytes were read ahead in each file");
 }
 
 #[test]

@@ -11,6 +11,7 @@ use kvcore::snapshot::SnapshotManifest;
 use kvcore::storage::WriteOp;
 use kvcore::{Generation, GroupId, SnapshotId};
 use placement::PartitionId;
+use rocksdb::perf::PerfMetric;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::support::*;
@@ -100,6 +101,23 @@ fn install(target: &Fixture, manifest: &SnapshotManifest, chunks: &[Bytes]) {
         installer.add_chunk(number, chunk).unwrap();
     }
     installer.finish().unwrap();
+}
+
+#[test]
+fn reading_a_small_installed_value_does_not_read_its_large_neighbor() {
+    let mut source = Fixture::with_replica(1);
+    for number in 0..200_u32 {
+        let bytes = if number % 10 == 9 { 100 << 10 } else { 200 };
+        source.put(1, &number.to_be_bytes(), record(1, &varied_bytes(number.into(), bytes)));
+    }
+    let built = build(&source);
+    let target = Fixture::with_replica(1);
+    install(&target, &built.manifest, &built.chunks());
+
+    let bytes = counted(PerfMetric::BlockReadByte, || {
+        assert!(target.database.get(PARTITION, FRESH, &55_u32.to_be_bytes()).unwrap().is_some());
+    });
+    assert!((1..16 << 10).contains(&bytes), "{bytes} bytes were read");
 }
 
 #[test]
