@@ -179,3 +179,40 @@ async fn an_outpaced_voter_raises_an_alarm_that_ends_with_its_transfer() -> anyh
     .await?;
     cluster.finish()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_voter_gets_a_new_snapshot_instead_of_a_much_longer_log() -> anyhow::Result<()> {
+    let arguments = vec!["--log-retain-bytes-max=1MiB".to_owned()];
+    let options = ClusterOptions { arguments, preload: Some(Shim::build()?), ..Default::default() };
+    let cluster = one_partition(4, options).await?;
+    cluster.node(ABSENT).kill()?;
+    data(4).write_round(&cluster, &OTHERS).await?;
+    data(4).write_round(&cluster, &OTHERS).await?;
+
+    let shim = cluster.disk_shim().expect("it is preloaded");
+    shim.limit_bandwidth("n3", 2 << 20)?;
+    cluster.node(ABSENT).start()?;
+    wait_for("the first snapshot", PLAN_DEADLINE, async || {
+        match snapshot_bytes_sent(&cluster).await {
+            Ok(1..) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await?;
+
+    // Replaying this would take more than a minute.
+    for _ in 0..40 {
+        data(4).write_round(&cluster, &OTHERS).await?;
+    }
+    wait_for("a second snapshot", PLAN_DEADLINE, async || {
+        match snapshot_bytes_sent(&cluster).await {
+            Ok(sent) if sent >= 8 * MIB => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await?;
+
+    shim.limit_bandwidth("n3", 0)?;
+    Commits::read(&cluster).await?.wait_applied(&cluster, ABSENT, 0, PLAN_DEADLINE).await?;
+    cluster.finish()
+}

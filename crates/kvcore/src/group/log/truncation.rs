@@ -245,6 +245,7 @@ fn transfer_limit<R>(
         LogNeed::Running { snapshot_bytes } => {
             turn.settings.log_transfer_bytes_max.max(limits.size).max(snapshot_bytes)
         }
+        LogNeed::Replaceable { snapshot_bytes } => limits.size.max(snapshot_bytes),
         LogNeed::Interrupted { log_bytes } => {
             limits.lagging.max(log_bytes.saturating_mul(UNHEARD_GROWTH))
         }
@@ -252,7 +253,7 @@ fn transfer_limit<R>(
     let own = own.max(least);
 
     let reason = match need {
-        LogNeed::Running { .. } => RetentionReason::Transfer,
+        LogNeed::Running { .. } | LogNeed::Replaceable { .. } => RetentionReason::Transfer,
         LogNeed::Unstarted | LogNeed::Interrupted { .. } => {
             let is_alive = raft.is_alive(receiver, turn.now);
             if is_alive { RetentionReason::Lagging } else { RetentionReason::Absent }

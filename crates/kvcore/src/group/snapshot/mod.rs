@@ -4,6 +4,7 @@
 mod incoming;
 mod offers;
 mod rates;
+mod replay;
 mod transfer;
 mod transfers;
 

@@ -9,6 +9,7 @@
 
 use super::offers::{OFFER_STALLS_MAX, retry_backoff};
 use super::rates::Rate;
+use super::replay::{Position, Replay};
 use crate::group::log::{GroupLog, SnapshotChoice};
 use crate::ids::LogIndex;
 use crate::message::{TransferFailure, TransferProgress};
@@ -36,6 +37,10 @@ pub(crate) enum LogNeed {
     /// The replica has received nothing yet.
     Unstarted,
     Running {
+        snapshot_bytes: u64,
+    },
+    /// The replica replays log, and would finish sooner with a new snapshot.
+    Replaceable {
         snapshot_bytes: u64,
     },
     /// The transfer has stopped, and may resume.
@@ -76,6 +81,10 @@ pub(super) struct Transfer {
     bytes_moved: u64,
     transfer_rate: Rate,
     write_rate: Rate,
+    /// The replay that followed this attempt's snapshot, if this leader has seen the whole transfer.
+    replay: Option<Replay>,
+    /// When this attempt received its first chunk. `None` if it resumed an earlier attempt.
+    started_at: Option<Time>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,6 +118,8 @@ impl Transfer {
             bytes_moved: 0,
             transfer_rate: Rate::starting_at(0, now),
             write_rate: Rate::starting_at(log.appended_bytes(), now),
+            replay: None,
+            started_at: None,
         }
     }
 
@@ -157,6 +168,11 @@ impl Transfer {
             Phase::CatchingUp { matched } if self.is_silent(now, settings) => {
                 Some((matched, interrupted))
             }
+            Phase::CatchingUp { matched }
+                if self.replay.is_some_and(|replay| replay.is_snapshot_faster()) =>
+            {
+                Some((matched, LogNeed::Replaceable { snapshot_bytes: self.bytes_total }))
+            }
             Phase::CatchingUp { matched } => Some((matched, running)),
             Phase::Waiting { .. } if self.uses_snapshot(now, settings) => {
                 Some((self.index, interrupted))
@@ -201,6 +217,8 @@ impl Transfer {
             self.attempted_at = now;
             self.is_started = false;
             self.is_over_limit = false;
+            self.replay = None;
+            self.started_at = (progress.bytes_done == 0).then_some(now);
         }
 
         self.phase = Phase::Receiving;
@@ -217,6 +235,7 @@ impl Transfer {
     pub fn note_started(&mut self, now: Time) {
         if !std::mem::replace(&mut self.is_started, true) {
             self.transfer_rate = Rate::starting_at(self.bytes_moved, now);
+            self.started_at = self.started_at.and(Some(now));
         }
         self.last_activity = now;
     }
@@ -235,6 +254,8 @@ impl Transfer {
             Phase::Receiving | Phase::Queued | Phase::Waiting { .. } => {
                 self.bytes_done = self.bytes_total;
                 self.last_failure = None;
+                let start = self.position(matched, log, now);
+                self.replay = self.started_at.map(|at| Replay::new(now.since(at), start));
             }
         }
         self.phase = Phase::CatchingUp { matched };
@@ -246,7 +267,15 @@ impl Transfer {
         let window = settings.scaled(settings.snapshot_stall);
         self.write_rate.update(log.appended_bytes(), window, now);
 
-        if let Some((_, LogNeed::Running { .. })) = self.log_need(now, settings) {
+        if let Phase::CatchingUp { matched } = self.phase {
+            let position = self.position(matched, log, now);
+            if let Some(replay) = &mut self.replay {
+                replay.update(position, window);
+            }
+        }
+
+        let need = self.log_need(now, settings);
+        if let Some((_, LogNeed::Running { .. } | LogNeed::Replaceable { .. })) = need {
             self.log_bytes_when_running = log.progress.log_bytes;
             self.transfer_rate.update(self.bytes_moved, window, now);
             if self.transfer_rate.get().is_some_and(|rate| rate > 0) {
@@ -257,6 +286,10 @@ impl Transfer {
         if self.is_overrun() && self.would_fit() {
             self.retry(now.max(self.last_activity + settings.snapshot_retry_min));
         }
+    }
+
+    fn position(&self, matched: LogIndex, log: &GroupLog, now: Time) -> Position {
+        Position { at: now, bytes_moved: self.bytes_moved, backlog_bytes: log.bytes_after(matched) }
     }
 
     fn is_overrun(&self) -> bool {

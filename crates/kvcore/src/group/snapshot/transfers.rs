@@ -63,7 +63,7 @@ impl Transfers {
 
             let bytes = log.bytes_after(after);
             let limit = limit_of(*replica, need);
-            if let LogNeed::Running { .. } = need {
+            if let LogNeed::Running { .. } | LogNeed::Replaceable { .. } = need {
                 transfer.note_limit(bytes, limit);
             }
             (bytes <= limit.bytes).then_some(after)
