@@ -78,6 +78,8 @@ pub fn next_step(
     let enable_writes =
         |_| "the cluster is read-only: `kvctl read-only off` enables writes".to_owned();
 
+    let outpaced = alarm(AlarmKind::ReplicaOutpaced.code());
+
     alarm(AlarmKind::DataLeftOut.code())
         .or_else(|| reconnect(view, nodes, reports))
         .or_else(|| restart(view, nodes, availability, reports))
@@ -86,12 +88,13 @@ pub fn next_step(
         .or_else(|| fix_network(view, reports))
         .or_else(|| sick(AlarmKind::NodeStalled).filter(|_| timing.slow.len() < 2))
         .or_else(|| sick(AlarmKind::NodeDegraded).filter(|_| has_outlier))
-        .or_else(|| fix_slowness(timing))
+        // An outpaced replica's link is saturated, so its round trips look slow.
+        .or_else(|| fix_slowness(timing).filter(|_| outpaced.is_none()))
         .or_else(|| (availability.partitions_electing > 0).then(elect))
         .or_else(|| free_space(nodes))
         .or_else(|| alarm_advice(nodes, AlarmKind::HistoryDiffers.code()))
         .or_else(|| read_only_partitions(reports).next().map(enable_writes))
-        .or_else(|| alarm(AlarmKind::ReplicaOutpaced.code()))
+        .or(outpaced)
         .or_else(|| alarm(AlarmKind::MoveStalled.code()))
         .or_else(|| plan.and_then(|plan| plan_step(view, plan)))
         .or_else(|| is_evicting.then(evict))

@@ -85,3 +85,14 @@ fn the_next_step_names_a_wrong_clock_but_not_a_slow_response() {
     assert!(next_step(7_200_000).starts_with("synchronize the clock on n2:"));
     assert_eq!(next_step(5000), "");
 }
+
+#[test]
+fn the_next_step_names_an_outpaced_replica_rather_than_its_saturated_link() {
+    let (view, mut reports) = raise(AlarmKind::ReplicaOutpaced);
+    reports.get_mut(&HERE).unwrap().stats.slowest_link = Some((PEER, Duration::from_secs(5)));
+
+    let status = status(&view, Duration::ZERO, &reports, false);
+
+    assert_eq!(status.timing.slow.len(), 1);
+    assert_eq!(status.hint.as_deref(), Some("the cause"));
+}
