@@ -89,6 +89,7 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
     let (mut lines, overview) = checked?;
     lines.extend(overview.balance.as_ref().map(balance));
     lines.extend(mistakes::restore(&client, &overview.cluster).await);
+    lines.extend(mistakes::mirror(&client, &overview.cluster).await);
     lines.extend(endpoints);
 
     match globals.output {

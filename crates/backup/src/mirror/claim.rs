@@ -20,6 +20,9 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// Causes of lost writes in the source, for error messages.
 const RECOVERED: &str = "recovered from a lost majority";
 const RESTORED: &str = "restored from disk snapshots";
+/// The other run may be a cutover, which a restart of this run would end.
+const TAKEN_OVER_HINT: &str =
+    "if the other run is still active, let it finish: running this command again would stop it";
 
 /// The exclusive right to write to a mirror's destination.
 #[derive(Debug)]
@@ -238,6 +241,7 @@ impl Claim {
             "another `kvctl mirror` has taken over {}, or it was restored",
             self.name
         ))
+        .with_hint(TAKEN_OVER_HINT)
     }
 
     /// Writes the marker key, and retries for as long as the cluster is unavailable.

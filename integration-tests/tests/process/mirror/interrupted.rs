@@ -183,6 +183,11 @@ async fn a_second_mirror_takes_over_the_position_of_a_busy_one() -> anyhow::Resu
 
     ensure!(second.stderr().contains("resuming the comparison"), "{}", second.stderr());
     first.wait_stderr("has taken over").await?;
+    first.wait_stderr("let it finish").await?;
+
+    let check = integration_tests::plans::kvctl(&clusters.to, &["check"]).await?;
+    let check = String::from_utf8_lossy(&check.stdout);
+    ensure!(check.contains("this cluster is a mirror"), "{check}");
     wait_equal(&clusters.from, &clusters.to).await?;
     clusters.finish()
 }

@@ -1,7 +1,8 @@
 //! Checks for what an operator may have forgotten. They warn, and never fail.
 
+use kvapi::claim::MIRROR_KEY;
 use kvapi::warnings::Warning;
-use kvapi::{Client, ClusterStatus};
+use kvapi::{Client, ClusterStatus, GetOptions};
 
 use super::{Line, Verdict, responded_suffix};
 use crate::commands::status::{read_only_period, unfinished_upgrade};
@@ -51,6 +52,18 @@ pub(super) async fn restore(client: &Client, status: &ClusterStatus) -> Option<L
         unfinished.label
     );
     Some(Line::new("restore", &[(Verdict::Warn, detail)], ""))
+}
+
+/// Warns if the cluster is the destination of a mirror, whose marker is an ordinary key too.
+pub(super) async fn mirror(client: &Client, status: &ClusterStatus) -> Option<Line> {
+    if !status.availability.is_full {
+        return None;
+    }
+
+    client.get(MIRROR_KEY.as_bytes(), GetOptions::default()).await.ok()?.into_value()?;
+    let detail = "this cluster is a mirror, so keys may be missing and writes are lost: \
+                  run `kvctl mirror` with `--cut-over` before you use it";
+    Some(Line::new("mirror", &[(Verdict::Warn, detail.to_owned())], ""))
 }
 
 /// Warns if the endpoints belong to several clusters, as after a second `kvctl init`.
