@@ -28,11 +28,13 @@ impl<R> Parts<R> {
                 }
             }
             Event::Write { partition, command, reply, wait_until } => {
+                self.shard.load.note_request();
                 let command = GroupCommand::Partition(command);
                 let waiter = Waiter::new(reply, wait_until, turn);
                 self.submit(GroupId::of_partition(partition), command, waiter, turn);
             }
             Event::Read { partition, reply } => {
+                self.shard.load.note_request();
                 match self.touch(GroupId::of_partition(partition)) {
                     Some(replica) => replica.reads.submit(&replica.raft, reply, turn),
                     None => turn.reply(reply, turn.no_replica()),

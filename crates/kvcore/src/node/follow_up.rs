@@ -1,7 +1,8 @@
 //! Decides when a core advances its moves between two ticks.
 //!
 //! A move passes a dozen times between a partition's leader and group 0's. If each waited for its next
-//! tick, a small partition would spend most of its move waiting.
+//! tick, a small partition would spend most of its move waiting. While clients keep a shard busy, its
+//! moves do wait for ticks: the pauses keep the clients' tail latency down.
 
 use std::time::Duration;
 

@@ -16,6 +16,7 @@ use crate::identity::Incarnation;
 use crate::ids::GroupId;
 use crate::message::PeerMessage;
 use crate::shard_message::{ControlMessage, Payload, ShardMessage, ShardReport};
+use crate::time::Time;
 
 /// One shard, its disk monitor and, in the first core, the control.
 pub(super) struct Parts<R> {
@@ -221,7 +222,11 @@ impl<R> Parts<R> {
     }
 
     /// Requests a follow-up if a move or a plan can take its next step.
-    fn look_for_next_steps(&mut self) {
+    fn look_for_next_steps(&mut self, now: Time) {
+        if self.shard.load.is_busy(now) {
+            return;
+        }
+
         let host = &self.shard.host;
         let has_new_plan_state = self.follow_up.is_behind(host.view_revision())
             && host.view.as_ref().is_some_and(|view| view.plans.iter().any(Plan::is_in_progress));
@@ -249,7 +254,7 @@ impl<R> Parts<R> {
                 turn.effects.extend(self.shard.list_replicas().map(to_control));
             }
         }
-        self.look_for_next_steps();
+        self.look_for_next_steps(turn.now);
         self.drop_messages_to_evicted(turn.effects);
         was_driven
     }

@@ -2,10 +2,12 @@
 //! (expiry, scrubbing and recovery).
 
 mod expiry;
+mod load;
 mod recovery;
 mod scrub;
 
 use self::expiry::ExpiryRound;
+use self::load::{BUSY_REQUESTS_PER_TICK, ClientLoad};
 use self::recovery::Survivors;
 use self::scrub::Scrubber;
 use super::gauges::Gauges;
@@ -19,6 +21,7 @@ use crate::time::Time;
 /// [`ControlMessage`]s.
 pub(super) struct Shard<R> {
     pub host: Host<R>,
+    pub load: ClientLoad,
     survivors: Survivors,
     scrubber: Scrubber,
     expiry: ExpiryRound,
@@ -41,7 +44,8 @@ impl<R> Shard<R> {
         let survivors = survivors.unwrap_or_default();
         let scrubber = Scrubber::default();
         let expiry = ExpiryRound::default();
-        Self { host, survivors, scrubber, expiry, gauges, state: State::Running }
+        let load = ClientLoad::default();
+        Self { host, load, survivors, scrubber, expiry, gauges, state: State::Running }
     }
 
     pub fn handle(&mut self, message: ControlMessage, turn: &mut Turn<'_, R>) {
@@ -74,6 +78,7 @@ impl<R> Shard<R> {
 
     /// Advances scrubs and expiry. `cluster_ms` is the cluster's time, in unix milliseconds.
     pub fn tick(&mut self, cluster_ms: u64, turn: &mut Turn<'_, R>) {
+        self.load.tick(self.host.shards().share(BUSY_REQUESTS_PER_TICK), turn.now);
         self.scrubber.tick(&mut self.host, &self.gauges, cluster_ms, turn);
         self.expiry.tick(&mut self.host, turn);
     }
