@@ -20,7 +20,7 @@ pub mod copied_disks;
 mod cores;
 mod decisions;
 pub mod digests;
-mod disk;
+pub mod disk;
 pub mod fixtures;
 pub mod followers;
 pub mod handshakes;
