@@ -17,9 +17,10 @@ const SPARE_DIVISOR: u64 = 2;
 /// Replicas that are catching up may use the reserve divided by this, so that a node with a full
 /// disk can still be drained.
 const RESERVE_DIVISOR: u64 = 8;
-/// Heavy writes are slowed until the free space would last this many seconds. A write takes several
-/// times its size until it is flushed and compacted, and several leaders write to one disk.
-const SPARE_SECONDS: u64 = 2;
+/// Heavy writes are slowed until the free space would last this many seconds. A write takes up to
+/// four times its size until it is flushed and compacted, and three leaders may write to one disk. The
+/// space must still outlast a few measurements.
+const SPARE_SECONDS: u64 = 4;
 /// The minimum write rate, so that a disk that is really filling up returns 507 promptly.
 const WRITE_RATE_MIN: u64 = 9 << 20;
 /// A rise of this many thousandths is reported without waiting for the next heartbeat.
@@ -210,7 +211,7 @@ mod tests {
             let second = admit();
             (second > first).then(|| second.since(first).as_secs_f64().recip().round() as u64)
         };
-        let rates = [u64::MAX, 150 * MIB, 128 * MIB, 32 * MIB, 18 * MIB, 0].map(mib_per_second);
+        let rates = [u64::MAX, 300 * MIB, 256 * MIB, 64 * MIB, 36 * MIB, 0].map(mib_per_second);
         assert_eq!(rates, [None, None, Some(64), Some(16), Some(9), Some(9)]);
     }
 
