@@ -17,6 +17,7 @@ mod changes;
 mod commands;
 mod drafts;
 mod edits;
+mod ttls;
 mod workspace;
 mod writes;
 

@@ -1,7 +1,7 @@
 //! Executes the commands of a transaction, and the commands that its scripts call.
 
 use bytes::Bytes;
-use kvcore::partition::{Action, Condition, Lifetime, Limits, Write};
+use kvcore::partition::{Action, Condition, Limits, Write};
 use placement::share_tag;
 
 use super::edits::edit;
@@ -184,7 +184,7 @@ impl Executor<'_, '_> {
         if from == to {
             return Ok(reply(false));
         }
-        let lifetime = record.expires_at_ms.map_or(Lifetime::Unlimited, Lifetime::Until);
+        let lifetime = self.workspace.lifetime(&from, &record);
         if !replaces && self.workspace.read(&to)?.is_some() {
             return Ok(reply(false));
         }

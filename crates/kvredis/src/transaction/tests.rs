@@ -97,6 +97,23 @@ impl Partition {
 }
 
 #[test]
+fn a_ttl_does_not_depend_on_the_clock_of_the_node_that_runs_the_round() {
+    let lifetimes = |lines: &[&str]| {
+        let (_, batch) = Partition::new().prepare(&[transaction(lines)]);
+        Vec::from_iter(batch.iter().filter_map(|write| write.action.lifetime()))
+    };
+    let relative = [Lifetime::Millis(5000)];
+
+    assert_eq!(lifetimes(&["SET {t}a 1 EX 5", "INCR {t}a"]), relative);
+    assert_eq!(lifetimes(&["HSET {t}a f v", "PEXPIRE {t}a 5000"]), relative);
+    assert_eq!(lifetimes(&["SET {t}a 1 EX 5", "RENAME {t}a {t}b"]), relative);
+    assert_eq!(
+        lifetimes(&["SET {t}a 1 EX 5", "SET {t}b 1 PXAT 1005000"]),
+        [Lifetime::Millis(5000), Lifetime::Until(1_005_000)]
+    );
+}
+
+#[test]
 fn the_transactions_of_a_round_see_each_other_and_share_one_write() {
     let (verdicts, batch) = Partition::new().prepare(&vec![transaction(&["incr {t}n"]); 3]);
     assert_eq!(verdicts, [1, 2, 3].map(|number| Ok(committed([Reply::Number(number)]))));

@@ -10,12 +10,14 @@ use std::mem;
 use bytes::Bytes;
 use kvcore::Version;
 use kvcore::partition::{
-    Action, Change, Condition, Limits, PartitionState, Record, RecordHead, Records, Write, apply,
+    Action, Change, Condition, Lifetime, Limits, PartitionState, Record, RecordHead, Records,
+    Write, apply,
 };
 use serde::de::DeserializeOwned;
 
 use super::changes::Changes;
 use super::drafts::{Draft, Drafts};
+use super::ttls::Ttls;
 use super::{Stop, writes};
 use crate::operation::{Context, Event, command_of};
 use crate::reply::Reply;
@@ -67,6 +69,7 @@ pub(super) struct Workspace<'a> {
     /// The key that the running command has changed.
     changed: Option<ChangedKey>,
     changes: Changes,
+    ttls: Ttls,
 }
 
 impl<'a> Workspace<'a> {
@@ -81,6 +84,7 @@ impl<'a> Workspace<'a> {
             has_expired: false,
             changed: None,
             changes: Changes::default(),
+            ttls: Ttls::default(),
         }
     }
 
@@ -100,6 +104,11 @@ impl<'a> Workspace<'a> {
                 Err(missing) => self.load(missing)?,
             }
         }
+    }
+
+    /// Returns the lifetime with which a copy of the key's record must be written.
+    pub fn lifetime(&self, key: &Bytes, record: &Record) -> Lifetime {
+        self.ttls.lifetime(key, record)
     }
 
     /// Whether a watched key is unchanged. Versions in the workspace are meaningless, so any write
@@ -138,6 +147,7 @@ impl<'a> Workspace<'a> {
         let event =
             Event::of(outcome).expect("a write without an idempotency key always has a result");
         if matches!(event, Event::Written(_)) {
+            writes.iter().for_each(|write| self.ttls.note(write, self.context.now_ms));
             let replaces = |it: &&Write| matches!(it.action, Action::Put { .. } | Action::Delete);
             writes.iter().filter(replaces).for_each(|write| drop(self.drafts.take(&write.key)));
             if let Some(write) = writes.iter().find(|write| write.action.changes_key()) {
@@ -285,6 +295,7 @@ impl<'a> Workspace<'a> {
             let before = read.remove(&key);
             let mut condition = before.as_ref().map_or(Condition::Always, still);
             let after = after.filter(|record| record.head().is_live(self.context.now_ms));
+            let after = after.map(|record| (self.ttls.lifetime(&key, &record), record));
             let changes = changes.get(&key).map_or(&[][..], Vec::as_slice);
 
             for action in writes::actions(before.flatten(), changes, after, self.context.level) {

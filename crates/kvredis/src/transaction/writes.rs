@@ -8,18 +8,18 @@ use kvcore::partition::{Action, Change, Lifetime, Patch, Record};
 const DIFFERENCE_BYTES_MIN: usize = 1024;
 
 /// Returns the actions that turn one record into another, with an event for each of the pipelined
-/// `changes`.
+/// `changes`. The new record comes with the lifetime that gives it its expiry time.
 pub(super) fn actions(
     before: Option<Record>,
     changes: &[Change],
-    after: Option<Record>,
+    after: Option<(Lifetime, Record)>,
     level: Level,
 ) -> Vec<Action> {
     match (changes, after) {
-        ([earlier @ .., Change::Touched], Some(after)) => {
+        ([earlier @ .., Change::Touched], Some((lifetime, after))) => {
             // Only the touch sets the expiry, because it would fail on a record that has already expired.
-            let touch = Action::Touch { lifetime: lifetime(&after) };
-            let untouched = Record { expires_at_ms: None, ..after };
+            let touch = Action::Touch { lifetime };
+            let untouched = (Lifetime::Unlimited, Record { expires_at_ms: None, ..after });
 
             let mut actions = value_actions(before, earlier, Some(untouched), level);
             actions.push(touch);
@@ -34,7 +34,7 @@ pub(super) fn actions(
 fn value_actions(
     before: Option<Record>,
     changes: &[Change],
-    after: Option<Record>,
+    after: Option<(Lifetime, Record)>,
     level: Level,
 ) -> Vec<Action> {
     let superseded = &changes[..changes.len().saturating_sub(1)];
@@ -55,7 +55,11 @@ fn value_actions(
 }
 
 /// Returns an action with only the changed bytes, if that is worthwhile.
-fn difference(before: &Record, after: &Record, level: Level) -> Option<Action> {
+fn difference(
+    before: &Record,
+    (lifetime, after): &(Lifetime, Record),
+    level: Level,
+) -> Option<Action> {
     if before.value.len() < DIFFERENCE_BYTES_MIN || before.content_type != after.content_type {
         return None;
     }
@@ -69,22 +73,13 @@ fn difference(before: &Record, after: &Record, level: Level) -> Option<Action> {
     }
 
     let patch = Patch::between(&before.value, &after.value);
-    (patch.size() < after.value.len() / 2)
-        .then(|| Action::Patch { patch, lifetime: lifetime(after) })
+    (patch.size() < after.value.len() / 2).then(|| Action::Patch { patch, lifetime: *lifetime })
 }
 
 fn append(value: Bytes) -> Action {
     Action::Append { value, content_type: None, value_bytes_max: u32::MAX }
 }
 
-fn put(record: Record) -> Action {
-    Action::Put {
-        lifetime: lifetime(&record),
-        value: record.value,
-        content_type: record.content_type,
-    }
-}
-
-fn lifetime(record: &Record) -> Lifetime {
-    record.expires_at_ms.map_or(Lifetime::Unlimited, Lifetime::Until)
+fn put((lifetime, record): (Lifetime, Record)) -> Action {
+    Action::Put { lifetime, value: record.value, content_type: record.content_type }
 }
