@@ -13,6 +13,7 @@ mod backup_follow;
 mod bulk;
 mod cpu;
 mod etcd;
+mod expiry;
 mod full_disk;
 mod gets;
 mod join;
@@ -66,8 +67,12 @@ pub struct Sizes {
     get_keys: u64,
     /// Keys that are removed in `listing`.
     removed_keys: u64,
-    /// TTL of the removed keys when `listing` lets them expire.
+    /// TTL of the removed keys in `listing` and `expiry`.
     ttl: Duration,
+    /// Bytes of values that stay unchanged in `expiry`.
+    unchanging_bytes: u64,
+    /// Length of each load in `expiry`.
+    expiry: Duration,
     /// Size of each node's disk in `full-disk`. Half of it is the node's reserve.
     disk_bytes: u64,
     /// Number of values in `written`.
@@ -99,6 +104,8 @@ impl Sizes {
         get_keys: 1_600_000,
         removed_keys: 1_000_000,
         ttl: Duration::from_secs(10),
+        unchanging_bytes: 230_000_000,
+        expiry: Duration::from_secs(150),
         disk_bytes: 1 << 30,
         written_keys: 200_000,
         overwritten_bytes: 2 << 30,
@@ -118,6 +125,8 @@ impl Sizes {
         get_keys: 40_000,
         removed_keys: 20_000,
         ttl: Duration::from_secs(3),
+        unchanging_bytes: 30_000_000,
+        expiry: Duration::from_secs(20),
         disk_bytes: 256 << 20,
         written_keys: 8_000,
         overwritten_bytes: 16 << 20,
@@ -139,6 +148,7 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::SlowReads => slow_reads::run(&mut run),
         Case::Gets => gets::run(&mut run),
         Case::Listing => listing::run(&mut run),
+        Case::Expiry => expiry::run(&mut run),
         Case::FullDisk => full_disk::run(&mut run),
         Case::Written => written::run(&mut run),
         Case::Overwrite => overwrite::run(&mut run, &options.compaction_limit),

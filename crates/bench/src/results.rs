@@ -62,6 +62,8 @@ pub enum Case {
     Gets,
     /// Listings after many keys were deleted or have expired.
     Listing,
+    /// Bytes written to disk while 150 keys a second expire.
+    Expiry,
     /// Deleting all keys on a full disk. Needs root.
     FullDisk,
     /// Bytes written to disk for new 16 KiB values.
@@ -196,6 +198,7 @@ impl Case {
             Self::SlowReads
             | Self::Gets
             | Self::Listing
+            | Self::Expiry
             | Self::FullDisk
             | Self::Written
             | Self::Overwrite => Part::Large,
@@ -207,6 +210,7 @@ impl Case {
             Self::SlowReads => "Writes to cold keys with 1 ms disk reads",
             Self::Gets => "Gets at ten times the keys",
             Self::Listing => "Listings after mass deletion and expiry",
+            Self::Expiry => "Bytes written under light expiry",
             Self::FullDisk => "A full disk, everything deleted",
             Self::Written => "Bytes written for new 16 KiB values",
             Self::Overwrite => "Overwriting faster than compaction",

@@ -79,19 +79,20 @@ impl ReadPoint {
 
         let Some(range) = request.range(partition, generation) else { return Ok(Page::default()) };
         let mut iterator = self.caching_iterator(range, Some(request.deadline));
-        match request.reverse {
-            false => iterator.seek_to_first(),
-            true => iterator.seek_to_last(),
-        }
-
         let mut page = PageBuilder::new(request);
-        while iterator.item().is_some_and(|(key, record)| page.add(key, Some(record)).is_continue())
-        {
+        self.database().count_tombstones(|| {
             match request.reverse {
-                false => iterator.next(),
-                true => iterator.prev(),
+                false => iterator.seek_to_first(),
+                true => iterator.seek_to_last(),
             }
-        }
+
+            while iterator.item().is_some_and(|(key, row)| page.add(key, Some(row)).is_continue()) {
+                match request.reverse {
+                    false => iterator.next(),
+                    true => iterator.prev(),
+                }
+            }
+        });
 
         self.check_end(&iterator, "reading a page of records")?;
         page.finish(self)
@@ -139,7 +140,8 @@ impl ReadPoint {
         };
 
         let mut page = PageBuilder::new(request);
-        let is_complete = without_blobs::scan(self, &range, tier, &mut page);
+        let scan = || without_blobs::scan(self, &range, tier, &mut page);
+        let is_complete = self.database().count_tombstones(scan);
         page.finish(self).ok().filter(|_| is_complete)
     }
 }

@@ -222,7 +222,7 @@ impl Store for StoreHandle {
             inner.db.write_opt(raw, &inner.write).map_err(StorageError::engine("writing a batch"))
         });
 
-        database.record_written(&batch);
+        database.record_written(&batch, std::time::Instant::now());
         if attempts > 1 && written.is_ok() {
             // A full disk leaves a WAL file that looks torn. Advance the synced mark past it before
             // any write in the next file is acknowledged.

@@ -14,7 +14,10 @@ use retry::Backoff;
 
 use super::blob_gc::{self, Tolerance};
 use super::conditions::{Load, LoadMeter};
-use super::deletions::{Allowance, Deletions, TOMBSTONES_MIN};
+use super::deletions::{
+    Allowance, COMPACT_INTERVAL, Deletions, FLUSH_INTERVAL, Pattern, SKIPPED_TOMBSTONES_MAX,
+    TOMBSTONES_MIN,
+};
 use super::survey::Survey;
 use super::{Obstacle, SLICE_BYTES_MIN, inspect, slice_bytes};
 use crate::database::Database;
@@ -112,6 +115,7 @@ impl Compactor {
 
     fn run_due(&mut self, now: Instant) -> Result<(), Obstacle> {
         self.compact_deletions(now)?;
+        self.flush_tombstones(now)?;
         self.compact_surveyed_garbage(now)?;
         if now < self.blobs_not_before {
             return Ok(());
@@ -155,32 +159,69 @@ impl Compactor {
 
     fn compact_deletions(&mut self, now: Instant) -> Result<(), Obstacle> {
         let is_short = self.disk.free_space() != FreeSpace::Enough;
-        let (want_flush, due) = {
-            let work = self.database.compaction_work();
-            let is_due = work.uncompacted.want_compaction(now, is_short)
-                && (is_short || now >= self.deletions_not_before);
-            (work.unflushed.want_flush(now), is_due.then(|| work.uncompacted.clone()))
-        };
-        if let Some(deletions) = due {
-            self.check_obstacles()?;
-            if is_short || self.is_worth_compacting(&deletions, now) {
-                let deletions = std::mem::take(&mut self.database.compaction_work().uncompacted);
-                let outcome = self.compact_partitions(&deletions.partitions, |_| {});
-                if outcome.is_err() {
-                    let mut work = self.database.compaction_work();
-                    work.uncompacted.record(deletions.count, now);
-                    work.uncompacted.partitions.extend(deletions.partitions);
+        let deletions = {
+            let uncompacted = &mut self.database.compaction_work().uncompacted;
+            let is_due = match is_short {
+                true => uncompacted.review(FLUSH_INTERVAL, now).is_some(),
+                false => {
+                    uncompacted.review(COMPACT_INTERVAL, now) == Some(Pattern::Burst)
+                        && now >= self.deletions_not_before
                 }
-                return outcome;
+            };
+            if !is_due {
+                return Ok(());
             }
+            uncompacted.clone()
+        };
+
+        self.check_obstacles()?;
+        if !is_short && !self.is_worth_compacting(&deletions, now) {
             self.deletions_not_before = now + RECONSIDER_INTERVAL;
+            return Ok(());
         }
-        if want_flush {
-            self.check_obstacles()?;
-            // RocksDB automatically compacts a file that is dense with tombstones.
+
+        let deletions = std::mem::take(&mut self.database.compaction_work().uncompacted);
+        let outcome = self.compact_partitions(&deletions.partitions, |_| {});
+        if outcome.is_err() {
+            let mut work = self.database.compaction_work();
+            work.uncompacted.record(deletions.count, now);
+            work.uncompacted.partitions.extend(deletions.partitions);
+        }
+        outcome
+    }
+
+    /// Flushes tombstones that slow listings down, or that the allowance can pay for. RocksDB then
+    /// compacts the file, which spans all partitions, with the whole base level.
+    fn flush_tombstones(&mut self, now: Instant) -> Result<(), Obstacle> {
+        let (pattern, deletions) = {
+            let unflushed = &mut self.database.compaction_work().unflushed;
+            match unflushed.review(FLUSH_INTERVAL, now) {
+                Some(pattern) if unflushed.count >= TOMBSTONES_MIN => (pattern, unflushed.clone()),
+                Some(_) | None => return Ok(()),
+            }
+        };
+
+        self.check_obstacles()?;
+        let skipped = self.database.inner.compactions.skipped_tombstones.load(Ordering::Relaxed);
+        let rewritten = self.database.all_table_bytes(Family::Data).min(BASE_LEVEL_BYTES);
+        let freed = self.freed_bytes(&deletions);
+        if skipped >= SKIPPED_TOMBSTONES_MAX
+            || (pattern == Pattern::Burst && self.allowance.take(rewritten, freed, now))
+        {
             self.flush(&[Family::Data]);
         }
         Ok(())
+    }
+
+    fn stored_bytes(&self) -> u64 {
+        let database = &self.database;
+        let tables = database.all_table_bytes(Family::Data);
+        tables + database.blob_bytes().live() + database.memtable_bytes(Family::Data)
+    }
+
+    fn freed_bytes(&self, deletions: &Deletions) -> u64 {
+        let rows = self.database.property(Family::Data, "rocksdb.estimate-num-keys");
+        deletions.freed_bytes(self.stored_bytes() / (rows + deletions.count).max(1))
     }
 
     fn is_worth_compacting(&mut self, deletions: &Deletions, now: Instant) -> bool {
@@ -189,12 +230,10 @@ impl Compactor {
             return false;
         }
         let tables = database.all_table_bytes(Family::Data);
-        let stored = tables + database.blob_bytes().live() + database.memtable_bytes(Family::Data);
-        if stored < STORE_BYTES_MIN && deletions.count < TOMBSTONES_MIN {
+        if self.stored_bytes() < STORE_BYTES_MIN && deletions.count < TOMBSTONES_MIN {
             return false;
         }
-        let rows = database.property(Family::Data, "rocksdb.estimate-num-keys");
-        let freed = (stored / (rows + deletions.count).max(1)).saturating_mul(deletions.count);
+        let freed = self.freed_bytes(deletions);
         let affected: u64 = deletions.partitions.iter().map(|it| self.bytes_of(*it)).sum();
         let rewritten = (affected + BASE_LEVEL_BYTES).min(tables)
             + database.all_table_bytes(Family::Log)
@@ -393,6 +432,7 @@ impl Compactor {
 
     fn flush(&self, families: &[Family]) {
         self.database.compaction_work().unflushed = Deletions::default();
+        self.database.inner.compactions.skipped_tombstones.store(0, Ordering::Relaxed);
         self.database.flush(families);
     }
 

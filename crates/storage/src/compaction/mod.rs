@@ -22,6 +22,7 @@ use std::time::Instant;
 use kvcore::storage::{WriteBatch, WriteOp};
 use librocksdb_sys as ffi;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use rocksdb::perf::{PerfContext, PerfMetric};
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, BottommostLevelCompaction};
 
 use super::census::WriteRecorder;
@@ -68,6 +69,8 @@ pub(super) struct Shared {
     headroom: AtomicU64,
     /// Whether rounds of blob garbage collection are in progress.
     is_collecting: AtomicBool,
+    /// The tombstones that listings have skipped since the compactor's last flush.
+    skipped_tombstones: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -137,17 +140,22 @@ impl Database {
     }
 
     /// Counts the rows of a written batch, and records deletions of user keys.
-    pub(super) fn record_written(&self, batch: &WriteBatch) {
+    pub(super) fn record_written(&self, batch: &WriteBatch, now: Instant) {
         let mut work = self.compaction_work();
         let mut deleted = 0;
+        let (mut puts, mut put_bytes) = (0, 0);
         for op in &batch.ops {
             work.write_recorder.record(op);
             match op {
-                WriteOp::PutRecord { record, .. } => {
+                WriteOp::PutRecord { generation, key, record, .. } => {
                     let bytes = record.len() as u64;
                     work.written.rows += 1;
                     work.written.bytes += bytes;
                     work.written.large_bytes += if bytes >= BLOB_BYTES_MIN { bytes } else { 0 };
+                    if *generation == generation.without_system() {
+                        puts += 1;
+                        put_bytes += key.len() as u64 + bytes;
+                    }
                 }
                 WriteOp::DeleteRecord { partition, generation, .. } => {
                     work.written.rows += 1;
@@ -159,11 +167,25 @@ impl Database {
                 _ => {}
             }
         }
+        work.uncompacted.record_puts(puts, put_bytes);
+        work.unflushed.record_puts(puts, put_bytes);
         if deleted > 0 {
-            let now = Instant::now();
             work.uncompacted.record(deleted, now);
             work.unflushed.record(deleted, now);
         }
+    }
+
+    /// Runs a listing, and counts the tombstones that it skips.
+    pub(super) fn count_tombstones<T>(&self, listing: impl FnOnce() -> T) -> T {
+        let context = PerfContext::default();
+        let before = context.metric(PerfMetric::InternalDeleteSkippedCount);
+        let result = listing();
+
+        let skipped = context.metric(PerfMetric::InternalDeleteSkippedCount).saturating_sub(before);
+        if skipped > 0 {
+            self.inner.compactions.skipped_tombstones.fetch_add(skipped, Ordering::Relaxed);
+        }
+        result
     }
 
     /// Counts a range deletion in `data`.

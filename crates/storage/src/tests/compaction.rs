@@ -261,3 +261,30 @@ fn a_truncated_blob_file_is_deleted_only_once_it_is_unreferenced() {
     store.idle();
     store.shrinks_to(2);
 }
+
+#[test]
+fn a_trickle_of_deletions_is_flushed_only_if_listings_skip_its_tombstones() {
+    let mut store = CompactedStore::at(Level::NEWEST);
+    let database = store.fixture.database.clone();
+    let table_files = |store: &CompactedStore| files(store.fixture.directory.path(), "sst");
+    let before = table_files(&store);
+
+    let start = Instant::now();
+    let trickle = |store: &mut CompactedStore, seconds: std::ops::Range<u32>| {
+        for second in seconds {
+            let now = start + Duration::from_secs(second.into());
+            let keys = (second * 150..(second + 1) * 150).map(|it| delete(1, &it.to_be_bytes()));
+            store.fixture.write(keys.collect());
+            // The deletions must not pause on the compactor's clock.
+            database
+                .record_written(&kvcore::storage::WriteBatch { ops: vec![delete(1, b"k")] }, now);
+            store.compactor.step(now);
+        }
+    };
+    trickle(&mut store, 0..130);
+    assert_eq!(table_files(&store), before);
+
+    database.read_point().page(PARTITION, Generation(1), page_of(b"")).unwrap();
+    trickle(&mut store, 130..141);
+    assert_ne!(table_files(&store), before);
+}
