@@ -325,6 +325,15 @@ groups:
           summary: A partition lacks a replica, and writes outpace its transfer.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvreplicaoutpaced
 
+      # Five minutes covers a machine that NTP corrects after its boot. Of two clocks that differ, both fire.
+      - alert: RingkvClockSkew
+        expr: ringkv_alarms_active{code="clock-skew"} > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of {{ $labels.instance }} disagrees with the other nodes' clocks."
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvclockskew
+
       # Nodes adopt a ring within seconds. Ten minutes covers a node that is restarting.
       - alert: RingkvEpochNotAdopted
         expr: max by (cluster, job) (ringkv_ring_epoch) - min by (cluster, job) (ringkv_ring_epoch) > 0

@@ -125,6 +125,7 @@ tests:
       - { series: 'ringkv_alarms_active{job="ringkv", code="unreadable-data"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="move-stalled"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="replica-outpaced"}', values: '0 1x2 0x40' }
+      - { series: 'ringkv_alarms_active{job="ringkv", code="clock-skew"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="disk-full"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="node-stalled"}', values: '0 1x2 0x40' }
       - { series: 'ringkv_alarms_active{job="ringkv", code="credentials-unusable"}', values: '0 1x2 0x40' }
@@ -138,7 +139,7 @@ tests:
       - expr: count by (alertstate) (max_over_time(ALERTS[10m]))
         eval_time: 10m
         exp_samples:
-          - { labels: '{alertstate="pending"}', value: 24 }
+          - { labels: '{alertstate="pending"}', value: 25 }
       - expr: max_over_time(ALERTS[9m])
         eval_time: 10m
         exp_samples: []

@@ -175,6 +175,8 @@ tests:
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="unreadable-data"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="move-stalled"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="replica-outpaced"}', values: '0 1x1600' }
+      - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="clock-skew"}', values: '0 1x1600' }
+      - { series: 'ringkv_alarms_active{job="ringkv", instance="n2", code="clock-skew"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="node-degraded"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="disk-full"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="credentials-unusable"}', values: '0 1x1600' }
@@ -217,6 +219,7 @@ tests:
           - { labels: '{alertname="RingkvTlsOptional"}', value: 1 }
           - { labels: '{alertname="RingkvUnderReplicated"}', value: 1 }
           - { labels: '{alertname="RingkvUnreadableData"}', value: 1 }
+          - { labels: '{alertname="RingkvClockSkew"}', value: 2 }
 
   - name: locks that stay stuck through a change of leader, and locks that are recovered after a restart
     interval: 1m

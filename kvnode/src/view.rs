@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use kvcore::cluster::{ClusterState, NodeRecord};
-use kvcore::{GroupId, Revision, Time, settings};
+use kvcore::{ClusterClock, GroupId, Revision, Time, settings};
 use migration::{Estimate, Meter, Move, Plan};
 use parking_lot::Mutex;
 use placement::{Epoch, NodeId, NodeName, PartitionId, Ring};
@@ -24,6 +24,8 @@ pub struct View {
     pub ring: Arc<Ring>,
     /// Progress meters of the unfinished plans, carried over from earlier views.
     meters: Vec<Meter>,
+    /// `None` outside a running node.
+    clock: Option<Arc<ClusterClock>>,
 }
 
 impl View {
@@ -31,7 +33,7 @@ impl View {
     #[must_use]
     pub fn new(state: Arc<ClusterState>) -> Self {
         let ring = Arc::new(Ring::new(Arc::new(state.ring.clone())));
-        Self { meters: measure(&[], &state), state, ring }
+        Self { meters: measure(&[], &state), state, ring, clock: None }
     }
 
     /// Builds the next view. Reuses the ring if it is unchanged, which is the common case.
@@ -40,7 +42,14 @@ impl View {
             true => Arc::clone(&self.ring),
             false => Arc::new(Ring::new(Arc::new(state.ring.clone()))),
         };
-        Self { meters: measure(&self.meters, &state), state, ring }
+        Self { meters: measure(&self.meters, &state), state, ring, clock: self.clock.clone() }
+    }
+
+    /// Returns the cluster's wall time, in Unix milliseconds. The times in a view must be compared with
+    /// this, because the local clock may be wrong.
+    #[must_use]
+    pub fn wall_ms(&self) -> u64 {
+        self.clock.as_ref().map_or_else(clock::wall_ms, |it| it.unix_ms(clock::now()))
     }
 
     /// Returns a plan's current rate and remaining time.
@@ -103,6 +112,7 @@ struct Shared {
     /// 0 means the default election timeout.
     election_timeout_ms: AtomicU64,
     changes: watch::Sender<Revision>,
+    clock: Option<Arc<ClusterClock>>,
 }
 
 impl Default for ViewHandle {
@@ -115,6 +125,11 @@ impl ViewHandle {
     /// Creates a handle without a view, for a node that does not belong to a cluster yet.
     #[must_use]
     pub fn new() -> Self {
+        Self::with_clock(None)
+    }
+
+    /// Like [`ViewHandle::new`], for views that know the cluster's time.
+    pub(crate) fn with_clock(clock: Option<Arc<ClusterClock>>) -> Self {
         let shared = Shared {
             current: ArcSwapOption::empty(),
             epoch: AtomicU64::new(0),
@@ -122,6 +137,7 @@ impl ViewHandle {
             requested_at: Mutex::new(None),
             election_timeout_ms: AtomicU64::new(0),
             changes: watch::Sender::new(Revision(0)),
+            clock,
         };
         Self { shared: Arc::new(shared) }
     }
@@ -242,7 +258,7 @@ impl ViewHandle {
         self.shared.election_timeout_ms.store(millis.unwrap_or(0), Ordering::Relaxed);
         let view = match self.load() {
             Some(current) => current.successor(state),
-            None => View::new(state),
+            None => View { clock: self.shared.clock.clone(), ..View::new(state) },
         };
         let epoch = view.epoch();
         self.shared.current.store(Some(Arc::new(view)));

@@ -201,6 +201,12 @@ table! {
         ReplicaOutpaced = "replica-outpaced", Warning, Ongoing, "alarms",
             "Writes outpace a voter that is receiving a snapshot",
             "write less to the partition", "runbooks.md#ringkvreplicaoutpaced";
+        ClockSkew = "clock-skew", Warning, Ongoing, "alarms",
+            "The node's wall clock disagrees with most of the clocks that it reaches",
+            "synchronize the clock", "runbooks.md#ringkvclockskew";
+        TtlsExtended = "ttls-extended", Warning, Ongoing, "alarms",
+            "Within the last hour, all nodes restarted with wrong clocks, which made TTLs longer",
+            "synchronize the clocks", "failures.md#clock-skew";
     }
 
     /// A likely mistake or an approaching deadline. These are not alarms, because `kvctl check` up to

@@ -76,6 +76,8 @@ faults! {
     expiry_unlogged: bool = false,
     /// A leader uses only its own wall clock.
     own_clock: bool = false,
+    /// Partitions follow the cluster's wall time instead of its timeline.
+    timeline_ignored: bool = false,
     /// A follower serves reads without requesting a read index from its leader.
     follower_unasked: bool = false,
     /// A watcher receives the remaining events even if some of its events were already dropped.

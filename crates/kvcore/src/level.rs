@@ -214,6 +214,9 @@ impl Level {
     pub const RESUMED_COMPARISONS: Self = Self(18);
     /// Leaders report the transfers that writes outpace.
     pub const OUTPACED_TRANSFERS: Self = Self(18);
+    /// Nodes share a monotonic time, which partitions follow. A partition's time can be behind the wall
+    /// time.
+    pub const TIMELINES: Self = Self(18);
 
     /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::RESUMED_COMPARISONS;

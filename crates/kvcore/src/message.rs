@@ -8,6 +8,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::clocks::TimelineSample;
 use crate::cluster::{ClusterState, ViewChange};
 use crate::codec::Since;
 use crate::flow::Load;
@@ -340,6 +341,9 @@ pub struct ClockSample {
     pub echoed: Time,
     /// The time from the arrival of that heartbeat until `sent`.
     pub held_ns: u64,
+    /// The sender's timeline, unless it has just started.
+    #[serde(with = "Since::<18>")]
+    pub timeline: Option<TimelineSample>,
 }
 
 /// The free space on a node's disk, relative to its reserve.

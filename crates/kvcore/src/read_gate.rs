@@ -4,7 +4,7 @@
 //! linearizable: the lease held when the read arrived and still held after the value was read, and
 //! everything committed at its arrival had been applied.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -29,9 +29,10 @@ pub struct ReadGate {
     /// The partition's time as of the last applied entry, in unix milliseconds.
     applied_clock_ms: AtomicU64,
     /// The offset of the partition's time from the wall clock, as of the last applied entry.
-    applied_offset_ms: AtomicU64,
+    applied_offset_ms: AtomicI64,
     /// The offset of the partition's time from this node's monotonic clock.
     clock_ahead_ms: AtomicU64,
+    is_clock_guessed: AtomicBool,
     renewal_requested: AtomicBool,
     is_learner: AtomicBool,
     has_reader: AtomicBool,
@@ -207,6 +208,17 @@ impl ReadGate {
     #[must_use]
     pub fn clock_ms(&self, now: Time) -> u64 {
         self.clock_ahead_ms.load(Ordering::Acquire).saturating_add(now.as_nanos() / 1_000_000)
+    }
+
+    /// Returns whether [`ReadGate::clock_ms`] may still go back. A value that looks expired by it could
+    /// then return.
+    #[must_use]
+    pub fn is_clock_guessed(&self) -> bool {
+        self.is_clock_guessed.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn note_clock_guessed(&self, is_guessed: bool) {
+        self.is_clock_guessed.store(is_guessed, Ordering::Release);
     }
 
     /// Records the partition's current time.

@@ -69,7 +69,7 @@ pub(crate) enum Change {
     /// The node has adopted a newer view.
     View(Arc<ClusterState>),
     /// A peer's heartbeat has arrived.
-    Heartbeat(NodeId, NodeHeartbeat),
+    Heartbeat(NodeId, Box<NodeHeartbeat>),
     /// A new process of a peer was admitted. `is_chosen` is set if an operator chose it over
     /// another.
     PeerReplaced { node: NodeId, is_chosen: bool },

@@ -14,6 +14,7 @@ use raft::eraftpb::Entry;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::clocks::TimeCheckpoint;
 use crate::cluster::{ClusterState, ViewChange};
 use crate::codec::Since;
 use crate::configuration::Configuration;
@@ -111,6 +112,8 @@ pub enum WriteOp {
         /// The longest election timeout under which a promise not to vote may still hold.
         timeout: Duration,
     },
+    /// Stores a recent reading of the cluster's time. It needs no sync. Since feature level 18.
+    Time { checkpoint: TimeCheckpoint },
 }
 
 /// The writes of one turn, which are applied atomically.
@@ -257,6 +260,15 @@ pub struct Boot {
     pub election_timeout: Option<Duration>,
     /// The incoming snapshot transfers that were interrupted.
     pub partial_transfers: Vec<PartialTransfer>,
+    /// See [`WriteOp::Time`].
+    pub time: Option<TimeCheckpoint>,
+}
+
+impl Boot {
+    /// Returns the latest wall time that the replicas have logged, in Unix milliseconds.
+    pub(crate) fn logged_ms(&self) -> u64 {
+        self.replicas.iter().map(|replica| replica.progress.state.wall_ms()).max().unwrap_or(0)
+    }
 }
 
 /// An incoming snapshot transfer that was in progress when the node stopped. Its chunks are kept

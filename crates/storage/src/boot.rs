@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kvcore::cluster::{ClusterState, ViewChange};
 use kvcore::storage::{Boot, BootReplica, PartialTransfer, Progress, ReplicaRecord};
-use kvcore::{Generation, GroupId, LogIndex, ReplicaId};
+use kvcore::{Generation, GroupId, LogIndex, ReplicaId, TimeCheckpoint};
 use placement::PartitionId;
 use raft::eraftpb::Entry;
 use rocksdb::{ErrorKind, IteratorMode, ReadOptions};
@@ -28,6 +28,7 @@ struct Meta {
     cluster: Option<Arc<ClusterState>>,
     view: Option<Arc<ClusterState>>,
     election_timeout: Option<Duration>,
+    time: Option<TimeCheckpoint>,
 }
 
 /// Loads the boot state. Reads everything before sweeping, so that a directory with an invalid
@@ -47,6 +48,7 @@ pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
         view: meta.view,
         election_timeout: meta.election_timeout,
         partial_transfers: Vec::new(),
+        time: meta.time,
     };
     for (group, record) in meta.records {
         let Some(progress) = meta.progress.remove(&group) else {
@@ -164,6 +166,7 @@ fn read_meta(database: &Database) -> Result<Meta, StorageError> {
             }
             MetaKey::View => meta.view = Some(Arc::new(codec::decode(&key, &value)?)),
             MetaKey::ElectionTimeout => meta.election_timeout = Some(codec::decode(&key, &value)?),
+            MetaKey::Time => meta.time = Some(codec::decode(&key, &value)?),
             MetaKey::Replica(group) => {
                 meta.records.insert(group, codec::decode(&key, &value)?);
             }

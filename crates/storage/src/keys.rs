@@ -61,6 +61,8 @@ pub const ACCEPTED_VIEW: &[u8] = b"a";
 pub const VIEW: &[u8] = b"v";
 /// `meta`: how long the node must not vote after a restart.
 pub const ELECTION_TIMEOUT: &[u8] = b"e";
+/// `meta`: a recent reading of the cluster's time.
+pub const TIME: &[u8] = b"w";
 
 /// Sorts after [`CLUSTER`], so that a scan of `meta` reads the state before its changes.
 const TAG_CLUSTER_CHANGE: u8 = b'd';
@@ -243,6 +245,8 @@ pub enum MetaKey {
     View,
     /// How long the node must not vote after a restart.
     ElectionTimeout,
+    /// A recent reading of the cluster's time.
+    Time,
     /// The record of a group's replica.
     Replica(GroupId),
     /// The progress of a group's replica.
@@ -273,6 +277,7 @@ pub fn parse_meta(bytes: &[u8]) -> Option<MetaKey> {
         (_, 0) if bytes == ACCEPTED_VIEW => Some(MetaKey::AcceptedView),
         (_, 0) if bytes == VIEW => Some(MetaKey::View),
         (_, 0) if bytes == ELECTION_TIMEOUT => Some(MetaKey::ElectionTimeout),
+        (_, 0) if bytes == TIME => Some(MetaKey::Time),
         _ => None,
     }
 }

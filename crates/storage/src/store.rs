@@ -153,6 +153,9 @@ impl StoreHandle {
             WriteOp::View { state } => {
                 batch.put_cf(meta, keys::VIEW, codec::encode(&**state));
             }
+            WriteOp::Time { checkpoint } => {
+                batch.put_cf(meta, keys::TIME, codec::encode(checkpoint));
+            }
             WriteOp::ElectionTimeout { timeout } => {
                 batch.put_cf(meta, keys::ELECTION_TIMEOUT, codec::encode(timeout));
             }

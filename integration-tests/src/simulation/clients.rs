@@ -33,6 +33,8 @@ const SHORT_TIMEOUT: u64 = 120 * MILLIS;
 const IDEMPOTENCY_WINDOW_MS: u64 = 10_000;
 /// The range of TTLs for expiring values.
 const LIFETIME_MS: std::ops::Range<u64> = 50..2500;
+/// Long enough to show a jump of the time by a few seconds, or a restart of all nodes.
+const LONG_LIFETIME_MS: std::ops::Range<u64> = 2500..40_000;
 
 /// One attempt of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,7 +168,8 @@ impl World {
         let lifetime = match self.rng.index(8) {
             _ if self.usable_level() < Level::TTL_AND_BATCHES => Lifetime::Unlimited,
             0 => Lifetime::Kept,
-            1..4 => Lifetime::Millis(self.rng.within(&LIFETIME_MS)),
+            1..3 => Lifetime::Millis(self.rng.within(&LIFETIME_MS)),
+            3 => Lifetime::Millis(self.rng.within(&LONG_LIFETIME_MS)),
             _ => Lifetime::Unlimited,
         };
 

@@ -50,6 +50,7 @@ pub struct Tables {
     /// The last verified view.
     pub view: Option<Arc<ClusterState>>,
     /// How long the node must not vote after a restart.
+    pub time: Option<kvcore::TimeCheckpoint>,
     pub election_timeout: Option<std::time::Duration>,
     /// Progress written before its record, within one batch.
     early_progress: BTreeMap<GroupId, Progress>,
@@ -108,6 +109,7 @@ impl Tables {
                     .expect("the change applies to the stored state");
             }
             WriteOp::View { state } => self.view = Some(Arc::clone(state)),
+            WriteOp::Time { checkpoint } => self.time = Some(*checkpoint),
             WriteOp::ElectionTimeout { timeout } => self.election_timeout = Some(*timeout),
         }
     }
@@ -297,6 +299,7 @@ impl Disk {
             cluster: tables.cluster.clone(),
             view: tables.view.clone(),
             election_timeout: tables.election_timeout,
+            time: tables.time,
             partial_transfers: self.partial.iter().map(partial_transfer).collect(),
         }
     }

@@ -13,6 +13,7 @@ use placement::{
 
 use super::node::EPOCH_MS;
 use super::profile::Setup;
+use super::wall_clocks::ring_age_ms;
 
 /// A key that clients use.
 #[derive(Clone, Debug)]
@@ -66,8 +67,9 @@ pub fn bootstrap_cluster(setup: &Setup) -> Arc<ClusterState> {
         policy: TokenPolicy::Balanced,
         election_timeout_ms: None,
     };
+    let created_ms = EPOCH_MS - ring_age_ms(setup);
     let state = accepted.map_or_else(
-        || bootstrap::initial_state(&candidates, &options, None, (ClusterId(7), EPOCH_MS)),
+        || bootstrap::initial_state(&candidates, &options, None, (ClusterId(7), created_ms)),
         Ok,
     );
     let mut state = state.expect("empty nodes can form a cluster");

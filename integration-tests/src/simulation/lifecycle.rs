@@ -71,6 +71,8 @@ impl World {
             return Ok(());
         }
 
+        self.boot_wall_clock(number);
+        let node = &mut self.nodes[number];
         node.incarnation += 1;
         let mut rng =
             Rng::new(self.setup.seed ^ ((number as u64) << 48) ^ (node.incarnation << 32));
@@ -146,6 +148,7 @@ impl World {
     pub(super) fn read_wall_clock(&mut self, number: usize) {
         let unix_ms = self.nodes[number].wall_ms(self.now);
         self.deliver(number, Event::WallClock { unix_ms });
+        self.disturb_wall_clock(number);
         self.measure_health(number);
         self.check_evictions(number);
         self.sweep_transactions(number);

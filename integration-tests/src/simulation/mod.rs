@@ -6,6 +6,7 @@
 //! - [`disk`]: visible and durable disk state;
 //! - [`clients`], [`journal`], [`watchers`], [`nemesis`], [`operator`]: the workload and the
 //!   faults;
+//! - [`wall_clocks`]: wrong clocks, their steps and their corrections;
 //! - [`reads`], [`followers`]: lease reads, quorum reads and follower reads;
 //! - [`transactions`]: transactions, the recovery of their locks, and the cuts of backups;
 //! - [`recovery`]: permanent loss of a majority, and recovery from it;
@@ -42,6 +43,7 @@ mod snapshots;
 pub mod transactions;
 pub mod turn;
 pub mod upgrade;
+pub mod wall_clocks;
 pub mod watchers;
 pub mod world;
 

@@ -11,6 +11,7 @@ use kvcore::{Event, GroupId, Level};
 use placement::PartitionId;
 
 use super::profile::MILLIS;
+use super::wall_clocks::ClockFaults;
 use super::world::{Requester, World};
 
 /// The maximum number of attempts to draw nodes whose loss costs a group its majority.
@@ -40,8 +41,9 @@ impl World {
                     .is_none_or(|configuration| self.is_majority(&survivors, configuration))
             };
             // With only two clocks left, the wrong one cannot be identified.
-            let is_time_known =
-                survivors.len() > 2 || self.nodes.iter().all(|node| node.wall_error_ms == 0);
+            let is_time_known = survivors.len() > 2
+                || self.wall_clocks.faults != ClockFaults::OneWrong
+                || self.nodes.iter().all(|node| node.wall_error_ms == 0);
             if is_time_known && groups.iter().all(has_replica) && !groups.iter().all(keeps_majority)
             {
                 self.counters.majorities_lost += 1;

@@ -51,6 +51,10 @@ macro_rules! counters {
 counters! {
     /// Events handled.
     events,
+    /// Starts with a wrong wall clock.
+    wrong_boots,
+    /// Steps and corrections of wall clocks.
+    clock_steps,
     /// Snapshot chunks received.
     chunks_fetched,
     /// Seconds that nodes spent on the digests of large partitions.

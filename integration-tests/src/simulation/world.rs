@@ -31,6 +31,7 @@ use super::profile::{MICROS, MILLIS, SECONDS, Setup};
 use super::report::{Counters, Violation, describe};
 use super::rng::Rng;
 use super::transactions::{Oneshot, TaskId, Transactions};
+use super::wall_clocks::{ClockFaults, WallClocks};
 use super::watchers::Watcher;
 
 /// Cache misses per thousand reads, assigned to nodes round-robin. The state of a replica must not
@@ -156,6 +157,7 @@ pub struct World {
     /// The replies to scripted requests, by request ID.
     pub responses: BTreeMap<u64, Reply>,
     pub transactions: Transactions,
+    pub(super) wall_clocks: WallClocks,
     pub(super) rng: Rng,
     pub(super) clients: Vec<Client>,
     pub(super) requests: Vec<Request>,
@@ -215,7 +217,7 @@ impl World {
         });
         let mut nodes: Vec<SimNode> = nodes.collect();
 
-        if drift > 0 {
+        if drift > 0 && ClockFaults::of(&setup) == ClockFaults::OneWrong {
             // One node's wall clock may be an hour ahead or behind.
             let hours = i64::try_from(rng.within(&(0..3))).unwrap_or(0) - 1;
             let wrong = rng.index(nodes.len());
@@ -228,6 +230,7 @@ impl World {
             network: Network::default(),
             oracle: Oracle::new(&initial_state, setup.faults),
             transactions: Transactions::new(&setup),
+            wall_clocks: WallClocks::new(&setup),
             counters: Counters::default(),
             clients: Client::all(setup.profile.clients),
             setup,

@@ -105,3 +105,4 @@ mod watch;
 mod watch_isolation;
 mod web_ui;
 mod wiped_disk;
+mod wrong_clocks;

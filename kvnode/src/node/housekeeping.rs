@@ -15,6 +15,7 @@ use storage::snapshot::Snapshots;
 use storage::{Database, DiskGuard, WriteMeter};
 use tokio::sync::watch;
 
+use super::time::{self, SkewAlarm};
 use crate::admission::{Admission, Timing};
 use crate::core_handle::groups::GroupTable;
 use crate::core_handle::space_lease::DiskSample;
@@ -203,6 +204,7 @@ pub(super) async fn run_housekeeping(
     let ReporterParts { core, database, alarms, .. } = reporter.parts().clone();
     let mut summarized_turns = None;
     let mut summarized_at = Instant::now();
+    let mut skew = SkewAlarm::default();
 
     loop {
         let store = database.clone();
@@ -235,7 +237,11 @@ pub(super) async fn run_housekeeping(
             let outpaced =
                 router.view().and_then(|view| outpaced::alarm(&view, &reporter.summaries()));
             alarms.set_and_log(AlarmKind::ReplicaOutpaced, outpaced);
+            let gap = time::gap_alarm(&reporter.summaries(), router.clock_ms());
+            alarms.set_and_log(AlarmKind::TtlsExtended, gap);
         }
+        let skew_ms = router.store().clock.skew_ms();
+        alarms.set_and_log(AlarmKind::ClockSkew, skew.update(skew_ms, Instant::now()));
         alarms.set_and_log(AlarmKind::LeaderChurn, churn_alarm(&router.store().groups));
         reporter.note_requests();
 

@@ -16,6 +16,7 @@ mod stop;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod time;
 mod transactions;
 mod watchdog;
 
@@ -147,7 +148,8 @@ impl Node {
             client_address: config.client_advertised,
             peer_address: config.peer_advertised.unwrap_or_else(|| bound_address.to_string()),
         };
-        let view = ViewHandle::new();
+        let cluster_clock = Arc::<ClusterClock>::default();
+        let view = ViewHandle::with_clock(Some(Arc::clone(&cluster_clock)));
         let alarms = Alarms::default();
         let memory = Memory::new(config.memory_bytes);
         let core = CoreHandle::new(config.shards, memory.clone());
@@ -174,8 +176,8 @@ impl Node {
         // 3. Build the request path, from the local replicas to the handler for peers.
         let lease = config.settings.lease(Duration::ZERO);
         let disk_stall = config.settings.disk_stall;
-        let cluster_clock = Arc::<ClusterClock>::default();
         let journal = Journal::new(local.registration().name.clone(), Arc::clone(&cluster_clock));
+        journal.hold_entries();
         let journal_sync =
             JournalSync::open(config.data_dir, journal.clone(), local.clone(), peers.clone())
                 .await?;
@@ -256,7 +258,7 @@ impl Node {
                 faults: config.faults,
                 now: clock::now(),
                 unix_ms: clock::wall_ms(),
-                clock: cluster_clock,
+                clock: Arc::clone(&cluster_clock),
                 logger: Some(logging::raft_logger()),
             },
             boot,
@@ -292,6 +294,9 @@ impl Node {
         let socket = listen::listen(socket).map_err(listen_failed)?;
         let listener =
             Listener::start(socket, local.clone(), Arc::new(service)).map_err(listen_failed)?;
+
+        time::wait_for_comparison(&cluster_clock).await;
+        journal.release_entries();
 
         // 5. Start the background tasks.
         let (state, registration) = watch::channel(RegistrationState::default());

@@ -292,9 +292,14 @@ impl LocalStore {
     }
 
     /// Returns the staleness bound for a stale read that starts now. Returns `None` if this node
-    /// does not own the partition, or has not caught up since the process started.
+    /// does not own the partition, has not caught up since the process started, or cannot tell yet what
+    /// has expired.
     fn staleness_bound(&self, partition: PartitionId) -> Option<StalenessBound> {
         let replica = self.replica(partition).filter(|_| self.owns(partition))?;
+        if replica.gate.is_clock_guessed() {
+            return None;
+        }
+
         let gate = Arc::clone(&replica.gate);
         let ticket = gate.begin_read(clock::now(), Duration::ZERO);
         let complete_at = gate.complete_at();

@@ -25,9 +25,6 @@ pub const APPLY_STAGED: &str = "changes are staged: `kvctl plan show`, then `kvc
 /// The flag that overrides the rule `disk-space`.
 pub const IGNORE_DISK_SPACE: &str = "--ignore-disk-space";
 
-/// Longer than a query of all nodes can take, so that a slow response does not look like a wrong clock.
-const CLOCK_OFFSET_MS_MAX: u64 = 30_000;
-
 /// Returns advice for a disk that is too small. The caller appends the command that overrides the
 /// rule.
 #[must_use]
@@ -93,7 +90,7 @@ pub fn next_step(
         .or_else(|| (availability.partitions_electing > 0).then(elect))
         .or_else(|| free_space(nodes))
         .or_else(|| alarm_advice(nodes, AlarmKind::HistoryDiffers.code()))
-        .or_else(|| read_only_partitions(reports).next().map(enable_writes))
+        .or_else(|| read_only_partitions(view, reports).next().map(enable_writes))
         .or(outpaced)
         .or_else(|| alarm(AlarmKind::MoveStalled.code()))
         .or_else(|| plan.and_then(|plan| plan_step(view, plan)))
@@ -101,7 +98,7 @@ pub fn next_step(
         .or_else(|| staged(view))
         .or_else(|| alarm_advice(nodes, AlarmKind::RegistrationRefused.code()))
         .or_else(|| alarms.iter().find(|alarm| alarm.severity == Severity::Critical).map(action))
-        .or_else(|| fix_clock(nodes))
+        .or_else(|| fix_clock(&alarms))
         .or_else(|| end_maintenance(view))
         .or_else(|| grow(view, nodes, &view.ring.redundancy(), reports))
         .or_else(|| has_evicted_owners.then(refill))
@@ -163,20 +160,17 @@ fn fix_slowness(timing: &TimingStatus) -> Option<String> {
     Some(format!("{}: fix that, or run `{}`", timing.slow.first()?, timing.recommended_command()?))
 }
 
-fn fix_clock(nodes: &[NodeStatus]) -> Option<String> {
-    let responded = nodes.iter().filter_map(|node| Some((node.info.as_ref()?.unix_ms, &node.name)));
-    let mut clocks: Vec<_> = responded.collect();
-    clocks.sort_unstable();
-
-    // Of two clocks, either may be wrong.
-    let &(median_ms, _) = clocks.get(clocks.len() / 2).filter(|_| clocks.len() >= 3)?;
-    clocks.retain(|(unix_ms, _)| unix_ms.abs_diff(median_ms) > CLOCK_OFFSET_MS_MAX);
-    if clocks.is_empty() {
-        return None;
+fn fix_clock(alarms: &[ActiveAlarm]) -> Option<String> {
+    let skewed = alarms.iter().filter(|alarm| alarm.code == AlarmKind::ClockSkew.code());
+    let names = sorted(skewed.filter_map(|alarm| Some(alarm.node.as_ref()?.to_string())));
+    match names.len() {
+        0 => None,
+        1 => Some(format!(
+            "synchronize the clock on {}: it differs from the other nodes' clocks",
+            names[0]
+        )),
+        _ => Some(format!("synchronize the clocks on {}: the nodes' clocks differ", all_of(names))),
     }
-
-    let names = all_of(sorted(clocks.iter().map(|(_, name)| name.to_string())));
-    Some(format!("synchronize the clock on {names}: it differs from the other nodes' clocks"))
 }
 
 /// Says what a replacement does to the unpublished plan.

@@ -66,6 +66,7 @@ fn raised_by(node: &NodeStatus, alarm: Alarm) -> ActiveAlarm {
                 | AlarmKind::MoveStalled
                 | AlarmKind::ReplicaOutpaced
                 | AlarmKind::LeaderChurn
+                | AlarmKind::TtlsExtended
         )
     );
     if is_about_others {

@@ -146,7 +146,7 @@ pub fn prepare_with(
     disk_rule: DiskRule,
     basis: Basis,
 ) -> Result<Prepared, DraftRejection> {
-    let changes = changes_of_draft(&view.state, draft, &reports);
+    let changes = changes_of_draft(&view.state, draft, &reports, view.wall_ms());
     prepare_changes(view, &changes, reports, disk_rule, basis)
 }
 

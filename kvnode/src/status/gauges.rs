@@ -49,7 +49,7 @@ pub fn render(view: &View, here: NodeId, own: &Reports, view_age: Duration) -> S
         &mut text,
         "ringkv_partitions_read_only",
         help,
-        &one(super::read_only_partitions(own).count() as f64),
+        &one(super::read_only_partitions(view, own).count() as f64),
     );
     plans(&mut text, view);
     text
@@ -76,7 +76,7 @@ fn alarms(text: &mut String, view: &View, here: NodeId, report: &NodeReport) {
 }
 
 fn warnings(text: &mut String, view: &View, own: &Reports) {
-    let found = super::warnings::find(view, own, clock::wall_ms());
+    let found = super::warnings::find(view, own, view.wall_ms());
     let count = |kind| found.iter().filter(|warning| warning.kind() == Some(kind)).count();
 
     let known_here = WarningKind::ALL.iter().filter(|kind| **kind != WarningKind::SettingsDiffer);

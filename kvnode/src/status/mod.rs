@@ -201,10 +201,10 @@ pub fn status(
     }
 
     let plan = plans::unfinished(view);
-    let read_only_until_ms = read_only_partitions(reports).max();
+    let read_only_until_ms = read_only_partitions(view, reports).max();
     let timing = timing::timing(view, reports);
     if read_only_until_ms.is_some() {
-        let count = read_only_partitions(reports).count();
+        let count = read_only_partitions(view, reports).count();
         let all = state.ring.partition_bits().count() as usize;
         let scope = if count + partitions.without_leader as usize >= all {
             "the cluster is".to_owned()
@@ -295,13 +295,14 @@ pub fn recording(reports: &Reports) -> Recording {
 }
 
 /// Returns when read-only mode ends, in Unix milliseconds, for each partition whose leader reports that mode.
-fn read_only_partitions(reports: &Reports) -> impl Iterator<Item = u64> {
-    reports.values().flat_map(|report| {
+fn read_only_partitions(view: &View, reports: &Reports) -> impl Iterator<Item = u64> {
+    let now_ms = view.wall_ms();
+    reports.values().flat_map(move |report| {
         let leading =
             report.replicas.iter().filter(|replica| replica.raft.role == RaftRole::Leader);
         leading
             .map(|replica| replica.raft.read_only_until_ms)
-            .filter(|until_ms| *until_ms > report.unix_ms)
+            .filter(move |until_ms| *until_ms > now_ms)
     })
 }
 

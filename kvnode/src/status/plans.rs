@@ -17,7 +17,6 @@ use migration::{
 use placement::NodeId;
 
 use super::preconditions::can_roll_back;
-use crate::runtime::clock;
 use crate::view::View;
 
 pub use names::{change, group0_voter_names, name_of, with_names};
@@ -121,7 +120,7 @@ pub fn grace_ends_at(view: &View, plan: &Plan) -> Option<u64> {
     let Phase::Published { at_ms, .. } = plan.phase else { return None };
     let grace_ms = view.state.settings.grace_ms;
     let is_kept = (plan.has_old_replicas() || plan.policy.is_some())
-        && !plan.is_grace_over(grace_ms, clock::wall_ms());
+        && !plan.is_grace_over(grace_ms, view.wall_ms());
     is_kept.then(|| at_ms.saturating_add(grace_ms))
 }
 

@@ -16,7 +16,6 @@ use super::preconditions::can_roll_back;
 use super::risks::Risks;
 use super::sizes::{NodeSizes, Sizes};
 use super::words::{all_of, count, sorted};
-use crate::runtime::clock;
 use crate::view::View;
 
 /// The response to `GET /v1/admin/plan`. It has no preview if nothing is staged.
@@ -165,7 +164,7 @@ pub(super) fn few_voters(view: &View, voters: usize, ring: &Ring) -> Option<Rema
 /// Applying another plan ends its grace period, which makes that rollback impossible.
 fn rollback_candidate(view: &View) -> Option<PlanId> {
     let last = view.state.current_plan()?;
-    let is_grace_over = last.is_grace_over(view.state.settings.grace_ms, clock::wall_ms());
+    let is_grace_over = last.is_grace_over(view.state.settings.grace_ms, view.wall_ms());
     (!is_grace_over && can_roll_back(view, last)).then_some(last.id)
 }
 

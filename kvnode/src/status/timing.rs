@@ -98,7 +98,8 @@ fn add_offsets(status: &mut TimingStatus, reports: &Reports) {
         for replica in report.replicas.iter().filter(|it| it.raft.clock_offset.ahead_ms > 0) {
             let offset = replica.raft.clock_offset;
             partitions.insert(replica.partition);
-            status.partitions_ahead_ms = status.partitions_ahead_ms.max(offset.ahead_ms);
+            status.partitions_ahead_ms =
+                status.partitions_ahead_ms.max(offset.ahead_ms.unsigned_abs());
             is_recent |= report.unix_ms.abs_diff(offset.since_ms) < OFFSET_REPORTED_MS;
         }
     }

@@ -169,15 +169,20 @@ fn leaves_enough_nodes(state: &ClusterState, changes: &[Change]) -> bool {
 }
 
 /// Returns the changes of an operator's plan. If it supersedes a blocked repair, it also evicts the overdue
-/// nodes that block the repair, provided that enough nodes remain.
+/// nodes that block the repair, provided that enough nodes remain. `now_ms` is the cluster's wall time.
 #[must_use]
-pub fn changes_of_draft(state: &ClusterState, draft: &[Change], reports: &Reports) -> Vec<Change> {
+pub fn changes_of_draft(
+    state: &ClusterState,
+    draft: &[Change],
+    reports: &Reports,
+    now_ms: u64,
+) -> Vec<Change> {
     let Some(repair) = state.blocked_repair() else { return draft.to_vec() };
 
     let is_overdue = |node: &NodeId| {
         let downtime = |report: &NodeReport| {
             let since_ms = report.downtimes.get(node)?.unplanned_since_ms?;
-            Some(Duration::from_millis(report.unix_ms.saturating_sub(since_ms)))
+            Some(Duration::from_millis(now_ms.saturating_sub(since_ms)))
         };
         let downtime = reports.values().filter_map(downtime).max();
         repair_delay(state, *node).is_some_and(|delay| downtime >= Some(delay))

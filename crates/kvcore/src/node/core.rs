@@ -99,8 +99,12 @@ impl<R> Core<R> {
         mut boot: Boot,
         effects: &mut Vec<Effect<R>>,
     ) -> Vec<Self> {
+        let clocks = Clocks::new(config.unix_ms, boot.logged_ms(), boot.time, config.now);
+        config.clock.publish(&clocks, config.now);
+
         let start = |(shard, gauges)| {
-            Self::boot_shard(config.clone(), (shard, shards, gauges), &mut boot, effects)
+            let shard = (shard, shards, gauges);
+            Self::boot_shard(config.clone(), shard, clocks.clone(), &mut boot, effects)
         };
         let cores = Gauges::of_all(shards).map(start).collect();
         effects.extend(boot.view.map(Effect::ViewChanged));
@@ -110,18 +114,17 @@ impl<R> Core<R> {
     fn boot_shard(
         config: CoreConfig,
         (shard, shards, gauges): (ShardId, Shards, Gauges),
+        clocks: Clocks,
         boot: &mut Boot,
         effects: &mut Vec<Effect<R>>,
     ) -> Self {
-        let CoreConfig { node, identity, mut settings, faults, now, unix_ms, clock, logger } =
-            config;
+        let CoreConfig { node, identity, mut settings, faults, now, clock, logger, .. } = config;
 
         settings.election_timeout = boot.election_timeout.unwrap_or(ELECTION_TIMEOUT);
         settings.turn_bytes_max = shards.share(settings.turn_bytes_max);
         settings.prefetch_bytes_max = shards.share(settings.prefetch_bytes_max);
         settings.log_memory_bytes /= shards.get() as u64;
         settings.catch_up_bytes_max /= shards.get() as u64;
-        clock.set(unix_ms, now);
 
         // Keep the marker string in the binary, so that a build with faults can be detected.
         #[cfg(feature = "faults")]
@@ -141,7 +144,7 @@ impl<R> Core<R> {
                 Box::new(Control::new(host(None), identity, clock, now)),
                 RemoteShards::new(shards),
             ),
-            _ => ControlLink::Remote(RemoteControl::new(clock, identity.admitted)),
+            _ => ControlLink::Remote(RemoteControl::new(identity.admitted)),
         };
 
         let disk = DiskMonitor::new(shard, shards, gauges.clone());
@@ -161,7 +164,7 @@ impl<R> Core<R> {
             settings,
             faults,
             last_turn: now,
-            clocks: Clocks::new(unix_ms, now),
+            clocks,
             flow: Flow::default(),
             completed_syncs: CompletedSyncs::default(),
             learner_batches: LearnerBatches::default(),
@@ -281,7 +284,7 @@ impl<R> Core<R> {
     /// Returns the cluster time, in unix milliseconds.
     #[cfg(test)]
     pub(super) fn cluster_ms(&self, now: Time) -> u64 {
-        self.parts.control().unwrap().cluster_ms(&self.clocks, now)
+        self.clocks.wall_ms(now)
     }
 
     fn replicas(&self) -> impl Iterator<Item = &Replica<R>> {

@@ -167,13 +167,13 @@ impl<R> Parts<R> {
     }
 
     fn control_event(&mut self, event: Event<R>, turn: &mut Turn<'_, R>) {
-        let ControlLink::Local(control, remote_shards) = &mut self.link else {
+        let ControlLink::Local(control, _) = &mut self.link else {
             unreachable!("events for the control go to the first shard");
         };
 
         match event {
             Event::Cluster { mut command, reply } => {
-                command.set_time(control.cluster_ms(turn.clocks, turn.now));
+                command.set_time(turn.clocks.wall_ms(turn.now));
                 let waiter = Waiter::new(reply, Time::ZERO, turn);
                 self.submit(GroupId::CLUSTER, GroupCommand::Cluster(command), waiter, turn);
             }
@@ -186,9 +186,7 @@ impl<R> Parts<R> {
             Event::Measured(measured) => control.measure_health(measured, turn),
             Event::Stalled(stall) => control.note_stall(stall, turn),
             Event::Misrouted { per_mille } => control.misrouted_per_mille = per_mille,
-            Event::WallClock { unix_ms } => {
-                remote_shards.is_due |= control.read_clock(unix_ms, turn)
-            }
+            Event::WallClock { unix_ms } => control.read_clock(unix_ms, turn),
             Event::FreeSpace(free_space) => {
                 control.announce(Change::FreeSpace(free_space), turn);
                 turn.free_space = control.host.peers.free_space.clone();

@@ -160,6 +160,7 @@ impl<R> Parts<R> {
         match &mut self.link {
             ControlLink::Local(control, remote_shards) => {
                 remote_shards.is_due = true;
+                control.tick_time(turn);
                 control.host.tick_replicas(ticks, turn);
                 let backlog = self.shard.tick_replicas(ticks, turn);
                 control.measure_flow(backlog + self.gauges.others_unapplied_bytes(), turn);
@@ -181,14 +182,14 @@ impl<R> Parts<R> {
         match &mut self.link {
             ControlLink::Local(control, _) => {
                 control.end_tick(turn);
-                self.shard.tick(control.cluster_ms(turn.clocks, turn.now), turn);
+                self.shard.tick(turn);
                 if control.is_heartbeat_due(turn) {
                     let led = self.gauges.add_others_led(self.shard.led_partitions(turn.now));
                     control.send_heartbeats(led, turn);
                 }
             }
-            ControlLink::Remote(control) => {
-                self.shard.tick(control.clock.unix_ms(turn.now), turn);
+            ControlLink::Remote(_) => {
+                self.shard.tick(turn);
                 if turn.is_heartbeat_tick() {
                     self.gauges.set_led(self.shard.led_partitions(turn.now));
                 }

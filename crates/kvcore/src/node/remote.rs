@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use placement::NodeId;
 
-use crate::clocks::ClusterClock;
 use crate::event::{Effect, Event};
 use crate::group::Turn;
 use crate::identity::Incarnation;
@@ -69,7 +68,6 @@ impl RemoteShards {
 /// A shard's copy of the state of a control on another thread.
 #[derive(Debug)]
 pub(super) struct RemoteControl {
-    pub clock: Arc<ClusterClock>,
     pub is_fenced: bool,
     admitted: BTreeMap<NodeId, Incarnation>,
     /// The election timeout of an update that arrived in this turn, and the time when it was sent.
@@ -77,8 +75,8 @@ pub(super) struct RemoteControl {
 }
 
 impl RemoteControl {
-    pub fn new(clock: Arc<ClusterClock>, admitted: BTreeMap<NodeId, Incarnation>) -> Self {
-        Self { clock, is_fenced: false, admitted, timeout: None }
+    pub fn new(admitted: BTreeMap<NodeId, Incarnation>) -> Self {
+        Self { is_fenced: false, admitted, timeout: None }
     }
 
     /// Copies the control's state from an update.

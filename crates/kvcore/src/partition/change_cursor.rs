@@ -10,7 +10,7 @@ use crate::log_summary::{Anchor, AppliedLog};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangeCursor {
     pub version: Version,
-    ahead_ms: u64,
+    ahead_ms: i64,
     anchor: Anchor,
 }
 
@@ -56,6 +56,7 @@ impl ChangeCursor {
             text.splitn(5, '.').map(|it| u64::from_str_radix(it, 16).ok()).collect();
         let [version, ahead_ms, index, term, mark] = numbers?.try_into().ok()?;
         let position = LogPosition { index: LogIndex(index), term: Term(term) };
+        let ahead_ms = ahead_ms.cast_signed();
         Some(Self { version: Version(version), ahead_ms, anchor: Anchor { position, mark } })
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::clock::EntryTime;
+use super::clock::{EntryTime, TimeBase};
 use super::record::RecordHead;
 use super::transaction::TransactionCommand;
 use super::write::{Action, IdempotencyKey, Write, short_content_type};
@@ -360,7 +360,7 @@ impl Command {
 
     /// Adds `by_ms` to the receive time of each idempotency key, to convert it from wall time to
     /// partition time.
-    pub fn shift_received_time(&mut self, by_ms: u64) {
+    pub fn shift_received_time(&mut self, by_ms: i64) {
         let writes = match self {
             Self::Write(write) => std::slice::from_mut(write),
             Self::Transaction(step) => return step.shift_received_time(by_ms),
@@ -381,7 +381,7 @@ impl Command {
         };
         for idempotency_key in writes.iter_mut().filter_map(|write| write.idempotency_key.as_mut())
         {
-            idempotency_key.received_ms = idempotency_key.received_ms.saturating_add(by_ms);
+            idempotency_key.received_ms = idempotency_key.received_ms.saturating_add_signed(by_ms);
         }
     }
 
@@ -414,7 +414,7 @@ impl Command {
 
     /// Whether the command's entry must carry the current time. Only plain puts and deletes, the
     /// commands that release locks, and those that keep the log and moves going, can be proposed
-    /// before a new leader has read its voters' clocks.
+    /// before a new leader knows the cluster's time.
     #[must_use]
     pub fn needs_clock(&self, has_expiring_rows: bool) -> bool {
         match self {
@@ -519,7 +519,10 @@ pub struct EntryPayload {
     pub clock_ms: u64,
     /// How far `clock_ms` was ahead of the wall clock.
     #[serde(with = "Since::<9>")]
-    pub ahead_ms: u64,
+    pub ahead_ms: i64,
+    /// The partition's new time base, if it changes.
+    #[serde(with = "Since::<18>")]
+    pub base: Option<TimeBase>,
 }
 
 /// The encoded size of a payload without its commands.
@@ -528,7 +531,7 @@ const ENVELOPE_BYTES: usize = 32;
 impl EntryPayload {
     #[must_use]
     pub fn entry_time(&self) -> EntryTime {
-        EntryTime { clock_ms: self.clock_ms, ahead_ms: self.ahead_ms }
+        EntryTime { clock_ms: self.clock_ms, ahead_ms: self.ahead_ms, base: self.base }
     }
 
     #[must_use]

@@ -83,12 +83,15 @@ fn feed_state(hasher: &mut Xxh3, state: &PartitionState) {
     if let Some(budget) = &state.events.budget {
         hasher.update(&codec::encode(budget));
     }
-    if state.offset.ahead_ms > 0 {
+    if state.offset.ahead_ms != 0 {
         hasher.update(&state.offset.ahead_ms.to_le_bytes());
         hasher.update(&state.offset.since_ms.to_le_bytes());
     }
     if state.transactions != TransactionState::default() {
         hasher.update(&codec::encode(&state.transactions));
+    }
+    if let Some(base) = &state.time_base {
+        hasher.update(&codec::encode(base));
     }
 }
 

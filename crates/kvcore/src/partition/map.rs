@@ -38,14 +38,15 @@ impl RecordMap {
         digest.finish(state)
     }
 
-    /// Returns up to `rows_max` expiry index rows between two inclusive times, and the first expiry
-    /// time after `through_ms`.
+    /// Returns up to `rows_max` expiry index rows between two inclusive times, and the expiry time of
+    /// the next row.
     #[must_use]
     pub fn expired(&self, from_ms: u64, through_ms: u64, rows_max: usize) -> (Vec<Bytes>, u64) {
         let (from, to) = Expiration::range(from_ms, through_ms);
-        let due: Vec<_> = self.system.range(from..to.clone()).take(rows_max).collect();
-        let next = self.system.range(to..).next().and_then(|(row, _)| Expiration::parse(row));
-        let due = due.into_iter().map(|(row, _)| row.clone()).collect();
+        let due = self.system.range(from.clone()..to).take(rows_max);
+        let due: Vec<_> = due.map(|(row, _)| row.clone()).collect();
+        let next = self.system.range(from..).nth(due.len());
+        let next = next.and_then(|(row, _)| Expiration::parse(row));
         (due, next.map_or(u64::MAX, |next| next.at_ms))
     }
 

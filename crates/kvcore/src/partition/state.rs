@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::clock::{ClockOffset, EntryTime, JITTER_MS};
+use super::clock::{ClockOffset, EntryTime, JITTER_MS, TimeBase};
 use super::events::Events;
 use super::transaction::TransactionState;
 use crate::codec::Since;
@@ -35,18 +35,27 @@ pub struct PartitionState {
     /// The partition's part in transactions.
     #[serde(with = "Since::<15>")]
     pub transactions: TransactionState,
+    /// The timeline that the partition's time follows.
+    #[serde(with = "Since::<18>")]
+    pub time_base: Option<TimeBase>,
 }
 
 impl PartitionState {
     /// Applies the time that an entry carries. An entry time that is behind the partition's clock
     /// does not change the offset.
-    pub fn apply_entry_time(&mut self, EntryTime { clock_ms, ahead_ms }: EntryTime) {
+    pub fn apply_entry_time(&mut self, EntryTime { clock_ms, ahead_ms, base }: EntryTime) {
+        self.time_base = base.or(self.time_base);
         if clock_ms > 0 && clock_ms.saturating_add(JITTER_MS) >= self.clock_ms {
             let since_ms = match ahead_ms {
                 0 => 0,
-                _ if ahead_ms > self.offset.ahead_ms => clock_ms.saturating_sub(ahead_ms),
+                _ if ahead_ms > self.offset.ahead_ms => clock_ms.saturating_sub_signed(ahead_ms),
                 _ => self.offset.since_ms,
             };
+            // Every expiry time changes, and a continuous backup tells two states apart by their versions.
+            let is_change = ahead_ms != self.offset.ahead_ms && self.expiring > 0;
+            if is_change && self.time_base.is_some() && self.events.have_touches() {
+                self.next_version();
+            }
             self.offset = ClockOffset { ahead_ms, since_ms };
         }
         self.advance_clock(clock_ms);
@@ -67,6 +76,14 @@ impl PartitionState {
     #[must_use]
     pub fn has_expiring_rows(&self) -> bool {
         self.expiring > 0 || self.idempotency_records > 0
+    }
+
+    /// Returns whether anything would end early if the partition's time jumped forward.
+    #[must_use]
+    pub fn has_deadlines(&self) -> bool {
+        self.has_expiring_rows()
+            || self.read_only_until_ms > self.clock_ms
+            || self.events.end_ms() < u64::MAX
     }
 
     /// Returns the wall time until which the partition is read-only, or `None` if it is writable at

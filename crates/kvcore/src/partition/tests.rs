@@ -110,6 +110,7 @@ fn golden_payload_bytes() {
         ],
         clock_ms: 0,
         ahead_ms: 0,
+        base: None,
     };
     let golden: &[u8] = b"\x01\x03\0\0\0\0\0\0\0\
         \0\0\0\0\x01\0\0\0\0\0\0\0k\x01\0\0\0\0\0\0\0v\x01\x01\0\0\0\0\0\0\0t\x03\0\0\0\x09\0\0\0\0\0\0\0\
@@ -118,7 +119,8 @@ fn golden_payload_bytes() {
     assert_eq!(payload.encode(), golden);
     assert_eq!(EntryPayload::decode(golden).expect("golden bytes decode"), payload);
 
-    let timed = EntryPayload { commands: vec![Command::Verify], clock_ms: 7, ahead_ms: 0 };
+    let timed =
+        EntryPayload { commands: vec![Command::Verify], clock_ms: 7, ahead_ms: 0, base: None };
     let golden: &[u8] = b"\x02\x01\0\0\0\0\0\0\0\x03\0\0\0\x07\0\0\0\0\0\0\0";
     assert_eq!(timed.encode(), golden);
     assert_eq!(EntryPayload::decode(golden).expect("golden bytes decode"), timed);

@@ -52,6 +52,7 @@ fn keys_round_trip_and_other_bytes_do_not_parse() {
         (keys::cluster_change(Revision(7)).to_vec(), MetaKey::ClusterChange(Revision(7))),
         (keys::VIEW.to_vec(), MetaKey::View),
         (keys::ELECTION_TIMEOUT.to_vec(), MetaKey::ElectionTimeout),
+        (keys::TIME.to_vec(), MetaKey::Time),
         (keys::replica(group).to_vec(), MetaKey::Replica(group)),
         (keys::progress(group).to_vec(), MetaKey::Progress(group)),
         (keys::tombstone(group, ReplicaId(9)).to_vec(), MetaKey::Tombstone(group, ReplicaId(9))),

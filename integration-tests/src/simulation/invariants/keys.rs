@@ -7,14 +7,8 @@ use kvcore::partition::{Condition, Lifetime, WriteOutcome};
 use super::oracle::AppliedWrite;
 use crate::checker::versioned::{self, Action, Expected, NEVER, Operation};
 use crate::simulation::clients::{ClientOperation, Request, Response};
-use crate::simulation::node::EPOCH_MS;
-use crate::simulation::profile::MILLIS;
 use crate::simulation::report::Violation;
 use crate::simulation::world::World;
-
-/// The tolerance for expiry times, in either direction. Simulated clocks drift by up to 6%, and a
-/// node's last clock reading still counts after ten seconds of silence.
-const CLOCK_ERROR_MS: u64 = 1200;
 
 impl World {
     /// I2: reads and writes are linearizable per key. Checked once, at the end of a run.
@@ -56,7 +50,7 @@ impl World {
                     ClientOperation::Put(condition),
                     Some(Response::Written(WriteOutcome::Put(version))),
                 ) => {
-                    expiry_matches_ttl(request, writes, *version)?;
+                    has_requested_ttl(request, writes, *version)?;
                     Action::Put(slot(*version), expected(condition))
                 }
                 (
@@ -100,7 +94,17 @@ impl World {
             }
         }
 
-        history.extend(expiries(writes));
+        // Expiry is a deletion, for each value that was not overwritten or deleted before the
+        // partition's clock reached that time.
+        for (index, write) in writes.iter().enumerate() {
+            let Some(expiry) = &write.expiry else { continue };
+            let (invoked, returned) = self.i24_ttl_lasts(key, write, expiry)?;
+            if writes.get(index + 1).is_none_or(|next| next.clock_ms >= expiry.at_ms) {
+                let expiry_version = Version(slot(write.version).get() + 1);
+                let action = Action::Delete(expiry_version, Expected::Version(slot(write.version)));
+                history.push(Operation { invoked, returned, action });
+            }
+        }
         Ok(history)
     }
 }
@@ -111,41 +115,18 @@ fn slot(version: Version) -> Version {
     Version(2 * version.get())
 }
 
-/// Models expiry as a deletion at the expiry time, for each value that was not overwritten or
-/// deleted before the partition's clock reached that time. A write can be applied so late that its
-/// value has already expired.
-fn expiries(writes: &[AppliedWrite]) -> impl Iterator<Item = Operation> {
-    writes.iter().enumerate().filter_map(|(index, write)| {
-        let expires_at_ms = write.expires_at_ms?;
-        if writes.get(index + 1).is_some_and(|next| next.clock_ms < expires_at_ms) {
-            return None;
-        }
-        let sim_time = |unix_ms: u64| unix_ms.saturating_sub(EPOCH_MS) * MILLIS;
-        let expiry_version = Version(slot(write.version).get() + 1);
-        let action = Action::Delete(expiry_version, Expected::Version(slot(write.version)));
-        let invoked = sim_time(expires_at_ms - CLOCK_ERROR_MS);
-        let returned =
-            sim_time(expires_at_ms).max(write.expiry_changed_at) + CLOCK_ERROR_MS * MILLIS;
-        Some(Operation { invoked, returned, action })
-    })
-}
-
 /// Checks that a value's expiry time is its write time plus the requested TTL.
-fn expiry_matches_ttl(
+fn has_requested_ttl(
     request: &Request,
     writes: &[AppliedWrite],
     version: Version,
 ) -> Result<(), Violation> {
     let Lifetime::Millis(millis) = request.lifetime else { return Ok(()) };
     let write = writes.iter().find(|write| write.version == version);
-    let expires_at_ms = write.and_then(|write| write.initial_expires_at_ms).unwrap_or(0);
-    let from_ms = EPOCH_MS + request.invoked / MILLIS + millis;
-    let to_ms = EPOCH_MS + request.returned / MILLIS + millis;
-    if (from_ms - CLOCK_ERROR_MS..=to_ms + CLOCK_ERROR_MS).contains(&expires_at_ms) {
+    if write.is_some_and(|write| write.initial_expires_at_ms == Some(write.clock_ms + millis)) {
         return Ok(());
     }
-    let details = format!("expires at {expires_at_ms}, not from {from_ms} to {to_ms}: {request:?}");
-    Err(Violation::new("expiry", details))
+    Err(Violation::new("expiry", format!("{request:?} was stored as {write:?}")))
 }
 
 fn expected(condition: Condition) -> Expected {

@@ -1,5 +1,6 @@
 //! The invariant checks. Function names start with the invariant's number in ARCHITECTURE.md.
 
+mod expiry;
 mod faulty_rows;
 pub mod histories;
 pub mod keys;

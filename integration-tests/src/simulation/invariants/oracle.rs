@@ -37,10 +37,23 @@ pub struct AppliedWrite {
     pub clock_ms: u64,
     /// The expiry time that the write set, in Unix milliseconds.
     pub initial_expires_at_ms: Option<u64>,
-    /// The expiry time after all later touches.
-    pub expires_at_ms: Option<u64>,
-    /// The simulated time at which the expiry time last changed.
-    pub expiry_changed_at: u64,
+    /// The expiry after all later touches.
+    pub expiry: Option<Expiry>,
+}
+
+/// The course of one TTL. Fields that end in `_ms` are in the partition's time, unless they say otherwise.
+#[derive(Clone, Copy, Debug)]
+pub struct Expiry {
+    pub group: GroupId,
+    pub at_ms: u64,
+    pub set_at_ms: u64,
+    pub set_at_wall_ms: u64,
+    /// The simulated time at which the TTL was set.
+    pub set_at: u64,
+    /// The simulated time at which the partition's time reached `at_ms`.
+    pub reached_at: Option<u64>,
+    /// Whether the partition took up another timeline before then.
+    pub has_changed_timeline: bool,
 }
 
 /// A change that a command made to a key.
@@ -277,7 +290,17 @@ impl Oracle {
         if normal {
             let payload = EntryPayload::decode(&entry.data).map_err(malformed)?;
             let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
+            let timeline = |state: &PartitionState| state.time_base.map(|base| base.timeline);
+            let before = timeline(&known.state);
             known.state.apply_entry_time(payload.entry_time());
+            let is_new_timeline = before.is_some() && before != timeline(&known.state);
+
+            let expiries = self.writes.values_mut().filter_map(|it| it.last_mut()?.expiry.as_mut());
+            for expiry in expiries.filter(|it| it.group == group && it.reached_at.is_none()) {
+                expiry.has_changed_timeline |= is_new_timeline;
+                expiry.reached_at = (known.state.clock_ms >= expiry.at_ms).then_some(now);
+            }
+
             let partition = group.partition().expect("group 0 has a cluster state");
             self.transactions.note_time(partition, known.state.clock_ms, now);
             for command in payload.commands.into_iter().flat_map(split_series) {
@@ -337,12 +360,10 @@ impl Oracle {
             } => {
                 let expires_at_ms =
                     self.current(group, &key).and_then(|record| record.expires_at_ms);
+                let expiry = self.expiry(group, &key, expires_at_ms, at);
                 let writes = self.writes.get_mut(&key).and_then(|all| all.last_mut());
                 let writes = writes.expect("a touched key was written before");
-                if writes.expires_at_ms != expires_at_ms {
-                    writes.expires_at_ms = expires_at_ms;
-                    writes.expiry_changed_at = at;
-                }
+                writes.expiry = expiry;
                 return Ok(());
             }
             WriteOutcome::ConditionFailed(_)
@@ -382,6 +403,7 @@ impl Oracle {
             (None, None)
         };
 
+        let expiry = self.expiry(group, &key, expires_at_ms, at);
         let writes = self.writes.entry(key.clone()).or_default();
         i3_versions_increase(&key, writes.last().map(|last| last.version), version)?;
         writes.push(AppliedWrite {
@@ -390,10 +412,25 @@ impl Oracle {
             at,
             clock_ms,
             initial_expires_at_ms: expires_at_ms,
-            expires_at_ms,
-            expiry_changed_at: at,
+            expiry,
         });
         Ok(())
+    }
+
+    /// Returns the TTL that a key has after a write. It is the previous TTL, if the write has kept that.
+    fn expiry(&self, group: GroupId, key: &Bytes, at_ms: Option<u64>, now: u64) -> Option<Expiry> {
+        let at_ms = at_ms?;
+        let previous = self.writes.get(key).and_then(|writes| writes.last()?.expiry);
+        let state = &self.groups[&group].state;
+        Some(previous.filter(|it| it.at_ms == at_ms).unwrap_or(Expiry {
+            group,
+            at_ms,
+            set_at_ms: state.clock_ms,
+            set_at_wall_ms: state.wall_ms(),
+            set_at: now,
+            reached_at: None,
+            has_changed_timeline: false,
+        }))
     }
 
     /// I5: compares a replica's digest at an applied index with the reference.

@@ -81,7 +81,13 @@ fn a_value_that_comes_back_after_it_has_expired_is_noticed() {
 #[test]
 fn a_value_that_expires_by_one_wrong_clock_is_noticed() {
     let faults = Faults { own_clock: true, ..Faults::NONE };
-    check(None, faults, "expiry", "expires at");
+    check(None, faults, "expiry", "the wall time is not");
+}
+
+#[test]
+fn a_ttl_that_follows_the_wall_clocks_is_noticed() {
+    let faults = Faults { timeline_ignored: true, ..Faults::NONE };
+    check(Some("restarts"), faults, "I24", "ended after");
 }
 
 #[test]

@@ -106,6 +106,12 @@ fn a_first_ttl_ignores_a_clock_from_before_the_current_epoch() {
     assert_eq!(run(setup).violation, None);
 }
 
+/// The cluster is upgraded from the first release, in which nodes do not exchange their clocks.
+#[test]
+fn a_leader_waits_for_other_clocks_after_the_upgrade_that_introduces_them() {
+    assert_eq!(run(Setup { level: Level::INITIAL, ..Setup::of_seed(167) }).violation, None);
+}
+
 #[test]
 fn every_invariant_holds_in_every_profile() {
     let seeds = seeds(SEEDS);
@@ -120,6 +126,8 @@ fn every_invariant_holds_in_every_profile() {
         return;
     }
     for (what, hits) in [
+        ("starts with a wrong clock", counters.wrong_boots),
+        ("clock steps", counters.clock_steps),
         ("leader changes", counters.leader_changes),
         ("transfers", counters.transfers),
         ("snapshots installed", counters.snapshots_installed),

@@ -70,6 +70,27 @@ async fn every_point_can_be_selected_after_clock_steps() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_point_has_the_new_expiry_times_of_an_idle_partition_after_a_step() -> anyhow::Result<()>
+{
+    let (mut site, clock) = start_with_clock().await?;
+    site.run("put session v --ttl 5h").await?;
+    save(&site).await?;
+    site.back_up("1").await?;
+    let before = site.contents().await?;
+
+    shift(&mut site, &clock, -60).await?;
+    wait_for("a new expiry time", READY_DEADLINE, async || {
+        let after = site.contents().await.map_err(|error| error.to_string())?;
+        (after != before).then_some(()).ok_or(format!("{after:?}"))
+    })
+    .await?;
+
+    save(&site).await?;
+    check_newest(&site).await?;
+    site.cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_newest_backup_is_used_and_kept_whatever_its_time() -> anyhow::Result<()> {
     let (mut site, clock) = start_with_clock().await?;
     site.back_up("1").await?;

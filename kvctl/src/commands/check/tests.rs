@@ -212,6 +212,19 @@ fn partitions_that_have_leaders_but_take_no_writes_fail() {
 }
 
 #[test]
+fn of_two_clocks_that_differ_neither_is_blamed() {
+    let mut status = status(&ring());
+    status.nodes.truncate(2);
+    let first_ms = status.nodes[0].info.as_ref().unwrap().unix_ms;
+    status.nodes[1].info.as_mut().unwrap().unix_ms = first_ms + 20_000;
+
+    assert_eq!(
+        verdict_and_detail(&timing::clocks(&status)),
+        (Verdict::Fail, "the clocks of n1, n2 differ by 20 s")
+    );
+}
+
+#[test]
 fn exactly_the_critical_alarms_fail_their_check() {
     for &kind in AlarmKind::ALL {
         let mut status = status(&ring());

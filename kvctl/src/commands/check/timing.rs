@@ -23,20 +23,19 @@ pub(super) fn timeouts(status: &ClusterStatus) -> Line {
 pub(super) fn clocks(status: &ClusterStatus) -> Line {
     let mut times: Vec<u64> = node_reports(status).map(|(_, info)| info.unix_ms).collect();
     times.sort_unstable();
-    // Assume that most clocks are right, and compare each with the median.
     let median = times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0);
 
-    let findings = node_reports(status).filter_map(|(node, info)| {
-        let offset = span(info.unix_ms.abs_diff(median));
-        let direction = if info.unix_ms > median { "ahead" } else { "behind" };
-        let is_wrong = info.unix_ms.abs_diff(median) > CLOCK_OFFSET_MS_MAX;
-        is_wrong
-            .then(|| (Verdict::Fail, format!("the clock of {} is {offset} {direction}", node.name)))
-    });
+    let agreeing = times.iter().filter(|it| it.abs_diff(median) <= CLOCK_OFFSET_MS_MAX).count();
+    let offset = times.last().unwrap_or(&0) - times.first().unwrap_or(&0);
+
+    let wrong = match agreeing * 2 > times.len() || times.is_empty() {
+        true => outvoted_clocks(status, median),
+        false => vec![disputed_clocks(status, offset)],
+    };
+    let findings = wrong.into_iter().map(|it| (Verdict::Fail, it));
     let changes = status.timing.clock_changes.iter().map(|it| (Verdict::Warn, it.clone()));
     let findings: Vec<_> = findings.chain(changes).collect();
 
-    let offset = times.last().unwrap_or(&0) - times.first().unwrap_or(&0);
     let mut pass_detail = match times.len() {
         1 if status.nodes.len() > 1 => "not compared: only one node responded".to_owned(),
         _ => format!("within {offset} ms{}", responded_suffix(status)),
@@ -47,4 +46,21 @@ pub(super) fn clocks(status: &ClusterStatus) -> Line {
         pass_detail.push_str(&format!("; the time of {partitions} is up to {ahead} ahead"));
     }
     Line::new("clocks", &findings, pass_detail)
+}
+
+/// Describes each clock that differs from the median, with which most clocks agree.
+fn outvoted_clocks(status: &ClusterStatus, median_ms: u64) -> Vec<String> {
+    let describe = node_reports(status).filter_map(|(node, info)| {
+        let offset_ms = info.unix_ms.abs_diff(median_ms);
+        let direction = if info.unix_ms > median_ms { "ahead" } else { "behind" };
+        (offset_ms > CLOCK_OFFSET_MS_MAX)
+            .then(|| format!("the clock of {} is {} {direction}", node.name, span(offset_ms)))
+    });
+    describe.collect()
+}
+
+/// Without a majority, any of the clocks may be wrong.
+fn disputed_clocks(status: &ClusterStatus, spread_ms: u64) -> String {
+    let names: Vec<_> = node_reports(status).map(|(node, _)| node.name.as_str()).collect();
+    format!("the clocks of {} differ by {}", names.join(", "), span(spread_ms))
 }

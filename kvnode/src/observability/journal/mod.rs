@@ -16,8 +16,8 @@ mod tests;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use kvcore::ClusterClock;
 use kvcore::cluster::{ClusterCommand, ClusterState, CommandId};
+use kvcore::{ClusterClock, Time};
 use parking_lot::Mutex;
 use placement::{NodeId, NodeName};
 use tokio::sync::watch;
@@ -48,6 +48,8 @@ struct State {
     entries: Entries,
     next_id: u64,
     commands: VecDeque<SubmittedCommand>,
+    /// The entries that wait for the cluster's time, each with the time at which it was recorded.
+    held: Option<Vec<(Time, Entry)>>,
 }
 
 /// A command that this node has sent to group 0 for a client.
@@ -67,6 +69,7 @@ impl Journal {
             entries: Entries::new(),
             next_id: rand::random::<u64>() / 2,
             commands: VecDeque::new(),
+            held: None,
         };
         Self { node, clock, state: Arc::new(Mutex::new(state)), changed: watch::Sender::new(()) }
     }
@@ -155,8 +158,9 @@ impl Journal {
             state.next_id
         };
         let Line { severity, text, redacted, node, plan, subject, requester, .. } = line;
-        self.merge([Entry {
-            at_ms: self.clock.unix_ms(clock::now()),
+        let now = clock::now();
+        let entry = Entry {
+            at_ms: self.clock.unix_ms(now),
             id,
             kind: kind.name().to_owned(),
             severity,
@@ -167,7 +171,25 @@ impl Journal {
             requester,
             reporter: self.node.to_string(),
             origin,
-        }]);
+        };
+
+        if let Some(held) = &mut self.state.lock().held {
+            held.push((now, entry));
+            return;
+        }
+        self.merge([entry]);
+    }
+
+    /// Keeps new entries back while the node starts, because its own clock could put them out of order.
+    pub(crate) fn hold_entries(&self) {
+        self.state.lock().held = Some(Vec::new());
+    }
+
+    /// Adds the held entries, dated by the cluster's time.
+    pub(crate) fn release_entries(&self) {
+        let held = self.state.lock().held.take().unwrap_or_default();
+        let dated = |(at, entry)| Entry { at_ms: self.clock.unix_ms(at), ..entry };
+        self.merge(held.into_iter().map(dated));
     }
 
     /// Adds the entries that are new.

@@ -74,16 +74,13 @@ fn the_status_the_page_and_the_metrics_agree_on_each_alarm() {
 }
 
 #[test]
-fn the_next_step_names_a_wrong_clock_but_not_a_slow_response() {
-    let next_step = |ahead_ms: u64| {
-        let view = first_view();
-        let mut reports = reports(&view, &[]);
-        reports.get_mut(&PEER).unwrap().unix_ms += ahead_ms;
-        status(&view, Duration::ZERO, &reports, false).hint.unwrap_or_default()
-    };
+fn the_next_step_names_every_node_whose_clock_may_be_wrong() {
+    let (view, mut reports) = raise(AlarmKind::ClockSkew);
+    let next_step = |reports: &Reports| status(&view, Duration::ZERO, reports, false).hint.unwrap();
+    assert!(next_step(&reports).starts_with("synchronize the clock on n1:"));
 
-    assert!(next_step(7_200_000).starts_with("synchronize the clock on n2:"));
-    assert_eq!(next_step(5000), "");
+    reports.get_mut(&PEER).unwrap().alarms = reports[&HERE].alarms.clone();
+    assert!(next_step(&reports).starts_with("synchronize the clocks on n1 and n2:"));
 }
 
 #[test]

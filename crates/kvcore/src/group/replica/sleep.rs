@@ -64,7 +64,7 @@ impl<R> Replica<R> {
     /// Returns whether the replica has work that depends on the partition's clock.
     pub fn depends_on_clock(&self) -> bool {
         let state = &self.raft.log().progress.state;
-        state.has_expiring_rows() || state.offset.ahead_ms > 0 || state.events.end_ms() < u64::MAX
+        state.has_expiring_rows() || state.offset.ahead_ms != 0 || state.events.end_ms() < u64::MAX
     }
 
     /// Returns until when this leader may sleep, or `None` if it must stay awake.

@@ -5,7 +5,7 @@
 //! partition's clock.
 //!
 //! Removal is slow enough not to delay clients, but never slower than their writes: while rows are
-//! due, each new expiring row earns credit for further removals.
+//! due, each new expiring row earns credit for further removals. An idle node removes a backlog faster.
 
 use std::time::Duration;
 

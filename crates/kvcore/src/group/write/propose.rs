@@ -237,7 +237,7 @@ impl<R> Proposer<R> {
         let entry_time = raft.entry_time(turn);
         let has_expiring_rows = raft.log().progress.state.has_expiring_rows();
         if entry_time.is_none() && self.waiting.needs_time(has_expiring_rows) {
-            // A new leader learns the clocks of most voters within two heartbeats.
+            // A node that has just started learns the time within two heartbeats.
             return;
         }
 
@@ -285,7 +285,7 @@ impl<R> Proposer<R> {
         &mut self,
         raft: &RaftGroup,
         bytes_max: usize,
-        EntryTime { clock_ms, ahead_ms }: EntryTime,
+        EntryTime { clock_ms, ahead_ms, base }: EntryTime,
     ) -> (Vec<u8>, Vec<Option<Waiter<R>>>) {
         let mut replies = Vec::new();
         match raft.group.partition() {
@@ -300,11 +300,12 @@ impl<R> Proposer<R> {
                 (codec::encode(&commands), replies)
             }
             Some(_) => {
-                let mut payload = EntryPayload { commands: Vec::new(), clock_ms, ahead_ms };
+                let base = base.filter(|base| Some(*base) != raft.last_time_base());
+                let mut payload = EntryPayload { commands: Vec::new(), clock_ms, ahead_ms, base };
                 // The partition's clock never goes back, so it may be further ahead of the wall
                 // clock than the entry's offset.
-                let ahead_ms =
-                    ahead_ms + raft.log().progress.state.clock_ms.saturating_sub(clock_ms);
+                let lead_ms = raft.log().progress.state.clock_ms.saturating_sub(clock_ms);
+                let ahead_ms = ahead_ms.saturating_add_unsigned(lead_ms);
                 let mut bytes = 0;
                 let mut operations = 0;
                 while let Some((command, reply)) = self.waiting.commands.pop_front() {

@@ -38,7 +38,7 @@ impl<R> Control<R> {
             self.view_requested(from, heartbeat.revision, turn);
             return;
         }
-        self.announce(Change::Heartbeat(from, heartbeat), turn);
+        self.announce(Change::Heartbeat(from, Box::new(heartbeat)), turn);
 
         let lateness_max = turn.settings.election_timeout * 3 / 4;
         let received = Received {
@@ -54,7 +54,9 @@ impl<R> Control<R> {
         let stretch = heartbeat_stretch(&view, turn);
         turn.flow.record_peer(from, heartbeat.load, turn.now + stretch);
         turn.flow.log_space.record_peer(from, heartbeat.log_pressure);
-        turn.clocks.record_sample(from, &heartbeat.clock, turn.now);
+        if turn.clocks.record_sample(from, &heartbeat.clock, turn.now) {
+            self.next_heartbeat = turn.now;
+        }
         if let Some(health) = &mut self.health {
             health.record_heartbeat(from, heartbeat.disk_ok, turn.now);
         }
@@ -87,16 +89,6 @@ impl<R> Control<R> {
         }
     }
 
-    /// Records a wall clock reading. Returns whether a step was accepted, which triggers a
-    /// heartbeat in the next tick.
-    pub fn read_clock(&mut self, unix_ms: u64, turn: &mut Turn<'_, R>) -> bool {
-        let has_stepped = turn.clocks.record_wall_clock(unix_ms, turn.now);
-        if has_stepped {
-            self.next_heartbeat = turn.now;
-        }
-        has_stepped
-    }
-
     /// Whether heartbeats are due. Group 0's leader announces a new view revision without waiting
     /// for the interval.
     pub fn is_heartbeat_due(&self, turn: &Turn<'_, R>) -> bool {
@@ -116,6 +108,7 @@ impl<R> Control<R> {
         self.next_heartbeat = turn.now + heartbeat_interval(&view, turn);
         let sends_level2_fields = view.level >= Level::DISK_REPORTS || turn.faults.level_ignored();
         self.announced = view.revision;
+        self.is_partition_leader = led.count > 0;
 
         let disk_ok = !turn.is_disk_stalled;
         let mut load = turn.flow.local();

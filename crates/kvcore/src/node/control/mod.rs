@@ -6,6 +6,7 @@ mod heartbeats;
 mod histories;
 mod plans;
 mod recovery;
+mod time;
 mod view;
 mod view_record;
 
@@ -17,14 +18,13 @@ use placement::{NodeId, PartitionId};
 use self::plans::PlanController;
 use self::view_record::ViewRecord;
 use super::host::Host;
-use crate::clocks::{Clocks, ClusterClock};
+use crate::clocks::ClusterClock;
 use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, SurvivingReplica, ViewChange};
 use crate::event::Effect;
 use crate::group::{GroupCommand, Replica, Turn};
 use crate::health::{LinkMonitor, Monitor};
 use crate::identity::IdentityState;
 use crate::ids::{GroupId, Revision};
-use crate::level::Level;
 use crate::message::{GroupReport, PeerMessage};
 use crate::shard_message::{Change, ControlMessage, ShardReport};
 use crate::time::Time;
@@ -38,6 +38,9 @@ pub(super) struct Control<R> {
     identity: IdentityState,
     is_fenced: bool,
     clock: Arc<ClusterClock>,
+    /// Whether the node led a partition at its last heartbeat.
+    is_partition_leader: bool,
+    next_checkpoint: Time,
     view_record: ViewRecord,
     recovery_check: Option<RecoveryCheck>,
     /// When the outstanding view request was sent, if there is one.
@@ -86,6 +89,8 @@ impl<R> Control<R> {
             identity,
             is_fenced: false,
             clock,
+            is_partition_leader: false,
+            next_checkpoint: now,
             view_record,
             recovery_check: None,
             view_requested_at: None,
@@ -124,8 +129,6 @@ impl<R> Control<R> {
 
     /// Runs the periodic work that precedes the shard's reconciliation.
     pub fn begin_tick(&mut self, turn: &mut Turn<'_, R>) {
-        let cluster_ms = self.cluster_ms(turn.clocks, turn.now);
-        self.clock.set(cluster_ms, turn.now);
         self.persist_view(turn);
         self.host.tick_leaderships(turn);
         self.host.reconcile(turn);
@@ -139,7 +142,7 @@ impl<R> Control<R> {
 
     /// Proposes the next steps of the plans, if this node leads group 0.
     pub fn advance_plans(&mut self, turn: &mut Turn<'_, R>) {
-        let cluster_ms = self.cluster_ms(turn.clocks, turn.now);
+        let cluster_ms = turn.clocks.wall_ms(turn.now);
         for command in self.plans.tick(&self.host, cluster_ms, turn) {
             self.propose(command, turn);
         }
@@ -148,19 +151,6 @@ impl<R> Control<R> {
     /// Returns whether a move has reached a milestone since the plans were last evaluated.
     pub fn has_unused_milestone(&self) -> bool {
         self.plans.has_new_milestone
-    }
-
-    /// Returns the cluster time, in unix milliseconds: the median clock of group 0's voters. Until
-    /// a majority of those clocks is known, the last cluster time is extrapolated.
-    pub fn cluster_ms(&self, clocks: &Clocks, now: Time) -> u64 {
-        match self.host.view.as_ref().filter(|view| view.level >= Level::CLUSTER_CLOCK) {
-            Some(view) => {
-                let voters = view.group0.iter().map(|member| member.node);
-                let known = clocks.median_ms(self.host.node, voters, 0, now);
-                known.unwrap_or_else(|| self.clock.unix_ms(now))
-            }
-            None => clocks.own_ms(now),
-        }
     }
 
     /// Records reports from partition leaders, if this node leads group 0.

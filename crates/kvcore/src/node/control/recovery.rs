@@ -39,7 +39,7 @@ impl<R> Control<R> {
             return;
         };
 
-        let at_ms = turn.clocks.own_ms(turn.now);
+        let at_ms = turn.clocks.wall_ms(turn.now);
         let state = Arc::new(recover_cluster_state(
             &state,
             (self.host.node, self.identity.incarnation),

@@ -147,7 +147,7 @@ impl<R> Control<R> {
         if self.view_record.is_due(&next, turn) || self.view_record.is_urgent(&next) {
             self.view_record.write(&next, turn);
         }
-        turn.clocks.mark_departed(|node| !next.nodes.contains_key(&node) || next.is_evicted(node));
+        turn.clocks.retain_peers(|node| next.nodes.contains_key(&node) && !next.is_evicted(node));
         turn.effects.push(Effect::ViewChanged(Arc::clone(&next)));
         self.announce(Change::View(next), turn);
         self.publish_health(turn);

@@ -171,7 +171,7 @@ impl<R> Host<R> {
                 }
             }
             Change::Heartbeat(node, heartbeat) => {
-                self.peers.record(node, heartbeat, turn);
+                self.peers.record(node, *heartbeat, turn);
                 if heartbeat.free_space < self.peers.free_space.of(node) {
                     // The node has freed disk space, so transfers that did not fit can skip their
                     // backoff.

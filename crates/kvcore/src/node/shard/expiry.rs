@@ -1,6 +1,7 @@
 //! Schedules the removal of expired keys, a few partitions at a time, because a million keys may
 //! expire in the same minute.
 
+use super::load::ClientLoad;
 use crate::group::Turn;
 use crate::ids::GroupId;
 use crate::level::Level;
@@ -9,7 +10,8 @@ use crate::node::host::Host;
 /// The number of partitions searched per tick. Expired keys are already invisible to readers, so
 /// removing them must not delay other work.
 const SEARCHES_PER_TICK: usize = 4;
-/// The higher limit for when removal has fallen behind in some partitions.
+/// The higher limit for partitions with a backlog. While clients are busy, it applies only once removal
+/// is late.
 const LATE_SEARCHES_PER_TICK: usize = 16;
 
 /// A round-robin cursor over the partitions.
@@ -28,20 +30,26 @@ impl Default for ExpiryRound {
 impl ExpiryRound {
     /// Starts a search for expired rows in the next few partitions that this shard leads, and in
     /// those whose writes have earned one.
-    pub fn tick<R>(&mut self, host: &mut Host<R>, turn: &mut Turn<'_, R>) {
+    pub fn tick<R>(&mut self, host: &mut Host<R>, load: &ClientLoad, turn: &mut Turn<'_, R>) {
         if turn.level < Level::TTL_AND_BATCHES {
             return;
         }
 
         let all = host.replicas.awake_after(self.last);
         let searches = host.shards().share(SEARCHES_PER_TICK);
-        let late_searches = host.shards().share(LATE_SEARCHES_PER_TICK);
+        let is_idle = !load.is_busy(turn.now);
+        let late_searches = match is_idle {
+            true => LATE_SEARCHES_PER_TICK,
+            false => host.shards().share(LATE_SEARCHES_PER_TICK),
+        };
 
         let mut due = Vec::new();
         let mut scheduled = 0;
         let mut late = 0;
         for replica in all.filter(|replica| replica.expiry.has_expired(&replica.raft, turn)) {
-            let is_late = replica.expiry.is_removal_late(&replica.raft, turn);
+            let has_backlog = !replica.expiry.lag().is_zero();
+            let is_late =
+                (is_idle && has_backlog) || replica.expiry.is_removal_late(&replica.raft, turn);
             let limit = if is_late { late_searches } else { searches };
             if scheduled < limit {
                 scheduled += 1;

@@ -76,11 +76,12 @@ impl<R> Shard<R> {
         self.state == State::Paused
     }
 
-    /// Advances scrubs and expiry. `cluster_ms` is the cluster's time, in unix milliseconds.
-    pub fn tick(&mut self, cluster_ms: u64, turn: &mut Turn<'_, R>) {
+    /// Advances scrubs and expiry.
+    pub fn tick(&mut self, turn: &mut Turn<'_, R>) {
         self.load.tick(self.host.shards().share(BUSY_REQUESTS_PER_TICK), turn.now);
+        let cluster_ms = turn.clocks.wall_ms(turn.now);
         self.scrubber.tick(&mut self.host, &self.gauges, cluster_ms, turn);
-        self.expiry.tick(&mut self.host, turn);
+        self.expiry.tick(&mut self.host, &self.load, turn);
     }
 
     /// Advances the replicas by `ticks` Raft ticks, and sends the deferred messages to learners

@@ -68,7 +68,7 @@ fn restart_empty<R>(
     // As in a restore, derive the version from the clock. No partition issues a million versions
     // per second, so no lost version is reused.
     let version =
-        Version(turn.clocks.own_ms(turn.now).saturating_mul(1000)).min(Version::RAISED_MAX);
+        Version(turn.clocks.wall_ms(turn.now).saturating_mul(1000)).min(Version::RAISED_MAX);
     host.create_replica(
         group,
         member.replica,

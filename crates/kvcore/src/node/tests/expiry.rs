@@ -126,15 +126,85 @@ fn true_ms(trio: &Trio) -> u64 {
     trio.now.as_nanos() / 1_000_000 - 1000
 }
 
-/// Returns a partition whose key expired while all clocks were an hour ahead, for long enough that
-/// the step was accepted.
+/// Returns a partition whose time is an hour ahead, because the cluster restarted with wrong clocks that
+/// were corrected later.
 fn after_clocks_were_ahead() -> (Trio, usize) {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, put("0", 600_000, None));
-    set_clocks(&mut trio, HOUR_MS, 63);
+    trio.boot_ms = true_ms(&trio) + HOUR_MS;
+    (0..3).for_each(|number| trio.restart(number));
     until_empty(&mut trio, &[0, 1, 2]);
-    set_clocks(&mut trio, 0, 2);
+
+    set_clocks(&mut trio, 0, 4);
+    let leader = trio.run_until("a leader", |trio| trio.leader(group()));
     (trio, leader)
+}
+
+#[test]
+fn a_lasting_step_of_all_clocks_changes_expiry_times_but_no_ttl() {
+    let (mut trio, leader) = with_leader(0);
+    write(&mut trio, leader, put("0", 80_000, None));
+    set_clocks(&mut trio, HOUR_MS, 79);
+
+    let stored = trio.value(leader, PARTITION, b"0").expect("it has a second left");
+    let expires_ms = trio.gate(leader, group()).offset().record_to_wall(stored).expires_at_ms;
+    assert!(expires_ms.unwrap().abs_diff(true_ms(&trio) + HOUR_MS + 1000) < 100, "{expires_ms:?}");
+    set_clocks(&mut trio, HOUR_MS, 2);
+    assert_eq!(trio.value(leader, PARTITION, b"0"), None);
+}
+
+#[test]
+fn a_gap_that_cannot_be_measured_does_not_include_the_idle_time_before_it() {
+    let (mut trio, leader) = with_leader(0);
+    write(&mut trio, leader, put("0", 100_000, None));
+    set_clocks(&mut trio, 0, 80);
+
+    for number in 0..3 {
+        trio.boot_ms = true_ms(&trio) + number as u64 * HOUR_MS;
+        trio.restart(number);
+    }
+    trio.run_for(Duration::from_secs(19));
+    assert!(trio.value(leader, PARTITION, b"0").is_some());
+    trio.run_for(Duration::from_secs(15));
+    assert_eq!(trio.value(leader, PARTITION, b"0"), None);
+}
+
+#[test]
+fn a_restarted_replica_serves_no_stale_read_until_its_partition_has_the_time() {
+    let (mut trio, leader) = with_leader(0);
+    write(&mut trio, leader, put("0", 60_000, None));
+    trio.run_for(Duration::from_secs(1));
+    trio.stop(2);
+    for (number, ahead_ms) in [(0, 70_000), (1, HOUR_MS)] {
+        trio.boot_ms = true_ms(&trio) + ahead_ms;
+        trio.restart(number);
+    }
+
+    trio.run_for(Duration::from_millis(200));
+    for _ in 0..600 {
+        let gate = trio.gate(0, group());
+        assert!(gate.is_clock_guessed() || gate.clock_ms(trio.now) < 60_000);
+        trio.step();
+    }
+    assert!(!trio.gate(0, group()).is_clock_guessed());
+}
+
+#[test]
+fn an_idle_node_removes_a_burst_of_expired_keys_quickly() {
+    const KEYS: u64 = 20_000;
+    let (mut trio, leader) = with_leader(0);
+    write(&mut trio, leader, put("0", 3000, None));
+    for number in 1..KEYS {
+        let command = put(&number.to_string(), 3000, None);
+        trio.send(leader, |reply| Event::write(PARTITION, command, reply));
+        if number % 500 == 0 {
+            trio.run_for(Duration::from_millis(20));
+        }
+    }
+    trio.run_for(Duration::from_secs(2));
+    assert_eq!(state(&trio, leader).0, KEYS);
+    trio.run_for(Duration::from_secs(4));
+    assert_eq!(state(&trio, leader).0, 0);
 }
 
 #[test]

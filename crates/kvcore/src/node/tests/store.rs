@@ -35,6 +35,7 @@ pub struct MemoryStore {
     pub records: BTreeMap<(PartitionId, Generation, Bytes), Bytes>,
     cluster: Option<Arc<ClusterState>>,
     view: Option<Arc<ClusterState>>,
+    time: Option<crate::TimeCheckpoint>,
     election_timeout: Option<Duration>,
     /// The record bytes in the largest batch written so far.
     pub most_written: usize,
@@ -67,6 +68,7 @@ impl MemoryStore {
             cluster: self.cluster.clone(),
             view: self.view.clone(),
             election_timeout: self.election_timeout,
+            time: self.time,
             partial_transfers: Vec::new(),
         }
     }
@@ -197,6 +199,7 @@ impl Store for MemoryStore {
                     change.apply_to(Arc::make_mut(state)).expect("it goes on from there");
                 }
                 WriteOp::View { state } => self.view = Some(state),
+                WriteOp::Time { checkpoint } => self.time = Some(checkpoint),
                 WriteOp::ElectionTimeout { timeout } => self.election_timeout = Some(timeout),
             }
         }

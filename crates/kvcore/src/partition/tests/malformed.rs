@@ -135,7 +135,7 @@ fn payload_with_lengths(name: usize, content_type: usize) -> EntryPayload {
     let action = Action::Put { value, content_type, lifetime };
     let (key, condition) = (Bytes::from_static(b"k"), Condition::Always);
     let write = Write { key, action, condition, idempotency_key: Some(idempotency_key) };
-    EntryPayload { commands: vec![Command::Write(write)], clock_ms: 1, ahead_ms: 0 }
+    EntryPayload { commands: vec![Command::Write(write)], clock_ms: 1, ahead_ms: 0, base: None }
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn an_entry_with_fields_too_long_to_store_does_not_decode() {
     let content_type = Some("t".repeat(65_536));
     let (key, value, condition) = (Bytes::new(), Bytes::new(), Condition::Always);
     let put = Command::Put { key, value, content_type, condition };
-    assert!(!is_entry(EntryPayload { commands: vec![put], clock_ms: 1, ahead_ms: 0 }));
+    assert!(!is_entry(EntryPayload { commands: vec![put], clock_ms: 1, ahead_ms: 0, base: None }));
 }
 
 /// The counters may be wrong, because they arrive in snapshots from other nodes.
@@ -180,7 +180,7 @@ proptest! {
     ) {
         let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());
         for (commands, clock_ms, flips) in entries {
-            let mut bytes = EntryPayload { commands, clock_ms, ahead_ms: clock_ms / 2 }.encode();
+            let mut bytes = EntryPayload { commands, clock_ms, ahead_ms: (clock_ms / 2).cast_signed(), base: None }.encode();
             for (position, byte) in flips {
                 let position = position % bytes.len();
                 bytes[position] = byte;

@@ -321,11 +321,11 @@ impl TransactionCommand {
         }
     }
 
-    pub(in crate::partition) fn shift_received_time(&mut self, by_ms: u64) {
+    pub(in crate::partition) fn shift_received_time(&mut self, by_ms: i64) {
         if let Self::Commit(commit) = self
             && let Some(CommitIdempotency { key, .. }) = &mut commit.idempotency
         {
-            key.received_ms = key.received_ms.saturating_add(by_ms);
+            key.received_ms = key.received_ms.saturating_add_signed(by_ms);
         }
     }
 }

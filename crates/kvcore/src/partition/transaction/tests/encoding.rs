@@ -77,7 +77,8 @@ fn golden_command_bytes() {
         (TransactionCommand::Release { ticket }.into(), "4:7 8:5".to_owned()),
     ];
     for (Input(command), fields) in cases {
-        let payload = EntryPayload { commands: vec![command], clock_ms: 7, ahead_ms: 0 };
+        let payload =
+            EntryPayload { commands: vec![command], clock_ms: 7, ahead_ms: 0, base: None };
         let golden = bytes(&format!("1:15 8:1 4:15 {fields} 8:7 8:0"));
         assert_eq!(payload.encode(), golden, "{payload:?}");
         assert_eq!(EntryPayload::decode(&golden).unwrap(), payload);

@@ -1,0 +1,182 @@
+//! The cluster's monotonic time. Since feature level 18.
+//!
+//! A timeline starts at the wall time, travels in node heartbeats, and lasts as long as any node that
+//! follows it. Each node advances it by its monotonic clock, and stays with the median of its peers, so
+//! one clock with a wrong rate has no effect. Wall clocks cannot make it jump: when the wall time
+//! steps, only the timeline's offset changes.
+//!
+//! Parts of a cluster that start apart have different timelines. When they meet, the lowest ID wins.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::votes::Votes;
+use super::{FORWARD_STEP_DELAY, ROUND, ahead_of, millis, reading_at};
+use crate::partition::JITTER_MS;
+use crate::time::Time;
+
+/// A timeline moves toward the wall clocks by one millisecond in this time, which is the 500 ppm at
+/// which NTP slews. Drift then never changes the offset, and with it every expiry time that clients see.
+const SLEW_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Offsets are multiples of this, so that nodes that measure a step at the same time get the same offset,
+/// and clocks that return after a jump leave none behind. Slewing removes the rest.
+const OFFSET_UNIT_MS: i128 = 200;
+
+/// Identifies a timeline. With correct clocks, an older timeline has a lower ID.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct TimelineId {
+    /// In Unix milliseconds.
+    pub started_ms: u64,
+    pub nonce: u64,
+}
+
+/// How far a timeline is ahead of the wall time. Nodes keep the greatest value that they hear of.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct WallOffset {
+    version: u64,
+    ahead_ms: i64,
+    /// Whether a majority of all wall clocks has ever agreed with it.
+    is_confirmed: bool,
+}
+
+/// A node's reading of its timeline, in a heartbeat.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimelineSample {
+    pub(super) id: TimelineId,
+    pub(super) timeline_ms: u64,
+    offset: WallOffset,
+}
+
+/// A reading of the cluster's time that a node has stored. After a stop of all nodes, it shows how much
+/// time had passed for idle partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimeCheckpoint {
+    pub timeline: TimelineId,
+    pub timeline_ms: u64,
+    pub wall_ms: u64,
+}
+
+/// What a partition's leader needs to advance the partition's time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClusterTime {
+    pub timeline: TimelineId,
+    pub timeline_ms: u64,
+    pub wall_ms: u64,
+    /// The time on the timeline that the partition has followed so far, if this node has met it.
+    pub followed_ms: Option<u64>,
+    /// A time that the partition's timeline reached before this node restarted.
+    pub stopped_after_ms: Option<u64>,
+    /// Whether the wall time may measure how long the cluster was stopped.
+    pub is_wall_trusted: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Timeline {
+    id: TimelineId,
+    ahead_ms: i128,
+    offset: WallOffset,
+    /// Since when a majority of the wall clocks has contradicted the offset.
+    disputed_since: Option<Time>,
+    /// The previous offset, and when it was replaced.
+    previous: Option<(i64, Time)>,
+    slewed_at: Time,
+}
+
+impl Timeline {
+    pub fn start(id: TimelineId, ahead_ms: i128, now: Time) -> Self {
+        let offset = WallOffset::default();
+        Self { id, ahead_ms, offset, disputed_since: None, previous: None, slewed_at: now }
+    }
+
+    /// Returns a peer's timeline.
+    pub fn received(sample: &TimelineSample, round_trip: Duration, now: Time) -> Self {
+        let ahead_ms = ahead_of(sample.timeline_ms, now) + i128::from(millis(round_trip / 2));
+        Self { offset: sample.offset, ..Self::start(sample.id, ahead_ms, now) }
+    }
+
+    pub fn id(&self) -> TimelineId {
+        self.id
+    }
+
+    pub fn ahead_ms(&self) -> i128 {
+        self.ahead_ms
+    }
+
+    pub fn wall_ahead_ms(&self) -> i128 {
+        self.ahead_ms - i128::from(self.offset.ahead_ms)
+    }
+
+    pub fn sample(&self, now: Time) -> TimelineSample {
+        let timeline_ms = reading_at(self.ahead_ms, now);
+        TimelineSample { id: self.id, timeline_ms, offset: self.offset }
+    }
+
+    pub fn merge_offset(&mut self, sample: &TimelineSample, now: Time) {
+        if sample.offset > self.offset {
+            self.set_offset(sample.offset, now);
+        }
+    }
+
+    fn set_offset(&mut self, offset: WallOffset, now: Time) {
+        if offset.version != self.offset.version {
+            self.previous = Some((self.offset.ahead_ms, now));
+            self.disputed_since = None;
+        }
+        self.offset = offset;
+    }
+
+    /// Moves to the median of all nodes' times, or to the earlier of two middle times.
+    ///
+    /// A peer counts with the time within its bounds that is nearest to this node's. Errors of
+    /// measurement therefore never add up to a drift.
+    pub fn follow_peers(&mut self, peers: impl Iterator<Item = RangeInclusive<i128>>) {
+        let nearest = peers.map(|bounds| self.ahead_ms.clamp(*bounds.start(), *bounds.end()));
+        let mut times: Vec<i128> = nearest.chain([self.ahead_ms]).collect();
+        times.sort_unstable();
+        self.ahead_ms = times[(times.len() - 1) / 2];
+    }
+
+    /// Follows the wall clocks: their drift by slewing, and a step by a new offset. Returns whether the
+    /// offset has changed.
+    pub fn follow_votes(&mut self, votes: &Votes, now: Time) -> bool {
+        let wall_ahead_ms = votes.correct(self.wall_ahead_ms());
+        let error_ms = wall_ahead_ms - self.wall_ahead_ms();
+        if error_ms.unsigned_abs() <= u128::from(JITTER_MS) {
+            self.disputed_since = None;
+            self.offset.is_confirmed |= votes.are_decisive();
+            if now.since(self.slewed_at) >= SLEW_INTERVAL {
+                self.slewed_at = now;
+                self.ahead_ms += error_ms.signum();
+            }
+            return false;
+        }
+
+        let units = (self.ahead_ms - wall_ahead_ms + OFFSET_UNIT_MS / 2).div_euclid(OFFSET_UNIT_MS);
+        let ahead_ms = i64::try_from(units * OFFSET_UNIT_MS).unwrap_or(i64::MAX);
+        let disputed_for = now.since(*self.disputed_since.get_or_insert(now));
+        if disputed_for < self.delay_of_step_to(ahead_ms, now) {
+            return false;
+        }
+
+        let version = self.offset.version.saturating_add(1);
+        self.set_offset(WallOffset { version, ahead_ms, is_confirmed: true }, now);
+        true
+    }
+
+    /// Returns how long the wall clocks must call for a new offset. Every step waits for fresh samples, or
+    /// a node could undo what a better informed node has just changed.
+    fn delay_of_step_to(&self, ahead_ms: i64, now: Time) -> Duration {
+        let is_forward = ahead_ms < self.offset.ahead_ms;
+        let is_return = self.previous.is_some_and(|(previous_ms, replaced)| {
+            now.since(replaced) < FORWARD_STEP_DELAY && previous_ms.abs_diff(ahead_ms) <= JITTER_MS
+        });
+        let is_drift = self.offset.ahead_ms.abs_diff(ahead_ms) <= 2 * JITTER_MS;
+        let is_jump = is_forward && !is_return && !is_drift;
+        if is_jump && self.offset.is_confirmed { FORWARD_STEP_DELAY } else { ROUND }
+    }
+}

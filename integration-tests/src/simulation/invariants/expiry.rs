@@ -1,0 +1,74 @@
+//! Checks TTLs against the simulator's true time.
+
+use kvcore::partition::Lifetime;
+
+use super::oracle::{AppliedWrite, Expiry};
+use crate::checker::versioned::NEVER;
+use crate::simulation::node::EPOCH_MS;
+use crate::simulation::profile::MILLIS;
+use crate::simulation::report::Violation;
+use crate::simulation::wall_clocks::ClockFaults;
+use crate::simulation::world::World;
+
+/// The tolerance for expiry times, in either direction. Simulated clocks drift by up to 6%, and a
+/// node's last clock reading still counts after ten seconds of silence.
+const CLOCK_ERROR_MS: u64 = 1200;
+
+impl World {
+    /// I24: no wall clock ends a TTL early, as long as some node keeps running.
+    ///
+    /// Returns the simulated times between which the value must expire.
+    pub(super) fn i24_ttl_lasts(
+        &self,
+        key: usize,
+        write: &AppliedWrite,
+        expiry: &Expiry,
+    ) -> Result<(u64, u64), Violation> {
+        let ttl_ms = expiry.at_ms - expiry.set_at_ms;
+        let setters = self.requests.iter().filter(|it| {
+            it.key == key && it.lifetime == Lifetime::Millis(ttl_ms) && it.invoked <= expiry.set_at
+        });
+        let Some(invoked) = setters.map(|request| request.invoked).min() else {
+            return Err(Violation::new(
+                "I24",
+                format!("nobody has requested the TTL of {write:?}"),
+            ));
+        };
+        self.wall_time_is_right(invoked, expiry)?;
+
+        let drift = self.setup.profile.drift_per_mille;
+        let shortest = ttl_ms * MILLIS * 1000 / (1000 + drift);
+        let longest = ttl_ms * MILLIS * 1000 / (1000 - drift);
+        let earliest = (invoked + shortest).saturating_sub(CLOCK_ERROR_MS * MILLIS);
+        let latest = expiry.set_at + longest + CLOCK_ERROR_MS * MILLIS;
+
+        // After a stop of all nodes, only wall clocks can measure the gap.
+        let ended = expiry.reached_at.unwrap_or(self.now);
+        let has_gap =
+            expiry.has_changed_timeline && self.wall_clocks.may_have_stopped(invoked, ended);
+        if has_gap && self.wall_clocks.faults != ClockFaults::OneWrong {
+            return Ok((invoked, NEVER));
+        }
+
+        if let Some(reached_at) = expiry.reached_at.filter(|at| *at < earliest) {
+            let lasted_ms = (reached_at - invoked) / MILLIS;
+            let details = format!("a TTL of {ttl_ms} ms ended after {lasted_ms} ms: {write:?}");
+            return Err(Violation::new("I24", details));
+        }
+
+        let has_wrong_clock = self.nodes.iter().any(|node| node.wall_error_ms != 0);
+        Ok((earliest, if has_gap && has_wrong_clock { NEVER } else { latest }))
+    }
+
+    /// Checks that one wrong clock does not change the expiry times that clients see.
+    fn wall_time_is_right(&self, invoked: u64, expiry: &Expiry) -> Result<(), Violation> {
+        let from_ms = EPOCH_MS + invoked / MILLIS - CLOCK_ERROR_MS;
+        let to_ms = EPOCH_MS + expiry.set_at / MILLIS + CLOCK_ERROR_MS;
+        let is_right = (from_ms..=to_ms).contains(&expiry.set_at_wall_ms);
+        if is_right || self.wall_clocks.faults != ClockFaults::OneWrong {
+            return Ok(());
+        }
+        let details = format!("the wall time is not from {from_ms} to {to_ms}: {expiry:?}");
+        Err(Violation::new("expiry", details))
+    }
+}
