@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use integration_tests::cluster::ports::{self, Reservation};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
-use integration_tests::plans::kvctl;
+use integration_tests::plans::{kvctl, kvctl_ok};
 use integration_tests::redis::Redis;
 use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::Request;
@@ -335,6 +335,15 @@ async fn no_number_of_wrong_clocks_ends_a_ttl_while_a_node_keeps_running() -> an
     wait_for("expiry times by the new wall time", READY_DEADLINE, async || {
         let times = machines.expiry_times(&keys).await.map_err(|error| error.to_string())?;
         times.iter().all(is_shifted).then_some(()).ok_or(format!("{times:?}"))
+    })
+    .await?;
+
+    kvctl_ok(&machines.cluster, &["node", "maintenance", "on", "n1"]).await?;
+    wait_for("the newest event to be listed last", READY_DEADLINE, async || {
+        let body = machines.cluster.http_get(0, "/v1/admin/events").await;
+        let text = String::from_utf8_lossy(&body.map_err(|it| it.to_string())?).into_owned();
+        let is_last = text.rfind("maintenance-on") > text.rfind("node-started");
+        is_last.then_some(()).ok_or(text)
     })
     .await?;
     machines.cluster.finish()

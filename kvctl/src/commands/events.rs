@@ -115,18 +115,26 @@ async fn follow(
 ) -> Result<(), Failure> {
     let mut printed = BTreeSet::new();
     let mut is_connected = true;
+    let mut last_now_ms: u64 = 0;
+    let mut has_stepped_back = false;
     loop {
         match fetch(globals, client, &format!("since_ms={since_ms}{node}")).await {
             Ok(ClusterEvents { events, now_ms, .. }) => {
                 for event in events.iter().filter(|event| event.at_ms.abs_diff(now_ms) >= SETTLE_MS)
                 {
                     let is_new = printed.insert((event.at_ms, event.id.clone()));
-                    if is_new {
+                    // After a step back, the earlier events seem to be in the future.
+                    if is_new && !(has_stepped_back && event.at_ms > now_ms) {
                         print_followed(globals.output, event)?;
                     }
                 }
 
-                since_ms = since_ms.max(now_ms.saturating_sub(OVERLAP_MS));
+                has_stepped_back = now_ms.saturating_add(SETTLE_MS) < last_now_ms;
+                last_now_ms = now_ms;
+                since_ms = match has_stepped_back {
+                    true => since_ms.min(now_ms.saturating_sub(SETTLE_MS)),
+                    false => since_ms.max(now_ms.saturating_sub(OVERLAP_MS)),
+                };
                 printed.retain(|(at_ms, _)| *at_ms >= since_ms);
                 is_connected = true;
             }

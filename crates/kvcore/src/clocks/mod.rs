@@ -49,6 +49,7 @@ const OTHER_TIMELINES_MAX: usize = 64;
 pub struct ClusterClock {
     /// The offset from the node's monotonic clock.
     ahead_ms: AtomicU64,
+    timeline_ahead_ms: AtomicI64,
     is_compared: AtomicBool,
     skew_ms: AtomicI64,
 }
@@ -58,6 +59,12 @@ impl ClusterClock {
     #[must_use]
     pub fn unix_ms(&self, now: Time) -> u64 {
         self.ahead_ms.load(Ordering::Relaxed).wrapping_add(now.as_nanos() / 1_000_000)
+    }
+
+    /// Returns how far the timeline is ahead of the wall time. It changes when the wall time steps.
+    #[must_use]
+    pub fn timeline_ahead_ms(&self) -> i64 {
+        self.timeline_ahead_ms.load(Ordering::Relaxed)
     }
 
     /// Returns `false` after a start, until the node has learned the time from its peers.
@@ -77,6 +84,7 @@ impl ClusterClock {
     pub(crate) fn publish(&self, clocks: &Clocks, now: Time) {
         let ahead_ms = clocks.wall_ms(now).wrapping_sub(now.as_nanos() / 1_000_000);
         self.ahead_ms.store(ahead_ms, Ordering::Relaxed);
+        self.timeline_ahead_ms.store(clocks.offset_ms, Ordering::Relaxed);
         self.skew_ms.store(clocks.own_skew_ms(now), Ordering::Relaxed);
         self.is_compared.store(clocks.certainty > Certainty::OwnClock, Ordering::Release);
     }
@@ -116,6 +124,8 @@ pub(crate) struct Clocks {
     peers: BTreeMap<NodeId, PeerClock>,
     /// The cluster's wall time.
     wall_ahead_ms: i128,
+    /// How far the timeline is ahead of that.
+    offset_ms: i64,
     certainty: Certainty,
     /// A wall time that has certainly passed, unless the clocks were ahead.
     recorded_ms: u64,
@@ -150,6 +160,7 @@ impl Clocks {
             own: OwnClock::new(unix_ms, now),
             peers: BTreeMap::new(),
             wall_ahead_ms,
+            offset_ms: 0,
             certainty: Certainty::OwnClock,
             recorded_ms: checkpoint.map_or(logged_ms, |checkpoint| checkpoint.wall_ms),
             in_contact_since: None,
@@ -216,6 +227,7 @@ impl Clocks {
             Some(own) if own.id() < theirs.id => Some(received),
             None if round_trip.is_none() => {
                 self.wall_ahead_ms = received.wall_ahead_ms();
+                self.offset_ms = received.offset_ms();
                 self.certainty = Certainty::Provisional;
                 None
             }
@@ -268,6 +280,7 @@ impl Clocks {
             timeline.follow_peers(self.peers.values().filter_map(|peer| peer.time_on(id, now)));
             has_news |= timeline.follow_votes(&votes, now);
             self.wall_ahead_ms = timeline.wall_ahead_ms();
+            self.offset_ms = timeline.offset_ms();
             self.certainty = Certainty::Settled;
         }
 

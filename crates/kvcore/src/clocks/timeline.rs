@@ -107,6 +107,10 @@ impl Timeline {
         self.ahead_ms
     }
 
+    pub fn offset_ms(&self) -> i64 {
+        self.offset.ahead_ms
+    }
+
     pub fn wall_ahead_ms(&self) -> i128 {
         self.ahead_ms - i128::from(self.offset.ahead_ms)
     }

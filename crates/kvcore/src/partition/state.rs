@@ -51,9 +51,9 @@ impl PartitionState {
                 _ if ahead_ms > self.offset.ahead_ms => clock_ms.saturating_sub_signed(ahead_ms),
                 _ => self.offset.since_ms,
             };
-            // Every expiry time changes, and a continuous backup tells two states apart by their versions.
+            // Every expiry time changes, and backups tell two states apart by their versions.
             let is_change = ahead_ms != self.offset.ahead_ms && self.expiring > 0;
-            if is_change && self.time_base.is_some() && self.events.have_touches() {
+            if is_change && self.time_base.is_some() {
                 self.next_version();
             }
             self.offset = ClockOffset { ahead_ms, since_ms };

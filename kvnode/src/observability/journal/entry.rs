@@ -1,6 +1,7 @@
 //! One event, as it is stored and sent between nodes.
 
 use kvapi::events::ClusterEvent;
+use kvcore::codec::Since;
 use serde::{Deserialize, Serialize};
 
 use super::{Kind, Requester};
@@ -37,6 +38,10 @@ pub struct Entry {
     pub requester: Option<Requester>,
     pub reporter: String,
     pub(super) origin: Origin,
+    /// How far the cluster's timeline was ahead of `at_ms`. It keeps entries in order when the wall time
+    /// steps.
+    #[serde(default, with = "Since::<18>")]
+    pub(super) timeline_ahead_ms: i64,
 }
 
 /// How the reporter learned of an event, which determines the event's duplicates.
@@ -65,7 +70,7 @@ impl Entry {
     }
 
     pub(super) fn order(&self) -> (u64, u64) {
-        (self.at_ms, self.id)
+        (self.at_ms.saturating_add_signed(self.timeline_ahead_ms), self.id)
     }
 
     /// Whether two entries of one kind describe the same event.

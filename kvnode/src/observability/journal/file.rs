@@ -8,6 +8,9 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use kvcore::Level;
+use migration::since::at_level;
+
 use super::{Cursor, Entry, Journal};
 
 const NAME: &str = "EVENTS";
@@ -32,7 +35,9 @@ impl JournalFile {
         if let Ok(file) = File::open(&path) {
             let lines =
                 BufReader::new(file.take(READ_BYTES_MAX)).split(b'\n').map_while(Result::ok);
-            journal.merge(lines.filter_map(|line| serde_json::from_slice(&line).ok()));
+            journal.merge(
+                lines.filter_map(|line| with_all_fields(|| serde_json::from_slice(&line).ok())),
+            );
         }
         Self { path, journal, saved: Cursor::default(), appended: None }
     }
@@ -77,8 +82,13 @@ impl JournalFile {
 fn encode(entries: &[Entry]) -> io::Result<Vec<u8>> {
     let mut lines = Vec::new();
     for entry in entries {
-        serde_json::to_writer(&mut lines, entry)?;
+        with_all_fields(|| serde_json::to_writer(&mut lines, entry))?;
         lines.push(b'\n');
     }
     Ok(lines)
+}
+
+/// The file needs no feature level, because earlier releases ignore unknown fields.
+fn with_all_fields<T>(work: impl FnOnce() -> T) -> T {
+    at_level(Level::NEWEST.get(), work).0
 }

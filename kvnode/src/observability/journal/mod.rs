@@ -171,6 +171,7 @@ impl Journal {
             requester,
             reporter: self.node.to_string(),
             origin,
+            timeline_ahead_ms: self.clock.timeline_ahead_ms(),
         };
 
         if let Some(held) = &mut self.state.lock().held {
@@ -188,7 +189,9 @@ impl Journal {
     /// Adds the held entries, dated by the cluster's time.
     pub(crate) fn release_entries(&self) {
         let held = self.state.lock().held.take().unwrap_or_default();
-        let dated = |(at, entry)| Entry { at_ms: self.clock.unix_ms(at), ..entry };
+        let timeline_ahead_ms = self.clock.timeline_ahead_ms();
+        let dated =
+            |(at, entry)| Entry { at_ms: self.clock.unix_ms(at), timeline_ahead_ms, ..entry };
         self.merge(held.into_iter().map(dated));
     }
 

@@ -22,6 +22,7 @@ fn entry(kind: Kind, node: &str, at_ms: u64) -> Entry {
         requester: None,
         reporter: "n1".to_owned(),
         origin: Origin::Local,
+        timeline_ahead_ms: 0,
     }
 }
 
@@ -107,6 +108,19 @@ fn the_file_survives_damage_and_stays_bounded() {
     JournalFile::load(directory.path(), second.clone());
     assert_eq!(all(&second), all(&first));
     assert!(std::fs::read_to_string(path).unwrap().lines().count() < 2100);
+}
+
+#[test]
+fn a_step_back_of_the_wall_time_keeps_the_order_also_in_the_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let before = entry(Kind::NodeDown, "n2", 5000);
+    let after = Entry { timeline_ahead_ms: 4000, ..entry(Kind::NodeBack, "n2", 2000) };
+    let (first, second) = (journal(), journal());
+    first.merge([after.clone(), before.clone()]);
+
+    JournalFile::load(directory.path(), first).save().unwrap();
+    JournalFile::load(directory.path(), second.clone());
+    assert_eq!(all(&second), [before, after]);
 }
 
 #[test]
