@@ -145,9 +145,7 @@ impl Mirror {
             match followed.await {
                 Ok(done) => return Ok(done),
                 Err(Stop::Failed(error)) if error.kind == ErrorKind::Conflict => {
-                    return Err(error.or_hint(
-                        "run the command again; it checks both clusters and reports what to do",
-                    ));
+                    return Err(error.or_hint(claim.hint_after_conflict().await));
                 }
                 Err(Stop::Failed(error)) => return Err(error),
                 Err(Stop::EventsLost(seen)) => {

@@ -223,6 +223,17 @@ impl Claim {
         }
     }
 
+    /// Returns what to do after a conflict. The destination may have rejected a write of this run because
+    /// another run has taken over.
+    pub async fn hint_after_conflict(&self) -> &'static str {
+        match Marker::read(&self.client).await {
+            Ok(Some((marker, _))) if marker.run != self.marker.run => TAKEN_OVER_HINT,
+            Ok(_) | Err(_) => {
+                "run the command again; it checks both clusters and reports what to do"
+            }
+        }
+    }
+
     /// Returns the marker key and its current value as a record.
     pub fn record(&self) -> Item {
         let content =
