@@ -162,7 +162,7 @@ impl Clocks {
             wall_ahead_ms,
             offset_ms: 0,
             certainty: Certainty::OwnClock,
-            recorded_ms: checkpoint.map_or(logged_ms, |checkpoint| checkpoint.wall_ms),
+            recorded_ms: logged_ms.max(checkpoint.map_or(0, |checkpoint| checkpoint.wall_ms)),
             in_contact_since: None,
             leading_since: None,
             offered_since: None,
@@ -258,9 +258,7 @@ impl Clocks {
         self.leading_since = since(is_leader, self.leading_since);
         let is_in_contact = self.peer_walls(now).next().is_some();
         self.in_contact_since = since(is_in_contact, self.in_contact_since);
-        if self.checkpoint.is_none() {
-            self.recorded_ms = self.recorded_ms.max(standing.ring_activated_ms);
-        }
+        self.recorded_ms = self.recorded_ms.max(standing.ring_activated_ms);
 
         let own_ahead_ms = ahead_of(self.own_ms(now), now);
         let clocks = self.peer_walls(now).chain([own_ahead_ms]).collect();

@@ -40,7 +40,6 @@ pub(super) struct Control<R> {
     clock: Arc<ClusterClock>,
     /// Whether the node led a partition at its last heartbeat.
     is_partition_leader: bool,
-    next_checkpoint: Time,
     view_record: ViewRecord,
     recovery_check: Option<RecoveryCheck>,
     /// When the outstanding view request was sent, if there is one.
@@ -90,7 +89,6 @@ impl<R> Control<R> {
             is_fenced: false,
             clock,
             is_partition_leader: false,
-            next_checkpoint: now,
             view_record,
             recovery_check: None,
             view_requested_at: None,

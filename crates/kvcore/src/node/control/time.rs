@@ -1,15 +1,8 @@
-//! Keeps the node's time in line with the cluster's, publishes it and stores it.
-
-use std::time::Duration;
+//! Keeps the node's time in line with the cluster's, and publishes it.
 
 use super::Control;
 use crate::clocks::Standing;
 use crate::group::Turn;
-use crate::level::Level;
-use crate::storage::WriteOp;
-
-/// If the gap after a stop of all nodes cannot be measured, TTLs are longer by up to this much besides.
-const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
 impl<R> Control<R> {
     /// Records a wall clock reading. A step triggers a heartbeat in the next tick.
@@ -38,13 +31,5 @@ impl<R> Control<R> {
             self.next_heartbeat = turn.now;
         }
         self.clock.publish(turn.clocks, turn.now);
-
-        if turn.level >= Level::TIMELINES
-            && turn.now >= self.next_checkpoint
-            && let Some(checkpoint) = turn.clocks.checkpoint(turn.now)
-        {
-            self.next_checkpoint = turn.now + CHECKPOINT_INTERVAL;
-            turn.write(WriteOp::Time { checkpoint });
-        }
     }
 }

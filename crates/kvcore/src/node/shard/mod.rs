@@ -1,11 +1,13 @@
 //! A shard: a subset of a node's partition replicas, and the work that only partitions need
 //! (expiry, scrubbing and recovery).
 
+mod checkpoint;
 mod expiry;
 mod load;
 mod recovery;
 mod scrub;
 
+use self::checkpoint::TimeCheckpoints;
 use self::expiry::ExpiryRound;
 use self::load::{BUSY_REQUESTS_PER_TICK, ClientLoad};
 use self::recovery::Survivors;
@@ -25,6 +27,7 @@ pub(super) struct Shard<R> {
     survivors: Survivors,
     scrubber: Scrubber,
     expiry: ExpiryRound,
+    checkpoints: TimeCheckpoints,
     gauges: Gauges,
     state: State,
 }
@@ -45,7 +48,8 @@ impl<R> Shard<R> {
         let scrubber = Scrubber::default();
         let expiry = ExpiryRound::default();
         let load = ClientLoad::default();
-        Self { host, load, survivors, scrubber, expiry, gauges, state: State::Running }
+        let checkpoints = TimeCheckpoints::default();
+        Self { host, load, survivors, scrubber, expiry, checkpoints, gauges, state: State::Running }
     }
 
     pub fn handle(&mut self, message: ControlMessage, turn: &mut Turn<'_, R>) {
@@ -82,6 +86,7 @@ impl<R> Shard<R> {
         let cluster_ms = turn.clocks.wall_ms(turn.now);
         self.scrubber.tick(&mut self.host, &self.gauges, cluster_ms, turn);
         self.expiry.tick(&mut self.host, &self.load, turn);
+        self.checkpoints.tick(&self.host, turn);
     }
 
     /// Advances the replicas by `ticks` Raft ticks, and sends the deferred messages to learners
