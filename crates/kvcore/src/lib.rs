@@ -52,7 +52,7 @@ pub mod time;
 pub mod transaction;
 pub mod write_delay;
 
-pub use clocks::{ClusterClock, TimeCheckpoint, TimelineId, TimelineSample};
+pub use clocks::{ClusterClock, JITTER_MS, TimeCheckpoint, TimelineId, TimelineSample};
 pub use event::{Effect, Event, Reply};
 pub use faults::Faults;
 pub use ids::*;

@@ -8,7 +8,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::clocks::TimelineSample;
+use crate::clocks::ClockSample;
 use crate::cluster::{ClusterState, ViewChange};
 use crate::codec::Since;
 use crate::flow::Load;
@@ -326,24 +326,6 @@ pub struct NodeHeartbeat {
     pub log_pressure: LogPressure,
     #[serde(with = "Since::<16>")]
     pub health: HealthReport,
-}
-
-/// The clock readings in a node heartbeat, from which the receiver computes the round trip and the
-/// clock offset.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClockSample {
-    /// The sender's wall clock, in unix milliseconds.
-    pub unix_ms: u64,
-    /// When the heartbeat was sent, on the sender's monotonic clock.
-    pub sent: Time,
-    /// When the receiver's last heartbeat was sent, on the receiver's monotonic clock; zero if none
-    /// has arrived.
-    pub echoed: Time,
-    /// The time from the arrival of that heartbeat until `sent`.
-    pub held_ns: u64,
-    /// The sender's timeline, unless it has just started.
-    #[serde(with = "Since::<18>")]
-    pub timeline: Option<TimelineSample>,
 }
 
 /// The free space on a node's disk, relative to its reserve.

@@ -20,15 +20,17 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::own::OwnClock;
 pub use self::own::{ClockStep, StepOutcome};
+pub use self::peers::ClockSample;
 use self::peers::PeerClock;
 pub(crate) use self::timeline::ClusterTime;
 use self::timeline::Timeline;
 pub use self::timeline::{TimeCheckpoint, TimelineId, TimelineSample};
 use self::votes::Votes;
 use crate::level::Level;
-use crate::message::ClockSample;
 use crate::time::Time;
 
+/// Clocks that differ by at most this much agree.
+pub const JITTER_MS: u64 = 1000;
 /// The time within which every live node sends a clock sample.
 const ROUND: Duration = Duration::from_secs(2);
 /// A leader of replicated partitions that knows no other clock is probably about to be deposed. It trusts

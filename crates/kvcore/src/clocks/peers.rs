@@ -7,10 +7,11 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::timeline::TimelineId;
-use super::{ROUND, ahead_of, millis};
-use crate::message::ClockSample;
-use crate::partition::JITTER_MS;
+use serde::{Deserialize, Serialize};
+
+use super::timeline::{TimelineId, TimelineSample};
+use super::{JITTER_MS, ROUND, ahead_of, millis};
+use crate::codec::Since;
 use crate::time::Time;
 
 /// A sample whose round trip exceeds the link's by more than this was delayed by a pause.
@@ -21,6 +22,24 @@ const ROUND_TRIPS: usize = 8;
 const STALE_AFTER: Duration = Duration::from_secs(10);
 /// Covers rounding, and the slewing between two samples.
 const ROUNDING_MS: i128 = 5;
+
+/// The clock readings in a node heartbeat, from which the receiver computes the round trip and the
+/// clock offset.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockSample {
+    /// The sender's wall clock, in unix milliseconds.
+    pub unix_ms: u64,
+    /// When the heartbeat was sent, on the sender's monotonic clock.
+    pub sent: Time,
+    /// When the receiver's last heartbeat was sent, on the receiver's monotonic clock; zero if none
+    /// has arrived.
+    pub echoed: Time,
+    /// The time from the arrival of that heartbeat until `sent`.
+    pub held_ns: u64,
+    /// The sender's timeline, unless it has just started.
+    #[serde(with = "Since::<18>")]
+    pub timeline: Option<TimelineSample>,
+}
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeerClock {

@@ -13,8 +13,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::votes::Votes;
-use super::{FORWARD_STEP_DELAY, ROUND, ahead_of, millis, reading_at};
-use crate::partition::JITTER_MS;
+use super::{FORWARD_STEP_DELAY, JITTER_MS, ROUND, ahead_of, millis, reading_at};
 use crate::time::Time;
 
 /// A timeline moves toward the wall clocks by one millisecond in this time, which is the 500 ppm at

@@ -3,7 +3,7 @@
 //! The wall time changes only when a majority of all nodes is ahead of it, or a majority behind it. A
 //! clock that is not known counts for the current time, so losing nodes gives a wrong clock no weight.
 
-use crate::partition::JITTER_MS;
+use super::JITTER_MS;
 
 /// Clocks that differ by more than this disagree.
 const SKEW_MS_MAX: u128 = 2000;

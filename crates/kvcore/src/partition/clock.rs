@@ -8,11 +8,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::record::{Record, RecordHead};
-use crate::clocks::{ClusterTime, TimelineId};
+use crate::clocks::{ClusterTime, JITTER_MS, TimelineId};
 
-/// The assumed bound on wall clock differences between leaders. The offset ignores smaller
-/// differences.
-pub const JITTER_MS: u64 = 1000;
 /// Two timelines that both started from correct clocks differ by less than this.
 const SAME_TIME_MS: u64 = 250;
 

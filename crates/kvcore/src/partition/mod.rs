@@ -29,7 +29,7 @@ mod write;
 
 pub use apply::apply;
 pub use change_cursor::{ChangeCursor, Continuity};
-pub use clock::{ClockOffset, EntryTime, JITTER_MS, TimeBase};
+pub use clock::{ClockOffset, EntryTime, TimeBase};
 pub use command::{Command, Condition, EntryPayload, Limits, RestoredRecord, SpaceNeed};
 pub use digest::{
     Digest, DigestBuilder, PartitionDigest, PartitionDigestBuilder, RangeSums, SUB_RANGES, SubRange,

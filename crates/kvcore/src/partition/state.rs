@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::clock::{ClockOffset, EntryTime, JITTER_MS, TimeBase};
+use super::clock::{ClockOffset, EntryTime, TimeBase};
 use super::events::Events;
 use super::transaction::TransactionState;
+use crate::clocks::JITTER_MS;
 use crate::codec::Since;
 use crate::ids::{COUNTER_MAX, Version};
 

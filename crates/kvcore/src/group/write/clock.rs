@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use crate::clocks::JITTER_MS;
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::level::Level;
-use crate::partition::{EntryTime, JITTER_MS, TimeBase};
+use crate::partition::{EntryTime, TimeBase};
 use crate::time::Time;
 
 /// The minimum interval between entries that carry only the time. Without a timeline, a partition with

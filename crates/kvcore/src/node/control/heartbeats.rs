@@ -6,6 +6,7 @@ use std::time::Duration;
 use placement::NodeId;
 
 use super::Control;
+use crate::clocks::ClockSample;
 use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, HealthSettings};
 use crate::event::Effect;
 use crate::flow::log_space::{LogPressure, RetainedLogs};
@@ -13,7 +14,7 @@ use crate::flow::{Limit, Load, Pace, Pressure};
 use crate::group::Turn;
 use crate::health::{HealthReport, Received};
 use crate::level::Level;
-use crate::message::{ClockSample, FreeSpace, LedPartitions, NodeHeartbeat, PeerMessage};
+use crate::message::{FreeSpace, LedPartitions, NodeHeartbeat, PeerMessage};
 use crate::shard_message::Change;
 use crate::shards::Shards;
 

@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 
 use super::rows::Intent;
+use crate::clocks::JITTER_MS;
 use crate::partition::{
-    Action, Condition, JITTER_MS, Lifetime, PartitionState, Record, RecordHead, Records, Write,
-    WriteResult,
+    Action, Condition, Lifetime, PartitionState, Record, RecordHead, Records, Write, WriteResult,
 };
 
 /// A provisional expiry time is this time plus the TTL, which is less than half of it.

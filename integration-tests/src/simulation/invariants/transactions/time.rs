@@ -1,6 +1,7 @@
 //! Checks that a transaction takes effect at one time.
 
-use kvcore::partition::{Condition, JITTER_MS, Write};
+use kvcore::JITTER_MS;
+use kvcore::partition::{Condition, Write};
 use kvcore::transaction::serve::expires_ms;
 
 use super::OpenIntent;
